@@ -10,9 +10,9 @@
 //! child of some relative that ends at once, so that the new stub is an orphan here, too. It leads the session itself if nobody else does any more. In the
 //! same way a group whose leader has ended is founded by a process with its number that ends at once.
 
-use std::fs;
+use std::fs::{self, File, TryLockError};
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mosix_ptrace::sys::{self, SigInfo, Stop};
 use mosix_ptrace::tracee::{self, Failure, Injector};
@@ -23,8 +23,11 @@ use crate::memory;
 use crate::procfs;
 use crate::stub_image;
 
-/// Attempts to get a number that somebody else's fork took for a moment.
-const ATTEMPTS: u32 = 3;
+/// Attempts to get a number that nobody has: on a busy machine many forks come in between.
+const ATTEMPTS: u32 = 50;
+/// Attempts to get a number that somebody has: another's fork may have taken it for a moment.
+const ATTEMPTS_WHILE_TAKEN: u32 = 5;
+const PAUSE_WHILE_TAKEN: Duration = Duration::from_millis(1);
 /// A call that a signal interrupted, as its tracer sees it: make it again.
 const ERESTARTNOINTR: i32 = 513;
 /// Size of `struct clone_args`, bytes.
@@ -148,21 +151,50 @@ impl Newborn {
     fn of(maker: &mut Injector, number: Option<i32>) -> Result<Self, Failure> {
         let doing = "making a process with this number";
         let Some(number) = number else {
-            return clone(maker, None)?.map_err(tracee::os("clone3")).and_then(|pid| Self::at_start(pid, maker));
+            return clone(maker, None, || ())?.map_err(tracee::os("clone3")).and_then(|pid| Self::at_start(pid, maker));
         };
-        match clone(maker, Some(number))? {
+        match clone(maker, Some(number), || ())? {
             Ok(pid) => return Self::at_start(pid, maker),
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             Err(error) => return Err(Failure::Os(doing, error)),
         }
+        let mut taken = 0;
         for _ in 0..ATTEMPTS {
-            let new = Self::at_start(clone_next(maker, number)?.map_err(tracee::os(doing))?, maker)?;
+            let new = Self::next(maker, number)?;
             if new.0.pid == number {
                 return Ok(new);
             }
             new.dismiss();
+            if procfs::family(number).is_some() {
+                taken += 1;
+                if taken == ATTEMPTS_WHILE_TAKEN {
+                    break;
+                }
+                std::thread::sleep(PAUSE_WHILE_TAKEN);
+            }
         }
         Err(Failure::Os(doing, io::Error::from_raw_os_error(libc::EEXIST)))
+    }
+
+    /// Has `maker` clone it with the kernel's cursor set so that the next number is this one; it gets another if somebody has it.
+    fn next(maker: &mut Injector, number: i32) -> Result<Self, Failure> {
+        let doing = "steering the numbers of new processes";
+        // If two did so at the same time, one would put back what the other has set, and new processes would take the numbers of guests.
+        let _turn = take_turn(maker.deadline).map_err(tracee::os(doing))?;
+        let before = fs::read_to_string(CURSOR).map_err(tracee::os(doing))?;
+        let mut set = Ok(());
+        let made = clone(maker, None, || set = fs::write(CURSOR, (number - 1).to_string()));
+        if let Err(error) = fs::write(CURSOR, before.trim()) {
+            tracing::warn!(%error, "the kernel's cursor of process numbers could not be put back");
+        }
+        let new = Self::at_start(made?.map_err(tracee::os("clone3"))?, maker)?;
+        match set {
+            Ok(()) => Ok(new),
+            Err(error) => {
+                new.dismiss();
+                Err(Failure::Os(doing, error))
+            }
+        }
     }
 
     fn at_start(pid: i32, maker: &Injector) -> Result<Self, Failure> {
@@ -189,8 +221,8 @@ impl Newborn {
     }
 }
 
-/// Has a stub clone; the new one is traced from its start. The inner result is the call's own.
-fn clone(maker: &mut Injector, number: Option<i32>) -> Result<io::Result<i32>, Failure> {
+/// Has a stub clone; the new one is traced from its start. `just_before` runs when the stub has entered the call. The inner result is the call's own.
+fn clone(maker: &mut Injector, number: Option<i32>, mut just_before: impl FnMut()) -> Result<io::Result<i32>, Failure> {
     let place = (maker.base.rsp - 512) & !63;
     let (set_tid, count) = number.map_or((0, 0), |_| (place + CLONE_ARGS_BYTES, 1));
     // flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls, set_tid, set_tid_size, cgroup
@@ -199,7 +231,7 @@ fn clone(maker: &mut Injector, number: Option<i32>) -> Result<io::Result<i32>, F
     bytes.extend_from_slice(&number.unwrap_or(0).to_le_bytes());
     sys::write_memory(maker.pid, place, &bytes).map_err(tracee::os("writing to a stub"))?;
     loop {
-        match maker.call(libc::SYS_clone3, &[place, CLONE_ARGS_BYTES])? {
+        match maker.call_after(libc::SYS_clone3, &[place, CLONE_ARGS_BYTES], &mut just_before)? {
             // The signal is kept by the next call; and there is the deadline.
             Err(error) if error.raw_os_error() == Some(ERESTARTNOINTR) => {}
             other => return Ok(other.map(|pid| pid as i32)),
@@ -207,18 +239,19 @@ fn clone(maker: &mut Injector, number: Option<i32>) -> Result<io::Result<i32>, F
     }
 }
 
-/// The same with the kernel's cursor set so that the next number is this one, unless it is in use.
-fn clone_next(maker: &mut Injector, number: i32) -> Result<io::Result<i32>, Failure> {
-    let steering = tracee::os("steering the numbers of new processes");
-    let before = match fs::read_to_string(CURSOR).and_then(|before| fs::write(CURSOR, (number - 1).to_string()).map(|()| before)) {
-        Ok(before) => before,
-        Err(error) => return Err(steering(error)),
-    };
-    let made = clone(maker, None);
-    if let Err(error) = fs::write(CURSOR, before.trim()) {
-        tracing::warn!(%error, "the kernel's cursor of process numbers could not be put back");
+/// Waits for all others that set the kernel's cursor, until the file is closed.
+fn take_turn(deadline: Instant) -> io::Result<File> {
+    /// Any user can lock this file, and a turn takes less than a millisecond: nobody waits for longer than this.
+    const LONGEST_WAIT: Duration = Duration::from_millis(50);
+    let cursor = File::open(CURSOR)?;
+    let until = deadline.min(Instant::now() + LONGEST_WAIT);
+    loop {
+        match cursor.try_lock() {
+            Err(TryLockError::WouldBlock) if Instant::now() < until => std::thread::sleep(Duration::from_micros(50)),
+            Ok(()) | Err(TryLockError::WouldBlock) => return Ok(cursor),
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
     }
-    made
 }
 
 /// Session, process group and name, as far as they differ.

@@ -93,8 +93,17 @@ impl Injector {
     /// # Errors
     /// The tracee died, or did not get through the call by the deadline.
     pub fn call(&mut self, number: libc::c_long, args: &[u64]) -> Result<io::Result<u64>, Failure> {
+        self.call_after(number, args, || ())
+    }
+
+    /// As [`Self::call`]; `at_entry` runs while the tracee is stopped at the entry of the call, so that next to nothing can come in between.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn call_after(&mut self, number: libc::c_long, args: &[u64], at_entry: impl FnOnce()) -> Result<io::Result<u64>, Failure> {
         self.set_up(number, args)?;
         self.next_stop()?;
+        at_entry();
         self.next_stop()?;
         self.result()
     }

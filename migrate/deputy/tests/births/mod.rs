@@ -1,7 +1,11 @@
 //! Stubs of processes that were started elsewhere: their numbers, families and ends.
 
+use std::io;
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
 
 use mosix_deputy::{Birth, End, Identity, StubError, StubEvent, Watcher};
@@ -9,21 +13,41 @@ use mosix_deputy::{Birth, End, Identity, StubError, StubEvent, Watcher};
 use crate::bed::{Bed, PATIENCE};
 use crate::{signal, watcher};
 
-/// Numbers that nobody has, half of all numbers away from those that are given just now.
+/// Numbers that nobody has, nor a process group or session, half of all numbers away from those that are given just now. Other tests get others.
 fn free_numbers<const N: usize>() -> [i32; N] {
-    static TAKEN: AtomicI32 = AtomicI32::new(0);
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap().trim().parse::<i32>().unwrap();
-    let (largest, last) = (read("pid_max"), read("ns_last_pid"));
+    /// The sockets by whose names this process has blocks of numbers to itself, and what is left of the last block.
+    static BLOCKS: Mutex<(Vec<UnixListener>, Range<i32>)> = Mutex::new((Vec::new(), 0..0));
+    let mut blocks = BLOCKS.lock().unwrap();
     [(); N].map(|()| {
         loop {
-            // Other tests look for numbers at the same time.
-            let own = (std::process::id() % 97) as i32 * 50;
-            let number = 1000 + (last + largest / 2 + own + TAKEN.fetch_add(1, Ordering::SeqCst)) % (largest - 2000);
-            if !Path::new(&format!("/proc/{number}")).exists() {
+            // The higher ones first: whoever is started just after a stub gets the next number.
+            let Some(number) = blocks.1.next_back() else {
+                let (socket, numbers) = free_block();
+                blocks.0.push(socket);
+                blocks.1 = numbers;
+                continue;
+            };
+            // SAFETY: no memory is involved.
+            let has_group = unsafe { libc::kill(-number, 0) } == 0 || io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH);
+            if !exists(number) && !has_group {
                 break number;
             }
         }
     })
+}
+
+fn free_block() -> (UnixListener, Range<i32>) {
+    const LENGTH: i32 = 50;
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap().trim().parse::<i32>().unwrap();
+    let blocks = (read("pid_max") - 1000) / LENGTH;
+    let far = read("ns_last_pid") / LENGTH + blocks / 2;
+    (0..blocks / 4)
+        .map(|step| 1000 + (far + step) % blocks * LENGTH)
+        .find_map(|first| {
+            let name = SocketAddr::from_abstract_name(format!("mosix-test-numbers-{first}")).unwrap();
+            Some((UnixListener::bind_addr(&name).ok()?, first..first + LENGTH))
+        })
+        .expect("a block of numbers that no other test has")
 }
 
 /// Parent, process group and session.
