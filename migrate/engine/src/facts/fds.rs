@@ -1,5 +1,6 @@
 //! The descriptors of a process: one pass over `/proc/PID/fd` and `fdinfo`.
 
+use std::io;
 use std::path::Path;
 
 use nix::sys::stat::{lstat, stat};
@@ -58,7 +59,12 @@ fn read_one(proc: &Proc, number: i32) -> Result<Fd, FactsError> {
     fd.rdev = held.st_rdev;
     fd.mode = held.st_mode;
     if held.st_mode & libc::S_IFMT == libc::S_IFSOCK {
-        fd.socket = Some(sys::socket_protocol(&path).unwrap_or_else(|| "unknown".to_owned()));
+        fd.socket = Some(match sys::socket_protocol(&path) {
+            Ok(protocol) => protocol,
+            // Closed meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(proc.io(&name, error)),
+            Err(_) => "unknown".to_owned(),
+        });
     }
     Ok(fd)
 }

@@ -1,6 +1,7 @@
 //! The system calls that no safe wrapper offers: `kcmp`, `semctl`, `getxattr` of a socket's protocol name, and rare socket options.
 
 use std::ffi::CString;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -46,14 +47,14 @@ pub(super) fn last_user(set: i32, number: i32) -> Option<i32> {
 }
 
 /// The protocol of the socket behind a `/proc/PID/fd/N` path, as the kernel names it (`TCP`, `UNIX-STREAM`, `NETLINK`).
-pub(super) fn socket_protocol(path: &str) -> Option<String> {
-    let path = CString::new(path).ok()?;
+pub(super) fn socket_protocol(path: &str) -> io::Result<String> {
+    let path = CString::new(path)?;
     let mut name = [0u8; 64];
     // SAFETY: both strings are terminated, and the kernel writes at most `name.len()` bytes into `name`.
     let length = unsafe { libc::getxattr(path.as_ptr(), c"system.sockprotoname".as_ptr(), name.as_mut_ptr().cast(), name.len()) };
-    let length = usize::try_from(length).ok()?.min(name.len());
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?.min(name.len());
     let text = String::from_utf8_lossy(&name[..length]);
-    Some(text.trim_end_matches('\0').to_owned())
+    Ok(text.trim_end_matches('\0').to_owned())
 }
 
 /// What the kernel does with the bytes of a TCP connection on their way, such as `tls`; nothing, as a rule.
