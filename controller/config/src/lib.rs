@@ -3,6 +3,7 @@
 mod check;
 pub mod cpu;
 mod guests;
+mod log;
 mod places;
 mod sections;
 
@@ -30,7 +31,7 @@ pub struct Config {
     pub name: String,
     /// Cluster folder, made by `mosixctl cluster bundle`.
     pub cluster_dir: PathBuf,
-    /// Folder for images and the commit log. A tmpfs keeps moves fast.
+    /// Folder for images in transit and the sockets of shims. A tmpfs keeps moves fast.
     #[serde(default = "default_state_dir")]
     pub state_dir: PathBuf,
     /// Control socket for `mosixctl`.

@@ -5,16 +5,15 @@
 use std::rc::Rc;
 
 use anyhow::Result;
+use mosix_scheduler::{Node, Orders, Scheduler};
 
 use crate::checkpoints::Checkpoints;
 use crate::membership::Membership;
-use crate::node::Node;
 use crate::older::OldDaemons;
-use crate::orders::Orders;
+use crate::orders;
 use crate::pairs::Pairs;
 use crate::recorder::Recorder;
 use crate::rules::Rules;
-use crate::scheduler::Scheduler;
 use crate::shims::Shims;
 
 /// All parts.
@@ -40,12 +39,12 @@ impl Daemon {
     pub(crate) fn new(node: Node, older: OldDaemons, orders: Orders) -> Result<Self> {
         let (node, older) = (Rc::new(node), Rc::new(older));
         let recorder = Rc::new(Recorder::open(&node.config));
-        let shims = Rc::new(Shims::new(node.clone()));
-        let scheduler = Rc::new(Scheduler::new(node.clone(), shims.clone(), recorder.clone(), older.clone(), orders)?);
+        let shims = Rc::new(Shims::new(node.clone(), older.clone()));
+        let scheduler = Rc::new(Scheduler::new(node.clone(), shims.clone(), recorder.clone(), orders)?);
         Ok(Self {
-            rules: Rc::new(Rules::open(&scheduler, orders.stance)),
-            checkpoints: Rc::new(Checkpoints::open(&scheduler)),
-            membership: Rc::new(Membership::new(&scheduler)),
+            rules: Rc::new(Rules::open(&scheduler, &shims, &recorder, orders.stance)),
+            checkpoints: Rc::new(Checkpoints::open(&scheduler, &shims)),
+            membership: Rc::new(Membership::new(&scheduler, &shims)),
             pairs: Rc::new(Pairs::new(&scheduler)),
             node,
             recorder,
@@ -60,6 +59,6 @@ impl Daemon {
         let config = &self.node.config;
         let balance = Some(self.scheduler.balancing()).filter(|state| *state != config.policy.balance);
         let speed = Some(self.scheduler.speed()).filter(|_| config.node.speed.is_none());
-        Orders { stance: self.rules.ordered(), balance, speed }.save(&config.state_dir);
+        orders::save(&Orders { stance: self.rules.ordered(), balance, speed }, &config.state_dir);
     }
 }

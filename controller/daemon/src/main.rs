@@ -11,10 +11,9 @@
 //! | [`checkpoints`] | processes that are saved again and again |
 //! | [`membership`], [`pairs`] | who is in the cluster, and what does not fit between two nodes |
 //! | [`rules`] | how users steer their processes, and owners their nodes |
-//! | [`scheduler`] | measures, tells others, decides |
 //! | [`shims`] | what the processes that carry moved processes have, and what they can be asked for |
 //! | [`recorder`] | what has happened, for `mosixctl events` |
-//! | [`node`], [`process`] | who this node is; one process of it |
+//! | [`mosix_scheduler`] | measures, gossips and decides; [`shims`] is its [`Migrator`](mosix_scheduler::Migrator) |
 //!
 //! [`stopping`], [`renewal`], [`service`], [`orders`] and [`state_file`] are about the daemon's end, and what remains of it for the next one; [`take_over`] and [`older`] about daemons
 //! of version 0.1.0, which carry their processes themselves.
@@ -27,17 +26,13 @@ mod http;
 mod link;
 mod membership;
 mod metrics;
-mod node;
 mod older;
 mod orders;
-mod pace;
 mod page;
 mod pairs;
-mod process;
 mod recorder;
 mod renewal;
 mod rules;
-mod scheduler;
 mod service;
 mod services;
 mod shims;
@@ -51,23 +46,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use arguments::Arguments;
 use clap::Parser;
+use daemon::Daemon;
+use link::Link;
 use mosix_config::{Config, Trusted};
 use mosix_criu::{Criu, OLDEST};
+use mosix_scheduler::Node;
 use mosix_wire::cluster::Identity;
 use mosix_wire::events::What;
+use older::OldDaemons;
+use stopping::Stops;
+use take_over::Older;
 use tokio::runtime::LocalOptions;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_local;
-
-use arguments::Arguments;
-use daemon::Daemon;
-use link::Link;
-use node::Node;
-use older::OldDaemons;
-use orders::Orders;
-use stopping::Stops;
-use take_over::Older;
 
 /// Helper threads end when they have had nothing to do for so long.
 const THREADS_WAIT: Duration = Duration::from_secs(20);
@@ -112,7 +105,8 @@ fn start(args: &Arguments) -> Result<()> {
         }
         loaded => loaded?,
     };
-    let filter = tracing_subscriber::EnvFilter::try_new(&config.log).with_context(|| format!("log = {:?}", config.log))?;
+    let filter = tracing_subscriber::EnvFilter::try_new(config.log_filter("mosixd", &["scheduler"]))
+        .with_context(|| format!("log = {:?}", config.log))?;
     // A log that cannot be written must not cost more than its lines: telling that would panic.
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).log_internal_errors(false).init();
     if args.check_config {
@@ -152,7 +146,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
     let orders = match taken {
         Older::Leaves { pid } => older.orders(pid).context("the old mosixd has another state_dir: for that it must be stopped")?,
         // An older one may have started this one.
-        _ => older.orders(std::os::unix::process::parent_id() as i32).unwrap_or_else(|| Orders::load(&config.state_dir)),
+        _ => older.orders(std::os::unix::process::parent_id() as i32).unwrap_or_else(|| orders::load(&config.state_dir)),
     };
     // From now on clients wait for an answer, and no other mosixd starts.
     let control = control::bind(&config.control_socket)?;
@@ -188,7 +182,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
                 break;
             }
             () = daemon.membership.left.notified() => {
-                Orders::forget(&daemon.node.config.state_dir);
+                orders::forget(&daemon.node.config.state_dir);
                 link::retire_all(&link).await;
                 // Whoever asked for it is still being answered.
                 tokio::time::sleep(LAST_ANSWERS).await;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mosix_link::peer::{Notice, Opening};
 use mosix_policy::NodeId;
+use mosix_scheduler::{Node, Scheduler, pace};
 use mosix_wire::cluster::{self, ClusterError, MEMBERS, Members, SignedMembers};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
@@ -23,9 +24,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use crate::node::Node;
-use crate::pace;
-use crate::scheduler::Scheduler;
+use crate::shims::Shims;
 
 /// Between two looks at the file.
 const LOOK: Duration = Duration::from_secs(1);
@@ -42,6 +41,7 @@ const MAX_ANSWER_BYTES: usize = 4 << 20;
 pub(crate) struct Membership {
     node: Rc<Node>,
     scheduler: Rc<Scheduler>,
+    shims: Rc<Shims>,
     /// The list on the disk is a new one.
     written: Notify,
     /// It holds for this daemon now.
@@ -52,9 +52,9 @@ pub(crate) struct Membership {
 
 impl Membership {
     /// As loaded at the start.
-    pub(crate) fn new(scheduler: &Rc<Scheduler>) -> Self {
+    pub(crate) fn new(scheduler: &Rc<Scheduler>, shims: &Rc<Shims>) -> Self {
         let (node, scheduler) = (scheduler.node.clone(), scheduler.clone());
-        Self { node, scheduler, written: Notify::new(), applied: Notify::new(), left: Notify::new() }
+        Self { node, scheduler, shims: shims.clone(), written: Notify::new(), applied: Notify::new(), left: Notify::new() }
     }
 
     /// Somebody has written a new list.
@@ -102,7 +102,7 @@ fn apply(own: &Membership) {
         tracing::info!(name = member.name, address = %member.address, "is a new member");
     }
     own.node.identity.roster().replace(new);
-    own.scheduler.shims.tell_of_members();
+    own.shims.tell_of_members();
     own.applied.notify_one();
     own.scheduler.wake();
 }

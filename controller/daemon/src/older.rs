@@ -6,13 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_scheduler::{Orders, pace};
 use mosix_wire::control::{MAX_LINE_BYTES, ProcessRow, Reply, Request};
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
-
-use crate::orders::Orders;
-use crate::pace;
 
 /// Between two looks whether one still has processes.
 const LOOK: Duration = Duration::from_secs(1);

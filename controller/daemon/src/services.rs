@@ -8,6 +8,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result, bail};
 use mosix_link::local::Introduction;
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening};
+use mosix_scheduler::{balance, gossip, measure, speed, trips, writes};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
 use tokio::io::AsyncWriteExt;
@@ -16,7 +17,6 @@ use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::daemon::Daemon;
 use crate::page::Page;
-use crate::scheduler::{balance, gossip, measure, speed, trips, writes};
 use crate::{checkpoints, http, membership, metrics, pairs, rules};
 
 /// Begins with all of it.

@@ -4,20 +4,24 @@
 //! have moved ([`sessions`]), one for each guest, and perhaps older ones that are being emptied. [`crate::link`] connects with them and enters here what they tell.
 
 mod sessions;
+mod table;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::rc::Rc;
 
 use mosix_link::local::{Guest, Hello, MoveError, Process, ToShim};
 use mosix_policy::{NodeId, Request};
+use mosix_scheduler::migrator::{GuestFigures, Migration};
+use mosix_scheduler::{Departure, Migrator, Node, Reservation, process};
 use mosix_wire::checkpoint::Checkpoint;
 use mosix_wire::control::{Check, Moved};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::node::Node;
-use crate::process;
+use self::table::Table;
+use crate::older::OldDaemons;
 
 /// One shim, as long as the connection lasts.
 pub(crate) struct Shim {
@@ -27,10 +31,10 @@ pub(crate) struct Shim {
     pub(crate) ready: watch::Sender<bool>,
     /// It is for a session, and about to end.
     is_leaving: Cell<bool>,
-    /// Policy keys of what it is moving away.
-    pub(crate) departing: RefCell<BTreeSet<u64>>,
+    /// What it is moving away, by policy key.
+    pub(crate) departing: RefCell<BTreeMap<u64, Departure>>,
     /// Guests that it may take, by the number of their home and that of the request.
-    pub(crate) expected: RefCell<BTreeSet<(u32, u64)>>,
+    pub(crate) expected: RefCell<BTreeMap<(u32, u64), Reservation>>,
 }
 
 impl Shim {
@@ -57,22 +61,8 @@ impl Shim {
     }
 }
 
-/// Something that a shim has.
-pub(crate) struct Carried<T> {
-    state: T,
-    shim: Rc<Shim>,
-}
-
-impl<T> std::ops::Deref for Carried<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.state
-    }
-}
-
 /// A request that has not been answered.
-struct Migration {
+struct PendingMove {
     pid: i32,
     progress: Option<mpsc::UnboundedSender<String>>,
     reply: oneshot::Sender<Result<Moved, MoveError>>,
@@ -96,10 +86,11 @@ pub(crate) struct Others {
 /// All that the shims carry.
 pub(crate) struct Shims {
     node: Rc<Node>,
+    older: Rc<OldDaemons>,
     all: RefCell<Vec<Rc<Shim>>>,
-    processes: RefCell<BTreeMap<i32, Carried<Process>>>,
-    guests: RefCell<BTreeMap<u64, Carried<Guest>>>,
-    migrations: RefCell<BTreeMap<u64, Migration>>,
+    processes: RefCell<Table<i32, Process>>,
+    guests: RefCell<Table<u64, Guest>>,
+    migrations: RefCell<BTreeMap<u64, PendingMove>>,
     examinations: RefCell<BTreeMap<u64, Question<Vec<Check>>>>,
     checkpoints: RefCell<BTreeMap<u64, Question<Result<Checkpoint, String>>>>,
     session_starts: RefCell<BTreeMap<u64, Question<Option<Rc<Shim>>>>>,
@@ -111,17 +102,58 @@ pub(crate) struct Shims {
     pub(crate) is_stopping: Cell<bool>,
 }
 
-/// Memory that a guest has, or was announced with.
-pub(crate) fn memory_of(guest: &Guest) -> u64 {
-    guest.outer_pid.and_then(process::resident_bytes).unwrap_or(0).max(guest.memory_bytes)
+impl Migrator for Shims {
+    fn migrate(&self, migration: Migration) -> Pin<Box<dyn Future<Output = Result<Moved, MoveError>> + '_>> {
+        let Migration { pid, target, request, work_s, lag_s, progress } = migration;
+        Box::pin(async move {
+            let Some(shim) = self.carrier(pid).await else {
+                return Err(MoveError::failed("mosix-shim, which moves processes, is just being started: try again in a moment"));
+            };
+            let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
+            self.migrations.borrow_mut().insert(id, PendingMove { pid, progress, reply, shim: shim.clone() });
+            shim.tell(ToShim::Migrate { id, pid, target, request, work_s, lag_s });
+            answer
+                .await
+                .unwrap_or_else(|_| Err(MoveError::gone("mosix-shim, which was moving it, has ended. If it had left already, it is lost")))
+        })
+    }
+
+    fn request_hop(&self, group: u64, part: Option<u64>, target: NodeId, request: Request) -> bool {
+        let order = match part {
+            Some(key) => ToShim::WishPart { group, key, target, request },
+            None => ToShim::Wish { group, target, request },
+        };
+        self.tell_shim_of(group, order)
+    }
+
+    fn report(&self, group: u64, GuestFigures { work_s, rss_bytes, lag_s }: GuestFigures) {
+        self.tell_shim_of(group, ToShim::Figures { group, work_s, rss_bytes, lag_s });
+    }
+
+    fn processes(&self) -> Ref<'_, BTreeMap<i32, Process>> {
+        Ref::map(self.processes.borrow(), Table::states)
+    }
+
+    fn guests(&self) -> Ref<'_, BTreeMap<u64, Guest>> {
+        Ref::map(self.guests.borrow(), Table::states)
+    }
+
+    fn away(&self) -> usize {
+        self.processes().values().filter(|process| process.node != self.node.id()).count() + self.older.away(self.node.identity.name())
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
+    }
 }
 
 /// What they carry.
 impl Shims {
     /// None yet.
-    pub(crate) fn new(node: Rc<Node>) -> Self {
+    pub(crate) fn new(node: Rc<Node>, older: Rc<OldDaemons>) -> Self {
         Self {
             node,
+            older,
             all: RefCell::default(),
             processes: RefCell::default(),
             guests: RefCell::default(),
@@ -134,21 +166,6 @@ impl Shims {
             last_id: Cell::default(),
             is_stopping: Cell::default(),
         }
-    }
-
-    /// Processes of this home that have stubs, or are just being moved, by pid.
-    pub(crate) fn processes(&self) -> Ref<'_, BTreeMap<i32, Carried<Process>>> {
-        self.processes.borrow()
-    }
-
-    /// Groups that this node runs, or shall run.
-    pub(crate) fn guests(&self) -> Ref<'_, BTreeMap<u64, Carried<Guest>>> {
-        self.guests.borrow()
-    }
-
-    /// They stand for processes that are away.
-    pub(crate) fn stubs(&self) -> BTreeSet<i32> {
-        self.processes().iter().filter(|(_, process)| process.has_left(self.node.id())).map(|(pid, _)| *pid).collect()
     }
 
     /// Owner of a process of this home.
@@ -192,26 +209,6 @@ impl Shims {
         u64::from(std::process::id()) << 32 | self.last_id.get()
     }
 
-    /// Has a process of this home moved; resolves when it runs there, or stays. It has done `work_s` here, and lags behind its fair share by `lag_s`.
-    pub(crate) async fn migrate(
-        &self,
-        pid: i32,
-        target: NodeId,
-        request: Request,
-        (work_s, lag_s): (f64, f64),
-        progress: Option<mpsc::UnboundedSender<String>>,
-    ) -> Result<Moved, MoveError> {
-        let Some(shim) = self.carrier(pid).await else {
-            return Err(MoveError::failed("mosix-shim, which moves processes, is just being started: try again in a moment"));
-        };
-        let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
-        self.migrations.borrow_mut().insert(id, Migration { pid, progress, reply, shim: shim.clone() });
-        shim.tell(ToShim::Migrate { id, pid, target, request, work_s, lag_s });
-        answer
-            .await
-            .unwrap_or_else(|_| Err(MoveError::gone("mosix-shim, which was moving it, has ended. If it had left already, it is lost")))
-    }
-
     /// Has a process of this home saved in a new folder.
     ///
     /// # Errors
@@ -235,26 +232,14 @@ impl Shims {
         answer.await.unwrap_or_default()
     }
 
-    /// Has a guest moved by its home. False if it is not here.
-    pub(crate) fn wish(&self, group: u64, target: NodeId, request: Request) -> bool {
-        self.guests().get(&group).map(|guest| guest.shim.tell(ToShim::Wish { group, target, request })).is_some()
-    }
-
-    /// The same for one process of it.
-    pub(crate) fn wish_part(&self, group: u64, key: u64, target: NodeId, request: Request) -> bool {
-        self.guests().get(&group).map(|guest| guest.shim.tell(ToShim::WishPart { group, key, target, request })).is_some()
-    }
-
     /// Has its home take a guest back.
     pub(crate) fn evict(&self, group: u64, why: &str) {
-        if let Some(guest) = self.guests().get(&group) {
-            guest.shim.tell(ToShim::Evict { group: Some(group), why: why.to_owned() });
-        }
+        self.tell_shim_of(group, ToShim::Evict { group: Some(group), why: why.to_owned() });
     }
 
-    /// Tells a home what was measured of its guest.
-    pub(crate) fn tell_figures(&self, group: u64, guest: &Carried<Guest>, (work_s, rss_bytes, lag_s): (f64, u64, f64)) {
-        guest.shim.tell(ToShim::Figures { group, work_s, rss_bytes, lag_s });
+    /// Sends an order to the shim of a guest. Returns false if the guest is not here.
+    fn tell_shim_of(&self, group: u64, order: ToShim) -> bool {
+        self.guests.borrow().shim(&group).map(|shim| shim.tell(order)).is_some()
     }
 
     /// The list of members has changed.
@@ -278,7 +263,7 @@ impl Shims {
         self.examinations.borrow_mut().retain(|_, (_, asked)| !Rc::ptr_eq(asked, shim));
         self.session_starts.borrow_mut().retain(|_, (_, asked)| !Rc::ptr_eq(asked, shim));
         self.checkpoints.borrow_mut().retain(|_, (_, asked)| !Rc::ptr_eq(asked, shim));
-        (take_of(shim, &mut self.processes.borrow_mut()), take_of(shim, &mut self.guests.borrow_mut()))
+        (self.processes.borrow_mut().remove_all(shim), self.guests.borrow_mut().remove_all(shim))
     }
 
     /// A process of this home as it is now; `None`: it has no stub and is not being moved. True if it is elsewhere than before.
@@ -286,9 +271,9 @@ impl Shims {
         let place = |process: &Process| (process.node, process.is_stub);
         let (now, mut processes) = (state.as_ref().map(place), self.processes.borrow_mut());
         let before = match state {
-            Some(state) => processes.insert(pid, Carried { state, shim: shim.clone() }),
+            Some(state) => processes.insert(pid, state, shim),
             // Another one has it by now, or one with the same number.
-            None if processes.get(&pid).is_some_and(|known| !Rc::ptr_eq(&known.shim, shim)) => return false,
+            None if processes.of_other(&pid, shim).is_some() => return false,
             None => processes.remove(&pid),
         };
         before.map(|before| place(&before)) != now
@@ -298,11 +283,11 @@ impl Shims {
     pub(crate) fn enter_guest(&self, shim: &Rc<Shim>, group: u64, state: Option<Guest>) -> bool {
         let mut guests = self.guests.borrow_mut();
         // One that has just left may be back, in another shim.
-        let other = guests.get(&group).filter(|known| !Rc::ptr_eq(&known.shim, shim)).map(|known| known.since);
+        let other = guests.of_other(&group, shim).map(|known| known.since);
         match state {
             Some(state) if other.is_some_and(|since| since > state.since) => false,
             Some(state) => {
-                guests.insert(group, Carried { state, shim: shim.clone() });
+                guests.insert(group, state, shim);
                 false
             }
             None if other.is_some() => false,
@@ -341,12 +326,4 @@ impl Shims {
             let _ = asked.send(result);
         }
     }
-}
-
-/// Takes out what this shim has.
-fn take_of<K: Ord + Copy, T>(shim: &Rc<Shim>, all: &mut BTreeMap<K, Carried<T>>) -> BTreeMap<K, T> {
-    let (own, others) = std::mem::take(all).into_iter().partition(|(_, carried)| Rc::ptr_eq(&carried.shim, shim));
-    *all = others;
-    let own: BTreeMap<K, Carried<T>> = own;
-    own.into_iter().map(|(key, carried)| (key, carried.state)).collect()
 }

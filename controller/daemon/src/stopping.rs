@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use mosix_scheduler::Migrator as _;
+use mosix_scheduler::migrator::memory_of;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::daemon::Daemon;
 use crate::link::Link;
-use crate::shims::memory_of;
 use crate::{link, service};
 
 /// For those who end with the shims, and for these themselves.
@@ -73,7 +74,7 @@ pub(crate) async fn stop(link: &Link, daemon: &Daemon, what: Stop, stops: &mut S
     let sizes: Vec<u64> = {
         let guests = daemon.shims.guests();
         let foreign = guests.values().filter(|guest| guest.home != daemon.node.identity.name());
-        foreign.map(|guest| memory_of(guest)).collect()
+        foreign.map(memory_of).collect()
     };
     let for_guests = patience(sizes.iter().map(|bytes| daemon.scheduler.whole_move_s(*bytes)).sum(), least);
     service::extend_timeout(for_guests + LAST_WORDS + SLACK);

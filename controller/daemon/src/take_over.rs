@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request};
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 
 /// For the older one, which waits for moves to end.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -10,9 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mosix_ptrace::waits::repeat_waits;
+use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
+use rustix::io::Errno;
 
 use crate::swrk::{CriuError, Reply, Stage};
 use crate::{Criu, DumpOptions, DumpRequest};
+
+/// Extended attribute of a freezer's folder: see [`Freezer::set_committed`].
+const COMMITTED: &str = "user.mosix.committed";
 
 /// One cgroup-v2 folder used as a freezer.
 #[derive(Debug, Clone)]
@@ -72,6 +77,33 @@ impl Freezer {
         match self.write("0") {
             Err(error) if is_gone(&error) => Ok(()),
             result => result.map_err(|error| self.unwritten("0", &error)),
+        }
+    }
+
+    /// Records whether a copy of the frozen processes may be running elsewhere. The mark is an attribute of the cgroup: it survives a crash of
+    /// the caller, needs no disk space, and disappears with the freezer.
+    ///
+    /// # Errors
+    /// From the kernel; the mark is unchanged.
+    pub fn set_committed(&self, is_committed: bool) -> io::Result<()> {
+        if is_committed {
+            return Ok(setxattr(&self.dir, COMMITTED, b"1", XattrFlags::empty())?);
+        }
+        match removexattr(&self.dir, COMMITTED) {
+            Err(Errno::NODATA | Errno::NOENT) => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
+    /// Reads the mark of [`Self::set_committed`].
+    ///
+    /// # Errors
+    /// From the kernel: the processes must then stay frozen.
+    pub fn is_committed(&self) -> io::Result<bool> {
+        match getxattr(&self.dir, COMMITTED, &mut [0_u8; 1]) {
+            Ok(_) => Ok(true),
+            Err(Errno::NODATA | Errno::NOENT) => Ok(false),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -249,6 +281,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let gone = Freezer::known(dir.path().join("gone"));
         gone.thaw().unwrap();
+        gone.set_committed(false).unwrap();
+        assert!(gone.set_committed(true).is_err() && !gone.is_committed().unwrap());
         assert!(gone.freeze().unwrap_err().to_string().contains("cannot write 1 to"));
         assert!(is_gone(&io::Error::from_raw_os_error(libc::ENODEV)) && !is_gone(&io::Error::from_raw_os_error(libc::EACCES)));
     }

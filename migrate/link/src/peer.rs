@@ -14,7 +14,7 @@
 //!   between home and the guest: the agent's own messages, in both directions, wrapped in `Agent`. If the stream is lost before the commit,
 //!   the move is aborted. If it is lost later, the holder kills the guest, since a guest must not do anything that its home does not see.
 //! * *Body stream* (`Opening::Body`): the node that holds the body connects to the target. Only the source named in the offer may do so.
-//!   The `transfer` module of the shim describes the format. If the stream is lost, the move is aborted.
+//!   `mosix-transfer` describes the format. If the stream is lost, the move is aborted.
 //! * *Tunnel* (`Opening::Tunnel`): if the group has sockets, home connects to the node that is to hold it. Network frames follow
 //!   ([`mosix_network`]). Home reconnects after a loss. The tunnel carries nothing while the group is frozen.
 //! * *Direct connection* (`Opening::Direct`): the holder of a guest connects to a third node, so that packets need not go through home. The
@@ -25,11 +25,11 @@
 //! * *Peer channel* (`Opening::Bridge`): a guest writes to a pipe or Unix socket that another guest reads. On home's order (`Join`), the
 //!   writer's holder connects to the reader's holder. That answers `true`, and [`OnBridge`] messages follow. The reader gets none of the
 //!   data before home has informed its holder, too (`Open`). Either end may close the stream at any time; undelivered and later data then
-//!   goes through home (`host/peer_channel.rs` in the shim).
+//!   goes through home (`peer_channel.rs` of `mosix-host`).
 //! * *Split stream* (`Opening::Part`): one process of a group, with its descendants, is to become a group of its own. Home connects to the
 //!   holder, which answers `Part`. Then the stream is the group stream of the new group, which that node holds and home moves. After the
 //!   new group has left, events that concern the rest of the old group use the old group's stream: `PartEnded`, `PartSignal`
-//!   (`host/split.rs` and `home/deputy/split.rs` in the shim).
+//!   (`split.rs` of `mosix-host` and of `mosix-home`).
 //! * *Outcome query* (`Opening::NeverRan`): if a group stream breaks between commit and answer, home connects again and asks whether the
 //!   copy was dropped before it ran. The answer is `true`; otherwise the stream is closed.
 //! * *File stream* (`Opening::Files`): if a guest has files that stay at home, the node that holds it, or is to hold it, connects to home.

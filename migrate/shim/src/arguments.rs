@@ -4,9 +4,6 @@ use std::path::PathBuf;
 
 use clap::Parser;
 
-/// The running program, for when the shim starts itself. After an upgrade the path from which it was started has another one, or none.
-pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
-
 /// Carries the processes that mosixd moves. Started by mosixd, and outlives it.
 #[derive(Parser)]
 #[command(

@@ -7,6 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_home::Spent;
+use mosix_host::{Event, Host, evict_all};
 use mosix_link::local::{FromShim, Guest, Hello, Process, Receiver, ToShim, send, shim_dir};
 use mosix_ptrace::procfs::innermost_pid;
 use tokio::net::unix::OwnedWriteHalf;
@@ -15,8 +17,6 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
-use crate::home::{self, Spent};
-use crate::host::{Event, Host, evict_all};
 use crate::shutdown::Command;
 use crate::{examine, launch};
 
@@ -146,7 +146,7 @@ fn obey(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender<Command
     match order {
         ToShim::Hello { .. } => tracing::debug!("mosixd introduces itself again"),
         ToShim::Migrate { id, pid, target, request, work_s, lag_s } => {
-            let order = home::Wanted { pid, target, request, spent: Spent { work_s, lag_s } };
+            let order = mosix_home::Wanted { pid, target, request, spent: Spent { work_s, lag_s } };
             let (host, needed) = (host.clone(), host.node.needed.clone());
             spawn_local(async move {
                 let _needed = needed;
@@ -157,7 +157,7 @@ fn obey(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender<Command
             let (host, needed) = (host.clone(), host.node.needed.clone());
             spawn_local(async move {
                 let _needed = needed;
-                let result = home::checkpoint::save(&host.home, pid, &dir, request).await.map_err(|error| format!("{error:#}"));
+                let result = mosix_home::checkpoint::save(&host.home, pid, &dir, request).await.map_err(|error| format!("{error:#}"));
                 host.node.scheduler.tell(FromShim::Saved { id, result });
             });
         }
@@ -205,9 +205,9 @@ fn tell_guest(host: &Host, group: u64, event: Event) -> bool {
 }
 
 /// Moves a process of this home, and tells `mosixd` how that goes.
-async fn migrate(host: Rc<Host>, id: u64, order: home::Wanted) {
+async fn migrate(host: Rc<Host>, id: u64, order: mosix_home::Wanted) {
     let (progress, mut stages) = mpsc::unbounded_channel();
-    let moving = home::move_process(&host.home, order, Some(progress));
+    let moving = mosix_home::move_process(&host.home, order, Some(progress));
     tokio::pin!(moving);
     let result = loop {
         tokio::select! {

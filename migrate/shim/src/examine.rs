@@ -1,12 +1,12 @@
 //! What can be moved here, and how well: the shim's part of `mosixctl doctor`.
 
+use mosix_node::Node;
+use mosix_node::sys::memory_bytes;
+use mosix_transfer::{Precopy, room};
 use mosix_wire::control::{Check, Health, MemoryMode};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
-use crate::node::Node;
-use crate::sys::memory_bytes;
-use crate::transfer::{Precopy, room};
-use crate::{home, network_shim};
+use crate::network_shim;
 
 /// Looks at everything.
 pub(crate) async fn examine(node: &Node) -> Vec<Check> {
@@ -27,7 +27,7 @@ fn criu(node: &Node) -> Check {
 }
 
 fn precopy(node: &Node) -> Check {
-    match node.chain() {
+    match node.precopy() {
         Ok(Precopy::Patched { .. }) => {
             check("pre-copy", Health::Good, "memory is copied while the process runs; it stands still only for the rest")
         }
@@ -53,7 +53,7 @@ fn state_dir(node: &Node) -> Check {
     let dir = &node.config.state_dir;
     let is_memory = statfs(dir).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
     // All memory of a process goes through it.
-    let way = node.chain().map_or(MemoryMode::Images, |chain| chain.way());
+    let way = node.precopy().map_or(MemoryMode::Images, |precopy| precopy.memory_mode());
     let (free_bytes, total_bytes) = (room::usable_bytes(dir), memory_bytes("MemTotal"));
     if is_memory && room::of_memory(way, total_bytes / 2) > free_bytes {
         let most = free_bytes >> 20;
@@ -67,7 +67,7 @@ fn state_dir(node: &Node) -> Check {
 
 /// Tries it: the programs are loaded, and gone again unless somebody needs them.
 async fn sockets(node: &Node) -> Check {
-    match home::steering(node).await {
+    match mosix_home::steering(node).await {
         Ok(_) => check(
             "sockets",
             Health::Good,

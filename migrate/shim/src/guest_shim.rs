@@ -8,7 +8,7 @@
 //! ```
 //!
 //! So no data of a guest passes the node's shim, which may crash and be replaced. What another process needs to pass connections is in the file system
-//! ([`crate::routes`]). Guests that are offered by nodes of an older version are in the node's shim, and those that have come home in that of their session
+//! ([`mosix_node::routes`]). Guests that are offered by nodes of an older version are in the node's shim, and those that have come home in that of their session
 //! ([`crate::session_shim`]), which is started ([`crate::launch`]) and reached in the same way.
 
 use std::net::TcpStream as StdTcpStream;
@@ -17,20 +17,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_config::Config;
+use mosix_home::Home;
+use mosix_host::{Host, evict_all};
 use mosix_link::local::{Hello, guests_dir};
+use mosix_node::Node;
+use mosix_node::routes::{self, Routes};
 use mosix_wire::cluster::Identity;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
-use crate::commit_log::CommitLog;
 use crate::control::Control;
-use crate::home::Home;
-use crate::host::{Host, evict_all};
 use crate::launch::{Inherited, LISTENS, Start};
-use crate::node::Node;
-use crate::routes::{self, Routes};
 use crate::{members, port, recover, shutdown};
 
 /// Between two looks whether what is left of a guest has gone, too.
@@ -42,12 +41,12 @@ const EVICT_AGAIN: Duration = Duration::from_secs(1);
 
 /// Carries a guest until it has ended or moved on, or was not taken.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited) -> Result<()> {
-    let Inherited { start: Start { edition, chain, .. }, parent, output } = inherited;
+    let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
     let offer = StdTcpStream::from(output);
     offer.set_nonblocking(true)?;
     let (offer, mut parent) = (TcpStream::from_std(offer)?, UnixStream::from_std(parent)?);
     let (routes, passed) = Routes::bind(guests_dir(&config.state_dir))?;
-    let mut node = Node::new((config, edition.clone()), identity, CommitLog::none()?, Vec::new(), chain)?;
+    let mut node = Node::new((config, edition.clone()), identity, Vec::new(), precopy)?;
     node.routes = Some(routes);
     let node = Rc::new(node);
     let host = Rc::new(Host::new(Rc::new(Home::new(&node))));

@@ -7,17 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mosix_engine::commit::MigrationId;
+use mosix_host::Host;
+use mosix_node::Node;
+use mosix_node::predecessors::{Predecessor, find, folder};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::spawn_local;
-
-use crate::home;
-use crate::host::Host;
-use crate::node::Node;
-use crate::predecessors::{Predecessor, find, folder};
 
 /// Between two looks whether a predecessor still lives.
 const LOOK: Duration = Duration::from_secs(1);
@@ -83,7 +81,7 @@ async fn receive(host: Rc<Host>, files: UnixListener) {
         let host = host.clone();
         spawn_local(async move {
             let result = match frame::read_frame::<Wanted>(&mut stream, MAX_WANTED_BYTES).await {
-                Ok(Wanted { stamp, peer }) => home::serve_files(&host.home, stamp, peer, Box::new(stream)).await,
+                Ok(Wanted { stamp, peer }) => mosix_home::serve_files(&host.home, stamp, peer, Box::new(stream)).await,
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = result {

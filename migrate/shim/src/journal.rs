@@ -70,7 +70,7 @@ fn priority(level: Level) -> u8 {
     }
 }
 
-/// ID of the move that a line is about: it begins with the span of [`crate::transfer::span`] then.
+/// ID of the move that a line is about: it begins with the span of [`mosix_transfer::span`] then.
 fn move_id(line: &[u8]) -> Option<&str> {
     let id = line.strip_prefix(b"move{id=")?.split(|byte| *byte == b'}').next()?;
     str::from_utf8(id).ok().filter(|id| !id.contains(char::is_control))
@@ -123,7 +123,7 @@ mod tests {
         let log = tracing_subscriber::fmt().with_ansi(false).without_time().with_level(false).with_writer(move || writer.clone());
         tracing::subscriber::with_default(log.finish(), || {
             let id = MigrationId { group: 0x5a, epoch: 2 };
-            crate::transfer::span(id).in_scope(|| tracing::info!(pid = 4711, "has come"));
+            mosix_transfer::span(id).in_scope(|| tracing::info!(pid = 4711, "has come"));
             tracing::info!("move{{id=1}} is no move");
         });
         let lines = lines.0.lock().unwrap();

@@ -11,18 +11,18 @@ use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 
 use anyhow::{Context, Result};
+use mosix_host::MAX_GUESTS;
 use mosix_link::local::{Edition, FromShim, guests_dir, sessions_dir};
+use mosix_node::{Node, routes, sys};
+use mosix_transfer::Precopy;
+use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Member;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::{spawn_blocking, spawn_local};
 
-use crate::arguments::OWN_PROGRAM;
-use crate::host::MAX_GUESTS;
-use crate::node::Node;
-use crate::transfer::Precopy;
-use crate::{recover, routes, sys};
+use crate::recover;
 
 /// Of the process.
 const NAME: &CStr = c"mosix-shim";
@@ -38,7 +38,7 @@ pub(crate) struct Start {
     /// With the configuration's text.
     pub(crate) edition: Edition,
     /// How memory is copied before the freeze; else why all of it has to be in the images.
-    pub(crate) chain: Result<Precopy, String>,
+    pub(crate) precopy: Result<Precopy, String>,
 }
 
 /// What a shim has from the node's, which has started it.
@@ -127,7 +127,7 @@ async fn spawn(node: &Rc<Node>, arguments: &[&str], output: Stdio) -> Result<Opt
     drop(command);
     let pid = child.id() as i32;
     spawn_local(watch(node.clone(), pid, Some(child)));
-    let start = Start { file: node.config.file.clone(), edition: node.edition.clone(), chain: node.chain() };
+    let start = Start { file: node.config.file.clone(), edition: node.edition.clone(), precopy: node.precopy() };
     let mut parent = UnixStream::from_std(ours)?;
     // Whether it has ended shows below.
     let _ = parent.write_all(&serde_json::to_vec(&start)?).await;

@@ -3,59 +3,31 @@
 //!
 //! One thread runs everything that waits ([`tokio`], current-thread); blocking work (CRIU, ptrace) goes to helper threads.
 //!
-//! | module | what |
+//! The work is done by libraries: [`mosix_home`] for processes of this home that are away, [`mosix_host`] for guests, and [`mosix_node`] for what both share. This crate
+//! has the process around them:
+//!
+//! | module | duty |
 //! |---|---|
-//! | [`node`] | what all tasks share |
-//! | [`home`] | processes of this home that are elsewhere: the deputy |
-//! | [`host`] | processes of other homes that are here: the guest |
-//! | [`transfer`] | a body on its way |
-//! | [`attributes`] | nice values, limits and the like, of processes that are away |
-//! | [`stubs`] | what remains where a process was |
-//! | [`guest_shim`], [`session_shim`], [`network_shim`], [`launch`] | a shim for each guest of another home and each login session of this one, and one for network connections |
-//! | [`port`], [`streams`], [`trust`] | streams from and to other nodes |
-//! | [`same_files`], [`trees`] | what another node has of a process's files, and what home must serve |
-//! | [`control`], [`scheduler`] | `mosixd`: its orders, and what it is asked and told |
-//! | [`predecessors`], [`handover`], [`shutdown`] | replacement by a newer shim; the end |
-//! | [`recover`], [`commit_log`] | after a crash |
+//! | [`guest_shim`], [`session_shim`], [`network_shim`], [`launch`] | one shim per guest, one per login session, and one for network connections |
+//! | [`port`], [`members`] | connections from other nodes |
+//! | [`control`], [`examine`] | orders of `mosixd` |
+//! | [`handover`], [`shutdown`] | replacement by a newer shim; shutdown |
+//! | [`recover`] | clean-up after a crash |
+//! | [`journal`] | logging under systemd |
 
-mod agent;
 mod arguments;
-mod attributes;
-mod cgroups;
-mod clock;
-mod commit_log;
 mod control;
-mod cpu;
-mod deferred_drop;
 mod examine;
 mod guest_shim;
 mod handover;
-mod home;
-mod host;
 mod journal;
 mod launch;
 mod members;
 mod network_shim;
-mod node;
 mod port;
-mod predecessors;
 mod recover;
-mod reliable_pipe;
-mod routes;
-mod same_files;
-mod scheduler;
 mod session_shim;
-mod shortcut;
 mod shutdown;
-mod signal_queue;
-mod streams;
-mod stubs;
-mod sys;
-mod transfer;
-mod trees;
-mod trust;
-mod unread;
-mod watched;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -63,25 +35,24 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use arguments::Arguments;
 use clap::Parser;
+use control::Control;
+use journal::Journal;
+use launch::Inherited;
 use mosix_config::Config;
 use mosix_criu::{Criu, OLDEST};
+use mosix_home::Home;
+use mosix_host::Host;
 use mosix_link::local::{Edition, FromShim, Hello};
+use mosix_node::{Node, predecessors, routes, sys};
+use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Identity;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use shutdown::{Command, Signals, leave_control};
 use tokio::runtime::LocalOptions;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
-
-use arguments::{Arguments, OWN_PROGRAM};
-use commit_log::CommitLog;
-use control::Control;
-use home::Home;
-use host::Host;
-use journal::Journal;
-use launch::Inherited;
-use node::Node;
-use shutdown::{Command, Signals, leave_control};
 
 /// Most helper threads. Each write to a file has one: many may wait for a server that does not answer, and others must not wait for them.
 const MAX_THREADS: usize = 1024;
@@ -97,7 +68,7 @@ fn main() -> ExitCode {
     sys::keep_memory_small();
     let args = Arguments::parse();
     if let Some(pid) = args.take_userfaultfd {
-        return transfer::follow::helper(pid);
+        return mosix_transfer::follow::helper(pid);
     }
     match start(&args) {
         Ok(()) => ExitCode::SUCCESS,
@@ -122,8 +93,7 @@ fn start(args: &Arguments) -> Result<()> {
         std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
         return check_criu(&criu);
     }
-    // Users know one daemon.
-    let filter = config.log.replace("mosixd", "mosix_shim");
+    let filter = config.log_filter("mosix_shim", &["home", "host", "node", "transfer"]);
     let filter = tracing_subscriber::EnvFilter::try_new(&filter).with_context(|| format!("log = {:?}", config.log))?;
     // A log that cannot be written must not cost more than its lines: telling that would panic.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false);
@@ -177,20 +147,16 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     let mut held = predecessors::groups(&predecessors);
     held.extend(routes::groups(&config.state_dir));
     let is_alone = predecessors.is_empty() && !routes::has_sessions(&config.state_dir);
-    let (log, last) = CommitLog::open(&config.state_dir)?;
-    recover::run(&freezer_root, found, &last, &held, is_alone)?;
+    recover::run(&freezer_root, &config.state_dir, found, &held, is_alone)?;
     leave_unit(&freezer_root);
     if !is_alone {
         let freezer_root = freezer_root.clone();
         tokio::task::spawn_blocking(move || recover::end_forsaken(&freezer_root));
     }
-    if predecessors.is_empty() {
-        log.clear(|| recover::has_bodies(&freezer_root))?;
-    }
     let edition = Edition::of(Path::new(OWN_PROGRAM), &config.file).context("cannot read the program and the configuration")?;
     let criu = Criu::at(config.criu()?);
-    let chain = node::find_chain(&config, &criu);
-    let node = Rc::new(Node::new((config, edition.clone()), identity, log, predecessors, chain)?);
+    let precopy = mosix_node::find_precopy(&config, &criu);
+    let node = Rc::new(Node::new((config, edition.clone()), identity, predecessors, precopy)?);
     check_criu(&criu)?;
     launch::find(&node);
     let home = Rc::new(Home::new(&node));
@@ -206,9 +172,9 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     spawn_local(control.serve(host.clone()));
     spawn_local(handover::watch(node.clone()));
     spawn_local(members::watch(node.clone()));
-    spawn_local(node::find_chain_later(node.clone()));
+    spawn_local(mosix_node::find_precopy_later(node.clone()));
     spawn_local(leave_room(home.clone()));
-    spawn_local(home::settings::watch(home));
+    spawn_local(mosix_home::settings::watch(home));
     let mut signals = Signals::listen()?;
     tracing::info!(name = node.identity.name(), "carries processes");
     loop {
@@ -261,7 +227,7 @@ async fn until_forgotten(host: &Host) {
             return;
         }
         if is_retired {
-            host::evict_all(host, "a newer mosix-shim takes guests there from now on");
+            mosix_host::evict_all(host, "a newer mosix-shim takes guests there from now on");
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -279,7 +245,7 @@ async fn retire(host: &Rc<Host>, port: &mut Option<JoinHandle<()>>, control: &Pa
     // Nothing new from now on; what is under way comes to its end.
     node.closing.set(true);
     let started = Instant::now();
-    while home::is_moving(&host.home) || host::is_coming(host) {
+    while mosix_home::is_moving(&host.home) || mosix_host::is_coming(host) {
         if started.elapsed() > SETTLING {
             node.closing.set(false);
             bail!("a move is still under way: try again later");

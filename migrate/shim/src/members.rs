@@ -4,9 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 use std::time::Duration;
 
+use mosix_node::Node;
 use mosix_wire::cluster::{self, MEMBERS};
-
-use crate::node::Node;
 
 /// Between two looks at the file.
 const LOOK: Duration = Duration::from_secs(1);

@@ -1,6 +1,6 @@
 //! One shim steers the packets of all groups of this home that have sockets, and does nothing else: a crash of another one, also of that with the port, costs no connection.
 //!
-//! Deputies give it orders by a socket ([`crate::home::serve_network`]). The node's shim listens there, and starts this one when the first of them connects. If both live
+//! Deputies give it orders by a socket ([`mosix_home::serve_network`]). The node's shim listens there, and starts this one when the first of them connects. If both live
 //! the next deputies find it by the same socket; if the node's shim has been replaced, the new one starts another, and this one ends with its last group.
 
 use std::fs::{DirBuilder, File};
@@ -14,7 +14,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use mosix_config::Config;
+use mosix_home::Home;
+use mosix_host::Host;
 use mosix_link::local::{Hello, sessions_dir};
+use mosix_node::routes::{self, Routes};
+use mosix_node::{Node, predecessors, sys};
 use mosix_wire::cluster::Identity;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::{FlockOperation, flock};
@@ -23,14 +27,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
 
-use crate::commit_log::CommitLog;
 use crate::control::Control;
-use crate::home::{self, Home};
-use crate::host::Host;
 use crate::launch::{self, Inherited, LISTENS, Start};
-use crate::node::Node;
-use crate::routes::{self, Routes};
-use crate::{members, predecessors, shutdown, sys};
+use crate::{members, shutdown};
 
 /// After a start that failed.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -46,7 +45,7 @@ const IDLE: Duration = Duration::from_secs(3);
 pub(crate) fn offer(node: &Rc<Node>) -> Result<()> {
     let dir = sessions_dir(&node.config.state_dir);
     DirBuilder::new().recursive(true).mode(0o700).create(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    let path = home::network_socket(&node.config.state_dir);
+    let path = mosix_home::network_socket(&node.config.state_dir);
     // Of the one before, which keeps its connections.
     let _ = std::fs::remove_file(&path);
     let listener = StdUnixListener::bind(&path).with_context(|| format!("cannot make the socket {}", path.display()))?;
@@ -82,23 +81,23 @@ fn is_waited_for(listener: &File) -> bool {
 }
 
 /// What is known of trusted links where packets are steered; nothing if nobody steers.
-pub(crate) async fn lanes(node: &Node) -> Vec<home::Link> {
+pub(crate) async fn lanes(node: &Node) -> Vec<mosix_home::Link> {
     match Steers::begin(&node.config.state_dir) {
-        Ok(Steers { is_alone: false, .. }) => home::lanes(node).await.unwrap_or_default(),
+        Ok(Steers { is_alone: false, .. }) => mosix_home::lanes(node).await.unwrap_or_default(),
         _ => Vec::new(),
     }
 }
 
 /// Serves deputies until none needs it.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited) -> Result<()> {
-    let Inherited { start: Start { edition, chain, .. }, parent, output } = inherited;
+    let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
     let parent_pid = parent_id();
     let steers = Steers::begin(&config.state_dir)?;
     // By its name there `mosixd` finds it, and the node's shim what it leaves.
     let (routes, _nobody_calls) = Routes::bind(sessions_dir(&config.state_dir))?;
     let predecessors = predecessors::find(&config.state_dir);
     let is_alone = steers.is_alone && predecessors.is_empty();
-    let mut node = Node::new((config, edition.clone()), identity, CommitLog::none()?, predecessors, chain)?;
+    let mut node = Node::new((config, edition.clone()), identity, predecessors, precopy)?;
     (node.routes, node.steers_alone) = (Some(routes), is_alone);
     let node = Rc::new(node);
     let host = Rc::new(Host::new(Rc::new(Home::new(&node))));
@@ -109,7 +108,7 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     let path = control.path.clone();
     spawn_local(control.serve(host.clone()));
     spawn_local(members::watch(node.clone()));
-    let serving = home::serve_network(&host.home, listener(output)?);
+    let serving = mosix_home::serve_network(&host.home, listener(output)?);
     // Whoever started this process may have ended.
     let _ = UnixStream::from_std(parent)?.write_all(LISTENS).await;
     shutdown::until(&host, until_unneeded(&host, parent_pid, serving), orders, || node.is_retired.set(true)).await?;

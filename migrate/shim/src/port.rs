@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_guest::Tree;
+use mosix_host::Host;
 use mosix_link::keepalive;
 use mosix_link::local::{FromShim, Introduction};
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
 use mosix_link::subject::Subject;
+use mosix_node::{Node, routes, same_files, trees};
 use mosix_wire::join::Joining;
 use mosix_wire::tls::{Accepted, PeerName, Stream};
 use mosix_wire::{frame, subject};
@@ -22,9 +24,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_local;
 
-use crate::host::Host;
-use crate::node::Node;
-use crate::{handover, home, host, launch, routes, same_files, trees};
+use crate::{handover, launch};
 
 /// Handshakes under way at a time.
 const MAX_HANDSHAKES: usize = 64;
@@ -129,7 +129,7 @@ async fn accept_passed(host: &Rc<Host>, connection: OwnedFd, permit: OwnedSemaph
     drop(permit);
     match first {
         Introduction { id, opening: Opening::Bridge { home, to, number }, .. } => {
-            host::call(host, id, &home, to, number, Box::new(local)).await
+            mosix_host::call(host, id, &home, to, number, Box::new(local)).await
         }
         Introduction { opening, .. } => bail!("{opening:?} needs a connection between nodes"),
     }
@@ -197,33 +197,33 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             let (offer, trees) = trees::answer(&host.node, &mut stream, paths).await?;
             take(host, stream, peer, offer, trees).await
         }
-        Opening::Part(order) => host::split_off(host, stream, peer.name, order).await,
+        Opening::Part(order) => mosix_host::split_off(host, stream, peer.name, order).await,
         Opening::Direct { stamp, home, to } => {
-            host::direct::serve(host, stream, peer.name, home, stamp, to).await;
+            mosix_host::direct::serve(host, stream, peer.name, home, stamp, to).await;
             Ok(())
         }
-        Opening::Bridge { home, to, number } => host::call(host, peer.id, &home, to, number, Box::new(stream)).await,
-        Opening::Vouch { stamp, holder } => home::vouch(&host.node, stamp, holder, stream).await,
+        Opening::Bridge { home, to, number } => mosix_host::call(host, peer.id, &home, to, number, Box::new(stream)).await,
+        Opening::Vouch { stamp, holder } => mosix_home::vouch(&host.node, stamp, holder, stream).await,
         Opening::NeverRan { stamp } => {
             if host.never_ran.borrow().contains(&stamp) {
                 frame::write_frame(&mut stream, &true).await?;
             }
             Ok(stream.shutdown().await?)
         }
-        Opening::Settings { group } => host::settings::serve(host, stream, &peer.name, group).await,
-        Opening::OpenFiles { group, files } => host::open_files::serve(host, stream, &peer.name, group, files).await,
-        Opening::Processes { stamp } => host::show_processes(host, stream, &peer.name, stamp).await,
+        Opening::Settings { group } => mosix_host::settings::serve(host, stream, &peer.name, group).await,
+        Opening::OpenFiles { group, files } => mosix_host::open_files::serve(host, stream, &peer.name, group, files).await,
+        Opening::Processes { stamp } => mosix_host::show_processes(host, stream, &peer.name, stamp).await,
         Opening::Sees(files) => same_files::answer(stream, files, None).await,
         Opening::SeesFor { stamp, files } => {
             let agent = host.guests.borrow().get(&stamp.group).and_then(|guest| guest.info.borrow().agent_pid);
             same_files::answer(stream, files, agent).await
         }
-        Opening::Files { stamp } => match home::has(&host.home, stamp) {
-            true => home::serve_files(&host.home, stamp, peer.name, Box::new(stream)).await,
+        Opening::Files { stamp } => match mosix_home::has(&host.home, stamp) {
+            true => mosix_home::serve_files(&host.home, stamp, peer.name, Box::new(stream)).await,
             false => handover::serve_files(&host.node, stamp, peer.name, stream).await,
         },
-        Opening::Body { stamp } => host::receive_body(host, stamp, &peer, stream).await,
-        Opening::Tunnel { stamp } => host::connect_tunnel(host, stamp, &peer, stream).await,
+        Opening::Body { stamp } => mosix_host::receive_body(host, stamp, &peer, stream).await,
+        Opening::Tunnel { stamp } => mosix_host::connect_tunnel(host, stamp, &peer, stream).await,
         opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {
             pass_on(&host.node, stream, peer, opening).await
         }
@@ -235,7 +235,7 @@ async fn take(host: &Rc<Host>, stream: Stream, peer: PeerName, offer: Offer, tre
     if offer.request.home.0 != peer.id {
         bail!("{} offers a process of another home", peer.name);
     }
-    host::take(host, stream, peer.name, offer, trees).await
+    mosix_host::take(host, stream, peer.name, offer, trees).await
 }
 
 /// To `mosixd`. If that does not run the stream closes, as that of a node that is down.

@@ -1,4 +1,4 @@
-//! Recovery after a crash of a shim: frozen processes are thawed, or killed if the commit log says that their copies ran elsewhere.
+//! Recovery after a crash of a shim: frozen processes are thawed, or killed if their freezer is marked as committed, since their copies ran elsewhere.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mosix_criu::freezer::Freezer;
-use mosix_engine::commit::Record;
+use mosix_engine::commit::{MigrationId, Record};
+use mosix_node::cgroups::remove_when_empty;
+use mosix_node::stubs;
+use mosix_transfer::files;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-use crate::cgroups::remove_when_empty;
-use crate::commit_log::{CommitLog, LastRecords};
-use crate::stubs;
-use crate::transfer::files;
 
 /// How often, and after which time, what a killed shim has left is looked for.
 const LATE_LOOKS: u32 = 5;
@@ -29,8 +27,8 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// Call this before other shims are asked for their groups, and the commit log is read after that. What a living shim makes meanwhile is then either not in
-    /// here or known to be its own, and the log of one that has just died is complete.
+    /// Call this before other shims are asked for their groups. What a living shim creates meanwhile is then either not listed here or known to be
+    /// its own.
     ///
     /// # Errors
     /// A folder cannot be read or created.
@@ -49,13 +47,13 @@ impl Found {
 ///
 /// # Errors
 /// Images cannot be removed. A process that cannot be thawed is only logged.
-pub(crate) fn run(freezer_root: &Path, found: Found, last: &LastRecords, held: &BTreeSet<u64>, is_alone: bool) -> Result<()> {
+pub(crate) fn run(freezer_root: &Path, state_dir: &Path, found: Found, held: &BTreeSet<u64>, is_alone: bool) -> Result<()> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let is_held = |path: &PathBuf| group_of(&name(path)).is_some_and(|group| held.contains(&group));
     for dir in found.freezers.iter().filter(|dir| !is_held(dir)) {
         let name = name(dir);
         if name.starts_with(BODY) && group_of(&name).is_some() {
-            release(freezer_root, dir, is_committed(last, dir))?;
+            release(freezer_root, state_dir, dir)?;
         } else if name.starts_with(GUEST) {
             // Its agent ended with the old shim, and everything in the agent's pid namespace with it.
             freezers_of(dir).iter().for_each(Freezer::remove);
@@ -74,27 +72,15 @@ pub(crate) fn run(freezer_root: &Path, found: Found, last: &LastRecords, held: &
     Ok(())
 }
 
-/// A process of this home stands still for a move. Its shim may have died: then the commit log tells what becomes of it.
-pub(crate) fn has_bodies(freezer_root: &Path) -> bool {
-    let entries = std::fs::read_dir(freezer_root).into_iter().flatten().flatten();
-    entries
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(BODY))
-        .any(|entry| !Freezer::known(entry.path()).members().is_empty())
-}
-
 /// The shim that had these groups was killed. Bodies of this home that it has left frozen go on, unless their copies ran elsewhere. Agents of guests end by that, and
 /// everything in their pid namespaces with them; this waits for it, and removes freezers and images.
 pub(crate) fn clean_up(freezer_root: &Path, state_dir: &Path, groups: &BTreeSet<u64>) {
     // A CRIU or an agent that was just being started may still make them.
     for _ in 0..LATE_LOOKS {
-        let bodies = left_of(groups, freezer_root, BODY);
-        match CommitLog::open(state_dir) {
-            Ok((_, last)) => bodies.iter().for_each(|dir| {
-                if let Err(error) = release(freezer_root, dir, is_committed(&last, dir)) {
-                    tracing::error!("a process may stay frozen until the next start of mosix-shim: {error:#}");
-                }
-            }),
-            Err(error) => tracing::error!("{error:#}"),
+        for dir in left_of(groups, freezer_root, BODY) {
+            if let Err(error) = release(freezer_root, state_dir, &dir) {
+                tracing::error!("a process may stay frozen until the next start of mosix-shim: {error:#}");
+            }
         }
         left_of(groups, freezer_root, GUEST).iter().flat_map(|dir| freezers_of(dir)).for_each(|freezer| remove_when_empty(&freezer));
         left_of(groups, &state_dir.join("images"), "").iter().for_each(|dir| files::discard(dir));
@@ -136,10 +122,27 @@ pub(crate) fn left_of(groups: &BTreeSet<u64>, dir: &Path, beginning: &str) -> Ve
     entries.filter(|entry| is_left(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
 }
 
-/// The copy of a body in this freezer runs, or has run, elsewhere.
-fn is_committed(last: &LastRecords, freezer: &Path) -> bool {
-    let group = freezer.file_name().and_then(|name| group_of(&name.to_string_lossy()));
-    group.and_then(|group| last.get(&group)).is_some_and(|(_, record)| *record != Record::Aborted)
+/// Whether a shim of an earlier version has committed the move of a group. Those append their records to a log instead of marking the freezer,
+/// and keep running after an upgrade.
+fn is_committed_in_log(log: &str, group: u64) -> bool {
+    #[derive(serde::Deserialize)]
+    struct Line {
+        stamp: MigrationId,
+        record: Record,
+    }
+    // The record of an incomplete line never took effect.
+    let mut lines = log.lines().rev().filter_map(|line| serde_json::from_str::<Line>(line).ok());
+    lines.find(|line| line.stamp.group == group).is_some_and(|line| line.record != Record::Aborted)
+}
+
+/// Whether the copy of the body in this freezer runs, or has run, elsewhere.
+fn is_committed(state_dir: &Path, freezer: &Freezer) -> std::io::Result<bool> {
+    let log = match std::fs::read(state_dir.join("commit.log")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        log => log?,
+    };
+    let group = freezer.dir().file_name().and_then(|name| group_of(&name.to_string_lossy()));
+    Ok(freezer.is_committed()? || group.is_some_and(|group| is_committed_in_log(&String::from_utf8_lossy(&log), group)))
 }
 
 /// The freezer of a guest, after those of groups that were split off it.
@@ -153,8 +156,9 @@ fn group_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.split('-').nth(1)?, 16).ok()
 }
 
-fn release(root: &Path, dir: &Path, committed: bool) -> Result<()> {
+fn release(root: &Path, state_dir: &Path, dir: &Path) -> Result<()> {
     let freezer = Freezer::create(dir)?;
+    let committed = is_committed(state_dir, &freezer).with_context(|| format!("cannot tell whether {} was committed", dir.display()))?;
     for pid in freezer.members() {
         if stubs::is_forsaken(pid) {
             end_stub(pid);
@@ -174,4 +178,19 @@ fn release(root: &Path, dir: &Path, committed: bool) -> Result<()> {
     }
     freezer.remove();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_complete_record_of_an_older_shim_counts() {
+        let log = r#"
+{"stamp":{"group":1,"epoch":1},"record":"Committed"}
+{"stamp":{"group":2,"epoch":1},"record":"Committed"}
+{"stamp":{"group":1,"epoch":1},"record":"Aborted"}
+{"stamp":{"group":2,"epoch":1},"record":"Abo"#;
+        assert_eq!([1, 2, 3].map(|group| is_committed_in_log(log, group)), [false, true, false]);
+    }
 }

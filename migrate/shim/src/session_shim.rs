@@ -10,20 +10,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_config::Config;
+use mosix_home::Home;
+use mosix_host::Host;
 use mosix_link::local::{FromShim, Hello, sessions_dir};
+use mosix_node::Node;
+use mosix_node::routes::{self, Routes};
 use mosix_wire::cluster::Identity;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
-use crate::commit_log::CommitLog;
 use crate::control::Control;
-use crate::home::{self, Home};
-use crate::host::Host;
 use crate::launch::{Inherited, LISTENS, Start};
-use crate::node::{self, Node};
-use crate::routes::{self, Routes};
 use crate::{members, port, shutdown};
 
 /// Between two looks whether there are processes.
@@ -35,10 +34,9 @@ const IDLE: Duration = Duration::from_secs(60);
 
 /// Carries the processes of a session until the last of them has ended.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited, session: i32) -> Result<()> {
-    let Inherited { start: Start { edition, chain, .. }, parent, .. } = inherited;
+    let Inherited { start: Start { edition, precopy, .. }, parent, .. } = inherited;
     let (routes, passed) = Routes::bind(sessions_dir(&config.state_dir))?;
-    let (log, _) = CommitLog::open(&config.state_dir)?;
-    let mut node = Node::new((config, edition.clone()), identity, log, Vec::new(), chain)?;
+    let mut node = Node::new((config, edition.clone()), identity, Vec::new(), precopy)?;
     node.routes = Some(routes);
     let node = Rc::new(node);
     let home = Rc::new(Home::new(&node));
@@ -51,8 +49,8 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     spawn_local(control.serve(host.clone()));
     spawn_local(port::take_passed(host.clone(), passed));
     spawn_local(members::watch(node.clone()));
-    spawn_local(node::find_chain_later(node.clone()));
-    spawn_local(home::settings::watch(home));
+    spawn_local(mosix_node::find_precopy_later(node.clone()));
+    spawn_local(mosix_home::settings::watch(home));
     // Whoever started this process may have ended.
     let _ = UnixStream::from_std(parent)?.write_all(LISTENS).await;
     shutdown::until(&host, until_unneeded(&host), orders, || node.is_retired.set(true)).await?;

@@ -5,11 +5,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use mosix_host::{Host, evict_all};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-
-use crate::home;
-use crate::host::{Host, evict_all};
 
 /// Between two looks whether all have left.
 const LOOK: Duration = Duration::from_millis(50);
@@ -146,7 +144,7 @@ async fn clear_while(host: &Host, needed: impl Fn() -> bool) {
 async fn end_all(host: &Host, waited: Duration) {
     let deputies: Vec<_> = host.home.deputies.borrow().values().map(|deputy| deputy.events.clone()).collect();
     for events in deputies {
-        let _ = events.send(home::Event::Stop).await;
+        let _ = events.send(mosix_home::Event::Stop).await;
     }
     for guest in host.guests.borrow().values().filter(|guest| guest.is_foreign(host)) {
         let info = guest.info.borrow();

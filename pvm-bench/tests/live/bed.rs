@@ -85,7 +85,8 @@ impl Bed {
         // Tests that cut links wait for leases.
         let settings = ["timing.lease_ms=4000".to_owned()].into_iter().chain(settings);
         let config = settings.map(|item| item.parse().unwrap()).collect();
-        let cluster = Cluster::boot(&lab, &ClusterSpec { period_ms: 100, config, ..spec }, &StopFlag::default()).unwrap();
+        let log = format!("{},mosix_commit=debug", spec.log);
+        let cluster = Cluster::boot(&lab, &ClusterSpec { period_ms: 100, config, log, ..spec }, &StopFlag::default()).unwrap();
         Self { cluster, lab, dir, id }
     }
 
@@ -257,10 +258,10 @@ impl Bed {
         &self.id
     }
 
-    /// Lines in the commit log of `node1`.
+    /// Records of the commit protocol on `node1`, from its log. Each is logged just before it takes effect.
     pub(crate) fn commit_records(&self) -> Vec<String> {
-        let log = fs::read_to_string(self.state_dir(0).join("commit.log")).unwrap_or_default();
-        log.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
+        let log = fs::read(self.cluster.log(0).unwrap()).unwrap();
+        String::from_utf8_lossy(&log).lines().filter_map(|line| Some(line.split_once("commit record: ")?.1.to_owned())).collect()
     }
 
     /// The last of the records since there were `known` says that a copy is, or may be, the body.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_link::peer::Opening;
+use mosix_scheduler::Node;
 use mosix_wire::checkpoint::{Checkpoint, Plan, numbers};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
@@ -25,7 +26,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::folder::{self, Bounds};
-use crate::node::Node;
 
 /// Longest message: the names of 100,000 files.
 const MAX_MESSAGE_BYTES: usize = 8 << 20;

@@ -18,19 +18,19 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_wire::checkpoint::{Last, Plan};
-use mosix_wire::control::Reply;
-use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
-
-use crate::node::Node;
-use crate::process::Process;
-use crate::scheduler::{Scheduler, moves};
-use crate::{service, state_file};
 pub(crate) use copies::take;
 use folder::Bounds;
 use jobs::{Job, Kept, left_for};
+use mosix_scheduler::process::Process;
+use mosix_scheduler::{Node, Scheduler, moves};
+use mosix_wire::checkpoint::{Last, Plan};
+use mosix_wire::control::Reply;
 pub(crate) use restart::lost;
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+
+use crate::shims::Shims;
+use crate::{service, state_file};
 
 const FILE: &str = "checkpoints.json";
 const FOLDER: &str = "checkpoints";
@@ -47,6 +47,7 @@ const RULE: &str = "checkpoint";
 pub(crate) struct Checkpoints {
     node: Rc<Node>,
     scheduler: Rc<Scheduler>,
+    shims: Rc<Shims>,
     path: PathBuf,
     /// Has the folders of those for whom none was named.
     base: PathBuf,
@@ -60,7 +61,7 @@ pub(crate) struct Checkpoints {
 
 impl Checkpoints {
     /// Those that the daemon before has left.
-    pub(crate) fn open(scheduler: &Rc<Scheduler>) -> Self {
+    pub(crate) fn open(scheduler: &Rc<Scheduler>, shims: &Rc<Shims>) -> Self {
         let (node, scheduler) = (scheduler.node.clone(), scheduler.clone());
         let config = &node.config;
         let path = service::folder(config).join(FILE);
@@ -76,6 +77,7 @@ impl Checkpoints {
         Self {
             node,
             scheduler,
+            shims: shims.clone(),
             path,
             base,
             jobs: RefCell::new(jobs),
@@ -210,7 +212,7 @@ async fn save(own: &Rc<Checkpoints>, uid: u32, plan: &Plan) -> Result<(Last, Res
         folder::make_room(&dir, bounds, needed)
     });
     let number = number.await??;
-    let saved = own.scheduler.shims.checkpoint(plan.pid, plan.dir.join(number.to_string()), request).await.map_err(|why| anyhow!(why))?;
+    let saved = own.shims.checkpoint(plan.pid, plan.dir.join(number.to_string()), request).await.map_err(|why| anyhow!(why))?;
     let dir = plan.dir.clone();
     spawn_blocking(move || folder::remove_old(&dir, bounds, 0)).await??;
     let copied = match &plan.copy_to {
@@ -225,7 +227,7 @@ async fn save(own: &Rc<Checkpoints>, uid: u32, plan: &Plan) -> Result<(Last, Res
 /// Saves a process now, and again and again if that works.
 pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Result<Reply> {
     let pid = plan.pid;
-    let owner = own.scheduler.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
+    let owner = own.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
     if uid != 0 {
         if uid != owner {
             bail!("process {pid} belongs to user {owner}: only that user and root may have it saved");

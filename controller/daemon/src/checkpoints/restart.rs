@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_scheduler::process::Process;
 use mosix_wire::checkpoint::{Checkpoint, Plan, newest};
 use mosix_wire::words::files;
 use nix::errno::Errno;
@@ -19,7 +20,6 @@ use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, spawn_local};
 
 use super::{Checkpoints, now_ms};
-use crate::process::Process;
 
 /// The rule under which it is told.
 const RESTORED: &str = "restored";

@@ -10,11 +10,11 @@ use mosix_pages::TrackKind;
 use mosix_pages::track::{BEST_FIRST, is_supported};
 use mosix_policy::{NodeId, Standing};
 use mosix_probe::{HookState, Lost};
+use mosix_scheduler::explain::unlike_cpus;
 use mosix_wire::control::{Check, Health};
 
 use crate::daemon::Daemon;
 use crate::pairs;
-use crate::scheduler::explain::unlike_cpus;
 
 /// Number of CAP_SYS_RESOURCE in the kernel's list.
 const CAP_SYS_RESOURCE: u32 = 24;

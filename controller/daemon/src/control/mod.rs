@@ -13,9 +13,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_link::local::{Cause, is_passing};
 use mosix_policy::Balancing;
+use mosix_scheduler::birth::birthplace;
+use mosix_scheduler::{Migrator as _, Recorder as _, explain, moves, writes};
 use mosix_wire::checkpoint::Plan;
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request, Stance};
 use mosix_wire::events::What;
+pub(crate) use report::{stats, view};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
@@ -23,11 +26,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::daemon::Daemon;
 use crate::recorder::Found;
-use crate::scheduler::birth::birthplace;
-use crate::scheduler::{explain, moves, writes};
 use crate::{checkpoints, membership, older, renewal, rules};
-
-pub(crate) use report::{stats, view};
 
 /// Clients at a time; more wait.
 const MAX_CLIENTS: usize = 64;

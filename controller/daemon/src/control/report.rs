@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use mosix_link::local::{Guest, Process};
 use mosix_policy::{Balancing, Stance};
+use mosix_scheduler::{Migrator as _, measure, process};
 use mosix_wire::control::{GuestRow, NodeRow, ObservedRow, ProcessRow, Stats, Status};
 use mosix_wire::view::View;
 
 use crate::daemon::Daemon;
-use crate::scheduler::measure;
-use crate::{process, rules};
+use crate::rules;
 
 /// A native process is listed by `ps` if it wants at least so much CPU.
 const LISTED_DEMAND: f64 = 0.2;
@@ -59,12 +59,7 @@ pub(crate) fn processes(daemon: &Daemon, all: bool) -> Vec<ProcessRow> {
     // One that moves before any sample has seen it is listed, too.
     let is_sampled = |pid: i32| sample.processes.iter().any(|process| process.pid as i32 == pid);
     let is_away = |(pid, process): &(&i32, &Process)| process.has_left(daemon.node.id()) || !is_sampled(**pid);
-    let mut rows: Vec<ProcessRow> = moved
-        .iter()
-        .map(|(pid, process)| (pid, &**process))
-        .filter(is_away)
-        .map(|(pid, process)| away_row(daemon, *pid, process))
-        .collect();
+    let mut rows: Vec<ProcessRow> = moved.iter().filter(is_away).map(|(pid, process)| away_row(daemon, *pid, process)).collect();
     rows.extend(daemon.older.processes());
     let away: BTreeSet<i32> = rows.iter().map(|row| row.pid).collect();
     let natives = sample.processes.iter().filter(|process| !process.nested && !away.contains(&(process.pid as i32)));
@@ -89,7 +84,7 @@ pub(crate) fn guests(daemon: &Daemon) -> Vec<GuestRow> {
         })
     };
     let mut rows: Vec<GuestRow> =
-        guests.values().filter(|guest| guest.running && guest.home != daemon.node.identity.name()).filter_map(|guest| row(guest)).collect();
+        guests.values().filter(|guest| guest.running && guest.home != daemon.node.identity.name()).filter_map(row).collect();
     rows.sort_by_key(|row| row.pid);
     rows
 }

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use mosix_link::local::{Cause, FromShim, ToShim};
+use mosix_link::local::{FromShim, ToShim};
+use mosix_scheduler::{Admission, Feedback};
 
 use crate::daemon::Daemon;
-use crate::scheduler::{admission, asking, backoff, balance, cost, log, results, unfit};
 use crate::shims::Shim;
 use crate::{checkpoints, rules};
 
@@ -29,8 +29,8 @@ pub(super) fn forget(daemon: &Rc<Daemon>, shim: &Rc<Shim>) {
             daemon.scheduler.remember("lost", Some(group), text);
         }
     }
-    shim.departing.take().into_iter().for_each(|key| admission::remains(&daemon.scheduler, key));
-    shim.expected.take().into_iter().for_each(|(home, id)| admission::abandoned(&daemon.scheduler, home, id));
+    // Dropping the guards undoes their entries in the ledger.
+    drop((shim.departing.take(), shim.expected.take()));
     daemon.scheduler.wake();
 }
 
@@ -43,23 +43,15 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
         FromShim::Idle => shim.dismiss(),
         FromShim::Ready => drop(shim.ready.send_replace(true)),
         FromShim::Process { pid, state } => {
-            let has_ended = state.is_none();
+            let is_removed = state.is_none();
             if shims.enter_process(shim, pid, state.map(|state| *state)) {
                 rules::has_moved(&daemon.rules);
             }
-            if has_ended {
-                results::forget(scheduler, pid)
-            } else {
-                results::heard(scheduler, pid)
-            }
-            scheduler.wake();
+            scheduler.report(Feedback::Process { pid, is_removed });
         }
         FromShim::Guest { group, state } => {
-            if shims.enter_guest(shim, group, state.map(|state| *state)) {
-                // If this node wanted it elsewhere, nobody answers that any more.
-                asking::answered(scheduler, group);
-            }
-            scheduler.wake();
+            let is_removed = shims.enter_guest(shim, group, state.map(|state| *state));
+            scheduler.report(Feedback::Guest { group, is_removed });
         }
         FromShim::Progress { id, stage } => shims.tell_stage(id, stage),
         FromShim::Moved { id, moved } => shims.answer_migration(id, Ok(*moved)),
@@ -67,72 +59,58 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
         FromShim::Examined { id, checks } => shims.answer_examination(id, checks),
         FromShim::Saved { id, result } => shims.answer_checkpoint(id, result),
 
-        // Of guests that want to come.
+        // Of guests that want to come. A repeated request replaces the earlier one, whose guard must be dropped first.
         FromShim::Admit { id, request, what, lease_s } => {
-            let verdict = admission::admit(scheduler, &request, &what, lease_s);
+            let key = (request.home.0, request.id);
+            drop(shim.expected.borrow_mut().remove(&key));
+            let verdict = scheduler.admit(&request, &what, lease_s);
             let record = scheduler.record();
             shim.tell(match verdict {
-                Ok(()) => {
-                    shim.expected.borrow_mut().insert((request.home.0, request.id));
+                Ok(reservation) => {
+                    shim.expected.borrow_mut().insert(key, reservation);
                     ToShim::Admitted { id, record }
                 }
-                Err(why) => ToShim::Refused { id, why, record },
+                Err(why) => ToShim::Refused { id, why: why.to_string(), record },
             });
         }
         FromShim::Expected { request, lease_s } => {
-            shim.expected.borrow_mut().insert((request.home.0, request.id));
-            admission::expect(scheduler, &request, lease_s);
+            shim.expected.borrow_mut().entry((request.home.0, request.id)).or_insert_with(|| scheduler.readmit(&request, lease_s));
         }
         FromShim::Arrived { home, id, memory_bytes, whole_s } => {
-            shim.expected.borrow_mut().remove(&(home.0, id));
-            admission::arrived(scheduler, home.0, id);
-            cost::has_come(scheduler, memory_bytes, whole_s);
+            if let Some(reservation) = shim.expected.borrow_mut().remove(&(home.0, id)) {
+                reservation.arrived(memory_bytes, whole_s);
+            }
         }
-        FromShim::Abandoned { home, id } => {
-            shim.expected.borrow_mut().remove(&(home.0, id));
-            admission::abandoned(scheduler, home.0, id);
-        }
+        FromShim::Abandoned { home, id } => drop(shim.expected.borrow_mut().remove(&(home.0, id))),
 
         // Of what leaves.
         FromShim::Departing { key, pid, cpus, memory_bytes } => {
-            shim.departing.borrow_mut().insert(key);
-            admission::departing(scheduler, key, pid, cpus, memory_bytes);
-            // It counts as gone: others may follow while it is copied.
-            asking::answered(scheduler, key);
+            let mut departing = shim.departing.borrow_mut();
+            drop(departing.remove(&key));
+            departing.insert(key, scheduler.depart(key, pid, cpus, memory_bytes));
         }
         FromShim::Departed { key } => {
-            shim.departing.borrow_mut().remove(&key);
-            admission::departed(scheduler, key);
-        }
-        FromShim::Remains { key } => {
-            shim.departing.borrow_mut().remove(&key);
-            admission::remains(scheduler, key);
-        }
-        FromShim::Answered { key } => asking::answered(scheduler, key),
-        FromShim::Declined { key, target, is_part, error } => {
-            if is_part && error.cause != Cause::Refused {
-                backoff::part_stays(scheduler, key, target, &error);
-            } else {
-                backoff::failed(scheduler, key, target, &error);
+            if let Some(departure) = shim.departing.borrow_mut().remove(&key) {
+                departure.left();
             }
         }
-        FromShim::Sent { memory_bytes, target, took } => {
-            cost::has_left(scheduler, memory_bytes, took);
-            backoff::clear(scheduler, target);
-        }
-        FromShim::Completed { key, moved } => log::completed(scheduler, key, &moved),
-        FromShim::GivenUp => log::given_up(scheduler),
+        FromShim::Remains { key } => drop(shim.departing.borrow_mut().remove(&key)),
+        FromShim::Answered { key } => scheduler.report(Feedback::Answered { key }),
+        FromShim::Declined { key, target, is_part, error } => scheduler.report(Feedback::Declined { key, target, is_part, error }),
+        FromShim::Sent { memory_bytes, target, took } => scheduler.report(Feedback::Sent { memory_bytes, target, took }),
+        FromShim::Completed { key, moved } => scheduler.report(Feedback::Completed { key, moved }),
+        FromShim::GivenUp => scheduler.report(Feedback::GivenUp),
 
         // What they have found out.
         FromShim::Memory { way } => {
             if !shim.hello.is_retired {
-                cost::set_way(scheduler, way);
+                scheduler.report(Feedback::MemoryMode(way));
             }
         }
-        FromShim::Files { key, target, missing, present } => unfit::learn(scheduler, key, target, &missing, &present),
-        FromShim::Bound { pid, program } => balance::bind(scheduler, pid.unsigned_abs(), program.as_deref()),
-        FromShim::Heard { record } => scheduler.learn(record),
-        FromShim::Unreachable { name } => scheduler.does_not_answer(&name),
+        FromShim::Files { key, target, missing, present } => scheduler.report(Feedback::Files { key, target, missing, present }),
+        FromShim::Bound { pid, program } => scheduler.report(Feedback::Bound { pid: pid.unsigned_abs(), program }),
+        FromShim::Heard { record } => scheduler.report(Feedback::Heard(record)),
+        FromShim::Unreachable { name } => scheduler.report(Feedback::Unreachable(name)),
         FromShim::Members => daemon.membership.is_written(),
         FromShim::Note { rule, key, text } => {
             scheduler.remember(&rule, Some(key), text);

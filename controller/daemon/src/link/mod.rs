@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+pub(crate) use connect::{find_or_start, keep, retire_all, stop_all};
 use mosix_config::Config;
 
 use crate::daemon::Daemon;
-pub(crate) use connect::{find_or_start, keep, retire_all, stop_all};
 
 /// All connections.
 pub(crate) struct Link {

@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use history::{History, STEP};
 use mosix_wire::events::{Event, Query, What};
 use mosix_wire::view::View;
 use mosix_wire::words::sentence;
@@ -16,7 +17,6 @@ use crate::control::view;
 use crate::daemon::Daemon;
 use crate::http::{Request, Response};
 use crate::recorder::Found;
-use history::{History, STEP};
 
 /// Events in one answer.
 const MAX_EVENTS: usize = 100;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use mosix_scheduler::datagrams::Hearing;
 use serde::{Deserialize, Serialize};
 
 use super::facts::{Facts, Known, Question};
 use super::trees::{Sight, Written};
-use crate::scheduler::datagrams::Hearing;
 
 /// Clocks that are kept by NTP differ by some ms.
 const MAX_SKEW: Duration = Duration::from_millis(500);

@@ -24,9 +24,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use compare::{Found, Problem, Reach, Tree, Way};
+use facts::{Facts, Question, wall_ns};
 use mosix_engine::facts::Mount;
 use mosix_link::peer::Opening;
 use mosix_policy::{NodeId, Standing};
+use mosix_scheduler::birth;
+use mosix_scheduler::datagrams::Hearing;
 use mosix_wire::cluster::Member;
 use mosix_wire::control::{Check, Health};
 use mosix_wire::frame;
@@ -35,15 +39,10 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+pub(crate) use state::Pairs;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::scheduler::birth;
-use crate::scheduler::datagrams::Hearing;
-use compare::{Found, Problem, Reach, Tree, Way};
-use facts::{Facts, Question, wall_ns};
-pub(crate) use state::Pairs;
 use trees::{Probe, Sight, Written};
 
 /// Members that are checked at a time: those that are not heard of first, then random ones.

@@ -4,12 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosix_scheduler::{Node, Scheduler};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::facts::Question;
-use crate::node::Node;
-use crate::scheduler::Scheduler;
 
 /// Checks by other nodes that are answered at a time; more wait.
 const MAX_ANSWERS: usize = 32;

@@ -17,12 +17,12 @@ use mosix_config::Config;
 use mosix_wire::events::{Event, Query, What};
 use mosix_wire::recording;
 use mosix_wire::view::View;
-use tokio::task::spawn_blocking;
-
-use crate::service;
 use replay::Replay;
 use segments::Segments;
+use tokio::task::spawn_blocking;
 use writer::Writer;
+
+use crate::service;
 
 /// Events in memory.
 const MAX_RECENT: usize = 512;
@@ -115,15 +115,6 @@ impl Recorder {
         }
     }
 
-    /// This node wants a move, for this reason.
-    pub(crate) fn because(&self, request: u64, why: String) {
-        let mut reasons = self.reasons.borrow_mut();
-        if reasons.len() >= MAX_REASONS {
-            reasons.pop_front();
-        }
-        reasons.push_back((request, why));
-    }
-
     /// Takes what a shim tells of a move. The reason is known where it was decided.
     pub(crate) fn take(&self, request: u64, mut event: Event) {
         let reasons = self.reasons.borrow();
@@ -137,16 +128,6 @@ impl Recorder {
             _ => {}
         }
         self.keep(event);
-    }
-
-    /// A decision about a process of this home, or about none. It is recorded if it says more than the move that follows from it.
-    pub(crate) fn decided(&self, rule: &str, pid: Option<i32>, text: &str) {
-        if matches!(rule, "none" | "moved") {
-            return;
-        }
-        if let Some(more) = self.repeats.borrow_mut().take(rule, pid, Instant::now()) {
-            self.note(What::Decision { rule: rule.to_owned(), pid, text: text.to_owned(), more });
-        }
     }
 
     /// Events that were not written: the disk is full or too slow.
@@ -183,6 +164,26 @@ impl Recorder {
         events.truncate(query.limit);
         events.reverse();
         Found { events, has_more, last }
+    }
+}
+
+impl mosix_scheduler::Recorder for Recorder {
+    /// Records only decisions that say more than the move that follows from them.
+    fn decided(&self, rule: &str, pid: Option<i32>, text: &str) {
+        if matches!(rule, "none" | "moved") {
+            return;
+        }
+        if let Some(more) = self.repeats.borrow_mut().take(rule, pid, Instant::now()) {
+            self.note(What::Decision { rule: rule.to_owned(), pid, text: text.to_owned(), more });
+        }
+    }
+
+    fn because(&self, request: u64, why: String) {
+        let mut reasons = self.reasons.borrow_mut();
+        if reasons.len() >= MAX_REASONS {
+            reasons.pop_front();
+        }
+        reasons.push_back((request, why));
     }
 }
 

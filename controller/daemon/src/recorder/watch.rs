@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use mosix_scheduler::pace;
 use mosix_wire::control::NodeRow;
 use mosix_wire::events::What;
 use mosix_wire::view::View;
 
 use super::Recorder;
-use crate::pace;
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_secs(5);

@@ -6,15 +6,15 @@ use std::rc::Rc;
 use mosix_policy::{Affinity, NodeId, together};
 use mosix_probe::ProcessSample;
 use mosix_ptrace::procfs::text;
+use mosix_scheduler::process::Process;
+use mosix_scheduler::process_tree::{Family, Top};
+use mosix_scheduler::{Migrator as _, Node};
 use mosix_wire::rules::RuleKind;
 use tokio::task::spawn_local;
 
 use super::Rules;
 use super::members::names;
 use super::store::Rule;
-use crate::node::Node;
-use crate::process::Process;
-use crate::scheduler::trees::{Family, Top};
 
 /// What moves together, and rules that hold for any part of it.
 struct Unit {
@@ -76,7 +76,7 @@ fn refresh(rules: &Rules) {
 
 /// By policy key, or by group if they are away.
 fn units(rules: &Rules) -> BTreeMap<u64, Unit> {
-    let (sample, moved, trees) = (rules.scheduler.sample(), rules.scheduler.shims.processes(), rules.scheduler.trees());
+    let (sample, moved, trees) = (rules.scheduler.sample(), rules.shims.processes(), rules.scheduler.trees());
     let family = Family::new(&sample.processes);
     let by_pid: HashMap<u32, &ProcessSample> = sample.processes.iter().map(|process| (process.pid, process)).collect();
     let mut units: BTreeMap<u64, Unit> = BTreeMap::new();

@@ -7,6 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mosix_link::local::{Cause, is_passing};
 use mosix_policy::Hours;
+use mosix_scheduler::moves::{self, migrate};
+use mosix_scheduler::process::Process;
+use mosix_scheduler::{Migrator as _, Recorder as _};
 use mosix_wire::control::Reply;
 use mosix_wire::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
 use tokio::sync::mpsc;
@@ -16,8 +19,6 @@ use super::Rules;
 use super::affinities::take_sample;
 use super::owner::limits;
 use super::store::{Rule, Who};
-use crate::process::Process;
-use crate::scheduler::moves::{self, migrate};
 
 /// Rules of one user, and of all: a sample is compared with each.
 const MAX_OF_USER: usize = 100;
@@ -142,7 +143,7 @@ fn named(rules: &Rules, uid: u32, name: &str) -> Result<Who> {
     if rules.scheduler.sample().processes.iter().any(|process| process.pid as i32 == pid && process.nested) {
         bail!("process {pid} is a guest or in a container: its home makes rules for it");
     }
-    match rules.scheduler.shims.owner(pid) {
+    match rules.shims.owner(pid) {
         Some(owner) if uid == 0 || uid == owner => Ok(Who::Process(process)),
         Some(owner) => bail!("process {pid} belongs to user {owner}: only that user and root may make rules for it"),
         None => bail!("there is no process {pid} here"),
@@ -209,7 +210,7 @@ pub(crate) async fn bring(rules: &Rc<Rules>, uid: u32, progress: mpsc::Unbounded
     let rule = add(rules, uid, stay)?;
     save(rules, "the rule that keeps them here holds").await?;
     let away: Vec<i32> = {
-        let processes = rules.scheduler.shims.processes();
+        let processes = rules.shims.processes();
         let is_away = |pid: i32| {
             processes
                 .get(&pid)
@@ -248,11 +249,11 @@ pub(crate) async fn bring(rules: &Rc<Rules>, uid: u32, progress: mpsc::Unbounded
 
 /// One that ends meanwhile needs no call.
 async fn call_back(rules: &Rules, pid: i32) -> Result<(), String> {
-    let is_here = || rules.scheduler.shims.processes().get(&pid).is_none_or(|process| process.node == rules.node.id());
+    let is_here = || rules.shims.processes().get(&pid).is_none_or(|process| process.node == rules.node.id());
     let mut tries = 0;
     while !is_here() {
         let request = moves::request(&rules.scheduler, pid);
-        rules.scheduler.recorder.because(request.id, "its user called it back".to_owned());
+        rules.recorder.because(request.id, "its user called it back".to_owned());
         tries += 1;
         match migrate(&rules.scheduler, pid, rules.node.id(), request, None).await {
             Ok(_) => return Ok(()),

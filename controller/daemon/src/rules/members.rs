@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use mosix_engine::eligible::is_named;
 use mosix_probe::ProcessSample;
+use mosix_scheduler::process::Process;
 
 use super::store::{Rule, Who};
-use crate::process::Process;
 
 /// Most processes that a rule names. More children than that lose it when their parent ends.
 const MAX_WHO: usize = 1000;

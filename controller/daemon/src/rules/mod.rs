@@ -18,19 +18,20 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+pub(crate) use affinities::{has_moved, of_new_program, take_sample};
 use anyhow::{Result, bail};
+pub(crate) use commands::{bring, in_words, list, remove, set, set_terms, short};
+use members::Members;
 use mosix_policy::{Affinity, NodeId};
+use mosix_scheduler::{Node, Scheduler};
+pub(crate) use owner::order;
+use store::Kept;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use crate::node::Node;
-use crate::scheduler::Scheduler;
+use crate::recorder::Recorder;
+use crate::shims::Shims;
 use crate::{service, state_file};
-pub(crate) use affinities::{has_moved, of_new_program, take_sample};
-pub(crate) use commands::{bring, in_words, list, remove, set, set_terms, short};
-use members::Members;
-pub(crate) use owner::order;
-use store::Kept;
 
 const FILE: &str = "rules.json";
 
@@ -38,6 +39,8 @@ const FILE: &str = "rules.json";
 pub(crate) struct Rules {
     node: Rc<Node>,
     scheduler: Rc<Scheduler>,
+    shims: Rc<Shims>,
+    recorder: Rc<Recorder>,
     path: PathBuf,
     kept: RefCell<Kept>,
     /// Why the file could not be read. It is not written then.
@@ -58,7 +61,7 @@ pub(crate) struct Rules {
 
 impl Rules {
     /// Those that the daemon before has left.
-    pub(crate) fn open(scheduler: &Rc<Scheduler>, ordered: mosix_policy::Stance) -> Self {
+    pub(crate) fn open(scheduler: &Rc<Scheduler>, shims: &Rc<Shims>, recorder: &Rc<Recorder>, ordered: mosix_policy::Stance) -> Self {
         let config = &scheduler.node.config;
         let path = service::folder(config).join(FILE);
         let boot = state_file::boot_id();
@@ -74,6 +77,8 @@ impl Rules {
         Self {
             node: scheduler.node.clone(),
             scheduler: scheduler.clone(),
+            shims: shims.clone(),
+            recorder: recorder.clone(),
             path,
             kept: RefCell::new(kept),
             damage,

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use jiff::Zoned;
 use mosix_config::Config;
 use mosix_policy::{GuestRoom, Hours, Stance, WeekMinute};
+use mosix_scheduler::constraints::foreign;
+use mosix_scheduler::pace;
 use mosix_wire::events::What;
 
 use super::Rules;
 use super::console::Console;
 use super::store::Kept;
-use crate::pace;
-use crate::scheduler::constraints::foreign;
 
 /// Guests have so long to find a better node than their home.
 pub(super) const BY_CHOICE: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ pub(super) async fn run(rules: Rc<Rules>) {
         if before.is_some() != closed.is_some() {
             let text = closed.unwrap_or_else(|| "guests are welcome again".to_owned());
             tracing::info!("{text}");
-            rules.scheduler.recorder.note(What::Decision { rule: RULE.to_owned(), pid: None, text, more: 0 });
+            rules.recorder.note(What::Decision { rule: RULE.to_owned(), pid: None, text, more: 0 });
         }
         let guests = foreign(&rules.scheduler);
         settle(&rules, !guests.is_empty());
@@ -65,13 +65,13 @@ pub(super) async fn run(rules: Rc<Rules>) {
             leaving_since = None;
         } else if leaving_since.get_or_insert_with(Instant::now).elapsed() >= BY_CHOICE {
             let why = format!("{} is wanted by its owner", rules.node.identity.name());
-            guests.iter().for_each(|(group, ..)| rules.scheduler.shims.evict(*group, &why));
+            guests.iter().for_each(|(group, ..)| rules.shims.evict(*group, &why));
         }
         if rules.scheduler.stance() == Stance::Open {
             let limits = limits(&rules.kept.borrow(), &rules.node.config);
             let sizes: Vec<u64> = guests.iter().map(|(.., bytes)| *bytes).collect();
             let why = format!("{} takes fewer guests", rules.node.identity.name());
-            guests.iter().rev().take(limits.surplus(&sizes)).for_each(|(group, ..)| rules.scheduler.shims.evict(*group, &why));
+            guests.iter().rev().take(limits.surplus(&sizes)).for_each(|(group, ..)| rules.shims.evict(*group, &why));
         }
         tokio::select! { () = pace::sleep(LOOK) => {}, () = rules.terms.notified() => {} }
     }

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::Result;
+use mosix_scheduler::process::Process;
 use mosix_wire::rules::{GuestTerms, RuleKind};
 use serde::{Deserialize, Serialize};
 
-use crate::process::Process;
 use crate::state_file;
 
 /// Of the file. It rises when an older daemon would misunderstand the content.

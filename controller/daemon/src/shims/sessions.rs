@@ -38,7 +38,7 @@ impl Shims {
 
     /// The one that has this process, or has been told to move it.
     fn carrier_of(&self, pid: i32) -> Option<Rc<Shim>> {
-        let known = self.processes.borrow().get(&pid).map(|process| process.shim.clone());
+        let known = self.processes.borrow().shim(&pid).cloned();
         known.or_else(|| self.migrations.borrow().values().find(|migration| migration.pid == pid).map(|migration| migration.shim.clone()))
     }
 

@@ -83,7 +83,7 @@ impl fmt::Display for MigrationId {
     }
 }
 
-/// Log record that home writes to disk about an epoch. The last record of a group counts.
+/// What home records about an epoch, so that it survives a crash of its shim. The last record of a group counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
     /// From now on the destination's copy is the body.

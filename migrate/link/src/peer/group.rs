@@ -134,8 +134,8 @@ pub enum ToHolder {
         /// The target's latest known record.
         record: Option<Record>,
     },
-    /// Another guest reads what this guest writes to its channel `id`: the data is to use a peer channel (`host/peer_channel.rs` in the
-    /// shim).
+    /// Another guest reads what this guest writes to its channel `id`: the data is to use a peer channel (`peer_channel.rs` of
+    /// `mosix-host`).
     Join {
         /// Channel of the writer.
         id: u16,

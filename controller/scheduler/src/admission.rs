@@ -1,0 +1,214 @@
+//! Admission control: the only way by which moves change the scheduler's state.
+//!
+//! A guest is admitted by the policy's verdict on the committed load of this node. Ledger entries are owned by guards ([`Reservation`], [`Departure`]), which undo
+//! them when they are dropped; so a shim that dies leaves none behind.
+
+use std::rc::Rc;
+
+use mosix_engine::facts::NamedFile;
+use mosix_link::local::{Cause, MoveError, Took};
+use mosix_policy::{NodeId, Own, Record, Request, Reserved, Terms, Verdict};
+use mosix_wire::control::{MemoryMode, Moved};
+
+use crate::{Scheduler, asking, backoff, balance, cost, log, measure, results, unfit};
+
+/// What the side that moves processes may ask and tell the scheduler.
+pub trait Admission {
+    /// Reserves room for a guest for `lease_s` seconds. `what` describes it for `mosixctl explain`.
+    ///
+    /// # Errors
+    /// The guest may not come.
+    fn admit(&self, request: &Request, what: &str, lease_s: f64) -> Result<Reservation, Refusal>;
+
+    /// Restores a reservation that an earlier `mosixd` has granted.
+    fn readmit(&self, request: &Request, lease_s: f64) -> Reservation;
+
+    /// A process of this node was accepted elsewhere, and counts there from now on. Without `cpus` its measured demand counts.
+    fn depart(&self, key: u64, pid: i32, cpus: Option<u16>, memory_bytes: u64) -> Departure;
+
+    /// Reports an outcome or a finding that later decisions depend on.
+    fn report(&self, feedback: Feedback);
+}
+
+/// Why a guest is not admitted.
+#[derive(Debug, thiserror::Error)]
+pub enum Refusal {
+    /// The policy's verdict.
+    #[error("{0}")]
+    Policy(mosix_policy::Refusal),
+    /// The ledger is full, or has already completed this request.
+    #[error("no more reservations are possible")]
+    Ledger,
+}
+
+/// Outcomes of moves, and findings of the shims. Keys are the policy's: the pid of a process, or the number of a guest.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the fields are described with their variants")]
+pub enum Feedback {
+    /// A process of this home has changed its state in [`Migrator::processes`](crate::Migrator::processes), or was removed from there.
+    Process { pid: i32, is_removed: bool },
+    /// The same of a guest.
+    Guest { group: u64, is_removed: bool },
+    /// A request for a move has been dealt with.
+    Answered { key: u64 },
+    /// A hop of a guest, or of one of its processes (`is_part`), has failed.
+    Declined { key: u64, target: NodeId, is_part: bool, error: MoveError },
+    /// A process of this node runs on `target`; the move had these costs.
+    Sent { memory_bytes: u64, target: NodeId, took: Took },
+    /// A move of a process of this home is complete.
+    Completed { key: u64, moved: Box<Moved> },
+    /// A move of a process of this home was aborted.
+    GivenUp,
+    /// How new moves copy memory.
+    MemoryMode(MemoryMode),
+    /// Files of a process that `target` lacks and has.
+    Files { key: u64, target: NodeId, missing: Vec<NamedFile>, present: Vec<NamedFile> },
+    /// A process can only move with its parent while it runs `program`.
+    Bound { pid: u32, program: Option<String> },
+    /// A record of another node has arrived outside of gossip.
+    Heard(Record),
+    /// The member with this name cannot be reached.
+    Unreachable(String),
+}
+
+impl Admission for Rc<Scheduler> {
+    fn admit(&self, request: &Request, what: &str, lease_s: f64) -> Result<Reservation, Refusal> {
+        reserve(self, request, lease_s).inspect_err(|why| {
+            self.log.stats.borrow_mut().refused += 1;
+            self.remember("admit", None, format!("refused {what}: {why}"));
+        })?;
+        Ok(Reservation(Entry::new(self, request.home.0, request.id)))
+    }
+
+    fn readmit(&self, request: &Request, lease_s: f64) -> Reservation {
+        enter(self, request, lease_s);
+        Reservation(Entry::new(self, request.home.0, request.id))
+    }
+
+    fn depart(&self, key: u64, pid: i32, cpus: Option<u16>, memory_bytes: u64) -> Departure {
+        let (own, cpus) = (self.node.id().0, cpus.unwrap_or_else(|| measure::cpus_of_guest(self, pid)));
+        self.ledger.borrow_mut().leave(own, key, cpus, memory_bytes);
+        self.leaving.borrow_mut().insert(key, cpus);
+        // It counts as gone, so other processes may follow while it is copied.
+        asking::answered(self, key);
+        Departure(Entry::new(self, own, key))
+    }
+
+    fn report(&self, feedback: Feedback) {
+        match feedback {
+            Feedback::Process { pid, is_removed } => {
+                if is_removed {
+                    results::forget(self, pid);
+                } else {
+                    results::heard(self, pid);
+                }
+                self.wake();
+            }
+            Feedback::Guest { group, is_removed } => {
+                if is_removed {
+                    // A pending request for its hop gets no answer any more.
+                    asking::answered(self, group);
+                }
+                self.wake();
+            }
+            Feedback::Answered { key } => asking::answered(self, key),
+            Feedback::Declined { key, target, is_part: true, error } if error.cause != Cause::Refused => {
+                backoff::part_stays(self, key, target, &error);
+            }
+            Feedback::Declined { key, target, error, .. } => backoff::failed(self, key, target, &error),
+            Feedback::Sent { memory_bytes, target, took } => {
+                cost::has_left(self, memory_bytes, took);
+                backoff::clear(self, target);
+            }
+            Feedback::Completed { key, moved } => log::completed(self, key, &moved),
+            Feedback::GivenUp => log::given_up(self),
+            Feedback::MemoryMode(mode) => cost::set_memory_mode(self, mode),
+            Feedback::Files { key, target, missing, present } => unfit::learn(self, key, target, &missing, &present),
+            Feedback::Bound { pid, program } => balance::bind(self, pid, program.as_deref()),
+            Feedback::Heard(record) => self.learn(record),
+            Feedback::Unreachable(name) => self.does_not_answer(&name),
+        }
+    }
+}
+
+fn reserve(scheduler: &Rc<Scheduler>, request: &Request, lease_s: f64) -> Result<(), Refusal> {
+    let own = Own {
+        figures: scheduler.constraints.stance.get().told(scheduler.figures()),
+        incoming: scheduler.ledger.borrow().incoming(),
+        accepts_guests: scheduler.takes_guests(),
+        guest_room: scheduler.guest_room(),
+        features: scheduler.features,
+        lag_mean_s: scheduler.measured.lags.get().0,
+        lag_min_s: scheduler.measured.lags.get().1,
+    };
+    if let Verdict::Refuse(why) = mosix_policy::admit(&scheduler.params, &own, request) {
+        return Err(Refusal::Policy(why));
+    }
+    match enter(scheduler, request, lease_s) {
+        Reserved::New if matches!(request.terms, Terms::Exchange { .. }) => balance::give_back(scheduler, request.source.node),
+        Reserved::New | Reserved::Again => {}
+        Reserved::Done | Reserved::Full => return Err(Refusal::Ledger),
+    }
+    Ok(())
+}
+
+fn enter(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Reserved {
+    let until_s = scheduler.node.now_s() + lease_s;
+    scheduler.ledger.borrow_mut().reserve(request.home.0, request.id, request.cpus, request.memory_bytes, until_s)
+}
+
+/// An entry of the ledger. Aborted on drop while it is open.
+struct Entry {
+    scheduler: Rc<Scheduler>,
+    node: u32,
+    id: u64,
+    is_open: bool,
+}
+
+impl Entry {
+    fn new(scheduler: &Rc<Scheduler>, node: u32, id: u64) -> Self {
+        Self { scheduler: scheduler.clone(), node, id, is_open: true }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        if self.is_open {
+            self.scheduler.ledger.borrow_mut().abort(self.node, self.id);
+        }
+        self.scheduler.wake();
+    }
+}
+
+/// Room for a guest that is on its way. Released on drop.
+#[must_use = "dropping it releases the room"]
+pub struct Reservation(Entry);
+
+impl Reservation {
+    /// The guest runs here; its whole move has taken `whole_s`.
+    pub fn arrived(mut self, memory_bytes: u64, whole_s: f64) {
+        let Entry { scheduler, node, id, is_open } = &mut self.0;
+        *is_open = false;
+        scheduler.ledger.borrow_mut().arrive(*node, *id, scheduler.node.now_s());
+        cost::has_come(scheduler, memory_bytes, whole_s);
+    }
+}
+
+/// A process that is leaving this node. It counts here again if this is dropped.
+#[must_use = "dropping it cancels the departure"]
+pub struct Departure(Entry);
+
+impl Departure {
+    /// The process runs on the target.
+    pub fn left(mut self) {
+        let Entry { scheduler, node, id, is_open } = &mut self.0;
+        *is_open = false;
+        scheduler.ledger.borrow_mut().gone(*node, *id, scheduler.node.now_s());
+    }
+}
+
+impl Drop for Departure {
+    fn drop(&mut self) {
+        self.0.scheduler.leaving.borrow_mut().remove(&self.0.id);
+    }
+}

@@ -1,0 +1,62 @@
+//! Where a new program should run.
+//!
+//! What is known of the others decides ([`mosix_policy::place`]). If nobody in it has a free CPU, members of whom nothing is known are asked, one after the other: many
+//! programs that start at once take all that is known before news of others comes.
+
+use std::time::Instant;
+
+use anyhow::Result;
+use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening};
+use mosix_policy::{Affinity, Birthplace, Newborn, NodeId, Record, place_wanted};
+use mosix_wire::frame;
+
+use super::Scheduler;
+
+/// Members asked for one program.
+const MOST_ASKED: usize = 8;
+
+/// The node on which it should run, if its user wants `affinity`. It counts there from now on. What is on the list of programs that are left alone stays: a shell or `make` wants no CPU for itself, and what
+/// it starts would be stuck where it is.
+pub async fn birthplace(scheduler: &Scheduler, pid: i32, affinity: impl FnOnce() -> Affinity) -> NodeId {
+    let exe = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+    let comm = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    if scheduler.node.config.automatic.left_alone(comm.trim_end(), &exe).is_some() {
+        return scheduler.node.id();
+    }
+    let own = || Birthplace { figures: scheduler.figures(), stance: scheduler.constraints.stance.get() };
+    let members: Vec<NodeId> = scheduler.node.identity.members().iter().map(|member| NodeId(member.id)).collect();
+    for _ in 0..MOST_ASKED {
+        let stranger = {
+            let (mut explorer, window, rng) =
+                (scheduler.peers.explorer.borrow_mut(), scheduler.peers.window.borrow(), &mut *scheduler.node.rng.borrow_mut());
+            explorer.next(&scheduler.params, &own(), &window, &members, scheduler.node.now_s(), rng)
+        };
+        let Some(stranger) = stranger else { break };
+        match ask(scheduler, stranger).await {
+            Ok(record) => scheduler.learn(record),
+            Err(error) => tracing::debug!("{} does not tell how loaded it is: {error:#}", scheduler.node.name_of(stranger)),
+        }
+    }
+    let own = own();
+    let (affinity, newborn) = (affinity(), Newborn::default());
+    let (mut window, rng) = (scheduler.peers.window.borrow_mut(), &mut *scheduler.node.rng.borrow_mut());
+    let chosen = place_wanted(&scheduler.params, &own, newborn, &affinity, &mut window, scheduler.node.now_s(), rng);
+    if chosen == scheduler.node.id() {
+        scheduler.ledger.borrow_mut().born(scheduler.node.now_s());
+    }
+    chosen
+}
+
+/// How loaded a member is, by its own word. The time that the answer takes is noted.
+///
+/// # Errors
+/// It cannot be reached, or does not know this node.
+pub async fn ask(scheduler: &Scheduler, member: NodeId) -> Result<Record> {
+    let limit = scheduler.node.config.connect_timeout();
+    let mut stream = scheduler.node.tls.connect(&scheduler.node.name_of(member), limit).await?;
+    let asked = Instant::now();
+    frame::write_frame(&mut stream, &Opening::Record).await?;
+    let record = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??;
+    scheduler.peers.trips.borrow_mut().note(member, asked.elapsed(), Instant::now());
+    Ok(record)
+}

@@ -1,0 +1,80 @@
+//! What was decided and done, for `explain`, `events` and the counters.
+
+use std::time::Instant;
+
+use mosix_wire::control::Moved;
+
+use super::{Decision, Scheduler};
+
+/// Decisions that are kept for `explain`.
+const MAX_DECISIONS: usize = 1024;
+/// Freeze times that are kept.
+const MAX_FREEZES: usize = 1000;
+
+/// Receives decisions for the record of events (`mosixctl events`).
+pub trait Recorder {
+    /// A rule has decided about a process, or about the node.
+    fn decided(&self, rule: &str, pid: Option<i32>, text: &str);
+
+    /// Gives the reason for the move that is about to begin with this admission request.
+    fn because(&self, request: u64, why: String);
+}
+
+impl Scheduler {
+    /// Remembers a decision for `explain` and `events`.
+    pub fn remember(&self, rule: &str, key: Option<u64>, text: String) {
+        // By that key the policy knows processes of guests, too.
+        let is_guest = |pid: i32| self.measured.sample.borrow().processes.iter().any(|process| process.nested && process.pid as i32 == pid);
+        self.recorder.decided(rule, key.and_then(|key| i32::try_from(key).ok()).filter(|pid| !is_guest(*pid)), &text);
+        let mut decisions = self.log.decisions.borrow_mut();
+        // An unchanged "nothing to do" is kept once.
+        if key.is_none() && decisions.back().is_some_and(|last| last.key.is_none()) {
+            decisions.pop_back();
+        }
+        if decisions.len() >= MAX_DECISIONS {
+            decisions.pop_front();
+        }
+        decisions.push_back(Decision { at: Instant::now(), rule: rule.to_owned(), key, text });
+    }
+}
+
+/// A process has been moved.
+pub(crate) fn completed(scheduler: &Scheduler, key: u64, moved: &Moved) {
+    let mut stats = scheduler.log.stats.borrow_mut();
+    stats.migrations += 1;
+    stats.frozen_s += moved.freeze_ms / 1000.0;
+    stats.sent_bytes += moved.sent_bytes;
+    if stats.freeze_ms.len() >= MAX_FREEZES {
+        stats.freeze_ms.remove(0);
+    }
+    stats.freeze_ms.push(moved.freeze_ms);
+    drop(stats);
+    scheduler.remember("moved", Some(key), in_words(moved));
+}
+
+/// For `explain`: where the time of a move went.
+fn in_words(moved: &Moved) -> String {
+    let record = &moved.record;
+    format!(
+        "{} to {} in {:.0} ms, {} MiB sent; {} at the source, {} at the target. Target ready after {:.0} ms, memory copied for {:.0} ms in {} rounds. \
+         After the stop: images complete at {:.1} ms, all sent at {:.1}, copy complete at {:.1}, running at {:.1}",
+        moved.from,
+        moved.to,
+        moved.total_ms,
+        moved.sent_bytes >> 20,
+        record.dumped,
+        record.restored,
+        record.prepare_ms,
+        record.precopy_ms,
+        record.rounds.len(),
+        record.dump_ms,
+        record.sent_ms,
+        record.prepared_ms,
+        record.freeze_ms
+    )
+}
+
+/// A move of this home has come to nothing.
+pub(crate) fn given_up(scheduler: &Scheduler) {
+    scheduler.log.stats.borrow_mut().aborted += 1;
+}

@@ -1,0 +1,70 @@
+//! The scheduler's interface to whatever moves processes. In `mosixd` these are the shims.
+
+use std::cell::Ref;
+use std::collections::BTreeMap;
+use std::pin::Pin;
+
+use mosix_link::local::{Guest, MoveError, Process};
+use mosix_policy::{NodeId, Request};
+use mosix_wire::control::Moved;
+use tokio::sync::mpsc;
+
+use crate::process;
+
+/// Moves processes, and knows where they are.
+pub trait Migrator {
+    /// Moves a process of this home. Resolves when it runs on the target, or stays.
+    fn migrate(&self, migration: Migration) -> Pin<Box<dyn Future<Output = Result<Moved, MoveError>> + '_>>;
+
+    /// Asks the home of a guest to move it, or only the process with the policy key `part`. The outcome arrives through [`crate::Admission`].
+    /// Returns false if the guest has left.
+    fn request_hop(&self, group: u64, part: Option<u64>, target: NodeId, request: Request) -> bool;
+
+    /// Sends the measurements of a guest to its home.
+    fn report(&self, group: u64, figures: GuestFigures);
+
+    /// Processes of this home that have stubs or are being moved, by pid.
+    fn processes(&self) -> Ref<'_, BTreeMap<i32, Process>>;
+
+    /// Groups that run on this node or are arriving, by number.
+    fn guests(&self) -> Ref<'_, BTreeMap<u64, Guest>>;
+
+    /// Number of this home's processes that are away, including those that daemons of version 0.1.0 carry.
+    fn away(&self) -> usize;
+
+    /// Whether the node is shutting down, so that no move may start.
+    fn is_stopping(&self) -> bool;
+}
+
+/// An order to move a process of this home.
+#[derive(Debug)]
+pub struct Migration {
+    /// The process.
+    pub pid: i32,
+    /// Its new node.
+    pub target: NodeId,
+    /// For the target's admission control.
+    pub request: Request,
+    /// Work that it has done at home, in seconds of a reference CPU.
+    pub work_s: f64,
+    /// How far it lags behind its fair share.
+    pub lag_s: f64,
+    /// Receives the stages of the move, in words.
+    pub progress: Option<mpsc::UnboundedSender<String>>,
+}
+
+/// Measurements of a guest.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct GuestFigures {
+    /// Work since its start, in seconds of a reference CPU.
+    pub work_s: f64,
+    /// Resident memory.
+    pub rss_bytes: u64,
+    /// How far it lags behind its fair share.
+    pub lag_s: f64,
+}
+
+/// Resident memory of a guest, but at least what it was announced with.
+pub fn memory_of(guest: &Guest) -> u64 {
+    guest.outer_pid.and_then(process::resident_bytes).unwrap_or(0).max(guest.memory_bytes)
+}

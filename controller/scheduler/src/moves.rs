@@ -1,0 +1,61 @@
+//! Moves of processes of this home, and what the target is asked for them.
+
+use mosix_link::local::MoveError;
+use mosix_policy::{Features, Figures, NodeId, Request, Terms};
+use mosix_wire::control::Moved;
+use rand::RngCore;
+use tokio::sync::mpsc;
+
+use super::migrator::Migration;
+use super::{Scheduler, measure};
+
+/// Has a process moved; resolves when it runs there, or stays.
+pub async fn migrate(
+    scheduler: &Scheduler,
+    pid: i32,
+    target: NodeId,
+    request: Request,
+    progress: Option<mpsc::UnboundedSender<String>>,
+) -> Result<Moved, MoveError> {
+    let (work_s, lag_s) = (measure::work_of(scheduler, pid), scheduler.measured.fairness.borrow().lag_s(pid.unsigned_abs()));
+    scheduler.migrator.migrate(Migration { pid, target, request, work_s, lag_s, progress }).await
+}
+
+/// What a process may use of a CPU.
+pub(crate) fn needs_of(scheduler: &Scheduler, pid: i32) -> Features {
+    scheduler.migrator.processes().get(&pid).map_or(scheduler.features, |process| process.needs)
+}
+
+/// For a move that somebody wants: only room is asked for, not whether it pays off.
+pub fn request(scheduler: &Scheduler, pid: i32) -> Request {
+    let moved = scheduler.migrator.processes().get(&pid).map(|process| (process.node, process.rss_bytes));
+    let source = match moved.filter(|(source, _)| *source != scheduler.node.id()) {
+        None => scheduler.figures(),
+        Some((source, _)) => {
+            let window = scheduler.peers.window.borrow();
+            window.get(source).map_or_else(|| Figures { node: source, ..scheduler.figures() }, |heard| heard.record.figures())
+        }
+    };
+    let sample = scheduler.measured.sample.borrow();
+    let rss = sample.processes.iter().find(|process| process.pid == pid as u32).map(|process| process.rss_bytes);
+    Request {
+        id: u64::from(scheduler.node.rng.borrow_mut().next_u32()) << 32 | pid as u64,
+        source,
+        home: scheduler.node.id(),
+        cpus: measure::cpus_below(scheduler, pid as u32),
+        memory_bytes: moved.map(|(_, bytes)| bytes).filter(|bytes| *bytes > 0).or(rss).unwrap_or(0),
+        kappa: scheduler.measured.ipc.borrow().kappa(pid as u32),
+        manual: true,
+        needs: needs_of(scheduler, pid),
+        apart_here: 0.0,
+        apart_there: 0.0,
+        terms: Terms::Room,
+    }
+}
+
+/// The same for its images alone, which come to this node.
+pub fn copy(scheduler: &Scheduler, pid: i32) -> Request {
+    let request = request(scheduler, pid);
+    // Nobody may send to himself what is to run there; these do not.
+    Request { source: Figures { node: NodeId(u32::MAX), ..request.source }, ..request }
+}

@@ -1,0 +1,54 @@
+//! Who this node is: its configuration, its place among the members, and its clock.
+
+use std::cell::RefCell;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::Result;
+use mosix_config::Config;
+use mosix_link::keepalive;
+use mosix_policy::NodeId;
+use mosix_wire::cluster::Identity;
+use mosix_wire::tls::Tls;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+
+/// This node.
+pub struct Node {
+    pub config: Config,
+    pub identity: Identity,
+    /// Connects with other members.
+    pub tls: Tls,
+    pub started: Instant,
+    pub rng: RefCell<ChaCha8Rng>,
+}
+
+impl Node {
+    /// A member of the cluster, as configured.
+    pub fn new(config: Config, identity: Identity) -> Result<Self> {
+        let lease = config.lease();
+        let tls = Tls::new(&identity)?.preparing(move |socket| drop(keepalive::enable(socket, lease)));
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let seed = since_epoch.as_nanos() as u64 ^ u64::from(identity.id());
+        Ok(Self { config, identity, tls, started: Instant::now(), rng: RefCell::new(ChaCha8Rng::seed_from_u64(seed)) })
+    }
+
+    /// Its number.
+    pub fn id(&self) -> NodeId {
+        NodeId(self.identity.id())
+    }
+
+    /// Seconds on this daemon's own clock.
+    pub fn now_s(&self) -> f64 {
+        self.started.elapsed().as_secs_f64()
+    }
+
+    /// Name of a member.
+    pub fn name_of(&self, id: NodeId) -> String {
+        self.identity.members().by_id(id.0).map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    /// Number of a member.
+    pub fn id_of(&self, name: &str) -> Option<NodeId> {
+        self.identity.members().get(name).map(|member| NodeId(member.id))
+    }
+}

@@ -1,0 +1,88 @@
+//! What this node has to offer, as decisions and other nodes count it.
+
+use mosix_policy::{Figures, GuestRoom, Record, Stance};
+use mosix_probe::speed::rounded;
+
+use super::{Scheduler, constraints};
+
+/// However much is stolen or slowed down, so much is left.
+const LEAST_SHARE: f64 = 0.05;
+
+impl Scheduler {
+    /// Work per CPU second and the share of it that is to be had: what one CPU of this node gives in a second. What was measured is corrected
+    /// by what a hypervisor steals, and by clocks that have been slowed down since. All predictions use this, not the speed alone: under a quota of 5 % a process
+    /// gets a twentieth.
+    pub(crate) fn effective_speed(&self) -> f64 {
+        let sample = self.measured.sample.borrow();
+        let is_known = self.node.config.node.speed.is_some() || sample.cpus == 0;
+        let left = if is_known { 1.0 } else { (1.0 - sample.steal) * sample.clock / self.measured.speed.get().clock };
+        // In steps: what is stolen only where something runs would have it hop between equal nodes.
+        self.measured.speed.get().value * self.node.config.node.cpu_share * rounded(left.max(LEAST_SHARE))
+    }
+
+    /// CPUs available to processes without an explicit affinity.
+    pub(crate) fn free_cpus(&self) -> usize {
+        let for_guests = self.node.config.node.guest_cpus.len();
+        if for_guests > 0 { for_guests } else { mosix_engine::facts::usable_cpus(0) }
+    }
+
+    /// CPUs that count in decisions.
+    pub(crate) fn cpus(&self) -> u16 {
+        self.node.config.node.cpus.unwrap_or_else(|| u16::try_from(self.measured.sample.borrow().cpus.max(1)).unwrap_or(u16::MAX))
+    }
+
+    /// Committed figures: what decisions use.
+    pub(crate) fn figures(&self) -> Figures {
+        let ledger = self.ledger.borrow();
+        Figures {
+            node: self.node.id(),
+            speed: self.effective_speed(),
+            cpus: self.cpus(),
+            committed: ledger.committed(),
+            memory_total_bytes: self.measured.sample.borrow().memory_total_bytes,
+            memory_used_bytes: ledger.memory_used_bytes(),
+        }
+    }
+
+    /// Whether processes of other homes may come.
+    pub(crate) fn takes_guests(&self) -> bool {
+        let is_wanted = self.node.config.node.accept_guests
+            && self.constraints.stance.get() == Stance::Open
+            && self.constraints.closed.borrow().is_none();
+        is_wanted && self.constraints.is_member.get() && !self.migrator.is_stopping()
+    }
+
+    /// What guests may still use of this node.
+    pub(crate) fn guest_room(&self) -> GuestRoom {
+        let room = self.constraints.guest_limits.get().beside(constraints::foreign(self).into_iter().map(|(.., bytes)| bytes));
+        GuestRoom { count: room.count.saturating_sub(self.ledger.borrow().incoming()), ..room }
+    }
+
+    /// A fresh record of this node.
+    pub fn record(&self) -> Record {
+        let figures = self.constraints.stance.get().told(self.figures());
+        self.records.set(self.records.get() + 1);
+        let away = self.migrator.away();
+        Record {
+            node: figures.node,
+            incarnation: self.incarnation,
+            seq: self.records.get(),
+            age_ms: 0,
+            committed: figures.committed,
+            load: self.measured.sample.borrow().load as f32,
+            speed: figures.speed as f32,
+            cpus: figures.cpus,
+            memory_total_bytes: figures.memory_total_bytes,
+            memory_free_bytes: figures.memory_total_bytes.saturating_sub(figures.memory_used_bytes),
+            guests: u16::try_from(
+                self.migrator.guests().values().filter(|guest| guest.running && guest.home != self.node.identity.name()).count(),
+            )
+            .unwrap_or(u16::MAX),
+            away: u16::try_from(away).unwrap_or(u16::MAX),
+            closed: !self.takes_guests() || self.guest_room().count == 0,
+            features: self.features,
+            lag_mean_s: self.measured.lags.get().0 as f32,
+            lag_min_s: self.measured.lags.get().1 as f32,
+        }
+    }
+}

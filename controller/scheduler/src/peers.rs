@@ -1,0 +1,108 @@
+//! What is known of the other members.
+
+use mosix_policy::{NodeId, Record, Standing};
+use mosix_wire::control::NodeRow;
+use mosix_wire::format::natural;
+
+use super::Scheduler;
+
+/// A node that was not heard of for so many periods is silent. Gossip reaches everybody in about ln(n) of them.
+const SILENT_PERIODS: f64 = 20.0;
+/// ... but not before so many seconds.
+const SILENT_S: f64 = 3.0;
+
+impl Scheduler {
+    /// What a process pays when it waits for an answer of that node, in seconds.
+    pub(crate) fn trip_s(&self, other: NodeId) -> f64 {
+        self.peers.trips.borrow().to(other).unwrap_or(self.node.config.measuring.home_call_us / 1e6)
+    }
+
+    /// Keeps what the window has now, if it may not keep that.
+    pub(super) fn keep_heard(&self) {
+        let members = self.node.identity.members();
+        if members.len() > self.params.window_len {
+            let window = self.peers.window.borrow();
+            let known = window.entries().filter(|heard| members.by_id(heard.record.node.0).is_some());
+            self.peers.heard.borrow_mut().extend(known.map(|heard| (heard.record.node, heard.clone())));
+        }
+    }
+
+    /// Takes in a record that came outside of gossip, with an answer.
+    pub(crate) fn learn(&self, record: Record) {
+        self.peers.window.borrow_mut().learn(&self.params, record, self.node.now_s());
+    }
+
+    /// A node could not be reached: it is no target until it is heard of again, and the others are told.
+    pub(crate) fn does_not_answer(&self, name: &str) {
+        if let Some(id) = self.node.id_of(name) {
+            self.peers.window.borrow_mut().died(&self.params, id, self.node.identity.members().len(), self.node.now_s());
+        }
+    }
+
+    /// Whether a member lives, as far as that is known.
+    pub fn standing(&self, id: NodeId) -> Standing {
+        self.peers.window.borrow().standing(&self.params, id, self.node.identity.members().len(), self.node.now_s())
+    }
+
+    /// Whether there is news of a member that is younger than `since_s`.
+    pub fn has_news(&self, id: NodeId, since_s: f64) -> bool {
+        let now_s = self.node.now_s();
+        self.peers.window.borrow().get(id).is_some_and(|heard| heard.age_s(now_s) < now_s - since_s)
+    }
+
+    /// One has left the cluster.
+    pub fn forget_member(&self, name: &str, id: NodeId) {
+        self.does_not_answer(name);
+        self.peers.heard.borrow_mut().remove(&id);
+    }
+
+    /// All members as they are known here, by name.
+    pub fn members(&self) -> Vec<NodeRow> {
+        let now_s = self.node.now_s();
+        let mut rows: Vec<NodeRow> =
+            self.node.identity.members().iter().map(|member| row(self, NodeId(member.id), &member.name, now_s)).collect();
+        rows.sort_by(|a, b| natural(&a.name).cmp(&natural(&b.name)));
+        rows
+    }
+}
+
+fn row(scheduler: &Scheduler, id: NodeId, name: &str, now_s: f64) -> NodeRow {
+    if id == scheduler.node.id() {
+        return from_record(name, "up", &scheduler.record(), Some(0.0));
+    }
+    let (window, heard) = (scheduler.peers.window.borrow(), scheduler.peers.heard.borrow());
+    let Some(heard) = window.get(id).or_else(|| heard.get(&id)) else {
+        let is_gone = window.standing(&scheduler.params, id, scheduler.node.identity.members().len(), now_s) == Standing::Dead;
+        return NodeRow {
+            name: name.to_owned(),
+            state: if is_gone { "silent" } else { "unknown" }.to_owned(),
+            speed: 0.0,
+            cpus: 0,
+            load: 0.0,
+            memory_total_bytes: 0,
+            memory_free_bytes: 0,
+            guests: 0,
+            away: 0,
+            age_s: None,
+        };
+    };
+    let age_s = heard.age_s(now_s);
+    let limit_s =
+        (SILENT_PERIODS * scheduler.params.period_s).max(SILENT_S).max(scheduler.params.suspect_s(scheduler.node.identity.members().len()));
+    from_record(name, if age_s < limit_s { "up" } else { "silent" }, &heard.record, Some(age_s))
+}
+
+fn from_record(name: &str, state: &str, record: &Record, age_s: Option<f64>) -> NodeRow {
+    NodeRow {
+        name: name.to_owned(),
+        state: if record.closed && state == "up" { "closed" } else { state }.to_owned(),
+        speed: f64::from(record.speed),
+        cpus: u32::from(record.cpus),
+        load: f64::from(record.load),
+        memory_total_bytes: record.memory_total_bytes,
+        memory_free_bytes: record.memory_free_bytes,
+        guests: u32::from(record.guests),
+        away: u32::from(record.away),
+        age_s,
+    }
+}

@@ -1,0 +1,84 @@
+//! How fast this node's CPUs are: measured at the start and again while the node is idle. The best result counts, for whoever else uses the machine or its host makes it
+//! look slower, never faster.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+
+use super::Scheduler;
+
+/// Before the second measurement; each later pause is twice as long. A measurement takes some 50 ms of one CPU.
+const FIRST_PAUSE: Duration = Duration::from_secs(30);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+/// CPUs that processes may want on an idle node.
+const IDLE_LOAD: f64 = 0.1;
+
+/// A result.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Speed {
+    /// Work per CPU second.
+    pub(crate) value: f64,
+    /// How fast the CPUs' clocks might go then.
+    pub(crate) clock: f64,
+}
+
+impl Speed {
+    /// Measures now.
+    pub(crate) fn measure() -> Self {
+        Self::known(mosix_probe::speed::measure())
+    }
+
+    /// One that was configured, or measured before.
+    pub(crate) fn known(value: f64) -> Self {
+        Self { value, clock: mosix_probe::speed::clock() }
+    }
+
+    /// The better of two, at equal clocks.
+    fn best(self, other: Self) -> Self {
+        if other.value / other.clock > self.value / self.clock { other } else { self }
+    }
+}
+
+/// Measures again and again, at ever longer intervals. A configured speed stays.
+pub async fn run(scheduler: Rc<Scheduler>) {
+    if scheduler.node.config.node.speed.is_some() {
+        return;
+    }
+    let mut pause = FIRST_PAUSE;
+    loop {
+        tokio::time::sleep(pause).await;
+        if !is_idle(&scheduler) {
+            continue;
+        }
+        let Ok(measured) = spawn_blocking(Speed::measure).await else { continue };
+        let known = scheduler.measured.speed.get();
+        let best = known.best(measured);
+        if best != known {
+            tracing::info!(speed = best.value, before = known.value, "this node is faster than it seemed");
+            // The work of all its processes is counted by the new speed from now on: none of it was done just now.
+            scheduler.measured.fairness.borrow_mut().scale_work(best.value / known.value);
+            scheduler.measured.speed.set(best);
+        }
+        pause = (pause * 2).min(LONGEST_PAUSE);
+    }
+}
+
+fn is_idle(scheduler: &Scheduler) -> bool {
+    let ledger = scheduler.ledger.borrow();
+    ledger.committed() == 0 && ledger.outgoing() == 0 && scheduler.measured.sample.borrow().load < IDLE_LOAD
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_best_of_several_measurements_counts() {
+        let speed = |value, clock| Speed { value, clock };
+        let busy = speed(0.27, 1.0);
+        assert_eq!(busy.best(speed(0.14, 1.0)), busy);
+        assert_eq!(busy.best(speed(1.0, 1.0)), speed(1.0, 1.0));
+        assert_eq!(speed(1.0, 1.0).best(speed(0.5, 0.4)), speed(0.5, 0.4), "with a clock that was slowed down");
+    }
+}

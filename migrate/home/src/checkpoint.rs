@@ -1,0 +1,176 @@
+//! Checkpoints: the images of a process in a folder, from which `mosixctl restore` can make it again. The process runs on.
+//!
+//! A process is saved by a move to this node that is given up as soon as its images have come. So whatever can move can be saved, wherever it runs, and all that
+//! holds for a failed move holds here. The images have all memory: the process stands still until they are complete.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Instant;
+
+use anyhow::{Context, Result, anyhow, bail};
+use mosix_criu::images::file::{Image, Kind};
+use mosix_criu::images::messages::{PstreeItem, RegFile};
+use mosix_criu::images::processes_in;
+use mosix_criu::images::written::{self, path_of};
+use mosix_guest::Carried;
+use mosix_link::local::is_passing;
+use mosix_policy::Request;
+use mosix_transfer::files;
+use mosix_wire::checkpoint::{Checkpoint, SavedFile, VERSION};
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+
+use super::{Event, Home, LOOK_AGAIN, MoveOrder, Spent, TREE_PATIENCE, adopt, handle_of, is_part};
+
+/// The reason for which such a move ends if all goes well.
+const SAVED: &str = "its images are saved";
+
+/// Saves a process with all that descends from it in the new folder `dir`. One that is just being moved is waited for.
+///
+/// # Errors
+/// It cannot move, has connections that could not be made again, or there is no room. It runs on.
+pub async fn save(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Result<Checkpoint> {
+    let asked = Instant::now();
+    loop {
+        match save_now(home, pid, dir, request.clone()).await {
+            Err(why) if asked.elapsed() < TREE_PATIENCE && is_passing(&format!("{why:#}")) => tokio::time::sleep(LOOK_AGAIN).await,
+            done => return done,
+        }
+    }
+}
+
+async fn save_now(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Result<Checkpoint> {
+    if home.node.is_retired.get() {
+        bail!("an older mosix-shim has this process, which can be saved no more");
+    }
+    if is_part(home, pid) {
+        bail!("process {pid} has moved as a part of others: save the first of them");
+    }
+    let events = match handle_of(home, pid) {
+        Some(events) => events,
+        None => adopt(home, pid, true).await?,
+    };
+    let (group, command, uid) = {
+        let deputies = home.deputies.borrow();
+        let deputy = deputies.get(&pid).context("the process has just ended")?;
+        (deputy.info.borrow().group, deputy.comm.clone(), deputy.uid)
+    };
+    let (reply, answer) = oneshot::channel();
+    let (spent, asked, id) = (Spent::default(), Instant::now(), request.id);
+    let order = MoveOrder { target: home.node.id(), request, spent, progress: None, reply, asked, is_checkpoint: true };
+    events.send(Event::Move(order)).await.map_err(|_| anyhow!("the process has just ended"))?;
+    let why = match answer.await {
+        Ok(Ok(_)) => "it was moved here instead".to_owned(),
+        Ok(Err(error)) => error.why,
+        Err(_) => "the process has just ended".to_owned(),
+    };
+    // Somebody else may be saving it.
+    let kept = home.saving.borrow_mut().extract_if(group..=group, |_, (of, _)| *of == id).next();
+    let Some((_, (_, kept))) = kept else { bail!(why) };
+    if !why.ends_with(SAVED) {
+        files::discard(&kept);
+        bail!(why);
+    }
+    let known = Checkpoint {
+        version: VERSION,
+        pid,
+        command,
+        uid,
+        home: home.node.identity.name().to_owned(),
+        time_ms: 0,
+        processes: Vec::new(),
+        bytes: 0,
+        shell_job: false,
+        criu: home.node.criu.path().to_owned(),
+        files: Vec::new(),
+        lease_ms: home.node.config.timing.lease_ms,
+    };
+    let dir = dir.to_owned();
+    let storing = spawn_blocking(move || {
+        let stored = store(&kept, &dir, known);
+        files::discard(&kept);
+        stored
+    });
+    storing.await?
+}
+
+/// The images of this group will come here soon, to be kept for the request with that number.
+pub(super) fn expect(home: &Home, group: u64, id: u64) {
+    // Its name has the group, so that a crash leaves nothing for ever.
+    let dir = home.node.images_dir("saved", group, 0);
+    home.saving.borrow_mut().insert(group, (id, dir));
+}
+
+/// Keeps images that have come. The process stands still meanwhile, so they are not copied. Returns the reason to give up the move.
+pub fn keep(dir: &Path, kept: &Path, carried: &Carried) -> anyhow::Error {
+    if !carried.placeholders.is_empty() {
+        return anyhow!("some of its children run elsewhere");
+    }
+    // CRIU does not note the size of a file that is only appended to.
+    let sized = written::with_sizes(dir, dir, |file| file.size.or_else(|| Some(size_now(file)?.max(file.pos))));
+    match sized.map_err(anyhow::Error::from).and_then(|()| Ok(fs::rename(dir, kept)?)) {
+        Ok(()) => anyhow!(SAVED),
+        Err(error) => anyhow!("its images cannot be kept: {error:#}"),
+    }
+}
+
+fn size_now(file: &RegFile) -> Option<u64> {
+    fs::metadata(path_of(file)).ok().map(|now| now.len())
+}
+
+/// Copies the images to where the user wants them. They appear there whole, or not at all.
+fn store(kept: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
+    let kept_at = fs::metadata(kept)?;
+    if dir.exists() {
+        bail!("there is something at {} already: name a new folder", dir.display());
+    }
+    let new = dir.with_added_extension("partial");
+    fs::DirBuilder::new().mode(0o700).create(&new).with_context(|| format!("cannot make the folder {}", new.display()))?;
+    let copied = copy(kept, &new).and_then(|bytes| {
+        let files = written::written(kept)?.into_iter();
+        let checkpoint = Checkpoint {
+            // Renaming it was the last that happened before the process ran on.
+            time_ms: u64::try_from(kept_at.ctime() * 1000 + kept_at.ctime_nsec() / 1_000_000).unwrap_or(0),
+            processes: processes_in(kept)?,
+            bytes,
+            shell_job: is_shell_job(kept, known.pid)?,
+            files: files.map(|file| SavedFile { path: path_of(&file), bytes: file.size.unwrap_or(0) }).collect(),
+            ..known
+        };
+        let mut file = File::create_new(Checkpoint::path(&new))?;
+        file.write_all(&serde_json::to_vec_pretty(&checkpoint)?)?;
+        file.sync_all()?;
+        fs::rename(&new, dir)?;
+        Ok(checkpoint)
+    });
+    if copied.is_err() {
+        let _ = fs::remove_dir_all(&new);
+    }
+    copied.with_context(|| format!("cannot write to {}", dir.display()))
+}
+
+/// Nothing of it is lost if the machine loses its power now.
+fn copy(from: &Path, to: &Path) -> Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let new = to.join(entry.file_name());
+        bytes += fs::copy(entry.path(), &new)?;
+        File::open(new)?.sync_all()?;
+    }
+    Ok(bytes)
+}
+
+/// Whether the first process is in a session that another one leads.
+fn is_shell_job(images: &Path, pid: i32) -> Result<bool> {
+    let mut image = Image::open(&images.join("pstree.img"), Kind::Pstree)?;
+    while let Some(item) = image.record::<PstreeItem>()? {
+        if item.pid == pid.unsigned_abs() {
+            return Ok(item.sid != item.pid);
+        }
+    }
+    bail!("process {pid} is not in its images")
+}

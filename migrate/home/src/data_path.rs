@@ -1,0 +1,46 @@
+//! Data between home and the holder of a group that passes the deputy's event queue ([`mosix_node::shortcut`]): the task that reads a pipe writes to
+//! the link, and the task that reads the link writes to the pipe.
+
+use std::rc::Rc;
+
+use mosix_guest::{FromAgent, ToAgent};
+use mosix_link::peer::{FromHolder, ToHolder};
+use mosix_link::sender::Sender;
+use mosix_node::shortcut::Shortcut;
+
+use super::deputy::Event;
+use super::flow_control::Windows;
+use super::output::Outputs;
+
+/// Open while the deputy is idle and the group at rest with its holder.
+pub(super) type DataPath = Shortcut<Event, Direct>;
+
+/// What is needed to forward data in both directions.
+pub(super) struct Direct {
+    pub(super) holder: Sender<ToHolder>,
+    pub(super) outputs: Rc<Outputs>,
+    pub(super) windows: Rc<Windows>,
+}
+
+impl Direct {
+    /// Sends input to the guest.
+    pub(super) fn send_input(&self, id: u16, bytes: Vec<u8>) {
+        self.windows.fill(id, bytes.len());
+        self.holder.send(&ToHolder::Agent(ToAgent::Data { id, bytes }));
+    }
+
+    /// Writes output of the guest. Returns what the deputy has to handle: any other message, or the rest of the data.
+    pub(super) fn deliver(&self, message: FromHolder) -> Option<FromHolder> {
+        let FromHolder::Agent(FromAgent::Data { id, mut bytes }) = message else { return Some(message) };
+        let credit = self.outputs.write_now(id, &mut bytes);
+        if credit > 0
+            && let Some(credit) = self.windows.written(id, credit)
+        {
+            self.holder.send(&ToHolder::Agent(ToAgent::Credit { id, bytes: u32::try_from(credit).unwrap_or(u32::MAX) }));
+        }
+        if credit > 0 && bytes.is_empty() {
+            return None;
+        }
+        Some(FromHolder::Agent(FromAgent::Data { id, bytes }))
+    }
+}

@@ -1,0 +1,386 @@
+//! Relay between home and guest: the guest's output and state changes to home, home's signals and input to the guest. For the end of
+//! processes see [`super::exit`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mosix_deputy::{StubError, StubEvent};
+use mosix_engine::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_guest::{FromAgent, Reach, ToAgent, message_cost};
+
+use super::DeputyTask;
+use crate::open_files;
+use crate::stdio::{FIRST_PLACE, Input, Stdio, TERMINAL};
+
+/// Maximum number of channels of a group. Further clients wait.
+const MAX_CHANNELS: usize = 1024;
+
+impl DeputyTask {
+    pub(super) async fn guest_news(&mut self, news: FromAgent) {
+        let Some(news) = self.waits_for_stubs(news) else { return };
+        match news {
+            FromAgent::Data { id, mut bytes } => {
+                // Not by the task that writes the backlog: later data may pass this queue, and must not overtake this.
+                let credit = self.stdio.as_ref().map_or(0, |stdio| stdio.write_now(id, &mut bytes));
+                if credit > 0 {
+                    self.written(id, credit);
+                    if bytes.is_empty() {
+                        return;
+                    }
+                }
+                let cost = message_cost(bytes.len());
+                let taken = match &mut self.stdio {
+                    Some(stdio) => stdio.write(id, &bytes),
+                    None => false,
+                };
+                if !taken {
+                    // No reader: return the credit. The guest's next write fails, as it would at home.
+                    self.tell_guest(ToAgent::Credit { id, bytes: cost as u32 });
+                    self.tell_guest(ToAgent::Closed { id });
+                }
+            }
+            FromAgent::Listens { id } => {
+                if let Some(stdio) = &mut self.stdio {
+                    stdio.listen(id);
+                }
+            }
+            FromAgent::WroteAll { id } => {
+                if let Some(stdio) = &mut self.stdio {
+                    stdio.end_output(id);
+                }
+            }
+            FromAgent::Eof { id } => self.end_channel(id).await,
+            FromAgent::Uncarried { id, what } if self.stdio.as_ref().is_some_and(|stdio| stdio.is_for_datagrams(id)) => {
+                self.cannot_carry("a datagram was lost", &what);
+            }
+            FromAgent::Uncarried { id, what } => {
+                self.cannot_carry("a connection was ended", &what);
+                self.end_channel(id).await;
+            }
+            FromAgent::Modes(modes) => {
+                if let Some(stdio) = &mut self.stdio {
+                    stdio.set_modes(modes);
+                }
+            }
+            FromAgent::InputFlushed => self.stdio.iter().for_each(Stdio::flush_input),
+            FromAgent::Wants { id, bytes } => {
+                self.calls.note(id);
+                self.wanted(id, bytes).await;
+            }
+            FromAgent::Stopped { signal } => {
+                self.info.borrow_mut().stopped = true;
+                self.order_root(move |watcher, pid| watcher.stop(pid, signal)).await;
+                self.tell_relatives_of_stop(Some(signal)).await;
+            }
+            FromAgent::Continued => {
+                self.info.borrow_mut().stopped = false;
+                self.came_stopped = None;
+                // It was continued by a relative at the holder, or by home before the report of the stop had arrived.
+                self.order_root(|watcher, pid| watcher.cont(pid)).await;
+                self.tell_relatives_of_stop(None).await;
+                self.carry_closes().await;
+                self.bear_late().await;
+            }
+            FromAgent::Born(kin) => self.born(kin).await,
+            FromAgent::Changed(kin) => self.changed(kin).await,
+            FromAgent::Exited { pid, end, cpu_ms } if self.alive.contains(&pid) => {
+                tracing::debug!(pid, ?end, cpu_ms, "ended away");
+                self.root_ended |= pid == self.plan.root.pid;
+                self.alive.remove(&pid);
+                self.forget_born(pid);
+                self.ends.push((pid, end));
+            }
+            // The process had no stub, or its stub was killed.
+            FromAgent::Exited { pid, .. } => {
+                self.forget_born(pid);
+                self.root_ended |= pid == self.plan.root.pid;
+            }
+            FromAgent::Emptied { pid, id } => self.part_has_said(pid, id),
+            FromAgent::Empty => {
+                self.is_empty = true;
+                self.kill_those_who_left();
+            }
+            // Protocol steps that the holder's shim translates.
+            FromAgent::Ready { .. }
+            | FromAgent::Prepared
+            | FromAgent::Running { .. }
+            | FromAgent::Filled
+            | FromAgent::Took { .. }
+            | FromAgent::Failed { .. }
+            | FromAgent::Memory(_)
+            | FromAgent::Step(_)
+            | FromAgent::Dumped
+            | FromAgent::DumpFailed { .. }
+            | FromAgent::Lends(_)
+            | FromAgent::Recalls
+            | FromAgent::Sent(_) => tracing::warn!("a message that is meant for the holder's shim only"),
+        }
+    }
+
+    /// This much of the guest's output has reached its reader.
+    pub(super) fn written(&mut self, id: u16, bytes: usize) {
+        if let Some(bytes) = self.stdio.as_mut().and_then(|stdio| stdio.written(id, bytes)) {
+            self.tell_guest(ToAgent::Credit { id, bytes: u32::try_from(bytes).unwrap_or(u32::MAX) });
+        }
+        self.parts.were_written(id, bytes);
+        self.follow(id);
+    }
+
+    /// The guest has closed this channel.
+    async fn end_channel(&mut self, id: u16) {
+        if let Some(stdio) = &mut self.stdio {
+            stdio.end(id);
+        }
+        self.open_bridge(id).await;
+        self.closed.insert(id);
+        self.carry_closes().await;
+        // Remove a channel that was added while the group was remote: no stub has a descriptor for it.
+        self.plan.channels.retain(|channel| channel.id != id || !channel.fds.is_empty());
+        self.call_again().await;
+    }
+
+    /// Handles clients that had to wait.
+    pub(super) async fn call_again(&mut self) {
+        for listener in std::mem::take(&mut self.callers) {
+            self.called(listener).await;
+        }
+    }
+
+    /// Returns a channel number that is not in use and was not used lately: messages about the old channel may still be in transit.
+    pub(super) fn free_number(&mut self) -> u16 {
+        loop {
+            self.last_channel = (self.last_channel + 1) % FIRST_PLACE;
+            if self.plan.channels.iter().all(|channel| channel.id != self.last_channel) {
+                return self.last_channel;
+            }
+        }
+    }
+
+    /// A client connects to a socket of the process. During a move clients wait, as they would for a busy server, because the channels that
+    /// the next holder prepares for must not change.
+    pub(super) async fn called(&mut self, listener: u16) {
+        let is_full = self.plan.channels.len() >= MAX_CHANNELS;
+        if self.body.is_some() || self.order.is_some() || !self.machine.at_rest() || is_full {
+            self.callers.insert(listener);
+            return;
+        }
+        let id = self.free_number();
+        let Some(stdio) = &mut self.stdio else { return };
+        if let Some(socket) = stdio.accept(listener, id) {
+            let kind = ChannelKind::Socket(socket.socket_type);
+            self.plan.channels.push(Channel { id, kind, key: String::new(), external: None, fds: Vec::new() });
+            self.tell_guest(ToAgent::Connect { listener, id, socket });
+        }
+        if let Some(stdio) = &mut self.stdio {
+            stdio.watch_listener(listener);
+        }
+    }
+
+    /// Reports lost output. The program may already have ended successfully, as if everything had been written, so this is the only report.
+    pub(super) fn output_is_lost(&self, id: u16, why: &str) {
+        let pid = self.plan.root.pid;
+        let fds = self.plan.channels.iter().filter(|channel| channel.id == id).flat_map(|channel| &channel.fds);
+        let file = fds.filter_map(|end| std::fs::read_link(format!("/proc/{}/fd/{}", end.pid, end.fd)).ok()).next();
+        let file = file.map_or_else(|| "a file".to_owned(), |file| file.display().to_string());
+        let text = format!("its output to {file} is lost from here on: {why}");
+        tracing::error!(pid, "{text}");
+        self.node.scheduler.note("output", pid as u64, text);
+    }
+
+    /// Reports something that cannot be migrated. On a connection the loss would go unnoticed, so the connection ends there.
+    fn cannot_carry(&self, result: &str, what: &str) {
+        let why = format!("{result}: {what} came through a Unix socket, which cannot be carried to another node");
+        tracing::warn!(pid = self.plan.root.pid, "{why}");
+        self.node.scheduler.note("socket", self.plan.root.pid as u64, why);
+    }
+
+    /// Home has input on this channel. For the terminal, the guest is first asked whether it waits for input, because other processes read
+    /// there, too.
+    pub(super) async fn input_ready(&mut self, id: u16) {
+        if id == TERMINAL {
+            self.pending = true;
+            return self.tell_guest(ToAgent::Pending);
+        }
+        let room = self.stdio.as_ref().map_or(0, |stdio| stdio.windows.room(id));
+        if room > 0 {
+            self.pass_input(id, room).await;
+            self.open_bridge(id).await;
+        }
+    }
+
+    /// Closes in the stubs what the guest has closed. Otherwise a process at home that waits for end-of-file on a pipe would wait until the
+    /// guest ends.
+    pub(super) async fn carry_closes(&mut self) {
+        // The bodies are not stubs yet.
+        if self.body.is_some() {
+            return;
+        }
+        let closed = std::mem::take(&mut self.closed);
+        let ends: Vec<(u16, Descriptor)> = self
+            .plan
+            .channels
+            .iter()
+            .filter(|channel| closed.contains(&channel.id))
+            .flat_map(|channel| channel.fds.iter().map(|fd| (channel.id, *fd)))
+            .filter(|(_, Descriptor { pid, .. })| self.alive.contains(pid))
+            .collect();
+        for (id, Descriptor { pid, fd }) in ends {
+            let result = self.watcher_call(pid, move |watcher, pid| watcher.close(pid, &[fd])).await;
+            match result {
+                // A stopped stub can do nothing until it is continued.
+                Err(StubError::Stopped { .. }) => drop(self.closed.insert(id)),
+                Err(StubError::Gone { .. }) => self.was_killed(pid).await,
+                _ => {}
+            }
+        }
+        self.close_files().await;
+    }
+
+    async fn close_files(&mut self) {
+        let is_open =
+            |file: &Descriptor| self.alive.contains(&file.pid) && !self.plan.channels.iter().any(|channel| channel.fds.contains(file));
+        let mut of_stubs = BTreeMap::<i32, BTreeSet<i32>>::new();
+        for Descriptor { pid, fd } in std::mem::take(&mut self.closed_files).into_iter().filter(is_open) {
+            of_stubs.entry(pid).or_default().insert(fd);
+        }
+        for (pid, closed) in of_stubs {
+            let (now, mut later) = open_files::to_close(pid, &closed);
+            if !now.is_empty() {
+                let fds = now.clone();
+                match self.watcher_call(pid, move |watcher, pid| watcher.close(pid, &fds)).await {
+                    Err(StubError::Stopped { .. }) => later.extend(now),
+                    Err(StubError::Gone { .. }) => self.was_killed(pid).await,
+                    _ => {}
+                }
+            }
+            self.closed_files.extend(later.into_iter().map(|fd| Descriptor { pid, fd }));
+        }
+    }
+
+    /// Tells the guest what others have changed about its terminal. The kernel gives no notification, so this is called whenever a change
+    /// would matter.
+    pub(super) async fn show_terminal(&mut self) {
+        if let Some((window, modes)) = self.stdio.as_mut().and_then(Stdio::terminal_news) {
+            self.tell_guest(ToAgent::Terminal { window, modes });
+        }
+    }
+
+    pub(super) async fn wanted(&mut self, id: u16, bytes: u32) {
+        if id == TERMINAL {
+            self.pending = false;
+            self.show_terminal().await;
+            return self.pass_input(id, bytes as usize).await;
+        }
+        self.make_room(id, bytes).await;
+    }
+
+    /// Passes at most `most` bytes of input to the guest.
+    async fn pass_input(&mut self, id: u16, most: usize) {
+        if let Some(stdio) = &mut self.stdio {
+            let input = stdio.read(id, most);
+            self.take_input(id, input).await;
+        }
+    }
+
+    /// Passes to the guest what was read from an input.
+    pub(super) async fn take_input(&mut self, id: u16, input: Input) {
+        let Some(stdio) = &mut self.stdio else { return };
+        match input {
+            Input::Bytes(bytes) => {
+                stdio.has_sent(id, bytes.len());
+                stdio.watch_input(id);
+                self.tell_guest(ToAgent::Data { id, bytes });
+            }
+            Input::End => {
+                stdio.end_input(id);
+                if id == TERMINAL {
+                    stdio.watch_input(id);
+                }
+                let has_hung_up = stdio.has_hung_up(id);
+                self.tell_guest(ToAgent::EndOfInput { id });
+                if has_hung_up {
+                    self.tell_guest(ToAgent::Closed { id });
+                }
+            }
+            Input::Nothing => stdio.watch_input(id),
+            Input::Lost(what) => {
+                stdio.watch_input(id);
+                self.cannot_carry("a datagram was lost", what);
+            }
+            Input::Uncarried(what) => {
+                self.cannot_carry("a connection was ended", what);
+                self.tell_guest(ToAgent::EndOfInput { id });
+                self.tell_guest(ToAgent::Closed { id });
+                self.end_channel(id).await;
+            }
+        }
+    }
+
+    pub(super) async fn stub_event(&mut self, pid: i32, event: StubEvent) {
+        if self.pass_on_to_part(pid, event) {
+            return;
+        }
+        match event {
+            StubEvent::Signal { signo, code, value, .. } => {
+                if [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU].contains(&signo) {
+                    self.came_stopped = None;
+                }
+                if code == libc::SI_KERNEL || signo == libc::SIGCONT || signo == libc::SIGWINCH {
+                    self.show_terminal().await;
+                }
+                // Not for a frozen guest: its target sees that it is stopped, before it continues.
+                if signo == libc::SIGCONT && pid == self.plan.root.pid && !self.is_frozen() {
+                    self.info.borrow_mut().stopped = false;
+                }
+                let value = (code == libc::SI_QUEUE).then_some(value as i64);
+                if let Some(reach) = self.reach(pid, signo, code) {
+                    self.tell_guest(ToAgent::Signal { pid, signo, value, reach });
+                }
+                if signo == libc::SIGCONT {
+                    self.carry_closes().await;
+                    self.bear_late().await;
+                }
+            }
+            StubEvent::Gone { .. } => self.was_killed(pid).await,
+        }
+    }
+
+    /// Determines which processes get a signal. Each stub receives a signal to its process group, and forwards it. Only for signals from
+    /// the terminal is it known that they were meant for the group. For terminal keys one stub forwards the signal for all, so that all get
+    /// it at the same moment, as at home (`None`: another stub does so). Remotely started processes may have no stub: one stub of the group
+    /// also forwards to them the terminal's other signals, and SIGCONT, since that continues a job as a whole.
+    fn reach(&self, pid: i32, signo: i32, code: i32) -> Option<Reach> {
+        const KEYS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP];
+        let of_terminal = code == libc::SI_KERNEL;
+        match (of_terminal && KEYS.contains(&signo), of_terminal || signo == libc::SIGCONT) {
+            (true, _) => self.speaks_for_its_group(pid).then_some(Reach::Group),
+            (false, true) if self.speaks_for_its_group(pid) => Some(Reach::Unseen),
+            _ => Some(Reach::Alone),
+        }
+    }
+
+    fn speaks_for_its_group(&self, pid: i32) -> bool {
+        let group_of = |pid: i32| nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid)));
+        let group = group_of(pid);
+        self.alive.iter().find(|member| group_of(**member) == group) == Some(&pid)
+    }
+
+    /// Has the watcher act on the stub of the first process. If that stub was killed at this moment, nothing else reports it.
+    async fn order_root(&mut self, call: impl FnOnce(&mosix_deputy::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
+        let root = self.plan.root.pid;
+        if let Err(StubError::Gone { .. }) = self.watcher_call(root, call).await {
+            self.was_killed(root).await;
+        }
+    }
+
+    pub(super) async fn watcher_call<F>(&self, pid: i32, call: F) -> Result<(), StubError>
+    where
+        F: FnOnce(&mosix_deputy::Watcher, i32) -> Result<(), StubError> + Send + 'static,
+    {
+        let watcher = self.node.watcher.clone();
+        let result = tokio::task::spawn_blocking(move || call(&watcher, pid)).await.unwrap_or(Err(StubError::WatcherEnded));
+        if let Err(error) = &result {
+            tracing::debug!(pid, "stub: {error}");
+        }
+        result
+    }
+}

@@ -1,0 +1,113 @@
+//! Home's end of the folder trees that a process sees elsewhere: [`mosix_files::trees`].
+//!
+//! Each node that has the group, or is about to have it, uses them by a connection of its own, with its own open files: those of the former holder are
+//! closed when it lets the group go.
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mosix_engine::eligible::Plan;
+use mosix_files::protocol::Done;
+use mosix_files::trees::protocol::{Call, User};
+use mosix_files::trees::{Held, Rights, Trees, has_news};
+use mosix_node::sys;
+use tokio::sync::{OnceCell, oneshot};
+
+use super::lock_turns::Turns;
+
+/// A guest's node is told after this at the latest that nothing has changed, and asks again.
+const LONGEST_WAIT: Duration = Duration::from_secs(10);
+/// Between a change and its report. Many may come at a time. If they turn out to be the guest's own, the next look is later.
+const GATHERING: Duration = Duration::from_millis(2);
+const LONGEST_GATHERING: Duration = Duration::from_millis(16);
+/// Without the kernel's reports nothing is cached, and there is nothing to report.
+const PAUSE: Duration = LONGEST_WAIT;
+
+/// The trees for one group.
+pub(super) struct HomeTrees {
+    folders: Vec<PathBuf>,
+    /// Its processes, whose rights count.
+    pids: Vec<i32>,
+    held: Rc<OnceCell<Arc<Held>>>,
+    connected: RefCell<Vec<Weak<Connected>>>,
+}
+
+/// The same for one node.
+pub(super) struct Connected {
+    folders: Vec<PathBuf>,
+    pids: Vec<i32>,
+    held: Rc<OnceCell<Arc<Held>>>,
+    /// Once they are used.
+    trees: OnceCell<Arc<Trees>>,
+    pub(super) turns: Turns,
+}
+
+impl HomeTrees {
+    pub(super) fn new(plan: &Plan, folders: Vec<PathBuf>) -> Self {
+        let pids = plan.members().map(|member| member.pid).collect();
+        Self { folders, pids, held: Rc::default(), connected: RefCell::default() }
+    }
+
+    /// For a node that has just connected.
+    pub(super) fn connected(&self) -> Rc<Connected> {
+        let (folders, pids, held) = (self.folders.clone(), self.pids.clone(), self.held.clone());
+        let new = Rc::new(Connected { folders, pids, held, trees: OnceCell::new(), turns: Turns::default() });
+        let mut connected = self.connected.borrow_mut();
+        connected.retain(|one| one.strong_count() > 0);
+        connected.push(Rc::downgrade(&new));
+        new
+    }
+
+    /// The group has ended: its locks must not outlive it, whatever its node does.
+    pub(super) fn close(&self) {
+        for connected in self.connected.borrow().iter().filter_map(Weak::upgrade) {
+            if let Some(trees) = connected.trees.get().cloned() {
+                tokio::task::spawn_blocking(move || trees.close());
+            }
+        }
+    }
+}
+
+impl Connected {
+    pub(super) async fn answer(&self, user: User, call: Call) -> Result<Done, i32> {
+        let trees = self.trees.get_or_try_init(|| self.open()).await?;
+        let Call::Await(after) = call else { return make(trees, user, call).await };
+        let (until, mut gathering) = (Instant::now() + LONGEST_WAIT, GATHERING);
+        loop {
+            let answer = make(trees, user, Call::Check(after)).await;
+            if has_news(&answer) || Instant::now() >= until {
+                return answer;
+            }
+            match trees.events().ok().flatten().and_then(|events| sys::watch(events.into()).ok()) {
+                Some(events) => drop(tokio::time::timeout_at(until.into(), events.readable()).await),
+                None => tokio::time::sleep(PAUSE).await,
+            }
+            tokio::time::sleep(gathering).await;
+            gathering = (gathering * 2).min(LONGEST_GATHERING);
+        }
+    }
+
+    async fn open(&self) -> Result<Arc<Trees>, i32> {
+        let pids = self.pids.clone();
+        let held = self.held.get_or_try_init(|| blocking(move || Ok(Arc::new(Held::by(&pids))))).await?.clone();
+        let (folders, pids) = (self.folders.clone(), self.pids.clone());
+        blocking(move || Ok(Arc::new(Trees::open(&folders, Rights::of(&pids)?, held)?))).await
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> Result<T, i32> {
+    let result = tokio::task::spawn_blocking(work).await.map_err(|_| libc::EIO)?;
+    result.map_err(|error| {
+        tracing::warn!("folders of this home cannot be served: {error}");
+        error.raw_os_error().unwrap_or(libc::EIO)
+    })
+}
+
+async fn make(trees: &Trees, user: User, call: Call) -> Result<Done, i32> {
+    let (tell, told) = oneshot::channel();
+    trees.call(user, call, move |result| drop(tell.send(result)));
+    told.await.unwrap_or(Err(libc::EIO))
+}

@@ -1,0 +1,384 @@
+//! Home's side: processes that were started on this node and are, or are about to be, remote.
+//!
+//! Each group has one *deputy task* ([`deputy::run`]): it runs home's part of the commit protocol, keeps the link to the holder, and
+//! connects the stub's signals, pipes and terminal here with the guest there. This file has the registry and the ways to start a move.
+
+mod calls;
+pub mod checkpoint;
+mod data_path;
+pub(crate) mod deputy;
+mod flow_control;
+mod home_trees;
+mod link;
+mod lock_turns;
+mod network;
+mod open_files;
+mod output;
+pub(crate) mod pid_ranges;
+pub(crate) mod processes;
+mod served;
+pub mod settings;
+pub(crate) mod socket;
+pub(crate) mod source;
+mod stdio;
+mod unix_datagrams;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+pub use deputy::Event;
+use deputy::SplitRequest;
+use mosix_engine::commit::MigrationId;
+use mosix_engine::eligible::Plan;
+use mosix_engine::facts::{self, Facts};
+use mosix_engine::judging::{JudgeError, judge_closely, parent_of};
+use mosix_link::clock::Lead;
+use mosix_link::local::{Moment, MoveError, Process};
+use mosix_link::peer::Share;
+use mosix_node::Node;
+use mosix_node::agent::OwnFiles;
+use mosix_node::sys::has_ended;
+use mosix_node::trees::Comparisons;
+use mosix_node::watched::Watched;
+use mosix_policy::{Features, Figures, NodeId, Request, Terms};
+use mosix_wire::control::Moved;
+pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
+use pid_ranges::Ranges;
+use processes::Processes;
+pub use served::Connection;
+use settings::Mirrors;
+pub use stdio::TERMINAL;
+use tokio::sync::{mpsc, oneshot};
+
+/// Queue length of a deputy task, in events. Output is bounded by credits, and signals coalesce in the kernel.
+const QUEUE: usize = 512;
+/// The deputy of a guest that comes home may be busy for so long.
+const FILES_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Processes of this home that are or were away, and all that home does for them.
+pub struct Home {
+    pub node: Rc<Node>,
+    /// By pid.
+    pub deputies: Watched<BTreeMap<i32, Deputy>>,
+    /// Deputies of groups that are being split off others, and have no stubs of their own yet, by number.
+    parting: RefCell<BTreeMap<u64, mpsc::Sender<Event>>>,
+    /// Who has processes of this home with sockets.
+    pub(crate) holders: Holders,
+    /// Other processes of this home.
+    processes: Processes,
+    /// Process numbers reserved for what they start away.
+    pub numbers: RefCell<Ranges>,
+    /// Settings of stubs and of their processes.
+    mirrors: Mirrors,
+    /// What was found out about folder trees.
+    trees: Comparisons,
+    /// Groups that are being saved, with the number of the request and the folder for their images.
+    pub saving: RefCell<BTreeMap<u64, (u64, PathBuf)>>,
+}
+
+impl Home {
+    /// Nobody is away yet.
+    pub fn new(node: &Rc<Node>) -> Self {
+        Self {
+            deputies: Watched::new(BTreeMap::new(), &node.changed),
+            parting: RefCell::default(),
+            holders: Holders::default(),
+            processes: Processes::default(),
+            numbers: RefCell::new(Ranges::of_node(&node.config.state_dir)),
+            mirrors: Mirrors::default(),
+            trees: Comparisons::default(),
+            saving: RefCell::default(),
+            node: node.clone(),
+        }
+    }
+}
+
+/// Public state of a group of this home.
+#[derive(Debug, Clone)]
+pub struct Info {
+    pub group: u64,
+    /// The process from which all others descend. `rss_bytes` refers to its body.
+    pub(crate) root: i32,
+    /// Current node of the body.
+    pub(crate) node: NodeId,
+    /// The home body is a stub: the body is at `node`, which may be this node.
+    pub(crate) is_stub: bool,
+    pub(crate) since: Moment,
+    pub(crate) born: Instant,
+    pub(crate) work_s: f64,
+    /// Questions to home so far, and what most of the last ones were about.
+    pub(crate) calls: u64,
+    pub(crate) busiest: Option<String>,
+    pub(crate) rss_bytes: u64,
+    /// Fairness account as of the last move, with later updates from the holder.
+    pub(crate) share: Share,
+    /// CPU features that it may use.
+    pub(crate) needs: Features,
+    /// Lead of the guest's clocks over home's.
+    pub(crate) clock_lead: Lead,
+    pub(crate) moves: u32,
+    pub(crate) moving: bool,
+    pub(crate) stopped: bool,
+}
+
+impl Info {
+    /// Whether the body here may be frozen, or is about to be.
+    pub(crate) fn is_moving(&self) -> bool {
+        self.moving || !self.is_stub
+    }
+}
+
+/// A process with the handle of its group's deputy task.
+pub struct Deputy {
+    pub events: mpsc::Sender<Event>,
+    pub info: Rc<Watched<Info>>,
+    pub(crate) comm: String,
+    pub(crate) uid: u32,
+}
+
+impl Deputy {
+    /// The state as `mosixd` gets it.
+    pub fn state(&self) -> Process {
+        let info = self.info.borrow();
+        Process {
+            group: info.group,
+            root: info.root,
+            node: info.node,
+            is_stub: info.is_stub,
+            since: info.since,
+            work_s: info.work_s,
+            calls: info.calls,
+            busiest: info.busiest.clone(),
+            rss_bytes: info.rss_bytes,
+            needs: info.needs,
+            moves: info.moves,
+            moving: info.moving,
+            stopped: info.stopped,
+            comm: self.comm.clone(),
+            uid: self.uid,
+        }
+    }
+}
+
+/// Request to move a process of this home.
+pub struct MoveOrder {
+    pub(crate) target: NodeId,
+    pub(crate) request: Request,
+    pub(crate) spent: Spent,
+    pub(crate) progress: Option<mpsc::UnboundedSender<String>>,
+    pub(crate) reply: oneshot::Sender<Result<Moved, MoveError>>,
+    pub(crate) asked: Instant,
+    /// Its images are kept, and the process is not moved.
+    pub(crate) is_checkpoint: bool,
+}
+
+/// Measurements by `mosixd` of a process that has never left home.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Spent {
+    pub work_s: f64,
+    pub lag_s: f64,
+}
+
+/// How long a manual move waits for other processes of the same tree that are just leaving home. The end of a move is reported before all
+/// of home has recorded it. If the wait takes longer, the user gets an error.
+pub(crate) const TREE_PATIENCE: Duration = Duration::from_secs(5);
+/// For a process to start a program. One that shares its memory for longer is no such.
+const START_PATIENCE: Duration = Duration::from_millis(200);
+const LOOK_AGAIN: Duration = Duration::from_millis(10);
+
+/// A move that `mosixd` orders.
+pub struct Wanted {
+    pub pid: i32,
+    pub target: NodeId,
+    pub request: Request,
+    pub spent: Spent,
+}
+
+/// Moves a process of this home; resolves when it runs on the target, or stays.
+pub async fn move_process(
+    home: &Rc<Home>,
+    Wanted { pid, target, request, spent }: Wanted,
+    progress: Option<mpsc::UnboundedSender<String>>,
+) -> Result<Moved, MoveError> {
+    let events = match handle_of(home, pid) {
+        Some(events) if is_part(home, pid) => {
+            return deputy::move_part(home, events, SplitRequest { pid, target, request, progress }).await;
+        }
+        Some(events) => events,
+        None => adopt(home, pid, request.manual).await.map_err(|why| match has_ended(pid) {
+            true => MoveError::gone(format!("{why:#}")),
+            false => MoveError::failed(format!("{why:#}")),
+        })?,
+    };
+    let (reply, answer) = oneshot::channel();
+    let order = MoveOrder { target, request, spent, progress, reply, asked: Instant::now(), is_checkpoint: false };
+    events.send(Event::Move(order)).await.map_err(|_| MoveError::gone("the process has just ended"))?;
+    answer.await.map_err(|_| MoveError::gone("the process has just ended"))?
+}
+
+/// Checks whether a process that runs at home can move. Runs in a thread of its own, because leases must be renewed meanwhile.
+async fn plan_of(home: &Home, pid: i32) -> Result<(Plan, Facts)> {
+    let asked = Instant::now();
+    loop {
+        let stubs = stubs(home);
+        match tokio::task::spawn_blocking(move || judge_closely(pid, &stubs, &[])).await? {
+            Err(JudgeError::Stays { is_brief: true, .. }) if asked.elapsed() < START_PATIENCE => tokio::time::sleep(LOOK_AGAIN).await,
+            result => return Ok(result?),
+        }
+    }
+}
+
+/// Repeats the check for the process of an earlier plan.
+async fn plan_again(home: &Home, before: &Plan) -> Result<(Plan, Facts)> {
+    let (stubs, pid, before) = (stubs(home), before.root.pid, before.channels.clone());
+    Ok(tokio::task::spawn_blocking(move || judge_closely(pid, &stubs, &before)).await??)
+}
+
+/// Pids of all stubs. They stand for remote processes, and do not count as members of the process trees that contain them.
+pub(crate) fn stubs(home: &Home) -> BTreeSet<i32> {
+    home.deputies.borrow().iter().filter(|(_, deputy)| deputy.info.borrow().is_stub).map(|(pid, _)| *pid).collect()
+}
+
+/// Whether any process of this home is being moved.
+pub fn is_moving(home: &Home) -> bool {
+    home.deputies.borrow().values().any(|deputy| deputy.info.borrow().is_moving())
+}
+
+/// Whether the process is remote as a member of a group, but not as its root: it was moved with the others or started remotely.
+fn is_part(home: &Home, pid: i32) -> bool {
+    home.deputies.borrow().get(&pid).is_some_and(|deputy| {
+        let info = deputy.info.borrow();
+        info.is_stub && info.root != pid
+    })
+}
+
+fn handle_of(home: &Home, pid: i32) -> Option<mpsc::Sender<Event>> {
+    Some(home.deputies.borrow().get(&pid)?.events.clone())
+}
+
+/// Admission request for a process that returns home because its holder evicts it: only free memory counts.
+fn request_to_come_home(node: &Node, info: &Info, epoch: u32) -> Request {
+    Request {
+        id: info.group << 32 | u64::from(epoch),
+        // Describes the source as a node without free memory, which is how the target should treat it.
+        source: Figures { node: info.node, speed: 1.0, cpus: 1, committed: 0, memory_total_bytes: 1, memory_used_bytes: 1 },
+        home: node.id(),
+        cpus: 1,
+        memory_bytes: info.rss_bytes,
+        kappa: 0.0,
+        manual: true,
+        needs: info.needs,
+        apart_here: 0.0,
+        apart_there: 0.0,
+        terms: Terms::Room,
+    }
+}
+
+/// A present or future holder of a guest of this home asks for the guest's files.
+pub async fn serve_files(home: &Home, stamp: MigrationId, peer: String, stream: Box<dyn Connection>) -> Result<()> {
+    let _ = deputy_of(home, stamp)?.send(Event::Files(stamp, peer, stream)).await;
+    Ok(())
+}
+
+/// The regular files of a guest that is to come home, if this shim has its deputy.
+pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
+    let Ok(deputy) = deputy_of(home, stamp) else { return OwnFiles::new() };
+    let (reply, files) = oneshot::channel();
+    let ask = async {
+        deputy.send(Event::OwnFiles(reply)).await.ok()?;
+        files.await.ok()
+    };
+    // Without them it is served.
+    tokio::time::timeout(FILES_PATIENCE, ask).await.ok().flatten().unwrap_or_default()
+}
+
+/// Whether this shim has the deputy of a group.
+pub fn has(home: &Home, stamp: MigrationId) -> bool {
+    deputy_of(home, stamp).is_ok()
+}
+
+fn deputy_of(home: &Home, stamp: MigrationId) -> Result<mpsc::Sender<Event>> {
+    let deputies = home.deputies.borrow();
+    let deputy = deputies.values().find(|deputy| deputy.info.borrow().group == stamp.group).map(|deputy| deputy.events.clone());
+    deputy.or_else(|| home.parting.borrow().get(&stamp.group).cloned()).context("the files of a process that is not known here")
+}
+
+/// Starts the deputy task of a process that has not been moved before.
+async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender<Event>> {
+    let mut tree = facts::descendants(pid).map_err(|error| anyhow!("{error}"))?;
+    // An ancestor may be moving right now, and would take this process along.
+    tree.extend(std::iter::successors(parent_of(pid), |pid| parent_of(*pid)));
+    let asked = Instant::now();
+    while may_wait && tree.iter().any(|member| is_leaving(home, *member)) && asked.elapsed() < TREE_PATIENCE {
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+    refuse_moving(home, pid, tree)?;
+    let (plan, facts) = plan_of(home, pid).await?;
+    // Another request for this process, or for one of its tree, may have arrived during the check.
+    if let Some(events) = handle_of(home, pid) {
+        return Ok(events);
+    }
+    refuse_moving(home, pid, plan.members().map(|member| member.pid))?;
+    if home.node.closing.get() {
+        bail!("this shim is stopping");
+    }
+    let (events, queue) = mpsc::channel(QUEUE);
+    let group = home.node.new_group();
+    home.node.routes.iter().try_for_each(|routes| routes.add(group)).context("the state folder cannot be written")?;
+    let info = Info {
+        group,
+        root: plan.root.pid,
+        node: home.node.id(),
+        is_stub: false,
+        since: Moment::now(),
+        born: Instant::now().checked_sub(Duration::from_millis(facts.age_ms)).unwrap_or_else(Instant::now),
+        work_s: 0.0,
+        calls: 0,
+        busiest: None,
+        rss_bytes: plan.memory_bytes(),
+        share: Share::default(),
+        needs: home.node.features,
+        clock_lead: Lead::at_home(plan.root.pid).context("cannot read its clocks")?,
+        moves: 0,
+        moving: false,
+        stopped: false,
+    };
+    let info = Rc::new(Watched::new(info, &home.node.changed));
+    register(home, &plan, &events, &info);
+    tokio::task::spawn_local(deputy::run(home.clone(), plan, info, events.clone(), queue, None));
+    Ok(events)
+}
+
+/// Whether the process is leaving home, or has only just arrived at its target.
+fn is_leaving(home: &Home, pid: i32) -> bool {
+    home.deputies.borrow().get(&pid).is_some_and(|deputy| !deputy.info.borrow().is_stub)
+}
+
+/// Fails if a process of the tree is being moved. Remote processes are no obstacle: their stubs move along.
+fn refuse_moving(home: &Home, pid: i32, tree: impl IntoIterator<Item = i32>) -> Result<()> {
+    for member in tree {
+        if is_leaving(home, member) {
+            bail!("process {pid} stays here: process {member} of its tree is being moved by itself: try again in a moment");
+        }
+    }
+    Ok(())
+}
+
+/// Registers the current members of a group.
+pub(crate) fn register(home: &Home, plan: &Plan, events: &mpsc::Sender<Event>, info: &Rc<Watched<Info>>) {
+    strike_off(home, info.borrow().group);
+    let mut deputies = home.deputies.borrow_mut();
+    for member in plan.members() {
+        let deputy = Deputy { events: events.clone(), info: info.clone(), comm: member.comm.clone(), uid: member.uid };
+        deputies.insert(member.pid, deputy);
+    }
+}
+
+/// Unregisters all members of a group.
+pub(crate) fn strike_off(home: &Home, group: u64) {
+    home.deputies.borrow_mut().retain(|_, deputy| deputy.info.borrow().group != group);
+}

@@ -1,0 +1,214 @@
+//! The network of a group that is, or is about to be, remote, as its deputy uses it.
+//!
+//! One process of a node steers packets, for whose group each one is shows only in a table of all. It has the [`tunnels`] of all groups, and each
+//! deputy tells it what to do by a connection of its own ([`service`]). If it ends, groups with sockets end, too.
+
+mod service;
+mod tunnels;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use mosix_engine::commit::MigrationId;
+use mosix_link::local::{Receiver, send};
+use mosix_network::IdentitySpec;
+use mosix_node::Node;
+use mosix_wire::frame;
+use mosix_wire::tls::Stream;
+pub use service::{Link, serve_all, socket};
+use service::{Order, Reply};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_local;
+pub(crate) use tunnels::silence;
+pub use tunnels::{Holders, steering};
+
+use super::deputy::Event;
+
+/// For that shim to do something.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The connection for one group. Its packets are home's own again when this is dropped.
+pub(super) struct Network {
+    orders: Orders,
+    identity: IdentitySpec,
+}
+
+/// What is to be done, with the way for the answer.
+type Orders = mpsc::UnboundedSender<(Order, oneshot::Sender<Reply>)>;
+
+impl Network {
+    /// Sets up everything that home needs; no packet is diverted yet. [`Event::NetworkLost`] tells of its end.
+    pub(super) async fn open(node: &Node, events: mpsc::Sender<Event>) -> Result<Self> {
+        let stream = connect(node).await?;
+        let (orders, queue) = mpsc::unbounded_channel();
+        spawn_local(converse(stream, queue, events));
+        let identity = identity(&orders).await?;
+        Ok(Self { orders, identity })
+    }
+
+    /// Learns whether home has other addresses by now.
+    pub(super) async fn look(&mut self) -> Result<()> {
+        self.identity = identity(&self.orders).await?;
+        Ok(())
+    }
+
+    /// Home's network identity, for the next holder.
+    pub(super) fn identity(&self) -> IdentitySpec {
+        self.identity.clone()
+    }
+
+    /// Access for the thread that dumps the body.
+    pub(super) fn doors(&self) -> Doors {
+        Doors(self.orders.downgrade())
+    }
+
+    /// Opens a tunnel to the next holder; it carries nothing yet.
+    pub(super) fn connect(&self, target: String, stamp: MigrationId) {
+        // Without an answer: what follows is done after it.
+        let _ = self.orders.send((Order::Connect { target, stamp }, oneshot::channel().0));
+    }
+
+    /// The holder is about to dump the group, which is impossible during a TCP handshake: from now on new connections wait here.
+    pub(super) async fn keep_new(&self) {
+        let _ = ask(&self.orders, Order::KeepNew).await;
+    }
+
+    /// From now on all packets for the group wait here. Returns the mark by which the holder recognises that all earlier packets have arrived; 0 if there were none.
+    pub(super) async fn hold(&self) -> u32 {
+        match ask(&self.orders, Order::Hold).await {
+            Ok(Reply::Mark { mark }) => mark,
+            _ => 0,
+        }
+    }
+
+    /// The next holder has the group. Packets that the former holder still sends are discarded.
+    pub(super) async fn arrived(&self) {
+        let _ = ask(&self.orders, Order::Arrived).await;
+    }
+
+    /// The group continues on its present node.
+    pub(super) async fn stayed(&self) {
+        let _ = ask(&self.orders, Order::Stayed).await;
+    }
+
+    /// The group has ended. Its connections finish the TCP close, then its ports are free.
+    pub(super) fn finish(self) {
+        let _ = self.orders.send((Order::Finish, oneshot::channel().0));
+    }
+}
+
+async fn connect(node: &Node) -> Result<UnixStream> {
+    let connected = UnixStream::connect(socket(&node.config.state_dir)).await;
+    connected.context("the mosix-shim that carries network connections does not run: try again in a moment")
+}
+
+/// Confirms to another node that `holder` has a group of this home, as long as that is true. See [`Holders::vouch`].
+pub async fn vouch(node: &Node, stamp: MigrationId, holder: String, mut stream: Stream) -> Result<()> {
+    let (reader, mut writer) = connect(node).await?.into_split();
+    send(&mut writer, &Order::Vouch { stamp, holder }).await?;
+    let mut answers = Receiver::new(reader);
+    if matches!(answers.next().await, Ok(Reply::Done)) {
+        frame::write_frame(&mut stream, &true).await?;
+        tokio::select! {
+            _ = answers.next::<Reply>() => {}
+            _ = stream.read_u8() => {}
+        }
+    }
+    Ok(())
+}
+
+/// What is known of trusted links where packets are steered.
+pub async fn lanes(node: &Node) -> Result<Vec<Link>> {
+    let (reader, mut writer) = connect(node).await?.into_split();
+    send(&mut writer, &Order::Lanes).await?;
+    match tokio::time::timeout(PATIENCE, Receiver::new(reader).next()).await?? {
+        Reply::Lanes { links } => Ok(links),
+        other => bail!("the mosix-shim that carries network connections says {other:?}"),
+    }
+}
+
+async fn identity(orders: &Orders) -> Result<IdentitySpec> {
+    match ask(orders, Order::Identity).await? {
+        Reply::Identity(identity) => Ok(identity),
+        other => bail!("the mosix-shim that carries network connections says {other:?}"),
+    }
+}
+
+/// Resolves when it is done.
+async fn ask(orders: &Orders, order: Order) -> Result<Reply> {
+    let (reply, answer) = oneshot::channel();
+    let _ = orders.send((order, reply));
+    done(answer.await)
+}
+
+fn done(answer: Result<Reply, oneshot::error::RecvError>) -> Result<Reply> {
+    match answer.context("the mosix-shim that carries network connections has ended")? {
+        Reply::Failed { why } => bail!(why),
+        reply => Ok(reply),
+    }
+}
+
+/// Passes on orders and answers until the deputy needs no network any more.
+async fn converse(stream: UnixStream, mut queue: mpsc::UnboundedReceiver<(Order, oneshot::Sender<Reply>)>, events: mpsc::Sender<Event>) {
+    let (reader, mut writer) = stream.into_split();
+    let mut replies = Receiver::new(reader);
+    loop {
+        let (order, reply) = tokio::select! {
+            order = queue.recv() => match order {
+                Some(order) => order,
+                None => return,
+            },
+            // Nothing is said unasked: it has ended.
+            _ = replies.next::<Reply>() => break,
+        };
+        let is_last = matches!(order, Order::Finish);
+        let asking = async {
+            send(&mut writer, &order).await?;
+            replies.next().await
+        };
+        match tokio::time::timeout(PATIENCE, asking).await {
+            Ok(Ok(answer)) => drop(reply.send(answer)),
+            _ => break,
+        }
+        if is_last {
+            return;
+        }
+    }
+    drop(queue);
+    let _ = events.send(Event::NetworkLost).await;
+}
+
+/// Controls which packets reach a body that is about to be dumped.
+#[derive(Clone)]
+pub(crate) struct Doors(mpsc::WeakUnboundedSender<(Order, oneshot::Sender<Reply>)>);
+
+impl Doors {
+    /// Called while the processes still run. From now on new connections wait for the copy. Returns when all connections that had begun are
+    /// accepted, because a half-open connection cannot be migrated.
+    pub(crate) fn close(&self, pids: &[i32]) -> Result<()> {
+        self.order(Order::Close { pids: pids.to_vec() })
+    }
+
+    /// Called when all threads are stopped and nothing has been dumped: from now on all packets wait.
+    pub(crate) fn shut(&self, pids: &[i32]) -> Result<()> {
+        self.order(Order::Shut { pids: pids.to_vec() })
+    }
+
+    fn order(&self, order: Order) -> Result<()> {
+        let orders = self.0.upgrade().context("the move was given up")?;
+        let (reply, answer) = oneshot::channel();
+        let _ = orders.send((order, reply));
+        drop(orders);
+        done(answer.blocking_recv()).map(drop)
+    }
+}
+
+/// This node's name resolution files.
+pub(super) fn names() -> Vec<(String, Vec<u8>)> {
+    /// Longer files are not sent.
+    const MOST_BYTES: usize = 64 << 10;
+    let read = |path: &str| Some((path.to_owned(), std::fs::read(path).ok().filter(|contents| contents.len() <= MOST_BYTES)?));
+    ["/etc/resolv.conf", "/etc/hosts"].into_iter().filter_map(read).collect()
+}

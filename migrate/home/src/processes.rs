@@ -1,0 +1,396 @@
+//! Other processes of this home, for guests: a program that waits for one, or looks for a service, finds it wherever it runs itself.
+//!
+//! A holder is told of those of the guest's user before the guest runs there, and of changes within a fraction of a second ([`Opening::Processes`]). Signals that the guest
+//! sends to them are sent again here, by the stub of who has sent them.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use mosix_deputy::StubError;
+use mosix_engine::commit::MigrationId;
+use mosix_guest::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
+use mosix_link::local::sessions_dir;
+use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
+use mosix_node::routes;
+use mosix_policy::NodeId;
+use mosix_ptrace::procfs::{numbers, text};
+use mosix_wire::frame;
+use mosix_wire::tls::Stream;
+use nix::errno::Errno;
+use nix::sys::signal::kill;
+use nix::unistd::Pid;
+use tokio::io::{ReadHalf, WriteHalf};
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::{spawn_blocking, spawn_local};
+
+use super::Home;
+use super::deputy::Event;
+
+/// Time between two looks at all processes.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// With very many processes a look takes long: this part of the time at most, for all shims of the node together.
+const MOST_PART: u32 = 50;
+/// A process so young may be about to run its program.
+const YOUTH: Duration = Duration::from_secs(1);
+/// New ones are not told of before: most are gone by then.
+const LEAST_AGE: Duration = Duration::from_millis(100);
+/// For a stub that cannot send a signal yet.
+const PATIENCE: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(20);
+/// The kernel's number that was given last.
+const CURSOR: &str = "/proc/sys/kernel/ns_last_pid";
+/// Programs of ours, which serve this node only.
+const OWN_PROGRAMS: [&[u8]; 3] = [b"mosixd", b"mosix-shim", b"mosix-agent"];
+/// `PF_KTHREAD`
+const KERNEL_THREAD: u64 = 0x20_0000;
+
+/// All processes of this home; one look serves all groups.
+#[derive(Default)]
+pub(crate) struct Processes {
+    last: Mutex<Option<Look>>,
+    /// Each holder that is told waits for the next one.
+    changes: watch::Sender<Arc<Found>>,
+    /// Somebody looks for changes.
+    is_watched: Cell<bool>,
+}
+
+struct Look {
+    /// When the next one is due.
+    next: Instant,
+    found: Arc<Found>,
+}
+
+#[derive(Default)]
+struct Found {
+    cursor: Option<i32>,
+    all: BTreeMap<i32, Arc<Resident>>,
+    /// Kernel threads, zombies, and what is in containers or belongs to guests.
+    others: BTreeSet<i32>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Resident {
+    process: HomeProcess,
+    session: i32,
+    /// Since boot.
+    started: Duration,
+}
+
+impl Processes {
+    async fn look(&self, state_dir: &Path) -> Arc<Found> {
+        let mut last = self.last.lock().await;
+        if let Some(look) = last.as_ref().filter(|look| Instant::now() < look.next) {
+            return look.found.clone();
+        }
+        let before = last.take().map(|look| look.found).unwrap_or_default();
+        let (begun, known) = (Instant::now(), before.clone());
+        let found = spawn_blocking(move || known.now()).await.ok().flatten().map_or(before, Arc::new);
+        let shims = u32::try_from(routes::shims(&sessions_dir(state_dir)).len()).unwrap_or(u32::MAX).max(1);
+        let pause = INTERVAL.max(begun.elapsed().saturating_mul(MOST_PART.saturating_mul(shims)));
+        *last = Some(Look { next: Instant::now() + pause, found: found.clone() });
+        found
+    }
+}
+
+/// What has changed since, as long as somebody wants to know.
+fn changes(home: &Rc<Home>) -> watch::Receiver<Arc<Found>> {
+    let changes = home.processes.changes.subscribe();
+    if !home.processes.is_watched.replace(true) {
+        let home = home.clone();
+        spawn_local(async move {
+            let Processes { changes, is_watched, .. } = &home.processes;
+            while changes.receiver_count() > 0 {
+                let found = home.processes.look(&home.node.config.state_dir).await;
+                changes.send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, found.clone()), &found));
+                tokio::time::sleep(INTERVAL).await;
+            }
+            is_watched.set(false);
+        });
+    }
+    changes
+}
+
+impl Found {
+    /// `None`: nothing has changed.
+    fn now(&self) -> Option<Self> {
+        let cursor = fs::read_to_string(CURSOR).ok().and_then(|text| text.trim().parse().ok());
+        let uptime = uptime();
+        let is_young = |resident: &Resident| uptime.saturating_sub(resident.started) < YOUTH;
+        let lives = |pid: &i32| kill(Pid::from_raw(*pid), None) != Err(Errno::ESRCH);
+        let is_calm = cursor.is_some() && cursor == self.cursor && !self.all.values().any(|resident| is_young(resident));
+        if is_calm && self.all.keys().all(lives) {
+            return None;
+        }
+        let mut found = Self { cursor, ..Self::default() };
+        for pid in numbers("/proc").ok()? {
+            let known = self.all.get(&pid).filter(|resident| !is_young(resident)).cloned();
+            match known.or_else(|| if self.others.contains(&pid) { None } else { Resident::read(pid).map(Arc::new) }) {
+                Some(resident) => drop(found.all.insert(pid, resident)),
+                None => drop(found.others.insert(pid)),
+            }
+        }
+        Some(found)
+    }
+}
+
+impl Resident {
+    fn read(pid: i32) -> Option<Self> {
+        let mut resident = Self::parse(pid, &text(pid, "stat").ok()?, &text(pid, "status").ok()?)?;
+        let process = &mut resident.process;
+        process.command_line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        process.command_line.truncate(COMMAND_LINE_BYTES);
+        let program = fs::read_link(format!("/proc/{pid}/exe")).map(|path| path.into_os_string().into_vec());
+        process.program = program.ok().filter(|path| path.len() < PROGRAM_BYTES).unwrap_or_default();
+        Some(resident)
+    }
+
+    /// `None` if it is nobody whom a user has started here.
+    fn parse(pid: i32, stat: &str, status: &str) -> Option<Self> {
+        let (start, rest) = stat.rsplit_once(") ")?;
+        let comm = start.split_once('(')?.1.as_bytes().to_vec();
+        let fields: Vec<&str> = rest.split(' ').collect();
+        let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
+        if matches!(fields.first(), None | Some(&("Z" | "X"))) || number(6)? & KERNEL_THREAD != 0 {
+            return None;
+        }
+        let line = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::split_ascii_whitespace);
+        let three = |name: &str| {
+            let mut values = line(name)?.map_while(|value| value.parse().ok());
+            Some([values.next()?, values.next()?, values.next()?])
+        };
+        // One that has several numbers is in a pid namespace below.
+        if line("NSpid:").is_some_and(|numbers| numbers.count() > 1) {
+            return None;
+        }
+        let (pgid, session) = (i32::try_from(number(2)?).ok()?, i32::try_from(number(3)?).ok()?);
+        if OWN_PROGRAMS.contains(&comm.as_slice()) {
+            return None;
+        }
+        let process = HomeProcess { pid, pgid, uids: three("Uid:")?, gids: three("Gid:")?, comm, ..HomeProcess::default() };
+        Some(Self { process, session, started: Duration::from_millis(number(19)? * 1000 / ticks_per_s()) })
+    }
+}
+
+/// Whether a process has wanted a CPU for most of its life. Who watches others mostly waits, so this one need not see them: parallel jobs of one user would
+/// otherwise show each other on every node.
+pub(super) fn computes(pid: i32) -> bool {
+    let of_thread = |tid: i32| {
+        let times = text(pid, &format!("task/{tid}/schedstat")).ok()?;
+        let mut times = times.split_ascii_whitespace().map_while(|time| time.parse::<u64>().ok());
+        // Running, and waiting for a CPU.
+        Some(Duration::from_nanos(times.next()? + times.next()?))
+    };
+    let wanted: Duration = numbers(&format!("/proc/{pid}/task")).into_iter().flatten().filter_map(of_thread).sum();
+    let stat = text(pid, "stat").unwrap_or_default();
+    let start = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19)?.parse::<u64>().ok());
+    start.is_some_and(|start| wanted * 2 > uptime().saturating_sub(Duration::from_millis(start * 1000 / ticks_per_s())))
+}
+
+fn uptime() -> Duration {
+    nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
+}
+
+fn ticks_per_s() -> u64 {
+    let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK).ok().flatten();
+    ticks.and_then(|ticks| u64::try_from(ticks).ok()).filter(|ticks| *ticks > 0).unwrap_or(100)
+}
+
+/// A group that is about to be held by a node.
+pub(super) struct Subject {
+    pub(super) stamp: MigrationId,
+    pub(super) holder: NodeId,
+    /// Of its first process.
+    pub(super) user: u32,
+    pub(super) parent: i32,
+    pub(super) session: i32,
+    /// It is told of its parent only, see [`computes`].
+    pub(super) computes: bool,
+}
+
+impl Subject {
+    /// What is new to a holder that knows the processes `told`. `is_own`: whether a process belongs to the group itself.
+    fn news(&self, found: &Found, told: &BTreeSet<i32>, is_own: impl Fn(i32) -> bool) -> ProcessNews {
+        let uptime = uptime();
+        let ended: Vec<i32> = told.iter().copied().filter(|pid| !found.all.contains_key(pid)).collect();
+        let is_wanted = |resident: &&Arc<Resident>| {
+            let HomeProcess { pid, uids: [user, ..], .. } = resident.process;
+            let is_settled = told.is_empty() || uptime.saturating_sub(resident.started) >= LEAST_AGE;
+            (user == self.user && !self.computes || pid == self.parent) && is_settled && !told.contains(&pid) && !is_own(pid)
+        };
+        let mut begun: Vec<&Arc<Resident>> = found.all.values().filter(is_wanted).collect();
+        // Its own session first, then what runs for longest: services.
+        begun.sort_by_key(|resident| (resident.process.pid != self.parent, resident.session != self.session, resident.started));
+        begun.truncate(MAX_HOME_PROCESSES.saturating_sub(told.len() - ended.len()));
+        ProcessNews { ended, begun: begun.into_iter().map(|resident| resident.process.clone()).collect() }
+    }
+}
+
+/// Tells the next holder of a group, as long as it has it. `events` gets [`Event::Introduced`] when the holder knows them, or will not.
+pub(super) async fn report(home: Rc<Home>, subject: Subject, events: mpsc::Sender<Event>) {
+    let holder = home.node.name_of(subject.holder);
+    let begun = introduce(&home, &subject, &holder).await;
+    let _ = events.send(Event::Introduced(subject.stamp)).await;
+    drop(events);
+    let ended = match begun {
+        Ok((stream, told)) => {
+            let (reader, writer) = tokio::io::split(stream);
+            let is_taken = Cell::new(true);
+            tokio::select! {
+                ended = listen(&home, &subject, reader, &is_taken) => ended,
+                ended = speak(&home, &subject, writer, &is_taken, told) => ended,
+            }
+        }
+        Err(error) => Err(error),
+    };
+    tracing::debug!(group = subject.stamp.group, "{holder} hears no more of other processes: {ended:?}");
+}
+
+async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Stream, BTreeSet<i32>)> {
+    let mut stream = home.node.ask(holder, &Opening::Processes { stamp: subject.stamp }).await?;
+    let mut told = BTreeSet::new();
+    frame::write_frame(&mut stream, &news(home, subject, &mut told).await).await?;
+    let answer = tokio::time::timeout(home.node.config.connect_timeout(), frame::read_frame(&mut stream, MAX_MESSAGE_BYTES));
+    match answer.await.context("it does not take them")?? {
+        ProcessReply::Taken => Ok((stream, told)),
+        ProcessReply::Signal(_) => bail!("a signal of a process that does not run yet"),
+    }
+}
+
+async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>) -> ProcessNews {
+    let found = home.processes.look(&home.node.config.state_dir).await;
+    let deputies = home.deputies.borrow();
+    let is_own = |pid: i32| deputies.get(&pid).is_some_and(|deputy| deputy.info.borrow().group == subject.stamp.group);
+    let news = subject.news(&found, told, is_own);
+    told.retain(|pid| !news.ended.contains(pid));
+    told.extend(news.begun.iter().map(|process| process.pid));
+    news
+}
+
+async fn speak(
+    home: &Rc<Home>,
+    subject: &Subject,
+    mut writer: WriteHalf<Stream>,
+    is_taken: &Cell<bool>,
+    mut told: BTreeSet<i32>,
+) -> Result<()> {
+    let mut changes = changes(home);
+    // Something may have happened since the holder was told first.
+    changes.mark_changed();
+    loop {
+        // The sender lives as long as this home.
+        changes.changed().await?;
+        while !is_taken.get() {
+            tokio::time::sleep(INTERVAL).await;
+        }
+        changes.mark_unchanged();
+        let news = news(home, subject, &mut told).await;
+        if news != ProcessNews::default() {
+            is_taken.set(false);
+            frame::write_frame(&mut writer, &news).await?;
+        }
+    }
+}
+
+async fn listen(home: &Rc<Home>, subject: &Subject, mut reader: ReadHalf<Stream>, is_taken: &Cell<bool>) -> Result<()> {
+    loop {
+        match frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await? {
+            ProcessReply::Taken => is_taken.set(true),
+            ProcessReply::Signal(signal) => deliver(home, subject, signal).await,
+        }
+    }
+}
+
+/// Sends a signal in the name of who has sent it away. Its body may be about to become a stub, or the stub be stopped for a moment.
+async fn deliver(home: &Home, subject: &Subject, SentSignal { sender, pid, signo, value }: SentSignal) {
+    let begun = Instant::now();
+    while begun.elapsed() < PATIENCE {
+        if let Some(stub) = stub_of(home, subject, sender) {
+            let watcher = home.node.watcher.clone();
+            match spawn_blocking(move || watcher.send(stub, pid, signo, value)).await {
+                Ok(Err(StubError::Stopped { .. } | StubError::Busy)) => {}
+                sent => return tracing::debug!(sender, pid, signo, ?sent, "a guest has sent a signal"),
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    tracing::warn!(sender, pid, signo, "a signal of a guest is lost: nobody here could send it");
+}
+
+/// The stub of a process that the holder has; if that has none, one of its group.
+fn stub_of(home: &Home, subject: &Subject, sender: i32) -> Option<i32> {
+    let deputies = home.deputies.borrow();
+    let is_there = |pid: &i32| {
+        let info = deputies.get(pid).map(|deputy| deputy.info.borrow());
+        info.is_some_and(|info| info.is_stub && info.node == subject.holder && (*pid == sender || info.group == subject.stamp.group))
+    };
+    Some(sender).filter(is_there).or_else(|| deputies.keys().copied().find(is_there))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STATUS: &str = "Name:\tx\nUid:\t1000\t1001\t1002\t1000\nGid:\t5\t6\t7\t5\nNSpid:\t70\n";
+
+    fn stat(state: char, flags: u64) -> String {
+        format!("70 (a) b) {state} 1 71 72 0 -1 {flags} 0 0 0 0 1 2 0 0 20 0 1 0 500 9 9")
+    }
+
+    #[test]
+    fn only_what_users_have_started_here_is_read() {
+        let found = Resident::parse(70, &stat('S', 0), STATUS).unwrap();
+        assert_eq!((found.process.comm.as_slice(), found.process.pgid, found.session), (&b"a) b"[..], 71, 72));
+        assert_eq!((found.process.uids, found.process.gids), ([1000, 1001, 1002], [5, 6, 7]));
+        assert!(found.started > Duration::ZERO);
+        let nested = STATUS.replace("NSpid:\t70", "NSpid:\t70\t3");
+        for (stat, status) in [(stat('Z', 0), STATUS), (stat('S', KERNEL_THREAD), STATUS), (stat('S', 0), &nested), ("7".into(), "")] {
+            assert_eq!(Resident::parse(70, &stat, status), None);
+        }
+        let own = std::process::id().cast_signed();
+        assert!(Found::default().now().unwrap().all.contains_key(&own));
+    }
+
+    #[test]
+    fn who_sleeps_does_not_compute() {
+        let mut sleeper = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let mut burner = std::process::Command::new("sh").args(["-c", "while :; do :; done"]).spawn().unwrap();
+        std::thread::sleep(Duration::from_millis(500));
+        let found = [&sleeper, &burner].map(|child| computes(child.id().cast_signed()));
+        for child in [&mut sleeper, &mut burner] {
+            child.kill().unwrap();
+            child.wait().unwrap();
+        }
+        assert_eq!(found, [false, true]);
+    }
+
+    fn resident(pid: i32, user: u32, session: i32) -> (i32, Arc<Resident>) {
+        let process = HomeProcess { pid, uids: [user; 3], ..HomeProcess::default() };
+        (pid, Arc::new(Resident { process, session, started: Duration::from_millis(pid.cast_unsigned().into()) }))
+    }
+
+    #[test]
+    fn a_holder_is_told_of_its_user_and_the_parent_and_of_no_more_than_it_shows() {
+        let subject =
+            Subject { stamp: MigrationId { group: 1, epoch: 1 }, holder: NodeId(2), user: 1000, parent: 9, session: 40, computes: false };
+        let few = [resident(9, 0, 9), resident(10, 0, 40), resident(11, 1000, 11), resident(12, 1000, 40), resident(13, 1000, 40)];
+        let found = Found { all: few.into_iter().collect(), ..Found::default() };
+        let pids = |news: &ProcessNews| news.begun.iter().map(|process| process.pid).collect::<Vec<_>>();
+        let first = subject.news(&found, &BTreeSet::new(), |pid| pid == 13);
+        assert_eq!((pids(&first), &first.ended), (vec![9, 12, 11], &vec![]));
+        let computing = Subject { computes: true, ..subject };
+        assert_eq!(pids(&computing.news(&found, &BTreeSet::new(), |pid| pid == 13)), [9]);
+        let subject = Subject { computes: false, ..computing };
+        let later = subject.news(&found, &[9, 12, 77].into(), |pid| pid == 13);
+        assert_eq!((pids(&later), later.ended), (vec![11], vec![77]));
+        let many = Found { all: (100..1000).map(|pid| resident(pid, 1000, 1)).collect(), ..Found::default() };
+        assert_eq!(subject.news(&many, &[5].into(), |_| false).begun.len(), MAX_HOME_PROCESSES, "one has ended");
+        assert_eq!(subject.news(&many, &[100].into(), |_| false).begun.len(), MAX_HOME_PROCESSES - 1);
+    }
+}

@@ -1,0 +1,49 @@
+//! Relay between a guest's agent and home, for the guest's files that stayed at home. A guest that is there needs none.
+
+use std::io;
+use std::rc::Rc;
+
+use anyhow::{Context, Result, bail};
+use mosix_engine::commit::MigrationId;
+use mosix_link::peer::Opening;
+use mosix_link::streams::open;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+use super::Host;
+
+/// Most bytes that are passed on at a time: contents of files come in larger pieces.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Relays requests and answers until the agent has ended.
+///
+/// # Errors
+/// The connection to home failed or was closed: the guest has lost its home.
+pub(super) async fn connect(host: Rc<Host>, home: String, stamp: MigrationId, mut agent: UnixStream) -> Result<()> {
+    if mosix_home::has(&host.home, stamp) {
+        return mosix_home::serve_files(&host.home, stamp, home, Box::new(agent)).await;
+    }
+    let stream = open(&host.node.tls, &home, host.node.config.connect_timeout(), &Opening::Files { stamp }).await;
+    let stream = stream.context("cannot reach it for its files")?;
+    let (mut answers, mut questions) = tokio::io::split(stream);
+    let (mut from_agent, mut to_agent) = agent.split();
+    tokio::select! {
+        asked = pass_on(&mut from_agent, &mut questions) => {
+            asked.context("the connection for its files broke")?;
+            let _ = questions.shutdown().await;
+            Ok(())
+        }
+        _ = pass_on(&mut answers, &mut to_agent) => bail!("the connection for its files was closed"),
+    }
+}
+
+async fn pass_on(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match from.read(&mut buffer).await? {
+            0 => return Ok(()),
+            count => to.write_all(&buffer[..count]).await?,
+        }
+        to.flush().await?;
+    }
+}

@@ -1,0 +1,248 @@
+//! Outputs of a guest that this shim reads in place of the agent, which need not be woken for each message.
+//!
+//! The agent lends outputs while the guest starts no processes ([`FromAgent::Lends`]): otherwise home would have to be told of these first. So
+//! after each read the list of the guest's processes is compared with the one that home knows. If they differ, and whenever the output cannot
+//! be passed on at once, the agent gets it back with what was read. It can recall all outputs at any time.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::rc::Rc;
+
+use mosix_guest::{CHUNK_BYTES, FromAgent, Loan, ToAgent, message_cost, read_lines};
+use mosix_link::peer::FromHolder;
+use mosix_node::sys;
+use mosix_ptrace::procfs::innermost_pid;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc::{OwnedPermit, Sender};
+use tokio::task::{JoinHandle, spawn_local};
+
+use super::data_path::DataPath;
+
+/// Enough for the list of processes of a group that lends. A longer list differs in any case.
+const LIST_BYTES: usize = 256;
+
+/// The outputs that a guest's agent has lent, by channel.
+#[derive(Default)]
+pub(super) struct Loans {
+    lender: RefCell<Option<Lender>>,
+    loans: RefCell<BTreeMap<u16, Borrowed>>,
+}
+
+#[derive(Clone)]
+pub(super) struct Lender {
+    /// To the agent, which lives as long as this exists.
+    pub(super) orders: Sender<ToAgent>,
+    /// The agent's process that has the outputs.
+    pub(super) init: i32,
+    /// List of the guest's processes.
+    pub(super) list: PathBuf,
+}
+
+struct Borrowed {
+    end: Rc<AsyncFd<File>>,
+    members: Members,
+    /// Credit that is left, and its change during the loan.
+    credit: i64,
+    change: i64,
+    /// Room for the answer in the agent's queue.
+    answer: OwnedPermit<ToAgent>,
+    reader: Option<JoinHandle<()>>,
+}
+
+/// The guest's processes.
+struct Members {
+    list: File,
+    known: Vec<u8>,
+}
+
+impl Members {
+    /// An error if the group has other processes than those that home knows.
+    fn open(lender: &Lender, known: &[i32]) -> io::Result<Self> {
+        let list = File::open(&lender.list)?;
+        let text = read(&list)?;
+        let outer = String::from_utf8_lossy(&text).lines().filter_map(|line| line.parse().ok()).collect::<Vec<i32>>();
+        let inner: Option<BTreeSet<i32>> = outer.into_iter().map(innermost_pid).collect();
+        if inner.is_none_or(|inner| inner != known.iter().copied().collect()) {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        Ok(Self { list, known: text })
+    }
+
+    fn are_same(&self) -> bool {
+        read(&self.list).is_ok_and(|list| list == self.known)
+    }
+}
+
+fn read(list: &File) -> io::Result<Vec<u8>> {
+    let mut text = vec![0; LIST_BYTES];
+    let count = list.read_at(&mut text, 0)?;
+    text.truncate(count);
+    Ok(text)
+}
+
+impl Borrowed {
+    fn give_back(self, id: u16, bytes: Vec<u8>) {
+        self.reader.iter().for_each(JoinHandle::abort);
+        drop(self.answer.send(ToAgent::Returned { id, credit: self.change, bytes }));
+    }
+
+    fn spend(&mut self, credit: i64) {
+        self.credit -= credit;
+        self.change -= credit;
+    }
+}
+
+impl Loans {
+    /// Accepts outputs from now on, if the agent is told so.
+    pub(super) fn allow(&self, lender: Lender) {
+        *self.lender.borrow_mut() = Some(lender);
+    }
+
+    /// The agent ends.
+    pub(super) fn forget(&self) {
+        *self.lender.borrow_mut() = None;
+        for loan in std::mem::take(&mut *self.loans.borrow_mut()).into_values() {
+            loan.reader.iter().for_each(JoinHandle::abort);
+        }
+    }
+
+    /// Begins to read an output.
+    pub(super) async fn begin(self: &Rc<Self>, loan: Loan, path: &Rc<DataPath>) {
+        let Some(lender) = self.lender.borrow().clone() else { return };
+        let Ok(answer) = lender.orders.clone().reserve_owned().await else { return };
+        let opened = sys::take_descriptor(lender.init, loan.fd).map(File::from).and_then(|end| {
+            let is_it = end.metadata()?.ino() == loan.inode;
+            let members = Members::open(&lender, &loan.members)?;
+            if is_it { Ok((Rc::new(sys::watch(end)?), members)) } else { Err(ErrorKind::NotFound.into()) }
+        });
+        let id = loan.id;
+        let Ok((end, members)) = opened else {
+            return drop(answer.send(ToAgent::Returned { id, credit: 0, bytes: Vec::new() }));
+        };
+        let borrowed = Borrowed { end: end.clone(), members, credit: loan.credit, change: 0, answer, reader: None };
+        self.loans.borrow_mut().insert(id, borrowed);
+        let (own, path) = (self.clone(), path.clone());
+        let reader = spawn_local(async move { while end.readable().await.is_ok() && own.pass(id, &path) {} });
+        self.loans.borrow_mut().entry(id).and_modify(|loan| loan.reader = Some(reader));
+    }
+
+    /// Returns all outputs.
+    pub(super) fn give_back(&self) {
+        for (id, loan) in std::mem::take(&mut *self.loans.borrow_mut()) {
+            loan.give_back(id, Vec::new());
+        }
+    }
+
+    /// Home grants credit for an output. False if the agent needs it.
+    pub(super) fn grant(&self, id: u16, bytes: u32) -> bool {
+        let mut loans = self.loans.borrow_mut();
+        loans.get_mut(&id).map(|loan| loan.spend(-i64::from(bytes))).is_some()
+    }
+
+    /// Reads an output and sends it to home. False if the agent has it again.
+    fn pass(&self, id: u16, path: &DataPath) -> bool {
+        let mut loans = self.loans.borrow_mut();
+        let Some(loan) = loans.get_mut(&id) else { return false };
+        let direct = path.get();
+        let home = direct.as_ref().and_then(|direct| direct.home.as_ref()).filter(|home| loan.credit > 0 && !home.is_behind());
+        let rest = match home.map(|home| (home, read_lines(loan.end.get_ref()))) {
+            Some((home, Ok(bytes))) if !bytes.is_empty() && loan.members.are_same() => {
+                loan.spend(message_cost(bytes.len()) as i64);
+                if bytes.len() < CHUNK_BYTES {
+                    clear_readiness(&loan.end);
+                }
+                home.send(&FromHolder::Agent(FromAgent::Data { id, bytes }));
+                return true;
+            }
+            Some((_, Ok(bytes))) => bytes,
+            Some((_, Err(error))) if error.kind() == ErrorKind::WouldBlock => {
+                clear_readiness(&loan.end);
+                return true;
+            }
+            // The agent meets the same error.
+            Some((_, Err(_))) | None => Vec::new(),
+        };
+        if let Some(loan) = loans.remove(&id) {
+            loan.give_back(id, rest);
+        }
+        false
+    }
+}
+
+/// Has tokio wait for the next event: the pipe is empty.
+fn clear_readiness(end: &AsyncFd<File>) {
+    let _ = end.try_io(Interest::READABLE, |_| Err::<(), _>(ErrorKind::WouldBlock.into()));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::fd::{AsRawFd, OwnedFd};
+    use std::time::Duration;
+
+    use mosix_link::sender::channel;
+    use mosix_wire::frame::read_frame;
+    use tokio::sync::mpsc;
+    use tokio::task::LocalSet;
+
+    use super::super::data_path::Direct;
+    use super::*;
+
+    #[tokio::test]
+    async fn output_goes_past_the_agent_while_home_knows_all_processes() {
+        let test = async {
+            let dir = tempfile::tempdir().unwrap();
+            let list = dir.path().join("cgroup.procs");
+            let own = std::process::id() as i32;
+            let set_members = |text: String| std::fs::write(&list, text).unwrap();
+            set_members(format!("{own}\n"));
+            let (reader, mut writer) = std::io::pipe().unwrap();
+            let reader = File::from(OwnedFd::from(reader));
+            nix::fcntl::fcntl(&reader, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK)).unwrap();
+            let loan = Loan {
+                id: 1,
+                fd: reader.as_raw_fd(),
+                inode: reader.metadata().unwrap().ino(),
+                credit: 1000,
+                members: vec![innermost_pid(own).unwrap()],
+            };
+            let (orders, mut agent) = mpsc::channel(8);
+            let loans = Rc::new(Loans::default());
+            loans.allow(Lender { orders, init: own, list: list.clone() });
+            let (events, _queue) = mpsc::channel(1);
+            let (path, (home, unsent)) = (DataPath::new(events), channel());
+            path.open(Some(Direct { home: Some(home), inputs: Rc::default() }));
+            let (ours, mut theirs) = tokio::io::duplex(1 << 16);
+            spawn_local(unsent.write(ours, FromHolder::Beat, Duration::from_secs(60)));
+
+            loans.begin(loan.clone(), &path).await;
+            writer.write_all(b"one").unwrap();
+            let message = read_frame(&mut theirs, 100).await.unwrap();
+            assert!(matches!(message, FromHolder::Agent(FromAgent::Data { id: 1, bytes }) if bytes == b"one"));
+            assert!(loans.grant(1, 164));
+            set_members(format!("{own}\n1\n"));
+            writer.write_all(b"two").unwrap();
+            assert_eq!(agent.recv().await, Some(ToAgent::Returned { id: 1, credit: 100, bytes: b"two".to_vec() }));
+            assert!(!loans.grant(1, 64));
+
+            let nothing = Some(ToAgent::Returned { id: 1, credit: 0, bytes: Vec::new() });
+            loans.begin(loan.clone(), &path).await;
+            assert_eq!(agent.recv().await, nothing, "home does not know a process");
+            set_members(format!("{own}\n"));
+            loans.begin(loan.clone(), &path).await;
+            loans.give_back();
+            assert_eq!(agent.recv().await, nothing, "recalled");
+            loans.begin(loan, &path).await;
+            path.close();
+            writer.write_all(b"three").unwrap();
+            assert_eq!(agent.recv().await, nothing, "the guest task is busy");
+            assert_eq!(read_lines(&reader).unwrap(), b"three");
+        };
+        LocalSet::new().run_until(test).await;
+    }
+}

@@ -1,0 +1,38 @@
+//! Opens streams to other nodes.
+
+use std::time::Duration;
+
+use crate::peer::Opening;
+use crate::subject::Subject;
+use anyhow::{Result, bail};
+use mosix_wire::frame;
+use mosix_wire::tls::{Stream, Tls};
+use tokio::io::AsyncRead;
+
+/// Length of the answer `true`.
+const ANSWER_BYTES: usize = 1;
+
+/// Opens a stream to a member. The limit is for the connection.
+///
+/// # Errors
+/// It cannot be reached, or it closes the connection.
+pub async fn open(tls: &Tls, member: &str, limit: Duration, opening: &Opening) -> Result<Stream> {
+    let mut stream = match Subject::of(opening) {
+        Some(subject) => tls.connect_about(&subject.to_string(), member, limit).await?,
+        None => tls.connect(member, limit).await?,
+    };
+    frame::write_frame(&mut stream, opening).await?;
+    Ok(stream)
+}
+
+/// Waits for the answer `true`.
+///
+/// # Errors
+/// There is none in time.
+pub async fn agrees(stream: &mut (impl AsyncRead + Unpin), limit: Duration) -> Result<()> {
+    match tokio::time::timeout(limit, frame::read_frame(stream, ANSWER_BYTES)).await {
+        Ok(Ok(true)) => Ok(()),
+        Ok(Ok(false) | Err(_)) => bail!("it does not agree"),
+        Err(_) => bail!("it does not answer"),
+    }
+}

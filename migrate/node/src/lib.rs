@@ -1,0 +1,282 @@
+//! State and services that all tasks of a shim share, whether they serve processes of this home (`mosix-home`) or guests (`mosix-host`).
+//!
+//! The shim runs on one thread, and blocking work goes to helper threads. State is therefore kept in cells, which are never borrowed across an await.
+//!
+//! | modules | duty |
+//! |---|---|
+//! | [`Node`], [`scheduler`], [`watched`] | configuration and identity; admission by `mosixd`, and the state that it mirrors |
+//! | [`routes`], [`predecessors`], [`trust`] | other shims of this node; trusted links |
+//! | [`same_files`], [`trees`] | which of a process's files another node has, and which home must serve |
+//! | [`agent`], [`stubs`], [`signal_queue`], [`cgroups`], [`attributes`] | agents, stubs and their settings |
+//! | [`reliable_pipe`], [`shortcut`], [`unread`] | the data path |
+//! | [`sys`], [`deferred_drop`] | kernel interfaces |
+
+pub mod agent;
+pub mod attributes;
+pub mod cgroups;
+pub mod deferred_drop;
+pub mod predecessors;
+pub mod reliable_pipe;
+pub mod routes;
+pub mod same_files;
+pub mod scheduler;
+pub mod shortcut;
+pub mod signal_queue;
+pub mod stubs;
+pub mod sys;
+pub mod trees;
+pub mod trust;
+pub mod unread;
+pub mod watched;
+
+use std::cell::{Cell, RefCell};
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, bail};
+use mosix_config::Config;
+use mosix_criu::Criu;
+use mosix_deputy::Watcher;
+use mosix_link::keepalive;
+use mosix_link::local::Edition;
+use mosix_link::peer::Opening;
+use mosix_link::streams::{agrees, open};
+use mosix_network::Steering;
+use mosix_policy::{Features, NodeId, Params};
+use mosix_transfer::Precopy;
+use mosix_transfer::send::Pages;
+use mosix_wire::cluster::Identity;
+use mosix_wire::control::MemoryMode;
+use mosix_wire::join::Door;
+use mosix_wire::tls::{Stream, Tls};
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+
+use crate::predecessors::Predecessor;
+use crate::routes::Routes;
+use crate::scheduler::Scheduler;
+use crate::trust::Links;
+
+/// Node numbers are the top 16 bits of group numbers.
+const MAX_NODE: u32 = 0xffff;
+/// Process numbers have this length at most (the kernel's `PID_MAX_LIMIT`).
+const PID_BITS: u32 = 22;
+/// So many groups a second can be numbered before another shim with the same process number might number them alike.
+const GROUPS_PER_S: u64 = 1 << 10;
+
+/// The shim.
+pub struct Node {
+    pub config: Config,
+    /// The program, with the configuration's text.
+    pub edition: Edition,
+    pub identity: Identity,
+    pub tls: Tls,
+    /// Links on which guest traffic may be unencrypted.
+    pub links: Links,
+    pub criu: Criu,
+    /// How memory is copied before the freeze; else why all of it has to be in the images.
+    precopy: RefCell<Result<Precopy, String>>,
+    pub agent_program: PathBuf,
+    pub freezer_root: PathBuf,
+    pub watcher: Arc<Watcher>,
+    /// Diverts packets to groups that are away, while there are any with sockets.
+    pub steering: tokio::sync::Mutex<Weak<Steering>>,
+    /// No other process of this node diverts packets to groups of this home: what was reserved for some is left by a crash.
+    pub steers_alone: bool,
+    pub params: Params,
+    /// Features common to all CPUs.
+    pub features: Features,
+    /// See [`Node::new_group`].
+    next_group: Cell<u64>,
+    /// Notified of each change that `mosixd` mirrors.
+    pub changed: Rc<Notify>,
+    /// Set if this shim is for one guest: how connections of other nodes reach it.
+    pub routes: Option<Routes>,
+    /// Cloned for each shim of a guest that this one looks after.
+    pub guest_shims: Rc<()>,
+    /// A newer shim has the port.
+    pub is_retired: Cell<bool>,
+    /// No new process leaves, and no guest comes.
+    pub closing: Cell<bool>,
+    /// Held by each task that must end before the shim does.
+    pub needed: Rc<()>,
+    /// Shims and daemons that this one has replaced, and that still have processes.
+    pub predecessors: RefCell<Vec<Predecessor>>,
+    /// `mosixd`.
+    pub scheduler: Scheduler,
+    /// Answers nodes that want to join.
+    pub door: Door,
+    /// `mosixd` has seen a new list of members.
+    pub list_changed: Notify,
+}
+
+impl Node {
+    /// Puts the state together. Nothing runs yet.
+    pub fn new(
+        (config, edition): (Config, Edition),
+        identity: Identity,
+        predecessors: Vec<Predecessor>,
+        precopy: Result<Precopy, String>,
+    ) -> Result<Self> {
+        let lease = config.lease();
+        // Each group that is away has connections of ours, which need ports that no guest has. On an older kernel there is room for fewer of them.
+        let tls = Tls::new(&identity)?.preparing(move |socket| {
+            let _ = sys::choose_port_from(socket.as_fd(), &mosix_network::NO_GUESTS_PORTS);
+            let _ = keepalive::enable(socket, lease);
+        });
+        let id = identity.id();
+        if id > MAX_NODE {
+            bail!("this node has the number {id}; groups are numbered for at most {MAX_NODE} nodes");
+        }
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?;
+        Ok(Self {
+            tls,
+            links: Links::new(&config.moving.trusted, &identity)?,
+            agent_program: config.agent()?,
+            freezer_root: config.freezer_root()?,
+            watcher: Arc::new(Watcher::start().context("cannot start the watcher of stubs")?),
+            steering: tokio::sync::Mutex::default(),
+            steers_alone: false,
+            params: Params::scaled(config.period().as_secs_f64()),
+            features: mosix_config::cpu::features(&config.node.cpu_without)?,
+            next_group: Cell::new(since_epoch.as_secs() * GROUPS_PER_S),
+            changed: Rc::new(Notify::new()),
+            routes: None,
+            guest_shims: Rc::default(),
+            is_retired: Cell::new(false),
+            closing: Cell::new(false),
+            needed: Rc::default(),
+            predecessors: RefCell::new(predecessors),
+            scheduler: Scheduler::new(memory_mode(&precopy)),
+            door: Door::new(&config.cluster_dir),
+            list_changed: Notify::new(),
+            precopy: RefCell::new(precopy),
+            criu: Criu::at(config.criu()?),
+            config,
+            edition,
+            identity,
+        })
+    }
+
+    /// How pages are sent beforehand to a node that `takes` them so; `None`: not at all.
+    pub fn pages_for(&self, takes: MemoryMode) -> Option<Pages> {
+        let precopy = self.precopy().ok().filter(|_| takes != MemoryMode::Images)?;
+        Some(Pages::new(&self.config.moving, precopy, takes))
+    }
+
+    /// How memory is copied; else why all of it has to be in the images. The second may change ([`find_precopy_later`]).
+    pub fn precopy(&self) -> Result<Precopy, String> {
+        self.precopy.borrow().clone()
+    }
+
+    /// This node's number.
+    pub fn id(&self) -> NodeId {
+        NodeId(self.identity.id())
+    }
+
+    pub fn name_of(&self, id: NodeId) -> String {
+        self.identity.members().by_id(id.0).map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    pub fn id_of(&self, name: &str) -> Option<NodeId> {
+        self.identity.members().get(name).map(|member| NodeId(member.id))
+    }
+
+    /// Opens a stream to a member and waits for its answer `true`.
+    ///
+    /// # Errors
+    /// It cannot be reached, or does not agree.
+    pub async fn ask(&self, member: &str, opening: &Opening) -> Result<Stream> {
+        let limit = self.config.connect_timeout();
+        let mut stream = open(&self.tls, member, limit, opening).await?;
+        agrees(&mut stream, limit).await.with_context(|| member.to_owned())?;
+        Ok(stream)
+    }
+
+    /// How many shims of guests this one looks after.
+    pub fn guest_shims(&self) -> usize {
+        Rc::strong_count(&self.guest_shims) - 1
+    }
+
+    /// A number for a new group, unique in the cluster: from the top that of the node, a count that begins with the time, and the number of this process. So no two shims of a
+    /// node number groups alike.
+    pub fn new_group(&self) -> u64 {
+        let known = predecessors::groups(&self.predecessors.borrow());
+        loop {
+            let count = self.next_group.get();
+            self.next_group.set(count.wrapping_add(1));
+            let group = number_group(self.identity.id(), count, std::process::id());
+            // Predecessors of version 0.1 have numbered theirs in another way.
+            if !known.contains(&group) {
+                return group;
+            }
+        }
+    }
+
+    /// Folder for images of one epoch of a group.
+    pub fn images_dir(&self, role: &str, group: u64, epoch: u32) -> PathBuf {
+        self.config.state_dir.join("images").join(format!("{role}-{group:x}-{epoch}"))
+    }
+}
+
+fn number_group(node: u32, count: u64, pid: u32) -> u64 {
+    const COUNT_BITS: u32 = 48 - PID_BITS;
+    u64::from(node) << 48 | (count & ((1 << COUNT_BITS) - 1)) << PID_BITS | u64::from(pid & ((1 << PID_BITS) - 1))
+}
+
+/// Looks for a way to copy memory beforehand.
+pub fn find_precopy(config: &Config, criu: &Criu) -> Result<Precopy, String> {
+    let found = if config.moving.precopy {
+        Precopy::find(criu, &config.state_dir).map_err(|error| format!("{}: {error:#}", criu.path().display()))
+    } else {
+        Err("moving.precopy is off".to_owned())
+    };
+    if let Err(why) = &found {
+        tracing::warn!("memory is not copied beforehand, so processes stand still for as long as it takes to send it: {why}");
+    }
+    found
+}
+
+/// Tries again after this, and each time after twice as long.
+const NEXT_TRY: Duration = Duration::from_secs(10);
+const LAST_PAUSE: Duration = Duration::from_secs(3600);
+
+/// Looks again for a way to copy memory beforehand: the state folder may have been full at the start, or the machine too busy for CRIU's checks.
+pub async fn find_precopy_later(node: Rc<Node>) {
+    let mut pause = NEXT_TRY;
+    while node.config.moving.precopy && node.precopy().is_err() {
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(LAST_PAUSE);
+        let (criu, state_dir) = (node.criu.clone(), node.config.state_dir.clone());
+        match spawn_blocking(move || Precopy::find(&criu, &state_dir)).await {
+            Ok(Ok(precopy)) => {
+                tracing::info!("memory is copied beforehand from now on");
+                node.scheduler.set_memory_mode(precopy.memory_mode());
+                *node.precopy.borrow_mut() = Ok(precopy);
+            }
+            Ok(Err(error)) => tracing::debug!("memory is still not copied beforehand: {error:#}"),
+            Err(error) => tracing::debug!("{error}"),
+        }
+    }
+}
+
+fn memory_mode(precopy: &Result<Precopy, String>) -> MemoryMode {
+    precopy.as_ref().map_or(MemoryMode::Images, Precopy::memory_mode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_shims_number_their_groups_alike() {
+        let now = 1_800_000_000 * GROUPS_PER_S;
+        let numbers = [(7, now, 1), (7, now + 1, 1), (7, now, 2), (7, now + GROUPS_PER_S, (1 << PID_BITS) - 1), (8, now, 1)];
+        let groups: std::collections::BTreeSet<u64> = numbers.iter().map(|(node, count, pid)| number_group(*node, *count, *pid)).collect();
+        assert_eq!(groups.len(), numbers.len());
+        assert!(groups.iter().all(|group| [7, 8].contains(&(group >> 48))));
+    }
+}

@@ -1,0 +1,277 @@
+//! Which of home's folder trees another node has itself, and which home must serve to a process that runs there.
+//!
+//! The nodes find that out before each offer. A tree is used directly only if both certainly have the same one: on the same kernel, or because the other
+//! node sees a file that home has just made there. All others are served, which is always right.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail};
+use mosix_engine::facts::{Mount, is_network_file_system};
+use mosix_files::is_local;
+use mosix_guest::Tree;
+use mosix_link::peer::{AfterTrees, MAX_MESSAGE_BYTES, Offer, Opening, TreeMark};
+use mosix_wire::frame;
+use mosix_wire::tls::Stream;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+use crate::Node;
+
+/// Trees that are compared, with what is mounted within them.
+const MAX_COMPARED: usize = 64;
+/// Results of comparisons that are remembered.
+const MAX_KNOWN: usize = 1000;
+
+/// Whether two nodes share a file system is found out once for each pair of mounts.
+#[derive(Debug, Default)]
+pub struct Comparisons {
+    known: RefCell<BTreeMap<(TreeMark, TreeMark), bool>>,
+    /// Nodes that compare folders.
+    answering: RefCell<BTreeSet<String>>,
+    /// One looks at a time what is mounted here.
+    looks: Arc<Mutex<()>>,
+}
+
+impl Comparisons {
+    /// `None`: not known yet.
+    fn is_same(&self, own: &TreeMark, theirs: &TreeMark) -> Option<bool> {
+        match (own, theirs) {
+            (TreeMark::Unusable, _) | (_, TreeMark::Unusable) | (TreeMark::Automounted, TreeMark::Automounted) => Some(true),
+            (TreeMark::Folder { boot, device, inode, is_remote }, TreeMark::Folder { boot: b, device: d, inode: i, is_remote: r }) => {
+                if (boot, device, inode) == (b, d, i) {
+                    Some(true)
+                } else if is_remote | r {
+                    self.known.borrow().get(&(own.clone(), theirs.clone())).copied()
+                } else {
+                    Some(false)
+                }
+            }
+            _ => Some(false),
+        }
+    }
+
+    fn learn(&self, own: &TreeMark, theirs: &TreeMark, is_same: bool) {
+        let mut known = self.known.borrow_mut();
+        if known.len() >= MAX_KNOWN {
+            known.clear();
+        }
+        known.insert((own.clone(), theirs.clone()), is_same);
+    }
+}
+
+/// Folders of this home that `target` may have itself; none if that is this node.
+///
+/// # Errors
+/// A file server does not answer.
+pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<OwnTree>> {
+    if target == node.identity.name() || node.config.files.home_trees.is_empty() {
+        return Ok(Vec::new());
+    }
+    let silent = "a file server does not say what is mounted from it";
+    // Whoever waits for one has this.
+    let look = tokio::time::timeout(node.config.connect_timeout(), known.looks.clone().lock_owned()).await.context(silent)?;
+    let (trees, shared) = (node.config.files.home_trees.clone(), node.config.files.shared.clone());
+    let looking = spawn_blocking(move || {
+        let own = own_trees(&trees, &shared);
+        drop(look);
+        own
+    });
+    Ok(tokio::time::timeout(node.config.connect_timeout(), looking).await.context(silent)??)
+}
+
+/// Finds out, by a stream that has just been opened, which of these `target` has itself. Returns the stream for the offer, and what of home a process will see
+/// there. `None`: nothing was asked, or the node is too old for that.
+///
+/// # Errors
+/// The node cannot be reached.
+pub async fn compare(
+    node: &Node,
+    known: &Comparisons,
+    target: &str,
+    mut stream: Stream,
+    own: Vec<OwnTree>,
+) -> Result<(Stream, Option<Vec<Tree>>)> {
+    if own.is_empty() {
+        return Ok((stream, None));
+    }
+    let limit = node.config.connect_timeout();
+    match tokio::time::timeout(limit, ask(known, &mut stream, own)).await {
+        Ok(Ok(trees)) => {
+            known.answering.borrow_mut().insert(target.to_owned());
+            Ok((stream, Some(needed(trees))))
+        }
+        // Without an answer it would see the other node's files in their place. But that may have been replaced by an older version.
+        Ok(Err(error)) if known.answering.borrow_mut().remove(target) => Err(error.context("the nodes cannot compare their folders")),
+        Ok(Err(error)) => {
+            tracing::debug!("{target} does not compare folders, so none of them are served: {error:#}");
+            Ok((node.tls.connect(target, limit).await?, None))
+        }
+        Err(_) => bail!("{target} does not say in time which folders it has"),
+    }
+}
+
+async fn ask(known: &Comparisons, stream: &mut Stream, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
+    frame::write_frame(stream, &Opening::Trees(own.iter().map(|tree| tree.path.clone()).collect())).await?;
+    let marks: Vec<TreeMark> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
+    let pairs: Vec<(OwnTree, TreeMark)> = own.into_iter().zip(marks).collect();
+    let open: Vec<_> = pairs.iter().filter(|(own, theirs)| known.is_same(&own.mark, theirs).is_none()).collect();
+    if !open.is_empty() {
+        let probes: Vec<Probe> = open.iter().map(|(own, _)| Probe::new(&own.path)).collect();
+        let files: Vec<String> = probes.iter().map(|probe| probe.0.display().to_string()).collect();
+        let probes = spawn_blocking(move || probes.into_iter().map(Probe::make).collect::<Vec<_>>()).await?;
+        frame::write_frame(stream, &AfterTrees::Files(files)).await?;
+        let seen: Vec<bool> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
+        for ((own, theirs), (probe, is_seen)) in open.into_iter().zip(probes.iter().zip(seen)) {
+            // A folder in which root may not make a file cannot be compared, and is better served: with the rights of the user.
+            known.learn(&own.mark, theirs, probe.is_some() && is_seen);
+        }
+        spawn_blocking(move || drop(probes));
+    }
+    let tree = |(own, theirs): (OwnTree, TreeMark)| {
+        let is_served = !known.is_same(&own.mark, &theirs).unwrap_or(false);
+        // What is mounted there comes with the tree.
+        (!is_served || !own.is_mounted).then_some(Tree { path: own.path, is_served })
+    };
+    Ok(pairs.into_iter().filter_map(tree).collect())
+}
+
+/// Those that are served, and what the node has itself within them.
+fn needed(mut trees: Vec<Tree>) -> Vec<Tree> {
+    trees.sort_by(|one, other| one.path.cmp(&other.path));
+    let outer = |tree: &Tree| {
+        trees.iter().rfind(|outer| Path::new(&tree.path) != Path::new(&outer.path) && Path::new(&tree.path).starts_with(&outer.path))
+    };
+    let is_needed = |tree: &&Tree| tree.is_served || outer(tree).is_some_and(|outer| outer.is_served);
+    trees.iter().filter(is_needed).cloned().collect()
+}
+
+/// A folder tree of home.
+pub struct OwnTree {
+    path: String,
+    mark: TreeMark,
+    /// It is within one that is configured, and comes from another machine.
+    is_mounted: bool,
+}
+
+fn own_trees(trees: &[PathBuf], shared: &[PathBuf]) -> Vec<OwnTree> {
+    let mounts = Mount::all();
+    let mut all: Vec<OwnTree> = Vec::new();
+    let configured = trees.iter().filter_map(|tree| Some((tree.to_str()?.to_owned(), false)));
+    let mounted = mounts.iter().filter(|mount| is_network_file_system(&mount.kind)).map(|mount| (mount.path.clone(), true));
+    for (path, is_mounted) in configured.chain(mounted) {
+        let is_within = |tree: &OwnTree| Path::new(&path).starts_with(&tree.path) && tree.mark != TreeMark::Automounted;
+        let is_known = shared.iter().any(|shared| Path::new(&path).starts_with(shared)) || all.iter().any(|tree| tree.path == path);
+        if all.len() >= MAX_COMPARED || is_known || is_mounted && !all.iter().any(is_within) {
+            continue;
+        }
+        let mark = mark(&path, &mounts);
+        all.extend((mark != TreeMark::Unusable).then_some(OwnTree { path, mark, is_mounted }));
+    }
+    all
+}
+
+fn mark(path: &str, mounts: &[Mount]) -> TreeMark {
+    let find = || {
+        // The guest's processes have paths without symbolic links.
+        let folder = fs::canonicalize(path).ok().filter(|found| found == Path::new(path))?;
+        let found = fs::metadata(&folder).ok().filter(fs::Metadata::is_dir)?;
+        if mounts.iter().rfind(|mount| mount.path == path).is_some_and(|mount| mount.kind == "autofs") {
+            return Some(TreeMark::Automounted);
+        }
+        let is_remote = !is_local(fs::File::open(&folder).ok()?);
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned();
+        Some(TreeMark::Folder { boot, device: found.dev(), inode: found.ino(), is_remote })
+    };
+    find().unwrap_or(TreeMark::Unusable)
+}
+
+/// Answers a member that compares its folders with ours, until it offers a process.
+///
+/// # Errors
+/// It does not go on in time.
+pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) -> Result<(Offer, Vec<Tree>)> {
+    paths.truncate(MAX_COMPARED);
+    // The agent and CRIU must find these in the guest's mount namespace.
+    let needed = [node.config.state_dir.clone(), node.agent_program.clone(), node.criu.path().to_owned()];
+    let marks = spawn_blocking(move || {
+        let mounts = Mount::all();
+        let is_needed = |path: &String| needed.iter().any(|needed| needed.starts_with(path));
+        paths.iter().map(|path| if is_needed(path) { TreeMark::Unusable } else { mark(path, &mounts) }).collect::<Vec<_>>()
+    });
+    frame::write_frame(stream, &marks.await?).await?;
+    let limit = node.config.connect_timeout();
+    loop {
+        let next = tokio::time::timeout(limit, frame::read_frame(stream, MAX_MESSAGE_BYTES)).await;
+        match next.context("no offer after a comparison of folders")?? {
+            AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
+            AfterTrees::Files(files) => {
+                let is_there = |file: &String| is_probe(file) && fs::symlink_metadata(file).is_ok();
+                let looking = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
+                frame::write_frame(stream, &looking.await?).await?;
+            }
+        }
+    }
+}
+
+/// A file by which another node sees that it has the same folder.
+struct Probe(PathBuf);
+
+const PROBE: &str = ".mosix-tree-";
+
+impl Probe {
+    fn new(folder: &str) -> Self {
+        let key: u64 = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), folder);
+        Self(Path::new(folder).join(format!("{PROBE}{key:016x}")))
+    }
+
+    fn make(self) -> Option<Self> {
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.0).ok().map(|_| self)
+    }
+}
+
+impl Drop for Probe {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// No member may ask for other files in this way.
+fn is_probe(file: &str) -> bool {
+    Path::new(file).file_name().and_then(std::ffi::OsStr::to_str).is_some_and(|name| name.starts_with(PROBE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn folder(boot: &str, inode: u64, is_remote: bool) -> TreeMark {
+        TreeMark::Folder { boot: boot.into(), device: 1, inode, is_remote }
+    }
+
+    #[test]
+    fn only_what_is_certainly_the_same_is_used_directly() {
+        let known = Comparisons::default();
+        let is_same = |own: &TreeMark, theirs: &TreeMark| known.is_same(own, theirs);
+        assert_eq!(is_same(&folder("a", 2, false), &folder("a", 2, false)), Some(true), "two nodes on one kernel");
+        assert_eq!(is_same(&folder("a", 2, false), &folder("b", 2, false)), Some(false), "machines from one disk image");
+        let (server, client) = (folder("a", 2, false), folder("b", 2, true));
+        assert_eq!(is_same(&server, &client), None);
+        known.learn(&server, &client, true);
+        assert_eq!(is_same(&server, &client), Some(true));
+        assert_eq!(is_same(&server, &folder("c", 2, true)), None);
+        assert_eq!(is_same(&TreeMark::Automounted, &client), Some(false));
+    }
+
+    #[test]
+    fn own_folders_matter_only_within_served_ones() {
+        let tree = |path: &str, is_served| Tree { path: path.into(), is_served };
+        let all = vec![tree("/tmp", false), tree("/home/anna", false), tree("/home", true), tree("/homes", false), tree("/srv/a", true)];
+        assert_eq!(needed(all), [tree("/home", true), tree("/home/anna", false), tree("/srv/a", true)]);
+        assert_eq!(needed(vec![tree("/home", false)]), []);
+    }
+}

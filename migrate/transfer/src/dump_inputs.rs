@@ -1,0 +1,158 @@
+//! Input files for a CRIU dump without memory contents. They are written before the freeze, in a subfolder of the image folder, and are not
+//! sent.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use mosix_criu::images::parent;
+use mosix_criu::{DumpOptions, MAX_TRUSTED_RANGES, Skeleton, TrustedRange, write_trusted};
+use mosix_link::peer::Trusted;
+use mosix_pages::track::is_supported;
+use mosix_pages::{Source, TrackKind};
+
+use super::Precopy;
+
+/// Subfolder of the image folder, of which only the plain files are sent.
+const FOLDER: &str = "aside";
+/// Parent images that claim all memory; path relative to the image folder.
+const CLAIMED: &str = "aside/claimed";
+
+/// CRIU forgets the keys: the program could not change the protection of its memory any more.
+const PROTECTED: &str =
+    "it has memory with protection keys (pkey_mprotect), which CRIU cannot carry: it can move when it has given them up";
+
+/// The input files, by kind of CRIU.
+pub(super) enum Aside {
+    Patched {
+        trust: PathBuf,
+        smaps: PathBuf,
+        kerndat: PathBuf,
+    },
+    Plain {
+        claimed: PathBuf,
+        kerndat_dir: PathBuf,
+        /// The kernel tracks written pages (soft-dirty), and CRIU evaluates these marks.
+        reset_marks: bool,
+    },
+}
+
+impl Aside {
+    /// Prepares the image folder `dir`. `track` is the method of change tracking.
+    pub(super) fn make(dir: &Path, precopy: &Precopy, track: Option<TrackKind>) -> Result<Self> {
+        let make = |path: PathBuf| fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display())).map(|()| path);
+        match precopy {
+            Precopy::Patched { kerndat, .. } => {
+                let smaps = make(dir.join(FOLDER).join("smaps"))?;
+                Ok(Self::Patched { trust: dir.join(FOLDER).join("trust"), smaps, kerndat: kerndat.clone() })
+            }
+            Precopy::Plain { kerndat_dir, .. } => {
+                let reset_marks = track != Some(TrackKind::SoftDirty) && is_supported(TrackKind::SoftDirty);
+                Ok(Self::Plain { claimed: make(dir.join(CLAIMED))?, kerndat_dir: kerndat_dir.clone(), reset_marks })
+            }
+        }
+    }
+
+    /// Adds the options that leave memory contents out of the images.
+    pub(super) fn options<'a>(&'a self, common: DumpOptions<'a>) -> DumpOptions<'a> {
+        let common = DumpOptions { no_breakpoints: true, ..common };
+        match self {
+            Self::Patched { trust, smaps, kerndat } => DumpOptions {
+                skeleton: Some(Skeleton::Patched { shared: false }),
+                trust: Some(trust),
+                smaps: Some(smaps),
+                kerndat: Some(kerndat),
+                ..common
+            },
+            Self::Plain { kerndat_dir, .. } => DumpOptions { skeleton: Some(Skeleton::Plain { parent: CLAIMED, kerndat_dir }), ..common },
+        }
+    }
+
+    /// Writes what is known before the freeze. To be called when CRIU has been started and has not touched the process, right after a page
+    /// round. Returns the private memory that CRIU will not scan.
+    ///
+    /// # Errors
+    /// A file cannot be written, or a process has memory that its copy could not have.
+    pub(super) fn complete(&self, source: &Source) -> Result<Vec<Trusted>> {
+        // A process that has just ended has none.
+        let mappings = |pid: i32| fs::read(format!("/proc/{pid}/smaps")).unwrap_or_default();
+        match self {
+            Self::Patched { trust, smaps, .. } => {
+                let trusted = trusted(source);
+                let private = trusted.iter().map(|&Trusted { pid, start, end }| TrustedRange { pid, start, end });
+                let ranges: Vec<TrustedRange> = source.segments().map(TrustedRange::shared).chain(private).collect();
+                write_trusted(trust, &ranges).context("cannot tell CRIU which memory is taken care of")?;
+                for (pid, own_pid) in source.members() {
+                    let text = mappings(pid);
+                    ensure!(!has_protection_keys(&text), PROTECTED);
+                    fs::write(smaps.join(own_pid.to_string()), ranges_and_flags(&text)).context("cannot copy its mappings")?;
+                }
+                Ok(trusted)
+            }
+            Self::Plain { claimed, reset_marks, .. } => {
+                let pids: Vec<i32> = source.members().map(|(_, own_pid)| own_pid).collect();
+                parent::write(claimed, &pids, parent::Contents::None)?;
+                ensure!(!source.members().any(|(pid, _)| has_protection_keys(&mappings(pid))), PROTECTED);
+                for (pid, _) in source.members().filter(|_| *reset_marks) {
+                    // CRIU then dumps only pages that are written from now on.
+                    fs::write(format!("/proc/{pid}/clear_refs"), "4").context("cannot reset the kernel's marks of written pages")?;
+                }
+                Ok(Vec::new())
+            }
+        }
+    }
+}
+
+/// Whether some memory has a protection key (pkeys(7)) that the program has chosen. Memory that can only be executed has one of the kernel's.
+fn has_protection_keys(smaps: &[u8]) -> bool {
+    let mut is_the_kernels = false;
+    smaps.split(|byte| *byte == b'\n').any(|line| {
+        if begins_mapping(line) {
+            is_the_kernels = line.split(|byte| *byte == b' ').nth(1).is_some_and(|access| access.starts_with(b"--x"));
+        }
+        !is_the_kernels && line.strip_prefix(b"ProtectionKey:").is_some_and(|key| key.trim_ascii() != b"0")
+    })
+}
+
+fn begins_mapping(line: &[u8]) -> bool {
+    line.first().is_some_and(|first| first.is_ascii_digit() || first.is_ascii_lowercase())
+}
+
+/// Of each mapping only the two lines that CRIU compares during the blackout; there are twenty others. Names of files may hold any byte.
+fn ranges_and_flags(smaps: &[u8]) -> Vec<u8> {
+    let lines = smaps.split_inclusive(|byte| *byte == b'\n');
+    lines.filter(|line| begins_mapping(line) || line.starts_with(b"VmFlags:")).flatten().copied().collect()
+}
+
+/// The largest ranges, as many as CRIU accepts. CRIU scans the others itself.
+fn trusted(source: &Source) -> Vec<Trusted> {
+    let of = |(pid, own_pid): (i32, i32)| {
+        let ranges = source.claims(pid).into_iter();
+        ranges.map(move |range| Trusted { pid: own_pid, start: range.start, end: range.end })
+    };
+    let mut all: Vec<Trusted> = source.members().flat_map(of).collect();
+    all.sort_by_key(|range| std::cmp::Reverse(range.end - range.start));
+    all.truncate(MAX_TRUSTED_RANGES.saturating_sub(source.segments().count()));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_keys_of_the_program_count() {
+        let smaps = |access: &str, key: u32| {
+            format!("7f00-7f10 r--p 0 00:00 0 \nProtectionKey:  0\n7f10-7f20 {access} 0 00:00 0 \nProtectionKey:  {key}\n")
+        };
+        let has = |access, key| has_protection_keys(smaps(access, key).as_bytes());
+        assert_eq!((has("rw-p", 0), has("rw-p", 1), has("--xp", 1), has_protection_keys(b"")), (false, true, false, false));
+    }
+
+    #[test]
+    fn ranges_and_flags_are_left_of_smaps() {
+        let text =
+            b"7f00-7f10 rw-p 0 00:00 0 \nSize: 4 kB\nAnonymous: 4 kB\nVmFlags: rd wr\na000-b000 r--p 0 08:01 7 /a \xff\nVmFlags: rd\n";
+        assert_eq!(ranges_and_flags(text), b"7f00-7f10 rw-p 0 00:00 0 \nVmFlags: rd wr\na000-b000 r--p 0 08:01 7 /a \xff\nVmFlags: rd\n");
+    }
+}

@@ -1,0 +1,134 @@
+//! Transfer of image files over a blocking stream. The nodes need no shared storage; the number and size of the files are bounded.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use mosix_guest::Carried;
+use mosix_link::peer::{ImageFrame, Trusted};
+
+/// A dump of one process has about 20 files; each further process adds 5.
+const MAX_FILES: usize = 4096;
+
+/// Makes a new, empty image folder, accessible to root only.
+pub fn make_dir(dir: &Path) -> Result<()> {
+    use std::os::unix::fs::DirBuilderExt;
+    if dir.exists() {
+        fs::remove_dir_all(dir).with_context(|| format!("cannot clear {}", dir.display()))?;
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("cannot make {}", dir.display()))
+}
+
+/// Removes an unused folder on a separate thread, since it may be large. If that fails, e.g. for want of a free descriptor, it is retried
+/// for a minute.
+pub fn discard(dir: &Path) {
+    const TRIES: u32 = 60;
+    const PAUSE: Duration = Duration::from_secs(1);
+    let owned = dir.to_owned();
+    let remove = move || {
+        for _ in 0..TRIES {
+            if fs::remove_dir_all(&owned).is_ok() || !owned.exists() {
+                return;
+            }
+            thread::sleep(PAUSE);
+        }
+        // The next start of the shim removes what is left.
+    };
+    if thread::Builder::new().spawn(remove).is_err() {
+        let _ = fs::remove_dir_all(dir);
+    }
+}
+
+/// Sends all files of a folder except logs; returns their total size in bytes.
+pub(crate) fn send(stream: &mut impl Write, dir: &Path) -> Result<u64> {
+    let mut total = 0;
+    for entry in fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".log") || !entry.file_type()?.is_file() {
+            continue;
+        }
+        let file = File::open(entry.path()).with_context(|| format!("cannot read {}", entry.path().display()))?;
+        let bytes = file.metadata()?.len();
+        mosix_guest::send(stream, &ImageFrame::File { name, bytes })?;
+        let copied = io::copy(&mut file.take(bytes), stream)?;
+        ensure!(copied == bytes, "the image {} shrank while it was sent", entry.path().display());
+        total += bytes;
+    }
+    Ok(total)
+}
+
+/// Marks the end of the files.
+pub(crate) fn end(stream: &mut impl Write, carried: Carried, trusted: Vec<Trusted>) -> Result<()> {
+    mosix_guest::send(stream, &ImageFrame::End { carried, trusted })?;
+    Ok(stream.flush()?)
+}
+
+/// Receives image files into the existing folder `dir`, which must not contain any of them. A total above `limit_bytes` is an error.
+pub(crate) fn receive(stream: &mut impl Read, dir: &Path, limit_bytes: u64) -> Result<(Carried, Vec<Trusted>)> {
+    let mut left = limit_bytes;
+    for _ in 0..MAX_FILES {
+        let (name, bytes) = match mosix_guest::receive(stream).context("the images broke off")? {
+            ImageFrame::File { name, bytes } => (name, bytes),
+            ImageFrame::End { carried, trusted } => return Ok((carried, trusted)),
+        };
+        ensure!(is_plain_name(&name), "an image is named {name:?}, which is no plain file name");
+        left = left.checked_sub(bytes).with_context(|| format!("the images exceed {limit_bytes} bytes"))?;
+        let path = dir.join(name);
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).open(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        let copied = io::copy(&mut stream.take(bytes), &mut file).with_context(|| format!("cannot receive {}", path.display()))?;
+        ensure!(copied == bytes, "the images broke off");
+    }
+    bail!("more than {MAX_FILES} images");
+}
+
+fn is_plain_name(name: &str) -> bool {
+    !name.is_empty()
+        && name.len() <= 128
+        && !name.starts_with('.')
+        && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_lead_elsewhere_are_refused() {
+        assert!(is_plain_name("pages-1.img") && is_plain_name("core-42.img"));
+        for bad in ["", "..", "../x", "a/b", ".hidden", "a\0b", "a b"] {
+            assert!(!is_plain_name(bad), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_folder_arrives_as_it_was_but_for_its_logs() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(from.path().join("a.img"), vec![7; 100_000]).unwrap();
+        fs::write(from.path().join("empty.img"), "").unwrap();
+        fs::write(from.path().join("dump.log"), "x").unwrap();
+        let mut wire = Vec::new();
+        assert_eq!(send(&mut wire, from.path()).unwrap(), 100_000);
+        end(&mut wire, Carried { max_tid: 9, ..Carried::default() }, Vec::new()).unwrap();
+        assert_eq!(receive(&mut wire.as_slice(), to.path(), 100_000).unwrap().0.max_tid, 9);
+        assert_eq!(fs::read(to.path().join("a.img")).unwrap(), vec![7; 100_000]);
+        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
+        let again = receive(&mut wire.as_slice(), to.path(), 100_000).unwrap_err();
+        assert!(again.to_string().contains("cannot make"), "what is there is not overwritten: {again:#}");
+    }
+
+    #[test]
+    fn too_much_and_too_little_are_errors() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(from.path().join("a.img"), vec![7; 5000]).unwrap();
+        let mut wire = Vec::new();
+        send(&mut wire, from.path()).unwrap();
+        assert!(receive(&mut wire.as_slice(), to.path(), 4999).unwrap_err().to_string().contains("exceed"));
+        wire.truncate(3000);
+        assert!(receive(&mut wire.as_slice(), to.path(), 5000).unwrap_err().to_string().contains("broke off"));
+    }
+}

@@ -1,0 +1,114 @@
+//! Start of memory tracking, in a helper process.
+//!
+//! To get a userfaultfd, the tracked process is made to run injected system calls for about 100 us
+//! (`mosix_pages::track::take_userfaultfd`). If the injecting process is killed in that time, the tracked process continues with wrong
+//! registers. A killed shim must not cost a process that has not moved yet. So the shim starts itself once more for this step ([`helper`]):
+//! the helper ends within milliseconds, and nobody has a reason to kill it.
+
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+
+/// The running program, even if its file has been replaced or deleted.
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// Argument with which the shim starts itself as the helper.
+pub(crate) const ARGUMENT: &str = "--take-userfaultfd";
+
+/// Time limit for the helper, its start included.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Longest error message of the helper.
+const MAX_WORDS: u64 = 1024;
+
+/// Has the helper get a userfaultfd of `pid`.
+///
+/// # Errors
+/// The helper's error message. The process is unchanged.
+pub(crate) fn take(pid: i32) -> io::Result<OwnedFd> {
+    let (mut ours, theirs) = UnixStream::pair()?;
+    ours.set_read_timeout(Some(PATIENCE))?;
+    let mut command = Command::new(OWN_PROGRAM);
+    command.args([ARGUMENT, &pid.to_string()]).stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null());
+    let mut child = command.spawn()?;
+    // Drops our copy of the helper's end of the socket, so that its death is noticed.
+    drop(command);
+    let received = receive(&mut ours);
+    if received.is_err() {
+        // The helper may still be injecting system calls and must be left to finish. If no thread can be started to wait for it, it remains
+        // a zombie.
+        let _ = std::thread::Builder::new().spawn(move || child.wait());
+    } else {
+        child.wait()?;
+    }
+    received
+}
+
+fn receive(from: &mut UnixStream) -> io::Result<OwnedFd> {
+    let mut byte = [0];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(&*from, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let fd = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+        _ => None,
+    });
+    fd.map_or_else(
+        || {
+            let mut words = String::new();
+            from.take(MAX_WORDS).read_to_string(&mut words)?;
+            Err(io::Error::other(if words.is_empty() { "the helper ended without a word".to_owned() } else { words }))
+        },
+        Ok,
+    )
+}
+
+/// Main function of the helper. Standard input is the socket for the answer.
+pub fn helper(pid: i32) -> ExitCode {
+    // Started by way of `/proc/self/exe`, the helper has the name `exe` and would count as a foreign program. A failure does not matter: it
+    // lives for milliseconds only.
+    let _ = std::fs::write("/proc/self/comm", "mosixd");
+    let Ok(socket) = nix::unistd::dup(io::stdin()) else { return ExitCode::FAILURE };
+    let mut socket = UnixStream::from(socket);
+    let taken = mosix_pages::track::take_userfaultfd(pid);
+    let answered = match &taken {
+        Ok(fd) => {
+            let fds = [fd.as_fd()];
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let mut control = SendAncillaryBuffer::new(&mut space);
+            control.push(SendAncillaryMessage::ScmRights(&fds))
+                && sendmsg(&socket, &[IoSlice::new(b"+")], &mut control, SendFlags::NOSIGNAL).is_ok()
+        }
+        Err(error) => socket.write_all(format!("-{error}").as_bytes()).is_ok(),
+    };
+    if taken.is_ok() && answered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Set in the child process, which deletes its own program: the path of that program.
+    const CHILD: &str = "MOSIX_TEST_DELETED_PROGRAM";
+
+    #[test]
+    fn a_program_that_was_replaced_starts_itself() {
+        if let Some(path) = std::env::var_os(CHILD) {
+            std::fs::remove_file(path).unwrap();
+            assert!(Command::new(OWN_PROGRAM).arg("--list").stdout(Stdio::null()).status().unwrap().success());
+            return;
+        }
+        let own = std::env::current_exe().unwrap();
+        let dir = tempfile::tempdir_in(own.parent().unwrap()).unwrap();
+        let copy = dir.path().join("program");
+        std::fs::hard_link(&own, &copy).unwrap();
+        let name = std::thread::current().name().unwrap().to_owned();
+        assert!(Command::new(&copy).args(["--exact", &name]).env(CHILD, &copy).status().unwrap().success());
+    }
+}

@@ -1,0 +1,72 @@
+//! Transfer of a body (the processes of a group): first memory while the processes run, then the remaining pages, then CRIU's images.
+//!
+//! Each move uses one TLS connection from the node that holds the body to the target, with one blocking thread at each end:
+//!
+//! ```text
+//! send                                    receive
+//!   Opening::Body, Form       ------->      (event loop), then the thread
+//!   pages (mosix_pages::wire) ------->      into windows of the waiting CRIU, or the store (unpatched CRIU: all pages)
+//!      ... rounds while it runs ... the last one while it is frozen
+//!   File, its bytes; ...      ------->      into the image folder
+//!   End                       ------->      checks that everything has arrived; only then does CRIU continue
+//! ```
+//!
+//! The memory of all processes of a tree is tracked, and shared memory is sent once, as segments. Pages that a child still shares with its
+//! parent since fork(2) are not sent at all if the target can let the child inherit them.
+//!
+//! [`send`] also triggers the dump. CRIU is run by a [`send::Dumper`]: by home's shim itself, or at a hop by the agent. How each end
+//! handles memory is its [`Precopy`]. If one of the two does not support page transfer, the images contain the memory, and all of it is
+//! sent in the blackout.
+
+mod cpu_time;
+mod descriptors;
+mod dump_inputs;
+pub mod failure;
+pub mod files;
+pub mod follow;
+pub mod page_target;
+mod precopy;
+pub mod receive;
+mod remote_flush;
+pub mod room;
+pub mod send;
+
+use std::time::Duration;
+
+use anyhow::Result;
+use mosix_engine::commit::MigrationId;
+use mosix_link::peer::Opening;
+use mosix_link::streams;
+use mosix_wire::tls::{Stream, Tls};
+pub use precopy::Precopy;
+use serde::{Deserialize, Serialize};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tracing::Span;
+
+/// Connects to the target. This is the first step of a transfer, so that the TLS handshake is not part of the blackout.
+pub async fn open(tls: &Tls, target: &str, stamp: MigrationId, timeout: Duration) -> Result<Stream> {
+    streams::open(tls, target, timeout, &Opening::Body { stamp }).await
+}
+
+/// Log span of a move: its ID is the same on all nodes.
+pub fn span(stamp: MigrationId) -> Span {
+    tracing::info_span!("move", id = %stamp)
+}
+
+/// Has a thread do blocking work of a move. What it logs belongs to the same span.
+pub fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    let span = Span::current();
+    spawn_blocking(move || span.in_scope(work))
+}
+
+/// First message on the connection, after its opening.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Form {
+    /// A page stream follows, and CRIU's images have no memory contents.
+    pub(crate) pages: bool,
+}
+
+/// Subfolder of the image folder with the parent images, from which CRIU takes the pages that are in no window.
+pub(crate) const STORE_DIR: &str = "store";
+/// CRIU's name for the link from an image folder to its parent images.
+pub(crate) const PARENT_LINK: &str = "parent";

@@ -1,0 +1,200 @@
+//! Receiving end of a transfer: stores pages in the waiting CRIU or in the stores ([`super::page_target`]) and files in the image folder,
+//! and checks that nothing is missing.
+//!
+//! Runs on a separate thread.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use mosix_criu::images::file::{Builder, Image, Kind};
+use mosix_criu::images::messages::{Mm, PstreeItem};
+use mosix_criu::images::pagemap::{INHERIT, PARENT, PREMEM, PageMap, Place as PagePlace, Run};
+use mosix_criu::images::parent::{self, Owner};
+use mosix_criu::images::{processes_in, reserve, verify};
+use mosix_criu::lazy;
+use mosix_guest::Carried;
+use mosix_link::peer::Trusted;
+use mosix_pages::window::Dest;
+use mosix_pages::{Arrived, Limits, Sink};
+use mosix_wire::blocking::BlockingStream;
+
+use super::page_target::PageTarget;
+use super::{Form, files};
+
+/// Receives a complete body. `landing` is `None` if images with memory were agreed on.
+///
+/// # Errors
+/// The copy cannot be completed, with the reason; the original can continue.
+pub fn receive(mut stream: BlockingStream, dir: &Path, page_target: Option<PageTarget>, limit_bytes: u64) -> Result<Carried> {
+    let form: Form = mosix_guest::receive(&mut stream).context("the body broke off")?;
+    let Some(page_target) = page_target.filter(|_| form.pages) else {
+        ensure!(!form.pages, "pages came that were not agreed on");
+        return Ok(files::receive(&mut stream, dir, limit_bytes)?.0);
+    };
+    let sink = Sink::new(Box::new(page_target.clone()), Limits { memory_bytes: limit_bytes, ..Limits::default() });
+    sink.run(&mut stream)?;
+    let (carried, trusted) = files::receive(&mut stream, dir, limit_bytes)?;
+    complete_images(dir, &sink.finish()?, &page_target, &trusted)?;
+    Ok(carried)
+}
+
+/// Writes CRIU's page maps with the location of each page, and checks that no page is missing.
+fn complete_images(dir: &Path, arrived: &[Arrived], page_target: &PageTarget, trusted: &[Trusted]) -> Result<()> {
+    let parents = parents(dir)?;
+    let mut all = HashMap::new();
+    for pid in processes_in(dir)? {
+        let arrived =
+            arrived.iter().find(|arrived| arrived.pid == pid).with_context(|| format!("the memory of process {pid} did not come"))?;
+        let trusted: Vec<(u64, u64)> = trusted.iter().filter(|range| range.pid == pid).map(|range| (range.start, range.end)).collect();
+        all.insert(pid, Memory::read(dir, arrived, &trusted)?);
+    }
+    ensure!(all.len() == arrived.len(), "the memory of {} processes came, and images of {}", arrived.len(), all.len());
+    for (pid, memory) in &all {
+        let parent = parents.get(pid).and_then(|parent| all.get(parent));
+        let plan = verify::plan(*pid, &memory.mm, parent.map(|parent| &parent.mm), &memory.map, &page_target.made().regions);
+        let plan = plan.map_err(anyhow::Error::msg)?;
+        let theirs = parent.map(|parent| parent.map.runs.as_slice()).unwrap_or_default();
+        if let Some(page) = first_without(&memory.map.runs, |run| run.flags & INHERIT != 0, theirs.iter()) {
+            bail!("the page at {page:#x} of process {pid} should be its parent's, which has none");
+        }
+        tracing::debug!(pid, moved = plan.moved_pages, copied = plan.copied_pages, inherited = plan.inherited_pages, "pages are in place");
+    }
+    for (pid, mut memory) in all {
+        let later = if page_target.is_lazy() { lazy::mark(&mut memory.map, &memory.mm, lazy::BIG_PAGES) } else { Vec::new() };
+        tracing::trace!(pid, later = later.iter().map(|run| run.pages).sum::<u64>(), "pages come after the start");
+        memory.map.write(&dir.join(Owner::Process(pid).pagemap()))?;
+    }
+    refer_to_shared(dir, page_target)
+}
+
+/// Memory layout of a process: CRIU's images, merged with the received pages.
+struct Memory {
+    mm: Mm,
+    map: PageMap,
+}
+
+impl Memory {
+    fn read(dir: &Path, arrived: &Arrived, trusted: &[(u64, u64)]) -> Result<Self> {
+        let pid = arrived.pid;
+        let mut map = PageMap::read(&dir.join(Owner::Process(pid).pagemap()))?;
+        let ours: Vec<Run> = arrived.pages.iter().map(placed).collect::<Result<_>>()?;
+        map.merge(&ours, trusted).map_err(anyhow::Error::msg)?;
+        if let Some(page) = first_without(&map.runs, is_stored, ours.iter().filter(|run| is_stored(run))) {
+            bail!("the page at {page:#x} of process {pid} was not supplied");
+        }
+        let path = dir.join(format!("mm-{pid}.img"));
+        let mut mm: Mm = Image::open(&path, Kind::Mm)?.only()?;
+        if reserve::claim_nothing(&mut mm) {
+            let mut image = Builder::new(Kind::Mm);
+            image.add(&mm);
+            image.write(&path)?;
+        }
+        Ok(Self { mm, map })
+    }
+}
+
+/// The parent of each process in the images.
+fn parents(dir: &Path) -> Result<HashMap<i32, i32>> {
+    let mut image = Image::open(&dir.join("pstree.img"), Kind::Pstree)?;
+    let mut parents = HashMap::new();
+    while let Some(item) = image.record::<PstreeItem>()? {
+        parents.insert(item.pid.cast_signed(), item.ppid.cast_signed());
+    }
+    Ok(parents)
+}
+
+/// Writes the page maps of shared memory that is in a store.
+fn refer_to_shared(dir: &Path, page_target: &PageTarget) -> Result<()> {
+    /// Above the numbers of CRIU's own page files, which are small.
+    const FIRST_NUMBER: u32 = 1 << 30;
+    for ((id, (file, bytes)), number) in page_target.made().shared.iter().zip(FIRST_NUMBER..) {
+        let owner = Owner::Shared(*id);
+        // The segment is no longer mapped, or CRIU has dumped it itself.
+        if dir.join(owner.pagemap()).exists() {
+            continue;
+        }
+        let map = PageMap { pages_id: number, runs: data_in(file, *bytes)? };
+        map.write(&dir.join(owner.pagemap()))?;
+        File::create(dir.join(parent::pages(number)))?;
+    }
+    Ok(())
+}
+
+/// Ranges of a sparse file that are not holes, up to `bytes`.
+fn data_in(file: &File, bytes: u64) -> Result<Vec<Run>> {
+    use nix::unistd::{Whence, lseek};
+    let mut runs: Vec<Run> = Vec::new();
+    let mut at = 0;
+    while at < bytes {
+        let start = match lseek(file, at.cast_signed(), Whence::SeekData) {
+            Ok(start) if start.cast_unsigned() < bytes => start.cast_unsigned(),
+            Ok(_) | Err(nix::errno::Errno::ENXIO) => break,
+            Err(errno) => return Err(errno).context("cannot look through shared memory"),
+        };
+        let end = lseek(file, start.cast_signed(), Whence::SeekHole).context("cannot look through shared memory")?;
+        at = end.cast_unsigned().min(bytes);
+        runs.push(Run::placed(start, (at - start) / mosix_criu::images::PAGE_BYTES, PagePlace::Store));
+    }
+    Ok(runs)
+}
+
+fn placed(run: &mosix_pages::wire::Run) -> Result<Run> {
+    let place = match run.dest {
+        Dest::Store => PagePlace::Store,
+        Dest::Window(_) => PagePlace::Region,
+        Dest::Parent => PagePlace::ParentProcess,
+        Dest::Segment(_) => bail!("a page of shared memory in the list of private pages"),
+    };
+    Ok(Run::placed(run.range.start, run.range.pages(), place))
+}
+
+/// CRIU reads the page from the store. CRIU itself checks pages in regions.
+fn is_stored(run: &Run) -> bool {
+    run.flags & PARENT != 0 && run.flags & (PREMEM | INHERIT) == 0
+}
+
+/// The first page of the `wanted` runs in the map that was not supplied. Both lists are sorted.
+fn first_without<'a>(map: &[Run], wanted: impl Fn(&Run) -> bool, supplied: impl Iterator<Item = &'a Run>) -> Option<u64> {
+    let mut supplied = supplied.peekable();
+    for run in map.iter().filter(|run| wanted(run)) {
+        let mut at = run.start;
+        while at < run.end() {
+            while supplied.next_if(|have| have.end() <= at).is_some() {}
+            match supplied.peek() {
+                Some(have) if have.start <= at => at = have.end(),
+                _ => return Some(at),
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_that_nobody_supplied_is_found() {
+        let store = |start, pages| Run::placed(start, pages, PagePlace::Store);
+        let missing = |map: &[Run], ours: &[Run]| first_without(map, is_stored, ours.iter());
+        assert_eq!(missing(&[store(0x1000, 4)], &[store(0x1000, 1), store(0x2000, 3)]), None);
+        assert_eq!(missing(&[store(0x1000, 4)], &[store(0x1000, 1), store(0x3000, 2)]), Some(0x2000));
+        assert_eq!(missing(&[store(0x1000, 4)], &[]), Some(0x1000));
+        let region = Run::placed(0x1000, 4, PagePlace::Region);
+        assert_eq!(missing(&[region], &[]), None, "CRIU itself checks regions");
+    }
+
+    #[test]
+    fn holes_of_shared_memory_are_no_pages() {
+        use std::os::unix::fs::FileExt;
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
+        file.set_len(1 << 30).unwrap();
+        file.write_all_at(&[1; 8192], 0x10000).unwrap();
+        file.write_all_at(&[1], 0x50000).unwrap();
+        let found = data_in(&file, 1 << 29).unwrap();
+        assert_eq!(found.iter().map(|run| (run.start, run.pages)).collect::<Vec<_>>(), [(0x10000, 2), (0x50000, 1)]);
+        assert_eq!(data_in(&file, 0x50000).unwrap().len(), 1);
+    }
+}

@@ -1,0 +1,393 @@
+//! Sending end of a transfer: page rounds while the process runs, then the dump with the last round in parallel, then the images.
+//!
+//! Runs on a separate thread. The time that counts is the one from *stopped* to the last byte. So all that is possible is done before it
+//! (connecting, starting to track memory, copying what CRIU would ask the kernel for) or in parallel with CRIU (the last scan, judging the
+//! process once more), and the rest is left for later (removing the write protection).
+
+use std::io::BufWriter;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::{Builder, Scope, ScopedJoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use mosix_attributes::carried::Group;
+use mosix_attributes::inside;
+use mosix_config::Moving;
+use mosix_criu::images::processes_in;
+use mosix_criu::images::restarts::Restarts;
+use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
+use mosix_engine::eligible::restraints;
+use mosix_engine::facts::descendants;
+use mosix_guest::{Carried, Placed};
+use mosix_link::peer::Trusted;
+use mosix_pages::precopy::{self, Goal, Step};
+use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
+use mosix_wire::blocking::BlockingStream;
+use mosix_wire::control::{Downtime, MemoryMode, Round};
+
+use super::cpu_time::Limited;
+use super::descriptors::Spare;
+use super::dump_inputs::Aside;
+use super::{Form, Precopy, files, follow, remote_flush};
+
+/// Size of the send buffer: one TLS record and one system call carry many small frames.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Runs CRIU on the process.
+pub trait Dumper {
+    /// Dumps into the image folder of the [`Parcel`] and leaves the process frozen. After an error the process runs.
+    ///
+    /// Once `beside` has returned `Ok` for [`DumpStage::Held`], the process stays frozen even if CRIU then fails. It must not be touched
+    /// before this function returns.
+    fn dump(&mut self, options: &DumpOptions<'_>, beside: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()>;
+}
+
+/// Progress of a dump.
+pub enum DumpStage {
+    /// CRIU has been started and has not touched the process.
+    Ready,
+    /// Shortly before the stop: new orders from home and new connections from peers are held back from now on.
+    Quiet,
+    /// All threads are stopped.
+    Stopped,
+    /// The images are complete, the process is frozen.
+    Held {
+        /// Start of the freeze.
+        since: Instant,
+        carried: Carried,
+    },
+}
+
+/// Checks that the plan for the process still holds.
+pub trait Check: Sync {
+    /// Early check, while the process runs and nobody waits for it.
+    fn beforehand(&self) -> Result<()> {
+        Ok(())
+    }
+    /// Check just before the stop. Peers that begin to communicate with the process have to wait from now on.
+    fn before(&self) -> Result<()>;
+    /// Final check of the frozen process, which can no longer change. If home is the source, returns the descriptors of files that stay at
+    /// home.
+    fn held(&self) -> Result<Vec<Placed>>;
+}
+
+/// A body to be sent, and how to send it.
+pub struct Parcel {
+    pub link: BlockingStream,
+    /// Image folder; exists and is empty.
+    pub dir: PathBuf,
+    /// The process, in the shim's PID namespace. All its descendants are sent, too.
+    pub pid: i32,
+    /// `None`: images with memory.
+    pub pages: Option<Pages>,
+    pub attributes: Arc<Group>,
+}
+
+/// Options of the precopy.
+pub struct Pages {
+    pub(crate) goal: Goal,
+    /// `None`: the best method available.
+    pub(crate) track: Option<TrackKind>,
+    /// Part of the time that the first round may use while the process waits for a CPU.
+    pub(crate) share: f64,
+    pub(crate) limit_bytes_per_s: Option<u64>,
+    /// How memory contents are left out of the images.
+    pub(crate) precopy: Precopy,
+    /// Memory mode of the target.
+    pub(crate) takes: MemoryMode,
+}
+
+impl Pages {
+    pub fn new(config: &Moving, precopy: Precopy, takes: MemoryMode) -> Self {
+        let rest = Duration::from_millis(config.rest_ms);
+        Self {
+            goal: Goal { rest, max_rounds: config.rounds, max_factor: config.factor, ..Goal::default() },
+            track: config.track.kind(),
+            share: config.share,
+            limit_bytes_per_s: config.limit_mib_per_s.map(|mib| mib << 20),
+            precopy,
+            takes,
+        }
+    }
+}
+
+/// A body that has been sent; the original is frozen.
+pub struct Sent {
+    pub since: Instant,
+    pub record: Downtime,
+}
+
+type Link = BufWriter<BlockingStream>;
+
+/// State of the page transfer.
+struct Copying {
+    source: Source,
+    outlet: Outlet<Link>,
+}
+
+/// Sends a body. `check` can cancel the transfer until the process is frozen. `announce` is called when the body has been sent, some
+/// milliseconds before CRIU has detached and this function returns. The returned [`Source`] still tracks the memory of the frozen process.
+/// Drop it after the process has been thawed or has ended, because the kernel needs 60 to 110 ms per GiB for this.
+///
+/// # Errors
+/// The process continues here, and the receiver has nothing that it could start. No error occurs after `announce`.
+pub fn send(parcel: Parcel, dumper: &mut dyn Dumper, check: &dyn Check, announce: &mut dyn FnMut(Sent)) -> Result<Option<Source>> {
+    let spare = Spare::make(&descendants(parcel.pid)?)?;
+    let result = send_with(parcel, &spare, dumper, check, announce);
+    spare.give_back(result.is_err());
+    result
+}
+
+fn send_with(
+    parcel: Parcel,
+    spare: &Spare,
+    dumper: &mut dyn Dumper,
+    check: &dyn Check,
+    announce: &mut dyn FnMut(Sent),
+) -> Result<Option<Source>> {
+    let Parcel { link, dir, pid, pages, attributes } = parcel;
+    let mut link = BufWriter::with_capacity(BUFFER_BYTES, link);
+    mosix_guest::send(&mut link, &Form { pages: pages.is_some() })?;
+    let Some(pages) = pages else {
+        send_images(link, (&dir, pid, &attributes, spare), dumper, check, announce)?;
+        return Ok(None);
+    };
+    let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
+    let mut copying = Copying {
+        source: Source::start(&descendants(pid)?, how_to_follow(&pages))?,
+        outlet: Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?,
+    };
+    let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
+    copy_beforehand(&mut copying, pid, &pages.goal, &mut record)?;
+    let kind = copying.source.kinds().get(&pid).copied();
+    let aside = Aside::make(&dir, &pages.precopy, kind)?;
+    std::thread::scope(|scope| {
+        let state = State::Copying(copying);
+        let (trusted, seen) = (Vec::new(), Seen::default());
+        let mut stages = Stages { state, aside: &aside, dir: &dir, pid, attributes: &attributes, spare, record, trusted, seen };
+        dumper.dump(&aside.options(options()), &mut |beside| {
+            stages.at(beside, scope, check, announce).map_err(|error| format!("{error:#}"))
+        })?;
+        stages.source().map(Some)
+    })
+}
+
+/// Transfer without precopy: the images contain all memory, which is sent in the blackout.
+fn send_images(
+    mut link: Link,
+    (dir, pid, attributes, spare): (&Path, i32, &Group, &Spare),
+    dumper: &mut dyn Dumper,
+    check: &dyn Check,
+    announce: &mut dyn FnMut(Sent),
+) -> Result<()> {
+    let mut seen = Seen::default();
+    let mut send = |since: Instant, mut carried: Carried, seen: &Seen| -> Result<()> {
+        let pids = descendants(pid)?;
+        remote_flush::store(&pids)?;
+        attributes.store(&pids, dir)?;
+        seen.settle(dir)?;
+        spare.settle(dir)?;
+        let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
+        record.image_bytes = files::send(&mut link, dir)?;
+        carried.served.extend(check.held()?);
+        files::end(&mut link, carried, Vec::new())?;
+        record.sent_ms = ms(since);
+        announce(Sent { since, record });
+        Ok(())
+    };
+    dumper.dump(&options(), &mut |beside| {
+        let done = match beside {
+            DumpStage::Ready => check.beforehand().and_then(|()| look_beforehand(pid, attributes)).map(|found| seen = found.1),
+            DumpStage::Quiet => check.before().and_then(|()| descendants(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
+            DumpStage::Stopped => Ok(()),
+            DumpStage::Held { since, carried } => send(since, carried, &seen),
+        };
+        done.map_err(|error| format!("{error:#}"))
+    })
+}
+
+/// Flushes written files while the process still runs, which leaves little of this for the blackout. Returns the process with all its
+/// descendants, and what is seen of them.
+///
+/// # Errors
+/// One of them has restricted itself since it was judged, in a way that a copy cannot have.
+fn look_beforehand(pid: i32, attributes: &Group) -> Result<(Vec<i32>, Seen)> {
+    let pids = descendants(pid)?;
+    remote_flush::store(&pids)?;
+    let seen = Seen { limited: Limited::among(&pids)?, restarts: Restarts::among(&pids) };
+    // Comes last: who is asked does not wait for that moment.
+    let inside = inside::ask(&pids);
+    if let Some(why) = inside.values().flat_map(restraints).next() {
+        bail!("{why}");
+    }
+    attributes.know(inside);
+    Ok((pids, seen))
+}
+
+/// What only processes that run show, and their copies need.
+#[derive(Default)]
+struct Seen {
+    limited: Limited,
+    restarts: Restarts,
+}
+
+impl Seen {
+    /// Puts it into the images in `dir`, or beside them. The processes must be frozen.
+    fn settle(&self, dir: &Path) -> Result<()> {
+        self.limited.settle(dir)?;
+        Ok(self.restarts.store(dir)?)
+    }
+}
+
+/// Tracking options. If CRIU cannot leave out shared memory, this stays in the images, and all of it is copied in the blackout.
+fn how_to_follow(pages: &Pages) -> Options {
+    let (is_patched, shared) = match pages.precopy {
+        Precopy::Patched { shared, .. } => (true, shared),
+        Precopy::Plain { .. } => (false, false),
+    };
+    Options {
+        track: pages.track,
+        take: Some(follow::take),
+        without_shared: !shared,
+        inherit: is_patched && pages.takes == MemoryMode::Patched,
+        share: pages.share,
+        ..Options::default()
+    }
+}
+
+/// Options common to all dumps.
+fn options() -> DumpOptions<'static> {
+    const { assert!(mosix_engine::eligible::MAX_DELETED_BYTES == GHOST_LIMIT_BYTES as u64) };
+    DumpOptions { ghost_limit_bytes: Some(GHOST_LIMIT_BYTES), tcp_established: true, ..DumpOptions::default() }
+}
+
+/// Page rounds while the process runs, until a further round does not pay off.
+fn copy_beforehand(copying: &mut Copying, pid: i32, goal: &Goal, record: &mut Downtime) -> Result<()> {
+    let started = Instant::now();
+    let mut rounds = Vec::new();
+    record.frozen_because = loop {
+        let figures = copying.source.round(&mut copying.outlet)?;
+        rounds.push(figures.as_round());
+        record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
+        match precopy::next(goal, &rounds) {
+            Step::Round | Step::Throttle(_) => {}
+            Step::Freeze(reason) => break reason.to_string(),
+        }
+        copying.source.follow(&descendants(pid)?)?;
+    };
+    record.precopy_ms = ms(started);
+    Ok(())
+}
+
+/// Work done in parallel with CRIU.
+struct Stages<'scope, 'a> {
+    state: State<'scope>,
+    aside: &'a Aside,
+    dir: &'a Path,
+    pid: i32,
+    attributes: &'a Arc<Group>,
+    spare: &'a Spare,
+    record: Downtime,
+    /// Memory that CRIU does not scan.
+    trusted: Vec<Trusted>,
+    seen: Seen,
+}
+
+enum State<'scope> {
+    Copying(Copying),
+    /// The last scan runs on a separate thread, in parallel with CRIU.
+    Scanning(ScopedJoinHandle<'scope, Result<(Copying, Instant)>>),
+    Sent(Source),
+    /// A step has failed.
+    Lost,
+}
+
+impl<'scope> Stages<'scope, '_> {
+    fn at<'env>(
+        &mut self,
+        beside: DumpStage,
+        scope: &'scope Scope<'scope, 'env>,
+        check: &'env dyn Check,
+        announce: &mut dyn FnMut(Sent),
+    ) -> Result<()> {
+        let state = std::mem::replace(&mut self.state, State::Lost);
+        self.state = match (beside, state) {
+            // Peers still get answers at this stage.
+            (DumpStage::Ready, State::Copying(copying)) => {
+                check.beforehand()?;
+                State::Copying(self.last_round(copying)?)
+            }
+            (DumpStage::Quiet, copying) => {
+                check.before()?;
+                self.attributes.leave(&descendants(self.pid)?);
+                copying
+            }
+            (DumpStage::Stopped, State::Copying(mut copying)) => {
+                let (pid, attributes, dir) = (self.pid, self.attributes.clone(), self.dir.to_owned());
+                State::Scanning(Builder::new().spawn_scoped(scope, move || {
+                    let pids = descendants(pid)?;
+                    remote_flush::store(&pids)?;
+                    attributes.store(&pids, &dir)?;
+                    copying.source.follow_still(&pids)?;
+                    copying.source.freeze_round(&mut copying.outlet)?;
+                    Ok((copying, Instant::now()))
+                })?)
+            }
+            (DumpStage::Held { since, mut carried }, State::Scanning(scanning)) => {
+                self.record.dump_ms = ms(since);
+                let checking = Builder::new().spawn_scoped(scope, || check.held())?;
+                let scanned = scanning.join().map_err(|_| anyhow!("the thread that sends the last pages panicked"))?;
+                let (copying, scanned) = scanned?;
+                self.record.delta_ms = scanned.saturating_duration_since(since).as_secs_f64() * 1000.0;
+                let (mut link, source) = self.finish(copying)?;
+                let placed = checking.join().map_err(|_| anyhow!("the thread that judges the process panicked"))??;
+                carried.served.extend(placed);
+                files::end(&mut link, carried, std::mem::take(&mut self.trusted))?;
+                self.record.sent_ms = ms(since);
+                announce(Sent { since, record: self.record.clone() });
+                State::Sent(source)
+            }
+            _ => return Err(anyhow!("CRIU took its steps in another order")),
+        };
+        Ok(())
+    }
+
+    fn source(self) -> Result<Source> {
+        match self.state {
+            State::Sent(source) => Ok(source),
+            _ => Err(anyhow!("the dump ended before it was complete")),
+        }
+    }
+
+    /// The last round before the freeze. CRIU has been started and has not touched the process.
+    fn last_round(&mut self, mut copying: Copying) -> Result<Copying> {
+        let (pids, seen) = look_beforehand(self.pid, self.attributes)?;
+        self.seen = seen;
+        copying.source.follow(&pids)?;
+        let figures = copying.source.round(&mut copying.outlet)?;
+        self.record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
+        self.trusted = self.aside.complete(&copying.source)?;
+        Ok(copying)
+    }
+
+    /// Sends the remaining pages and the images. The images are complete and the process is frozen.
+    fn finish(&mut self, mut copying: Copying) -> Result<(Link, Source)> {
+        let mut followed: Vec<i32> = copying.source.members().map(|(_, own_pid)| own_pid).collect();
+        followed.sort_unstable();
+        let dumped = processes_in(self.dir)?;
+        ensure!(followed == dumped, "processes {followed:?} were followed and {dumped:?} dumped: try again");
+        copying.source.after_dump(&mut copying.outlet)?;
+        copying.source.end(&mut copying.outlet)?;
+        self.record.page_bytes = copying.outlet.counters().wire_bytes;
+        self.seen.settle(self.dir)?;
+        self.spare.settle(self.dir)?;
+        let mut link = copying.outlet.into_links().pop().context("the connection has gone")?;
+        self.record.image_bytes = files::send(&mut link, self.dir)?;
+        Ok((link, copying.source))
+    }
+}
+
+fn ms(since: Instant) -> f64 {
+    since.elapsed().as_secs_f64() * 1000.0
+}
