@@ -1,7 +1,7 @@
 //! Admission control: the only way by which moves change the scheduler's state.
 //!
-//! A guest is admitted by the policy's verdict on the committed load of this node. Ledger entries are owned by guards ([`Reservation`], [`Departure`]), which undo
-//! them when they are dropped; so a shim that dies leaves none behind.
+//! A guest is admitted by the policy's verdict on the committed load of this node. Ledger entries are owned by guards ([`Reservation`], [`Departure`]) that
+//! undo them on drop, so a shim that dies leaves none behind.
 
 use std::rc::Rc;
 
@@ -12,18 +12,18 @@ use mosix_wire::control::{MemoryMode, Moved};
 
 use crate::{Scheduler, asking, backoff, balance, cost, log, measure, results, unfit};
 
-/// What the side that moves processes may ask and tell the scheduler.
+/// The scheduler's interface for the side that moves processes.
 pub trait Admission {
     /// Reserves room for a guest for `lease_s` seconds. `what` describes it for `mosixctl explain`.
     ///
     /// # Errors
-    /// The guest may not come.
+    /// The policy refuses the guest, or the ledger cannot take the reservation.
     fn admit(&self, request: &Request, what: &str, lease_s: f64) -> Result<Reservation, Refusal>;
 
     /// Restores a reservation that an earlier `mosixd` has granted.
     fn readmit(&self, request: &Request, lease_s: f64) -> Reservation;
 
-    /// A process of this node was accepted elsewhere, and counts there from now on. Without `cpus` its measured demand counts.
+    /// Records that another node has accepted a process of this node; it counts there from now on. If `cpus` is `None`, its measured demand is used.
     fn depart(&self, key: u64, pid: i32, cpus: Option<u16>, memory_bytes: u64) -> Departure;
 
     /// Reports an outcome or a finding that later decisions depend on.
@@ -47,13 +47,13 @@ pub enum Refusal {
 pub enum Feedback {
     /// A process of this home has changed its state in [`Migrator::processes`](crate::Migrator::processes), or was removed from there.
     Process { pid: i32, is_removed: bool },
-    /// The same of a guest.
+    /// A guest has changed its state in [`Migrator::guests`](crate::Migrator::guests), or was removed from there.
     Guest { group: u64, is_removed: bool },
-    /// A request for a move has been dealt with.
+    /// A request for a move is no longer pending.
     Answered { key: u64 },
     /// A hop of a guest, or of one of its processes (`is_part`), has failed.
     Declined { key: u64, target: NodeId, is_part: bool, error: MoveError },
-    /// A process of this node runs on `target`; the move had these costs.
+    /// A process of this node now runs on `target`; `took` is the cost of the move.
     Sent { memory_bytes: u64, target: NodeId, took: Took },
     /// A move of a process of this home is complete.
     Completed { key: u64, moved: Box<Moved> },
@@ -61,7 +61,7 @@ pub enum Feedback {
     GivenUp,
     /// How new moves copy memory.
     MemoryMode(MemoryMode),
-    /// Files of a process that `target` lacks and has.
+    /// The files of a process that are missing on `target`, and those that are present.
     Files { key: u64, target: NodeId, missing: Vec<NamedFile>, present: Vec<NamedFile> },
     /// A process can only move with its parent while it runs `program`.
     Bound { pid: u32, program: Option<String> },
@@ -81,7 +81,7 @@ impl Admission for Rc<Scheduler> {
     }
 
     fn readmit(&self, request: &Request, lease_s: f64) -> Reservation {
-        enter(self, request, lease_s);
+        add_to_ledger(self, request, lease_s);
         Reservation(Entry::new(self, request.home.0, request.id))
     }
 
@@ -113,20 +113,20 @@ impl Admission for Rc<Scheduler> {
             }
             Feedback::Answered { key } => asking::answered(self, key),
             Feedback::Declined { key, target, is_part: true, error } if error.cause != Cause::Refused => {
-                backoff::part_stays(self, key, target, &error);
+                backoff::split_failed(self, key, target, &error);
             }
             Feedback::Declined { key, target, error, .. } => backoff::failed(self, key, target, &error),
             Feedback::Sent { memory_bytes, target, took } => {
-                cost::has_left(self, memory_bytes, took);
+                cost::note_departure(self, memory_bytes, took);
                 backoff::clear(self, target);
             }
             Feedback::Completed { key, moved } => log::completed(self, key, &moved),
-            Feedback::GivenUp => log::given_up(self),
+            Feedback::GivenUp => log::aborted(self),
             Feedback::MemoryMode(mode) => cost::set_memory_mode(self, mode),
             Feedback::Files { key, target, missing, present } => unfit::learn(self, key, target, &missing, &present),
             Feedback::Bound { pid, program } => balance::bind(self, pid, program.as_deref()),
             Feedback::Heard(record) => self.learn(record),
-            Feedback::Unreachable(name) => self.does_not_answer(&name),
+            Feedback::Unreachable(name) => self.mark_unreachable(&name),
         }
     }
 }
@@ -144,15 +144,15 @@ fn reserve(scheduler: &Rc<Scheduler>, request: &Request, lease_s: f64) -> Result
     if let Verdict::Refuse(why) = mosix_policy::admit(&scheduler.params, &own, request) {
         return Err(Refusal::Policy(why));
     }
-    match enter(scheduler, request, lease_s) {
-        Reserved::New if matches!(request.terms, Terms::Exchange { .. }) => balance::give_back(scheduler, request.source.node),
+    match add_to_ledger(scheduler, request, lease_s) {
+        Reserved::New if matches!(request.terms, Terms::Exchange { .. }) => balance::complete_exchange(scheduler, request.source.node),
         Reserved::New | Reserved::Again => {}
         Reserved::Done | Reserved::Full => return Err(Refusal::Ledger),
     }
     Ok(())
 }
 
-fn enter(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Reserved {
+fn add_to_ledger(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Reserved {
     let until_s = scheduler.node.now_s() + lease_s;
     scheduler.ledger.borrow_mut().reserve(request.home.0, request.id, request.cpus, request.memory_bytes, until_s)
 }
@@ -180,26 +180,26 @@ impl Drop for Entry {
     }
 }
 
-/// Room for a guest that is on its way. Released on drop.
+/// Capacity reserved for an incoming guest. Released on drop.
 #[must_use = "dropping it releases the room"]
 pub struct Reservation(Entry);
 
 impl Reservation {
-    /// The guest runs here; its whole move has taken `whole_s`.
+    /// Completes the reservation: the guest runs here, and its whole move took `whole_s` seconds.
     pub fn arrived(mut self, memory_bytes: u64, whole_s: f64) {
         let Entry { scheduler, node, id, is_open } = &mut self.0;
         *is_open = false;
         scheduler.ledger.borrow_mut().arrive(*node, *id, scheduler.node.now_s());
-        cost::has_come(scheduler, memory_bytes, whole_s);
+        cost::note_arrival(scheduler, memory_bytes, whole_s);
     }
 }
 
-/// A process that is leaving this node. It counts here again if this is dropped.
+/// A process that is leaving this node. If the guard is dropped, the process counts here again.
 #[must_use = "dropping it cancels the departure"]
 pub struct Departure(Entry);
 
 impl Departure {
-    /// The process runs on the target.
+    /// Completes the departure: the process runs on the target.
     pub fn left(mut self) {
         let Entry { scheduler, node, id, is_open } = &mut self.0;
         *is_open = false;

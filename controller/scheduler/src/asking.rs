@@ -1,27 +1,27 @@
-//! What this node wants to move, while the target has not answered. Until then nothing else is decided, so that the same imbalance is not acted upon twice.
+//! Move requests that the target has not answered yet. No other decision is made while one is pending, so that the same imbalance is not acted upon twice.
 //!
-//! An answer may be lost with a guest or its home. Decisions must go on all the same, or the node keeps what it has for ever.
+//! An answer may be lost together with a guest or its home. Requests therefore time out; otherwise the node would never move anything again.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::Scheduler;
 
-/// Targets answer in seconds.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Targets normally answer within seconds.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Policy keys, and since when.
+/// Start times of pending requests, by policy key.
 #[derive(Debug, Default)]
-pub(crate) struct Asking {
+pub(crate) struct PendingRequests {
     since: BTreeMap<u64, Instant>,
 }
 
-impl Asking {
+impl PendingRequests {
     pub(crate) fn add(&mut self, key: u64, now: Instant) {
         self.since.insert(key, now);
     }
 
-    /// False if it was answered already.
+    /// Returns false if the request is not pending.
     pub(crate) fn remove(&mut self, key: u64) -> bool {
         self.since.remove(&key).is_some()
     }
@@ -30,23 +30,23 @@ impl Asking {
         self.since.contains_key(&key)
     }
 
-    /// Whether an answer is to be waited for. Forgets those that are overdue.
-    pub(crate) fn waits(&mut self, now: Instant) -> bool {
+    /// Drops overdue requests, and returns whether any request is still pending.
+    pub(crate) fn any_pending(&mut self, now: Instant) -> bool {
         self.since.retain(|key, since| {
-            let is_due = now.saturating_duration_since(*since) < PATIENCE;
-            if !is_due {
+            let is_in_time = now.saturating_duration_since(*since) < ANSWER_TIMEOUT;
+            if !is_in_time {
                 tracing::warn!(key, "no node has answered whether this process may come");
             }
-            is_due
+            is_in_time
         });
         !self.since.is_empty()
     }
 }
 
-/// The target has answered (or the move is off): other decisions may follow.
+/// Ends a request that was answered or cancelled, and wakes the balancer.
 pub(crate) fn answered(scheduler: &Scheduler, key: u64) {
-    if scheduler.asking.borrow_mut().remove(key) {
-        scheduler.news.notify_one();
+    if scheduler.pending.borrow_mut().remove(key) {
+        scheduler.wakeup.notify_one();
     }
 }
 
@@ -55,11 +55,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_answer_does_not_end_all_decisions() {
-        let (mut asking, now) = (Asking::default(), Instant::now());
+    fn unanswered_requests_time_out() {
+        let (mut asking, now) = (PendingRequests::default(), Instant::now());
         asking.add(1, now);
-        asking.add(2, now + PATIENCE / 2);
-        assert!(asking.waits(now) && asking.remove(2) && !asking.remove(2) && asking.contains(1));
-        assert!(!asking.waits(now + PATIENCE) && !asking.contains(1));
+        asking.add(2, now + ANSWER_TIMEOUT / 2);
+        assert!(asking.any_pending(now) && asking.remove(2) && !asking.remove(2) && asking.contains(1));
+        assert!(!asking.any_pending(now + ANSWER_TIMEOUT) && !asking.contains(1));
     }
 }

@@ -1,4 +1,4 @@
-//! Balancing: asks the policy, and carries out what it says.
+//! Balancing: runs the policy and executes its decisions.
 //!
 //! One decision at a time: while a target has not answered, nothing else is decided, so that the same imbalance is not acted upon twice.
 
@@ -19,27 +19,27 @@ use tokio::task::{JoinError, spawn_blocking};
 
 use super::asking::answered;
 use super::backoff::{failed, is_pinned, pin};
-use super::habits::Files;
+use super::habits::ServedFiles;
 use super::moves::migrate;
 use super::process_tree::{self, Top, Tree};
-use super::unfit::{Who, is_known_to_lack};
+use super::unfit::{ProcessRef, is_known_to_lack};
 use super::{Scheduler, constraints, measure, results};
 
-/// A process so young may leave only if it is known to whom it talks.
-const UNKNOWN_PERIODS: f64 = 3.0;
-/// Decides whenever there is news, at most so often.
+/// A process younger than this many periods may leave only once its communication has been measured.
+const IPC_WAIT_PERIODS: f64 = 3.0;
+/// Runs the balancer: one decision per wake-up, at most eight per period.
 pub async fn run(scheduler: Rc<Scheduler>) {
     let pause = (scheduler.node.config.period() / 8).max(Duration::from_millis(2));
     let mut before: Option<Instant> = None;
     loop {
-        scheduler.news.notified().await;
-        // Most often there was a pause already, and no timer wakes an idle machine.
+        scheduler.wakeup.notified().await;
+        // Usually the pause has already elapsed, so no timer wakes an idle machine.
         if let Some(rest) = before.and_then(|before| pause.checked_sub(before.elapsed())) {
             tokio::time::sleep(rest).await;
         }
         before = Some(Instant::now());
         let wanted = scheduler.balance.get() != Balancing::Off || scheduler.constraints.stance.get() != Stance::Open;
-        if wanted && !scheduler.migrator.is_stopping() && !scheduler.asking.borrow_mut().waits(Instant::now()) {
+        if wanted && !scheduler.migrator.is_stopping() && !scheduler.pending.borrow_mut().any_pending(Instant::now()) {
             decide_once(&scheduler);
         }
     }
@@ -52,11 +52,11 @@ fn decide_once(scheduler: &Rc<Scheduler>) {
     let mut local = local_state(scheduler);
     let observes = observes(scheduler);
     if scheduler.balance.get() != Balancing::On && !observes {
-        // Only for those who must leave.
+        // Balancing is off: keep only the processes that must leave.
         let own = scheduler.node.id();
         local.candidates.retain(|candidate| local.stance == Stance::Drain || candidate.home != own);
     }
-    let (window, after) = (without_troubled(scheduler), RefCell::new(Window::new(scheduler.node.id())));
+    let (window, after) = (window_without_failing_nodes(scheduler), RefCell::new(Window::new(scheduler.node.id())));
     let mut window = window.as_ref().map_or_else(|| scheduler.peers.window.borrow(), |window| window.borrow());
     if observes {
         after.replace(Window::restore(scheduler.node.id(), window.entries().cloned().collect()));
@@ -73,24 +73,25 @@ fn decide_once(scheduler: &Rc<Scheduler>) {
         return scheduler.remember("none", None, why);
     };
     scheduler.remember(action.rule.name(), Some(action.key), why);
-    carry_out(scheduler, &local, &action);
+    execute(scheduler, &local, &action);
 }
 
-/// Whether decisions are made, but no moves. Who must leave this node leaves it all the same.
+/// Whether decisions are only recorded, not executed. A node that evicts or is drained still moves processes.
 fn observes(scheduler: &Scheduler) -> bool {
     scheduler.balance.get() == Balancing::Observe && scheduler.constraints.stance.get() == Stance::Open
 }
 
-/// Counts a move that is not made.
+/// Records a move without executing it.
 fn observe(scheduler: &Scheduler, action: &Move) {
     scheduler.log.observed.borrow_mut().note(action);
     let target = scheduler.node.name_of(action.target);
     scheduler.remember("observed", Some(action.key), format!("it would go to {target}, but balancing only observes at this node"));
 }
 
-/// What is known of the others without those on which moves fail, if there are any. They are no answer to anything, so they do not count among those that were tried.
-fn without_troubled(scheduler: &Scheduler) -> Option<RefCell<Window>> {
-    let avoided = scheduler.backoff.troubles.borrow_mut().avoided(Instant::now());
+/// The gossip window without nodes that are in back-off; `None` if there are none. These nodes have not refused a request, so they are removed instead of being
+/// listed as tried.
+fn window_without_failing_nodes(scheduler: &Scheduler) -> Option<RefCell<Window>> {
+    let avoided = scheduler.backoff.node_failures.borrow_mut().avoided(Instant::now());
     if avoided.is_empty() {
         return None;
     }
@@ -98,33 +99,33 @@ fn without_troubled(scheduler: &Scheduler) -> Option<RefCell<Window>> {
     Some(RefCell::new(Window::restore(scheduler.node.id(), others)))
 }
 
-/// The other half of an exchange: the process that a node gets for one that this node has just accepted.
-pub(crate) fn give_back(scheduler: &Rc<Scheduler>, back: NodeId) {
-    if scheduler.asking.borrow_mut().waits(Instant::now()) {
+/// Second half of an exchange: sends a process to `back` in return for the one that this node has just accepted.
+pub(crate) fn complete_exchange(scheduler: &Rc<Scheduler>, back: NodeId) {
+    if scheduler.pending.borrow_mut().any_pending(Instant::now()) {
         return;
     }
     let local = local_state(scheduler);
     if let Some(action) = swap_back(&scheduler.params, &local, back) {
         scheduler.remember(action.rule.name(), Some(action.key), format!("in exchange for a process of {}", scheduler.node.name_of(back)));
-        carry_out(scheduler, &local, &action);
+        execute(scheduler, &local, &action);
     }
 }
 
-fn carry_out(scheduler: &Rc<Scheduler>, local: &Local, action: &Move) {
+fn execute(scheduler: &Rc<Scheduler>, local: &Local, action: &Move) {
     let Some(candidate) = local.candidates.iter().find(|candidate| candidate.key == action.key) else { return };
     let request = Request::automatic(scheduler.node.rng.borrow_mut().next_u64(), local, candidate, action);
     scheduler.recorder.because(request.id, constraints::reason(scheduler, candidate, action).unwrap_or_else(|| reason(action)));
-    scheduler.asking.borrow_mut().add(action.key, Instant::now());
-    // A child that is looked at before it becomes its program says nothing of that.
-    let who = Who::of(scheduler, action.key);
+    scheduler.pending.borrow_mut().add(action.key, Instant::now());
+    // Capture the program now: a finding from before a child's exec must not apply to its new program.
+    let who = ProcessRef::of(scheduler, action.key);
     let (scheduler, action) = (scheduler.clone(), *action);
     tokio::task::spawn_local(async move {
-        let is_native = action.key <= u64::from(u32::MAX) && measure::guest_with(&scheduler, action.key).is_none();
+        let is_native = action.key <= u64::from(u32::MAX) && measure::guest_containing(&scheduler, action.key).is_none();
         if is_native { move_native(&scheduler, who, action, request).await } else { move_guest(&scheduler, who, action, request).await }
     });
 }
 
-/// Why the balancer moves a process, in a few words.
+/// Short reason for a move, for the event log.
 fn reason(action: &Move) -> String {
     match action.rule {
         Rule::Balance if action.predicted_gain_s > 0.0 => format!("it runs faster there and gains {:.1} s", action.predicted_gain_s),
@@ -168,7 +169,7 @@ fn candidates(scheduler: &Scheduler) -> Vec<Candidate> {
     };
     let candidate = |process: &ProcessSample| match by_pid.get(&(process.pid as i32)) {
         Some((group, guest)) => Some(guest_candidate(scheduler, process, trees.get(&Top::Agent(process.ppid))?, *group, guest)),
-        None if process.nested => Some(part_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?, guest_of(process)?)),
+        None if process.nested => Some(split_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?, guest_of(process)?)),
         None => Some(native_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?)),
     };
     let mut candidates: Vec<Candidate> = sample.processes.iter().filter_map(candidate).collect();
@@ -180,9 +181,9 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
     let key = u64::from(process.pid);
     let rules = &scheduler.node.config.automatic;
     let age_s = measure::age_s(process);
-    // The cheap rules here; the rest when it has been chosen.
+    // Only the cheap rules are checked here; `may_leave` checks the rest for the chosen process.
     let system = process.uid < rules.min_uid;
-    let leads = tree.leads && scheduler.constraints.stance.get() == Stance::Open;
+    let has_subtrees = tree.has_subtrees && scheduler.constraints.stance.get() == Stance::Open;
     Candidate {
         key,
         cpus: tree.cpus(),
@@ -195,8 +196,8 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
         cost_s: scheduler.costs.borrow().whole(tree.rss_bytes, scheduler.measured.writes.borrow().of(process)),
         in_flight: scheduler.leaving.borrow().contains_key(&key) || scheduler.migrator.processes().contains_key(&(process.pid as i32)),
         pinned: system
-            || leads
-            || is_strange(scheduler, tree, age_s)
+            || has_subtrees
+            || awaits_ipc_measurement(scheduler, tree, age_s)
             || is_too_large(scheduler, tree)
             || is_pinned(scheduler, key, Some(process.comm)),
         affinity: Affinity::default(),
@@ -204,7 +205,7 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
         lag_s: scheduler.measured.fairness.borrow().lag_s(process.pid),
         restless: 0.0,
         partners: scheduler.measured.ipc.borrow().partners(tree.busiest),
-        unfit: scheduler.backoff.unfit.borrow().nodes(Who { key, program: Some(process.comm) }, Instant::now()),
+        unfit: scheduler.backoff.unfit.borrow().nodes(ProcessRef { key, program: Some(process.comm) }, Instant::now()),
     }
 }
 
@@ -222,8 +223,8 @@ fn guest_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
         home,
         kappa: scheduler.measured.ipc.borrow().kappa(tree.busiest).max(learned),
         cost_s: scheduler.costs.borrow().whole(tree.rss_bytes, scheduler.measured.writes.borrow().of(process)),
-        in_flight: scheduler.leaving.borrow().contains_key(&group) || scheduler.asking.borrow().contains(group),
-        pinned: tree.leads && scheduler.constraints.stance.get() == Stance::Open
+        in_flight: scheduler.leaving.borrow().contains_key(&group) || scheduler.pending.borrow().contains(group),
+        pinned: tree.has_subtrees && scheduler.constraints.stance.get() == Stance::Open
             || is_too_large(scheduler, tree)
             || is_pinned(scheduler, group, None),
         affinity: Affinity::default(),
@@ -231,64 +232,64 @@ fn guest_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
         lag_s: scheduler.measured.fairness.borrow().lag_s(process.pid),
         restless: scheduler.params.restless(guest.restless, here_s),
         partners: scheduler.measured.ipc.borrow().partners(tree.busiest),
-        unfit: scheduler.backoff.unfit.borrow().nodes(Who { key: group, program: None }, Instant::now()),
+        unfit: scheduler.backoff.unfit.borrow().nodes(ProcessRef { key: group, program: None }, Instant::now()),
     }
 }
 
-/// One of several processes of a guest, which would go on by itself.
-fn part_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, guest: &Guest) -> Candidate {
+/// Candidate for splitting one process off a guest that has several.
+fn split_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, guest: &Guest) -> Candidate {
     let home = scheduler.node.id_of(&guest.home).unwrap_or(scheduler.node.id());
-    let (key, is_native) = (u64::from(process.pid), native_candidate(scheduler, process, tree));
-    // A drained node is left by the whole.
-    let stays = tree.leads || scheduler.constraints.stance.get() != Stance::Open;
+    let (key, native) = (u64::from(process.pid), native_candidate(scheduler, process, tree));
+    // On a node that evicts or is drained, the guest leaves as a whole.
+    let stays = tree.has_subtrees || scheduler.constraints.stance.get() != Stance::Open;
     Candidate {
         home,
         pinned: stays || is_too_large(scheduler, tree) || is_pinned(scheduler, key, Some(process.comm)),
         needs: guest.needs,
-        ..is_native
+        ..native
     }
 }
 
-/// Why a process of this node is no candidate just now, if it is its own doing.
-pub(crate) fn rests(scheduler: &Scheduler, pid: i32) -> Option<&'static str> {
+/// Why a local process is currently not a candidate, if the reason lies in the process itself.
+pub(crate) fn why_not_candidate(scheduler: &Scheduler, pid: i32) -> Option<&'static str> {
     let trees = scheduler.measured.trees.borrow();
     match trees.get(&Top::Process(pid as u32)) {
         None if moves_with(scheduler, pid) == pid => Some("it wants less than half a CPU"),
-        Some(tree) if tree.leads => Some("processes that it has started move by themselves, and it stays their parent here"),
+        Some(tree) if tree.has_subtrees => Some("processes that it has started move by themselves, and it stays their parent here"),
         Some(tree) if is_too_large(scheduler, tree) => Some("to copy its memory would take longer than a move may (`timing.copy_ms`)"),
         _ => None,
     }
 }
 
-/// A new process is not sent away before it was seen whether it talks to others; but it does not wait for that for long.
-fn is_strange(scheduler: &Scheduler, tree: &Tree, age_s: f64) -> bool {
+/// Whether a new process must wait until its communication has been measured. It waits for at most [`IPC_WAIT_PERIODS`].
+fn awaits_ipc_measurement(scheduler: &Scheduler, tree: &Tree, age_s: f64) -> bool {
     scheduler.constraints.stance.get() == Stance::Open
-        && age_s < UNKNOWN_PERIODS * scheduler.params.period_s
+        && age_s < IPC_WAIT_PERIODS * scheduler.params.period_s
         && !scheduler.measured.ipc.borrow().is_known(tree.busiest)
 }
 
-/// Copying it would take longer than a move may take.
+/// Whether copying the tree's memory would exceed the copy timeout.
 fn is_too_large(scheduler: &Scheduler, tree: &Tree) -> bool {
     scheduler.costs.borrow().copying_s(tree.rss_bytes) > scheduler.node.config.copy_timeout().as_secs_f64()
 }
 
-/// Work that a tree has done on this node, by each of the CPUs that it can use.
+/// Work that a tree has done on this node, per CPU that it can use.
 fn work(scheduler: &Scheduler, tree: &Tree) -> f64 {
     tree.cpu_ns as f64 / 1e9 * scheduler.measured.speed.get().value / f64::from(tree.cpus())
 }
 
-/// A process of this home that runs here.
-async fn move_native(scheduler: &Rc<Scheduler>, who: Who, action: Move, request: Request) {
+/// Moves a process of this home that runs here.
+async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, request: Request) {
     let trial = who.program.and_then(|comm| scheduler.results.borrow().trial(&action, comm));
     match may_leave(scheduler, action.key as i32).await {
         Err(why) => pin(scheduler, who, why),
-        // Another target may have them.
+        // Another target may have its files.
         Ok(plan) if is_known_to_lack(scheduler, who, plan.root.pid, plan.connected_descriptors(), action.target).await => {}
         Ok(_) if observes(scheduler) => observe(scheduler, &action),
         Ok(_) => match migrate(scheduler, action.key as i32, action.target, request, None).await {
             Ok(_) => {
                 scheduler.backoff.pinned.borrow_mut().remove(&action.key);
-                scheduler.backoff.troubles.borrow_mut().clear(action.target);
+                scheduler.backoff.node_failures.borrow_mut().clear(action.target);
                 trial.into_iter().for_each(|trial| scheduler.results.borrow_mut().begin(action.key as i32, trial));
             }
             Err(error) => failed(scheduler, action.key, action.target, &error),
@@ -297,8 +298,8 @@ async fn move_native(scheduler: &Rc<Scheduler>, who: Who, action: Move, request:
     answered(scheduler, action.key);
 }
 
-/// A guest, or one of its processes: its home moves it.
-async fn move_guest(scheduler: &Scheduler, who: Who, action: Move, request: Request) {
+/// Asks the home of a guest to move it, or one of its processes.
+async fn move_guest(scheduler: &Scheduler, who: ProcessRef, action: Move, request: Request) {
     let first = scheduler.migrator.guests().get(&action.key).map_or(Some(action.key as i32), |guest| guest.outer_pid);
     let stays = match first {
         Some(pid) => is_known_to_lack(scheduler, who, pid, BTreeSet::new(), action.target).await,
@@ -309,25 +310,25 @@ async fn move_guest(scheduler: &Scheduler, who: Who, action: Move, request: Requ
         return answered(scheduler, action.key);
     }
     let is_asked = !stays
-        && match measure::guest_with(scheduler, action.key) {
+        && match measure::guest_containing(scheduler, action.key) {
             Some(group) => scheduler.migrator.request_hop(group, Some(action.key), action.target, request),
-            None => wish(scheduler, action, request),
+            None => request_guest_hop(scheduler, action, request),
         };
     if !is_asked {
         answered(scheduler, action.key);
     }
 }
 
-/// How a process would move by itself, or why it does not.
+/// The plan for an automatic move of a process, or the reasons against the move.
 async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
     match plan_of(scheduler, pid).await {
         Ok((plan, facts)) => {
             let mut reasons = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
-            if let Some(files) = Files::of(&plan).filter(|_| reasons.is_empty()) {
+            if let Some(files) = ServedFiles::of(&plan).filter(|_| reasons.is_empty()) {
                 let trip_s = scheduler.trip_s(scheduler.node.id());
-                reasons.extend(spawn_blocking(move || files.look(trip_s)).await.ok().flatten());
+                reasons.extend(spawn_blocking(move || files.reason_to_stay(trip_s)).await.ok().flatten());
             }
-            // Who is left alone otherwise leaves a drained node, too.
+            // Draining overrides the rules for automatic moves.
             if reasons.is_empty() || scheduler.constraints.stance.get() == Stance::Drain { Ok(plan) } else { Err(reasons.join("; ")) }
         }
         Err(error) => {
@@ -339,7 +340,7 @@ async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
     }
 }
 
-/// The process with which this one moves: itself, most often.
+/// The root of the tree with which a process moves; usually the process itself.
 pub(crate) fn moves_with(scheduler: &Scheduler, pid: i32) -> i32 {
     let (sample, bound, now) = (scheduler.measured.sample.borrow(), scheduler.measured.bound.borrow(), Instant::now());
     let Some(process) = sample.processes.iter().find(|process| process.pid as i32 == pid) else { return pid };
@@ -349,24 +350,24 @@ pub(crate) fn moves_with(scheduler: &Scheduler, pid: i32) -> i32 {
     }
 }
 
-/// For now it moves with its parent only, unless it has become another program than the one that was looked at.
+/// Temporarily binds a process to its parent, unless it no longer runs the inspected `program`.
 pub(crate) fn bind(scheduler: &Scheduler, pid: u32, program: Option<&str>) {
     let sample = scheduler.measured.sample.borrow();
-    let is_it =
+    let is_match =
         |process: &&ProcessSample| process.pid == pid && process.ppid > 1 && program.is_none_or(|program| *process.comm == *program);
-    if let Some(process) = sample.processes.iter().find(is_it) {
+    if let Some(process) = sample.processes.iter().find(is_match) {
         scheduler.measured.bound.borrow_mut().add(process, Instant::now());
     }
 }
 
-/// Looks at a process of this home that runs here, in a thread of its own: the kernel may let it wait for seconds.
+/// Inspects a local process of this home on a blocking thread, because the kernel may stall the inspection for seconds.
 async fn plan_of(scheduler: &Scheduler, pid: i32) -> Result<(Plan, Facts), Result<JudgeError, JoinError>> {
     let stubs = scheduler.stubs();
     spawn_blocking(move || judge_process(pid, &stubs, &[])).await.map_err(Err)?.map_err(Ok)
 }
 
-/// A whole guest: its home moves it. False if it is not here any more.
-fn wish(scheduler: &Scheduler, action: Move, request: Request) -> bool {
+/// Sends a guest's current measurements to its home, and requests a hop of the whole guest. Returns false if the guest has left.
+fn request_guest_hop(scheduler: &Scheduler, action: Move, request: Request) -> bool {
     if let Some(guest) = scheduler.migrator.guests().get(&action.key) {
         let sample = scheduler.measured.sample.borrow();
         if let Some(process) = sample.processes.iter().find(|process| Some(process.pid as i32) == guest.outer_pid) {

@@ -1,7 +1,7 @@
-//! Where a new program should run.
+//! Initial placement of new programs.
 //!
-//! What is known of the others decides ([`mosix_policy::place`]). If nobody in it has a free CPU, members of whom nothing is known are asked, one after the other: many
-//! programs that start at once take all that is known before news of others comes.
+//! The gossip window decides ([`mosix_policy::place`]). If no node in it has a free CPU, members outside of it are queried one at a time: a burst of new
+//! programs fills all known nodes before gossip brings records of others.
 
 use std::time::Instant;
 
@@ -12,11 +12,11 @@ use mosix_wire::frame;
 
 use super::Scheduler;
 
-/// Members asked for one program.
-const MOST_ASKED: usize = 8;
+/// Maximum number of members queried for one program.
+const MAX_QUERIES: usize = 8;
 
-/// The node on which it should run, if its user wants `affinity`. It counts there from now on. What is on the list of programs that are left alone stays: a shell or `make` wants no CPU for itself, and what
-/// it starts would be stuck where it is.
+/// Chooses the node for a new program whose user wants `affinity`; the program counts there from now on. Programs that are excluded from automatic moves stay
+/// here: a shell or `make` needs no CPU itself, and its children would be stuck wherever it is placed.
 pub async fn birthplace(scheduler: &Scheduler, pid: i32, affinity: impl FnOnce() -> Affinity) -> NodeId {
     let exe = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
     let comm = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
@@ -25,16 +25,16 @@ pub async fn birthplace(scheduler: &Scheduler, pid: i32, affinity: impl FnOnce()
     }
     let own = || Birthplace { figures: scheduler.figures(), stance: scheduler.constraints.stance.get() };
     let members: Vec<NodeId> = scheduler.node.identity.members().iter().map(|member| NodeId(member.id)).collect();
-    for _ in 0..MOST_ASKED {
-        let stranger = {
+    for _ in 0..MAX_QUERIES {
+        let unknown = {
             let (mut explorer, window, rng) =
                 (scheduler.peers.explorer.borrow_mut(), scheduler.peers.window.borrow(), &mut *scheduler.node.rng.borrow_mut());
             explorer.next(&scheduler.params, &own(), &window, &members, scheduler.node.now_s(), rng)
         };
-        let Some(stranger) = stranger else { break };
-        match ask(scheduler, stranger).await {
+        let Some(unknown) = unknown else { break };
+        match ask(scheduler, unknown).await {
             Ok(record) => scheduler.learn(record),
-            Err(error) => tracing::debug!("{} does not tell how loaded it is: {error:#}", scheduler.node.name_of(stranger)),
+            Err(error) => tracing::debug!("{} does not tell how loaded it is: {error:#}", scheduler.node.name_of(unknown)),
         }
     }
     let own = own();
@@ -47,10 +47,10 @@ pub async fn birthplace(scheduler: &Scheduler, pid: i32, affinity: impl FnOnce()
     chosen
 }
 
-/// How loaded a member is, by its own word. The time that the answer takes is noted.
+/// Queries a member for its current record, and notes the round-trip time.
 ///
 /// # Errors
-/// It cannot be reached, or does not know this node.
+/// The member cannot be reached, or does not know this node.
 pub async fn ask(scheduler: &Scheduler, member: NodeId) -> Result<Record> {
     let limit = scheduler.node.config.connect_timeout();
     let mut stream = scheduler.node.tls.connect(&scheduler.node.name_of(member), limit).await?;

@@ -1,4 +1,4 @@
-//! Datagrams beside those of gossip: checks of two nodes want some sent, and want to know what comes of a member.
+//! Test datagrams on the gossip socket: a connectivity check between two nodes requests them, and asks what has arrived from the other member.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,30 +10,32 @@ use mosix_wire::gossip::GossipError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-/// Between two datagrams: some may be lost.
-const GREET: Duration = Duration::from_millis(200);
-/// Between two looks whether something has come.
-const LOOK: Duration = Duration::from_millis(10);
+/// Interval between test datagrams; they are repeated because some may be lost.
+const SEND_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which arrivals are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What came of datagrams that were sent to a node.
+/// Result of waiting for datagrams from a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hearing {
+    /// A valid datagram arrived.
     Heard,
+    /// No datagram arrived.
     Nothing,
-    /// They were sealed with another key.
+    /// The datagrams were sealed with another key.
     Foreign,
-    /// Newer ones had been received before.
+    /// The datagrams were rejected as replays: newer ones had arrived before.
     Old,
 }
 
-/// What is wanted, and what has come.
+/// Requests for test datagrams, and the latest arrivals.
 #[derive(Debug, Default)]
 pub struct Datagrams {
-    /// The last datagram of each member that could be read, and the last that could not.
+    /// The last accepted and the last rejected datagram of each member.
     arrivals: RefCell<BTreeMap<NodeId, Arrivals>>,
     greetings: RefCell<BTreeSet<NodeId>>,
-    /// There are some.
+    /// Notified when `greetings` has entries.
     pub(super) greet: Notify,
 }
 
@@ -44,7 +46,7 @@ struct Arrivals {
 }
 
 impl Datagrams {
-    /// Gossip tells what has come: of members only.
+    /// Records the result of opening a gossip datagram. Datagrams from non-members are ignored.
     pub(super) fn note(&self, opened: Result<u32, &GossipError>) {
         let (sender, refused) = match opened {
             Ok(sender) => (sender, None),
@@ -60,29 +62,29 @@ impl Datagrams {
         }
     }
 
-    /// The list of members has changed.
+    /// Forgets nodes that are no longer members.
     pub(super) fn follow(&self, members: &Members) {
         self.arrivals.borrow_mut().retain(|id, _| members.by_id(id.0).is_some());
     }
 
-    /// Whom gossip is to send a datagram now.
+    /// Takes the nodes to which gossip should send a datagram now.
     pub(super) fn take_greetings(&self) -> BTreeSet<NodeId> {
         self.greetings.take()
     }
 
-    /// Has datagrams sent to a node while something goes on.
+    /// Sends datagrams to `peer` periodically until `during` resolves, and returns its output.
     pub async fn greeting<T>(&self, peer: NodeId, during: impl Future<Output = T>) -> T {
         tokio::pin!(during);
         loop {
             self.greetings.borrow_mut().insert(peer);
             self.greet.notify_one();
-            if let Ok(done) = tokio::time::timeout(GREET, &mut during).await {
+            if let Ok(done) = tokio::time::timeout(SEND_INTERVAL, &mut during).await {
                 return done;
             }
         }
     }
 
-    /// What has come from a node since then. Waits for something that can be read.
+    /// Waits up to `limit` for a valid datagram from `peer` that arrived at or after `since`. On timeout, reports why datagrams were rejected, if any were.
     pub async fn hears(&self, peer: NodeId, since: Instant, limit: Duration) -> Hearing {
         let deadline = Instant::now() + limit;
         loop {
@@ -93,7 +95,7 @@ impl Datagrams {
             if Instant::now() > deadline {
                 return last.refused.filter(|(at, _)| *at >= since).map_or(Hearing::Nothing, |(_, why)| why);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

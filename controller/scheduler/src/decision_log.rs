@@ -1,57 +1,57 @@
-//! The last decisions of this node with all that they depended on, so that they can be taken again elsewhere: `mosixctl explain --json` gives them out,
-//! `pvm-bench sim --replay` decides anew and compares.
+//! Recent decisions of this node with all their inputs, so that they can be replayed elsewhere: `mosixctl explain --json` exports them, and `pvm-bench sim
+//! --replay` decides again and compares.
 //!
-//! Moves are kept in a ring. Of decisions that moved nothing only the last is kept: there is one for every piece of news.
+//! Moves are kept in a ring buffer. Of the decisions without a move only the last is kept, because every wake-up of the balancer produces one.
 
 use mosix_policy::{Case, Ring};
 use serde_json::Value;
 
-/// Moves that are kept. With [`MAX_CANDIDATES`] this bounds the memory to about 10 MB; usual are 20 kB each.
+/// Capacity of the ring. With [`MAX_CANDIDATES`] this bounds the memory to about 10 MB; a typical entry has 20 kB.
 const MAX_MOVES: usize = 64;
-/// A decision among more processes is not kept.
+/// Decisions with more candidates are not kept.
 const MAX_CANDIDATES: usize = 1000;
-/// Bytes of JSON that an answer may have: half of what a line of the control protocol may.
+/// Maximum size of a reply in bytes of JSON: half the line limit of the control protocol.
 const MAX_BYTES: usize = mosix_wire::control::MAX_LINE_BYTES / 2;
 
-/// What is kept.
+/// The recent moves, and the last decision without a move.
 #[derive(Debug)]
 pub(crate) struct DecisionLog {
     moves: Ring<Case>,
-    rest: Option<Case>,
+    last_without_move: Option<Case>,
 }
 
 impl DecisionLog {
     pub(crate) fn new() -> Self {
-        Self { moves: Ring::new(MAX_MOVES), rest: None }
+        Self { moves: Ring::new(MAX_MOVES), last_without_move: None }
     }
 
-    /// Takes in a decision.
+    /// Records a decision.
     pub(crate) fn keep(&mut self, case: Case) {
         if case.local.candidates.len() > MAX_CANDIDATES {
             return;
         }
-        if case.outcome.action.is_some() { self.moves.push(case) } else { self.rest = Some(case) }
+        if case.outcome.action.is_some() { self.moves.push(case) } else { self.last_without_move = Some(case) }
     }
 
-    /// Those for which a process was a candidate, oldest first; the oldest are left out if they are too long together. As plain JSON: `mosix_wire` knows nothing of
-    /// the policy.
+    /// The decisions in which a process was a candidate, oldest first; the oldest are omitted if the total exceeds [`MAX_BYTES`]. They are plain JSON because
+    /// `mosix_wire` does not depend on the policy.
     pub(crate) fn about(&self, key: u64) -> Vec<Value> {
         let concerns = |case: &&Case| case.local.candidates.iter().any(|candidate| candidate.key == key);
-        let mut newest: Vec<&Case> = self.moves.iter().chain(&self.rest).filter(concerns).collect();
+        let mut newest: Vec<&Case> = self.moves.iter().chain(&self.last_without_move).filter(concerns).collect();
         newest.sort_by(|a, b| b.now_s.total_cmp(&a.now_s));
         let mut left = MAX_BYTES;
-        let told = newest.into_iter().filter_map(exact).map_while(|(value, len)| {
+        let exported = newest.into_iter().filter_map(to_lossless_json).map_while(|(value, len)| {
             left = left.checked_sub(len)?;
             Some(value)
         });
-        let mut told: Vec<Value> = told.collect();
-        told.reverse();
-        told
+        let mut exported: Vec<Value> = exported.collect();
+        exported.reverse();
+        exported
     }
 }
 
-/// As JSON, and its length; `None` if JSON cannot say it (a figure that is no number).
-fn exact(case: &Case) -> Option<(Value, usize)> {
+/// A decision as JSON, with its length; `None` if it does not survive a round trip (it contains a non-finite number).
+fn to_lossless_json(case: &Case) -> Option<(Value, usize)> {
     let text = serde_json::to_string(case).ok()?;
     let same = serde_json::from_str::<Case>(&text).is_ok_and(|read| read == *case);
     if same { Some((serde_json::from_str(&text).ok()?, text.len())) } else { None }
@@ -121,35 +121,35 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_can_be_decided_again() {
+    fn exported_decisions_can_be_replayed() {
         let mut cases = DecisionLog::new();
         cases.keep(case(1..9, 8, 100.0 / 3.0));
         cases.keep(case(5..12, 7, 200.0 / 3.0));
         cases.keep(case(1..2, 1, 250.0 / 3.0));
         cases.keep(case(1..3, 2, 300.0 / 3.0));
-        let told = |key| -> Vec<Case> {
-            // As it comes out of `mosixctl`.
+        let exported = |key| -> Vec<Case> {
+            // The format that `mosixctl` prints.
             let text = serde_json::to_string_pretty(&cases.about(key)).unwrap();
             serde_json::from_str(&text).unwrap()
         };
-        assert_eq!(told(1).iter().map(|c| c.outcome.action.is_some()).collect::<Vec<_>>(), [true, false], "of those at rest the last");
-        assert_eq!((told(6).len(), told(11).len(), told(12).len()), (2, 1, 0));
-        for case in told(1).iter().chain(&told(6)) {
+        assert_eq!(exported(1).iter().map(|c| c.outcome.action.is_some()).collect::<Vec<_>>(), [true, false], "of those at rest the last");
+        assert_eq!((exported(6).len(), exported(11).len(), exported(12).len()), (2, 1, 0));
+        for case in exported(1).iter().chain(&exported(6)) {
             assert_eq!(case.replay(), case.outcome);
         }
     }
 
     #[test]
-    fn it_is_bounded_and_keeps_no_nonsense() {
+    fn log_is_bounded_and_omits_non_finite_numbers() {
         let mut cases = DecisionLog::new();
         for i in 0..3 * MAX_MOVES {
             cases.keep(case(0..200, 200, i as f64));
         }
         cases.keep(case(0..MAX_CANDIDATES as u64 + 1, 9, 1e6));
         assert_eq!(cases.moves.len(), MAX_MOVES);
-        let told = cases.about(7);
-        assert!(!told.is_empty() && serde_json::to_string(&told).unwrap().len() <= MAX_BYTES + told.len() + 2);
-        assert_eq!(told.last().and_then(|c| c["now_s"].as_f64()), Some(3.0 * MAX_MOVES as f64 - 1.0));
+        let exported = cases.about(7);
+        assert!(!exported.is_empty() && serde_json::to_string(&exported).unwrap().len() <= MAX_BYTES + exported.len() + 2);
+        assert_eq!(exported.last().and_then(|c| c["now_s"].as_f64()), Some(3.0 * MAX_MOVES as f64 - 1.0));
         let mut odd = case(0..3, 3, 1.0);
         odd.local.candidates[1].cpu_age_s = f64::NAN;
         let mut cases = DecisionLog::new();

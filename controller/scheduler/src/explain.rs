@@ -10,7 +10,7 @@ use mosix_policy::{Features, NodeId};
 use mosix_wire::control::{DecisionRow, Explained};
 use mosix_wire::format::natural;
 
-use super::balance::{moves_with, rests};
+use super::balance::{moves_with, why_not_candidate};
 use super::moves::needs_of;
 use super::process_tree::Family;
 use super::{Pinned, Scheduler, results};
@@ -18,7 +18,10 @@ use super::{Pinned, Scheduler, results};
 /// Decisions shown for one process.
 const MAX_SHOWN: usize = 20;
 
-/// Why a process did or did not move, but for the rules of its user.
+/// Explains why a process did or did not move, apart from its user's rules. `with_cases` adds the decisions in replayable form.
+///
+/// # Errors
+/// The process is a guest on this node, or it or this daemon cannot be inspected.
 pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Result<Explained> {
     let away = scheduler.migrator.processes().get(&pid).filter(|process| process.has_left(scheduler.node.id())).cloned();
     let mut explained = match away {
@@ -42,7 +45,7 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
     if top != pid {
         explained.not_automatic.push(format!("it moves together with process {top}"));
     }
-    // What was decided here about nobody in particular is nothing to who is elsewhere.
+    // Decisions about this node as a whole do not concern a process that is away.
     let is_here = explained.node == scheduler.node.identity.name();
     let mine = decisions.iter().filter(|decision| decision.key.map_or(is_here, |key| [pid as u64, top as u64].contains(&key)));
     let mut rows: Vec<DecisionRow> = mine
@@ -53,9 +56,9 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
         })
         .collect();
     if !is_here {
-        let gets_on = scheduler.results.borrow().in_words(pid, &explained.node);
+        let progress = scheduler.results.borrow().in_words(pid, &explained.node);
         let text = format!("{} decides about it while it is there", explained.node);
-        let texts = gets_on.into_iter().chain([text]);
+        let texts = progress.into_iter().chain([text]);
         rows.extend(texts.map(|text| DecisionRow { ago_s: 0.0, rule: "away".to_owned(), text }));
     } else {
         explained.not_automatic.extend(results::stays(scheduler, pid));
@@ -68,45 +71,46 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
     Ok(explained)
 }
 
-/// Nodes that a process with these needs cannot run on, with what their CPUs lack.
+/// Nodes on which a process with these needs cannot run, with the CPU features that they lack.
 fn unfit(scheduler: &Scheduler, needs: Features) -> Vec<String> {
     let own = std::iter::once((scheduler.node.id(), scheduler.features));
-    by_lack(scheduler, known_cpus(scheduler).into_iter().chain(own).map(|(id, features)| (id, features, needs)))
+    by_missing_features(scheduler, known_cpus(scheduler).into_iter().chain(own).map(|(id, features)| (id, features, needs)))
 }
 
-/// Nodes, or this one of them, that cannot run what is started here; and those whose processes cannot run here. With what is lacking.
+/// CPU incompatibilities with all known nodes, or with `only`. Returns the nodes that cannot run processes started here, and the nodes whose processes cannot
+/// run here, each with the missing features.
 pub fn unlike_cpus(scheduler: &Scheduler, only: Option<&str>) -> (Vec<String>, Vec<String>) {
     let mut others = known_cpus(scheduler);
     others.retain(|(id, _)| only.is_none_or(|name| scheduler.node.name_of(*id) == name));
-    let there = by_lack(scheduler, others.iter().map(|(id, features)| (*id, *features, scheduler.features)));
-    (there, by_lack(scheduler, others.iter().map(|(id, features)| (*id, scheduler.features, *features))))
+    let there = by_missing_features(scheduler, others.iter().map(|(id, features)| (*id, *features, scheduler.features)));
+    (there, by_missing_features(scheduler, others.iter().map(|(id, features)| (*id, scheduler.features, *features))))
 }
 
 fn known_cpus(scheduler: &Scheduler) -> Vec<(NodeId, Features)> {
     scheduler.peers.window.borrow().entries().map(|heard| (heard.record.node, heard.record.features)).collect()
 }
 
-/// Of nodes with what a CPU has and what a process needs: those where that is too little, by what is missing.
-fn by_lack(scheduler: &Scheduler, all: impl Iterator<Item = (NodeId, Features, Features)>) -> Vec<String> {
-    let mut by_lack: BTreeMap<String, Vec<String>> = BTreeMap::new();
+/// Takes `(node, available features, needed features)`, and lists the nodes for which features are missing, grouped by those features.
+fn by_missing_features(scheduler: &Scheduler, all: impl Iterator<Item = (NodeId, Features, Features)>) -> Vec<String> {
+    let mut by_missing_features: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (id, has, needs) in all.filter(|(_, has, needs)| !has.covers(*needs)) {
-        by_lack.entry(has.lacks(needs).to_string()).or_default().push(scheduler.node.name_of(id));
+        by_missing_features.entry(has.lacks(needs).to_string()).or_default().push(scheduler.node.name_of(id));
     }
     let in_words = |(lack, mut names): (String, Vec<String>)| {
         names.sort_by(|a, b| natural(a).cmp(&natural(b)));
         format!("{}: no {lack}", names.join(", "))
     };
-    by_lack.into_iter().map(in_words).collect()
+    by_missing_features.into_iter().map(in_words).collect()
 }
 
-/// The home of the guest to which a process of this node belongs, and its number there.
+/// If a process belongs to a guest: the name of its home, and its pid there.
 fn home_of(scheduler: &Scheduler, pid: i32) -> Option<(String, u32)> {
     let sample = scheduler.measured.sample.borrow();
     let process = sample.processes.iter().find(|process| process.pid as i32 == pid)?;
     let agent = Family::new(&sample.processes).agent(process)?;
     let guests = scheduler.migrator.guests();
-    let is_its = |first: i32| sample.processes.iter().any(|other| other.pid as i32 == first && other.ppid == agent);
-    let guest = guests.values().find(|guest| guest.outer_pid.is_some_and(is_its))?;
+    let has_same_agent = |first: i32| sample.processes.iter().any(|other| other.pid as i32 == first && other.ppid == agent);
+    let guest = guests.values().find(|guest| guest.outer_pid.is_some_and(has_same_agent))?;
     Some((guest.home.clone(), process.inner_pid))
 }
 
@@ -117,23 +121,23 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     use mosix_engine::eligible::{Verdict, judge};
     use mosix_engine::facts;
     let stubs = scheduler.stubs();
-    // In a thread of its own: the kernel may let it wait for seconds.
-    let looking = tokio::task::spawn_blocking(move || -> Result<_> {
+    // On a blocking thread, because the kernel may stall the inspection for seconds.
+    let inspection = tokio::task::spawn_blocking(move || -> Result<_> {
         let mut group = facts::collect_group(pid).with_context(|| format!("cannot look at process {pid}"))?;
         leave_out_stubs(&mut group, &stubs);
         group.ask();
         Ok((group, facts::Own::collect(&[]).context("cannot look at this daemon itself")?))
     });
-    let (group, own) = looking.await??;
+    let (group, own) = inspection.await??;
     let refusals: Vec<String> = match judge(&group, &own) {
         Verdict::Movable(_) => Vec::new(),
         Verdict::Stays(refusals) => refusals.iter().map(ToString::to_string).collect(),
     };
     let facts = group.root;
     let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
-    not_automatic.extend(rests(scheduler, pid).map(str::to_owned));
-    let is_meant = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
-    if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(is_meant) {
+    not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
+    let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
+    if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies) {
         let wait_s = pin.until.saturating_duration_since(Instant::now()).as_secs_f64();
         not_automatic.push(format!("it could not be moved {} times in a row and is left alone for another {wait_s:.0} s", pin.failures));
     }

@@ -1,4 +1,4 @@
-//! Telling: sealed datagrams to random members, and what comes in.
+//! Gossip: sends sealed datagrams to random members, and merges the received ones into the window.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,16 +12,22 @@ use tokio::net::UdpSocket;
 
 use super::Scheduler;
 
-/// Larger datagrams are cut by the read, and then refused by the seal.
+/// Larger datagrams are truncated by the read, and then fail authentication.
 const MAX_DATAGRAM_BYTES: usize = 2048;
 
-/// Opens the socket; the loops are started by the caller.
+/// Binds the gossip socket. The caller starts [`send`] and [`receive`].
+///
+/// # Errors
+/// This node is not a member, or its address cannot be bound.
 pub async fn bind(scheduler: &Scheduler) -> Result<UdpSocket> {
     let address = scheduler.node.identity.members().by_id(scheduler.node.id().0).context("this node is no member")?.address;
     UdpSocket::bind(address).await.with_context(|| format!("cannot bind the gossip socket to {address}"))
 }
 
-/// Sends one message a period to a random member, and an idle node some more.
+/// Sends one message per period to a random member; an idle node sends additional ones.
+///
+/// # Errors
+/// The gossip key is unusable.
 pub async fn send(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()> {
     let mut sealer = Sealer::new(scheduler.node.identity.gossip_key(), scheduler.node.id().0)?;
     loop {
@@ -33,45 +39,45 @@ pub async fn send(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()>
                 () = &mut tick => break,
                 () = scheduler.datagrams.greet.notified() => {
                     for peer in scheduler.datagrams.take_greetings() {
-                        tell(&scheduler, &socket, &mut sealer, peer).await;
+                        send_record(&scheduler, &socket, &mut sealer, peer).await;
                     }
                 }
-                // Who waits for a CPU should not wait for the next period.
+                // Announce idleness at once: a process that waits for a CPU should not wait for the next period.
                 () = scheduler.idle.notified() => {
-                    for busy in hinted(&scheduler) {
-                        tell(&scheduler, &socket, &mut sealer, busy).await;
+                    for busy in idle_hint_targets(&scheduler) {
+                        send_record(&scheduler, &socket, &mut sealer, busy).await;
                     }
                 }
             }
         }
         let members: Vec<NodeId> = scheduler.node.identity.members().iter().map(|member| NodeId(member.id)).collect();
-        for peer in listeners(&scheduler, &members) {
-            tell(&scheduler, &socket, &mut sealer, peer).await;
+        for peer in recipients(&scheduler, &members) {
+            send_record(&scheduler, &socket, &mut sealer, peer).await;
         }
     }
 }
 
-/// Whom to tell in this period.
-fn listeners(scheduler: &Scheduler, members: &[NodeId]) -> Vec<NodeId> {
+/// The recipients for this period.
+fn recipients(scheduler: &Scheduler, members: &[NodeId]) -> Vec<NodeId> {
     let (window, params) = (scheduler.peers.window.borrow(), &scheduler.params);
     let random = || window.pick_living(members, &mut *scheduler.node.rng.borrow_mut());
     let mut peers: Vec<NodeId> = random().into_iter().collect();
-    // A node without work asks for some: it tells the most loaded one that it is idle, and where not everybody is known others, through whom
-    // those hear of it that it does not know.
+    // An idle node advertises itself to the most loaded node. If the window cannot hold all members, it also sends to random ones, which spread its record to
+    // loaded nodes that it does not know.
     if scheduler.figures().committed == 0 {
-        let strangers = if members.len() > params.window_len { params.idle_hints.saturating_sub(1) } else { 0 };
-        peers.extend((0..strangers).filter_map(|_| random()));
-        peers.extend(hinted(scheduler));
+        let extra = if members.len() > params.window_len { params.idle_hints.saturating_sub(1) } else { 0 };
+        peers.extend((0..extra).filter_map(|_| random()));
+        peers.extend(idle_hint_targets(scheduler));
     }
     peers
 }
 
-/// To whom an idle node says that it is one.
-fn hinted(scheduler: &Scheduler) -> Vec<NodeId> {
+/// The nodes to which this node announces that it is idle.
+fn idle_hint_targets(scheduler: &Scheduler) -> Vec<NodeId> {
     scheduler.peers.window.borrow().hint_targets(&scheduler.params, scheduler.node.now_s(), 1)
 }
 
-async fn tell(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sealer, peer: NodeId) {
+async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sealer, peer: NodeId) {
     let Some(address) = scheduler.node.identity.members().by_id(peer.0).map(|member| member.address) else { return };
     let message = {
         let record = scheduler.record();
@@ -87,12 +93,15 @@ async fn tell(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sealer, pe
     let Some(datagram) = sealed else { return tracing::error!("a gossip message did not fit") };
     match socket.send_to(&datagram, address).await {
         Ok(_) => scheduler.log.stats.borrow_mut().gossip_sent += 1,
-        // Not there at present: silence is what others see of it, too.
+        // The peer is currently unreachable; other nodes notice its silence too.
         Err(error) => tracing::debug!(%address, "gossip: {error}"),
     }
 }
 
-/// Takes in what others tell.
+/// Receives gossip and merges it into the window.
+///
+/// # Errors
+/// The gossip key is unusable.
 pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()> {
     let others = |members: &Members| members.iter().map(|member| member.id).filter(|id| *id != scheduler.node.id().0).collect::<Vec<_>>();
     let mut members = scheduler.node.identity.members();
@@ -121,9 +130,9 @@ pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<
         };
         scheduler.log.stats.borrow_mut().gossip_received += 1;
         let news = scheduler.peers.window.borrow_mut().merge(&scheduler.params, message, scheduler.node.now_s());
-        scheduler.keep_heard();
+        scheduler.save_records();
         if news > 0 {
-            scheduler.news.notify_one();
+            scheduler.wakeup.notify_one();
         }
     }
 }

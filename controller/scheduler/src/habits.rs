@@ -1,7 +1,7 @@
-//! How often a process uses files that home would have to serve while it is away: looked at for a moment before it leaves.
+//! Briefly samples, before a process leaves, how often it uses files that home would have to serve while it is away.
 //!
-//! Elsewhere each lock that it takes or releases is a question to its home, and each read and write, too, if the file cannot be cached. Whoever has a lock and keeps it, or
-//! seldom uses such a file, may go.
+//! Away from home, each lock operation is a round trip to home, and so is each read and write of an uncacheable file. A process that just holds a lock, or
+//! rarely uses such a file, may leave.
 
 use std::collections::BTreeMap;
 use std::fs::{read_dir, read_link, read_to_string};
@@ -9,29 +9,29 @@ use std::time::{Duration, Instant};
 
 use mosix_engine::eligible::{ChannelKind, Descriptor, Plan};
 
-/// Between two looks.
-const STEP: Duration = Duration::from_millis(2);
-/// It is looked at until it has run for so long ...
-const ENOUGH: Duration = Duration::from_millis(30);
-/// ... between so many looks: on a busy machine they are far apart ...
-const ENOUGH_CHANCES: u32 = 20;
-/// ... but no longer than this.
-const LONGEST: Duration = Duration::from_millis(500);
-/// It stays if answers would add this part to the time that it computes.
-const MOST_WAITS: f64 = 0.25;
-/// Who has another lock at so many of the looks between which it ran, and at two of them at least, takes them much more often than can be seen.
-const TOO_OFTEN: f64 = 0.15;
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Polling continues until the process has used this much CPU time ...
+const MIN_CPU_TIME: Duration = Duration::from_millis(30);
+/// ... and has run in this many poll intervals (on a busy machine they are far apart) ...
+const MIN_ACTIVE_POLLS: u32 = 20;
+/// ... but stops after this time.
+const MAX_DURATION: Duration = Duration::from_millis(500);
+/// The process stays if round trips would add this fraction to its CPU time.
+const MAX_WAIT_RATIO: f64 = 0.25;
+/// If the locks change in this fraction of the intervals in which the process ran, and at least twice, they change much more often than polling can see.
+const MAX_CHANGE_RATIO: f64 = 0.15;
 
 /// Files that home would serve.
 #[derive(Debug, Default)]
-pub(crate) struct Files {
+pub(crate) struct ServedFiles {
     locked: Vec<Descriptor>,
-    /// Without a cache.
+    /// Files that cannot be cached.
     direct: Vec<Descriptor>,
 }
 
-impl Files {
-    /// `None` if there are none.
+impl ServedFiles {
+    /// Collects these files from a plan; `None` if there are none.
     pub(crate) fn of(plan: &Plan) -> Option<Self> {
         let mut files = Self::default();
         for channel in &plan.channels {
@@ -39,42 +39,42 @@ impl Files {
                 (&channel.kind, channel.fds.first())
             {
                 files.locked.extend(locks.then_some(*end));
-                // Nothing waits for an output that is merely written.
+                // Write-behind output does not block the process.
                 files.direct.extend((!cached && !write_behind).then_some(*end));
             }
         }
         (!files.locked.is_empty() || !files.direct.is_empty()).then_some(files)
     }
 
-    /// Why the process is better off at home. Takes up to half a second; an answer of home takes `trip_s`.
-    pub(crate) fn look(&self, trip_s: f64) -> Option<String> {
+    /// Samples the process for up to half a second, and returns the reason why it should stay home, if any. `trip_s` is the round-trip time to home.
+    pub(crate) fn reason_to_stay(&self, trip_s: f64) -> Option<String> {
         let first = self.locked.iter().chain(&self.direct).next()?;
-        let (began, ran_before, calls_before) = (Instant::now(), ran(first.pid), calls(first.pid));
+        let (began, ran_before, calls_before) = (Instant::now(), cpu_time(first.pid), calls(first.pid));
         let (mut locks, mut changes) = (BTreeMap::new(), BTreeMap::<Descriptor, u32>::new());
-        let (mut ran_for, mut chances) = (Duration::ZERO, 0_u32);
-        while (ran_for < ENOUGH || chances < ENOUGH_CHANCES) && began.elapsed() < LONGEST {
+        let (mut ran_for, mut active_polls) = (Duration::ZERO, 0_u32);
+        while (ran_for < MIN_CPU_TIME || active_polls < MIN_ACTIVE_POLLS) && began.elapsed() < MAX_DURATION {
             for file in &self.locked {
                 let now = locks_of(*file);
                 if locks.insert(*file, now.clone()).is_some_and(|before| before != now) {
                     *changes.entry(*file).or_default() += 1;
                 }
             }
-            std::thread::sleep(STEP);
-            let ran_now = ran(first.pid).saturating_sub(ran_before);
-            chances += u32::from(ran_now > ran_for);
+            std::thread::sleep(POLL_INTERVAL);
+            let ran_now = cpu_time(first.pid).saturating_sub(ran_before);
+            active_polls += u32::from(ran_now > ran_for);
             ran_for = ran_now;
         }
-        let ran_s = ran_for.max(STEP).as_secs_f64();
+        let ran_s = ran_for.max(POLL_INTERVAL).as_secs_f64();
         let (file, count) = changes.into_iter().max_by_key(|(_, count)| *count).unwrap_or((*first, 0));
-        let is_often = count > 1 && f64::from(count) >= TOO_OFTEN * f64::from(chances);
-        if count > 0 && (is_often || f64::from(count) / ran_s * trip_s >= MOST_WAITS) {
+        let is_often = count > 1 && f64::from(count) >= MAX_CHANGE_RATIO * f64::from(active_polls);
+        if count > 0 && (is_often || f64::from(count) / ran_s * trip_s >= MAX_WAIT_RATIO) {
             return Some(format!(
                 "it takes and releases locks on {} all the time, and elsewhere each of them would be a question to this node",
                 name(file)
             ));
         }
         let calls = calls(first.pid).saturating_sub(calls_before);
-        let direct = self.direct.first().filter(|_| calls as f64 / ran_s * trip_s >= MOST_WAITS)?;
+        let direct = self.direct.first().filter(|_| calls as f64 / ran_s * trip_s >= MAX_WAIT_RATIO)?;
         Some(format!("it reads and writes often, and elsewhere it could use {} only by way of this node", name(*direct)))
     }
 }
@@ -84,20 +84,20 @@ fn name(file: Descriptor) -> String {
     link.map_or_else(|_| format!("descriptor {}", file.fd), |path| path.display().to_string())
 }
 
-/// As the kernel lists them.
+/// The locks on a descriptor, as listed in `fdinfo`.
 fn locks_of(file: Descriptor) -> String {
     let info = read_to_string(format!("/proc/{}/fdinfo/{}", file.pid, file.fd)).unwrap_or_default();
     info.lines().filter(|line| line.starts_with("lock:")).collect()
 }
 
 /// CPU time of all threads.
-fn ran(pid: i32) -> Duration {
+fn cpu_time(pid: i32) -> Duration {
     let threads = read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let time = |thread: std::fs::DirEntry| read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<u64>().ok();
     Duration::from_nanos(threads.filter_map(time).sum())
 }
 
-/// Reads and writes so far.
+/// Number of read and write system calls so far.
 fn calls(pid: i32) -> u64 {
     let io = read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
     io.lines().filter_map(|line| line.strip_prefix("syscr:").or_else(|| line.strip_prefix("syscw:"))?.trim().parse::<u64>().ok()).sum()
@@ -113,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    /// Has a lock, and after a signal takes and releases another without a pause. Says which descriptor it is.
+    /// Takes a lock and prints its descriptor. After SIGUSR1 it takes and releases a second lock in a tight loop.
     const LOCKS: &str = r#"
 use Fcntl; $| = 1; my $busy = 0; $SIG{USR1} = sub { $busy = 1 };
 open(my $file, '+>', $ARGV[0]) or die;
@@ -123,17 +123,17 @@ while (1) { if ($busy) { $lock->(F_WRLCK, 1); $lock->(F_UNLCK, 1) } }
 "#;
 
     #[test]
-    fn who_takes_locks_all_the_time_stays_and_who_has_one_may_go() {
+    fn frequent_locking_prevents_a_move_but_a_held_lock_does_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("jobs.db");
         let mut program = Command::new("perl").args(["-e", LOCKS]).arg(&path).stdout(Stdio::piped()).spawn().unwrap();
         let mut fd = String::new();
         BufReader::new(program.stdout.take().unwrap()).read_line(&mut fd).unwrap();
         let pid = program.id().cast_signed();
-        let files = Files { locked: vec![Descriptor { pid, fd: fd.trim().parse().unwrap() }], direct: Vec::new() };
-        let quiet = files.look(1e-3);
+        let files = ServedFiles { locked: vec![Descriptor { pid, fd: fd.trim().parse().unwrap() }], direct: Vec::new() };
+        let quiet = files.reason_to_stay(1e-3);
         kill(nix::unistd::Pid::from_raw(pid), Signal::SIGUSR1).unwrap();
-        let often = files.look(1e-3);
+        let often = files.reason_to_stay(1e-3);
         program.kill().unwrap();
         program.wait().unwrap();
         assert_eq!(quiet, None);
@@ -141,12 +141,12 @@ while (1) { if ($busy) { $lock->(F_WRLCK, 1); $lock->(F_UNLCK, 1) } }
     }
 
     #[test]
-    fn who_reads_a_file_that_cannot_be_cached_stays() {
+    fn frequent_uncached_reads_prevent_a_move() {
         let file = std::fs::File::open("/proc/self/stat").unwrap();
         let end = Descriptor { pid: std::process::id() as i32, fd: file.as_raw_fd() };
-        let files = Files { locked: Vec::new(), direct: vec![end] };
-        // The look itself reads that often.
-        assert!(files.look(1.0).unwrap().contains("only by way of this node"));
-        assert_eq!(files.look(0.0), None);
+        let files = ServedFiles { locked: Vec::new(), direct: vec![end] };
+        // The sampling itself makes enough reads.
+        assert!(files.reason_to_stay(1.0).unwrap().contains("only by way of this node"));
+        assert_eq!(files.reason_to_stay(0.0), None);
     }
 }

@@ -1,12 +1,12 @@
 //! The scheduler of `mosixd`: it measures this node, gossips its load, and decides what should move. It is the only owner of the sample, the ledger, the gossip
 //! window and the back-off state.
 //!
-//! Two traits separate deciding from moving. The scheduler implements [`Admission`], through which the shims ask for room and report their moves; it orders
+//! Two traits separate deciding from moving. The scheduler implements [`Admission`], through which the shims reserve capacity and report their moves; it orders
 //! moves through a [`Migrator`].
 //!
 //! | modules | duty |
 //! |---|---|
-//! | [`measure`] | one sample per period: what moves together ([`process_tree`], `bound`), communication (`ipc`), write rates ([`writes`]), CPU shares (`fairness`) |
+//! | [`measure`] | periodic sample: units of migration ([`process_tree`], `bound`), communication (`ipc`), write rates ([`writes`]), CPU shares (`fairness`) |
 //! | [`speed`], `offer` | CPU speed of this node, and the record that it publishes |
 //! | [`gossip`], `peers`, [`trips`] | records of other nodes, and round-trip times |
 //! | [`balance`], [`birth`], [`moves`] | runs the policy (`mosix_policy`) and executes its decisions; places new programs; manual moves |
@@ -56,7 +56,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 pub use admission::{Admission, Departure, Feedback, Refusal, Reservation};
 use anyhow::{Context, Result};
-use asking::Asking;
+use asking::PendingRequests;
 use bound::Bound;
 use cost::Costs;
 use datagrams::Datagrams;
@@ -75,10 +75,10 @@ use results::Results;
 use serde::{Deserialize, Serialize};
 use speed::Speed;
 use tokio::sync::Notify;
-use trips::Trips;
-use troubles::Troubles;
+use trips::RoundTrips;
+use troubles::NodeFailures;
 use unfit::Unfit;
-use writes::Writes;
+use writes::WriteRates;
 
 /// State that a restarted `mosixd` takes over from the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -88,135 +88,143 @@ pub struct Orders {
     pub stance: Stance,
     /// Set by `mosixctl balance`, if it differs from the configuration.
     pub balance: Option<Balancing>,
-    /// The measured CPU speed: a new measurement would be too low while all CPUs are busy.
+    /// The measured CPU speed. It is kept because a new measurement would be too low while all CPUs are busy.
     pub speed: Option<f64>,
 }
 
-/// All that decisions depend on.
+/// All state on which decisions depend.
 pub struct Scheduler {
+    /// Configuration, identity and clock of this node.
     pub node: Rc<Node>,
     migrator: Rc<dyn Migrator>,
     recorder: Rc<dyn Recorder>,
+    /// Parameters of the policy.
     pub params: Params,
-    /// What this node's CPUs can do.
+    /// Features of this node's CPUs.
     pub(crate) features: Features,
     balance: Cell<Balancing>,
     measured: Measured,
     peers: Peers,
+    /// Test datagrams for connectivity checks.
     pub datagrams: Datagrams,
     constraints: Constraints,
     backoff: Backoff,
     log: Log,
     ledger: RefCell<Ledger>,
-    /// Policy keys of what is being moved away from here, and how many CPUs each can use.
+    /// CPU count of each process that is leaving this node, by policy key.
     leaving: RefCell<BTreeMap<u64, u16>>,
-    asking: RefCell<Asking>,
-    /// How processes of this home get on, here and away.
+    pending: RefCell<PendingRequests>,
+    /// Progress rates of this home's processes, here and away.
     results: RefCell<Results>,
-    /// What moves cost here.
+    /// Cost model for moves from and to this node.
     costs: RefCell<Costs>,
-    /// How shims handle the memory of processes that move.
+    /// How the shims transfer memory.
     memory_mode: Cell<MemoryMode>,
-    /// Of this run of the daemon, for its records, and how many of these there were.
+    /// Identifies this run of the daemon in its gossip records.
     incarnation: u32,
+    /// Number of records created in this run; the sequence number of the latest one.
     records: Cell<u32>,
-    /// Something changed that calls for a decision.
-    news: Notify,
-    /// Nothing here wants a CPU any more.
+    /// Notified when a change calls for a decision.
+    wakeup: Notify,
+    /// Notified when the committed load drops to zero.
     idle: Notify,
 }
 
-/// What was measured of this node and its processes.
+/// Measurements of this node and its processes.
 struct Measured {
-    /// Who measures.
+    /// Name of the probe's backend.
     probe: RefCell<String>,
-    /// What the probe has tried in the kernel.
+    /// State of the kernel hooks that the probe tried to attach.
     hooks: RefCell<Vec<HookState>>,
     sample: RefCell<Sample>,
-    /// What moves together, as of that sample.
+    /// Units of migration in `sample`.
     trees: RefCell<BTreeMap<Top, Tree>>,
-    /// Processes that move with their parents only.
+    /// Processes that can only move with their parents.
     bound: RefCell<Bound>,
     ipc: RefCell<IpcRates>,
-    /// How fast processes here write to their memory.
-    writes: RefCell<Writes>,
-    /// Of its CPUs: as configured, or the best that was measured.
+    /// Memory write rates of local processes.
+    writes: RefCell<WriteRates>,
+    /// CPU speed: the configured value, or the best measurement.
     speed: Cell<Speed>,
-    /// What processes here got of their fair share, if rotation is switched on; and the mean and least of it.
+    /// Lag of each local process behind its fair share; maintained only if rotation is enabled.
     fairness: RefCell<Fairness>,
+    /// Mean and minimum of these lags.
     lags: Cell<(f64, f64)>,
 }
 
-/// What is known of the other nodes.
+/// State of the other nodes.
 struct Peers {
     window: RefCell<Window>,
-    /// The last news of each member, to be shown: of a large cluster the window has only a part.
+    /// Latest record of each member, for display: in a large cluster the window holds only some of them.
     heard: RefCell<BTreeMap<NodeId, Heard>>,
-    /// Which members have been asked for a free CPU.
+    /// Tracks which members were asked for a free CPU.
     explorer: RefCell<Explorer>,
-    /// How long they take to answer.
-    trips: RefCell<Trips>,
+    /// Round-trip times to the members.
+    trips: RefCell<RoundTrips>,
 }
 
-/// What users and this node's owner want.
+/// Placement rules of users and of this node's owner.
 struct Constraints {
-    /// Of the processes on this node, now.
+    /// Whether this node is open, evicts its guests, or is drained.
     stance: Cell<Stance>,
-    /// Why guests may not be here, if they may not.
+    /// The reason why this node is closed to guests, if it is.
     closed: RefCell<Option<String>>,
-    /// What all guests together may use.
+    /// Limits for all guests together.
     guest_limits: Cell<GuestRoom>,
-    /// False once the authority has taken this node out of the list.
+    /// False once the authority has removed this node from the member list.
     is_member: Cell<bool>,
-    /// Of processes of this home, by policy key; of those that are away by group.
+    /// Affinities of this home's processes, by policy key; for processes that are away the key is the group.
     own: RefCell<BTreeMap<u64, Affinity>>,
-    /// Of guests, as their homes tell.
+    /// Affinities of guests as their homes report them, by home and group.
     guests: RefCell<BTreeMap<NodeId, BTreeMap<u64, Affinity>>>,
 }
 
-/// Who is left alone for a while.
+/// Processes and nodes that are temporarily excluded from moves.
 #[derive(Default)]
 struct Backoff {
     pinned: RefCell<BTreeMap<u64, Pinned>>,
-    /// Nodes that refused lately, and when.
+    /// Nodes that recently refused a process, with the time of the refusal.
     refused_by: RefCell<Vec<(NodeId, Instant)>>,
     /// Nodes on which moves have failed.
-    troubles: RefCell<Troubles>,
-    /// Nodes that lack something of a process.
+    node_failures: RefCell<NodeFailures>,
+    /// Nodes that lack a file or the room that a process needs.
     unfit: RefCell<Unfit>,
 }
 
-/// A process that is left alone for a while, because it could not be moved.
+/// Back-off state of a process that could not be moved.
 #[derive(Debug, Clone)]
 pub(crate) struct Pinned {
-    /// What it was called then; `None`: a guest. Once it has become another program this does not hold.
+    /// Command name at the time of the failure; `None` for a guest. The pin no longer applies once the process executes another program.
     pub(crate) program: Option<Comm>,
     pub(crate) until: Instant,
     pub(crate) failures: u32,
 }
 
-/// What was decided and done.
+/// Recent decisions, and counters.
 struct Log {
     decisions: RefCell<VecDeque<Decision>>,
-    /// What the policy was asked, and what it said.
+    /// Inputs and outputs of the policy, for replay.
     replay: RefCell<DecisionLog>,
-    /// What balancing would have done, while it only observes.
+    /// Moves that balancing would have made in observe mode.
     observed: RefCell<Observed>,
     stats: RefCell<Stats>,
 }
 
-/// One remembered decision.
+/// A logged decision.
 #[derive(Debug, Clone)]
 pub(crate) struct Decision {
     pub(crate) at: Instant,
     pub(crate) rule: String,
-    /// The process that it concerned (policy key); `None` for "nothing to do".
+    /// Policy key of the process concerned; `None` for a decision about the node, such as "nothing to do".
     pub(crate) key: Option<u64>,
     pub(crate) text: String,
 }
 
 impl Scheduler {
-    /// Nothing is known yet but what was ordered of the `mosixd` before.
+    /// Creates a scheduler whose only initial state is `orders`, taken over from the previous `mosixd`.
+    ///
+    /// # Errors
+    /// The CPU features cannot be read, or the system clock is before 1970.
     pub fn new(node: Rc<Node>, migrator: Rc<dyn Migrator>, recorder: Rc<dyn Recorder>, orders: Orders) -> Result<Self> {
         let config = &node.config;
         let speed = config.node.speed.or(orders.speed).map_or_else(Speed::measure, Speed::known);
@@ -261,13 +269,13 @@ impl Scheduler {
             },
             ledger: RefCell::new(Ledger::new()),
             leaving: RefCell::default(),
-            asking: RefCell::default(),
+            pending: RefCell::default(),
             results: RefCell::default(),
             costs: RefCell::new(Costs::new(MemoryMode::default())),
             memory_mode: Cell::default(),
             incarnation: u32::try_from(since_epoch.as_secs()).unwrap_or(u32::MAX),
             records: Cell::new(0),
-            news: Notify::new(),
+            wakeup: Notify::new(),
             idle: Notify::new(),
             node,
             migrator,
@@ -275,9 +283,9 @@ impl Scheduler {
         })
     }
 
-    /// Something changed that calls for a decision.
+    /// Wakes the balancer after a change that calls for a decision.
     pub fn wake(&self) {
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// The last sample of this node.
@@ -285,17 +293,17 @@ impl Scheduler {
         self.measured.sample.borrow()
     }
 
-    /// What moves together, as of that.
+    /// The units of migration in the last sample.
     pub fn trees(&self) -> Ref<'_, BTreeMap<Top, Tree>> {
         self.measured.trees.borrow()
     }
 
-    /// Who measures, and what that has tried in the kernel.
+    /// Name of the probe's backend, and the state of its kernel hooks.
     pub fn probe(&self) -> (String, Vec<HookState>) {
         (self.measured.probe.borrow().clone(), self.measured.hooks.borrow().clone())
     }
 
-    /// Work that a CPU of this node does in a second.
+    /// Work per second of one CPU of this node.
     pub fn speed(&self) -> f64 {
         self.measured.speed.get().value
     }
@@ -305,22 +313,22 @@ impl Scheduler {
         self.migrator.processes().iter().filter(|(_, process)| process.has_left(self.node.id())).map(|(pid, _)| *pid).collect()
     }
 
-    /// Whether a process is just being moved away.
+    /// Whether the process with this policy key is leaving this node.
     pub fn is_leaving(&self, key: u64) -> bool {
         self.leaving.borrow().contains_key(&key)
     }
 
-    /// The counters of this part.
+    /// The scheduler's counters.
     pub fn stats(&self) -> Stats {
         self.log.stats.borrow().clone()
     }
 
-    /// Whether processes are balanced.
+    /// The current balancing mode.
     pub fn balancing(&self) -> Balancing {
         self.balance.get()
     }
 
-    /// Switches that. False if it was so already.
+    /// Sets the balancing mode. Returns false if it is unchanged.
     pub fn switch_balancing(&self, state: Balancing) -> bool {
         let is_new = self.balance.replace(state) != state;
         if is_new {
@@ -330,7 +338,7 @@ impl Scheduler {
         is_new
     }
 
-    /// What balancing would have done, if it only observes.
+    /// Summary of the moves that balancing would have made; `None` unless it is in observe mode.
     pub fn observed(&self) -> Option<ObservedRow> {
         (self.balance.get() == Balancing::Observe).then(|| self.log.observed.borrow().row())
     }
@@ -340,13 +348,13 @@ impl Scheduler {
         self.constraints.is_member.get()
     }
 
-    /// Changes that.
+    /// Records whether this node is in the list of members.
     pub fn set_member(&self, is_member: bool) {
         self.constraints.is_member.set(is_member);
     }
 }
 
-/// Of the policy, as configured.
+/// Derives the policy's parameters from the configuration.
 fn params(node: &Node) -> Params {
     let (config, members) = (&node.config, node.identity.members().len());
     let mut params = Params::scaled(config.period().as_secs_f64()).for_cluster(members);

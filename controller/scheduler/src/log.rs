@@ -1,4 +1,4 @@
-//! What was decided and done, for `explain`, `events` and the counters.
+//! Logs decisions and moves for `explain`, `events` and the counters.
 
 use std::time::Instant;
 
@@ -11,9 +11,9 @@ const MAX_DECISIONS: usize = 1024;
 /// Freeze times that are kept.
 const MAX_FREEZES: usize = 1000;
 
-/// Receives decisions for the record of events (`mosixctl events`).
+/// Receives decisions for the event log (`mosixctl events`).
 pub trait Recorder {
-    /// A rule has decided about a process, or about the node.
+    /// Records a rule's decision about a process, or about the node.
     fn decided(&self, rule: &str, pid: Option<i32>, text: &str);
 
     /// Gives the reason for the move that is about to begin with this admission request.
@@ -23,11 +23,11 @@ pub trait Recorder {
 impl Scheduler {
     /// Remembers a decision for `explain` and `events`.
     pub fn remember(&self, rule: &str, key: Option<u64>, text: String) {
-        // By that key the policy knows processes of guests, too.
+        // Processes of guests also have their local pid as policy key, but the event log must not show it.
         let is_guest = |pid: i32| self.measured.sample.borrow().processes.iter().any(|process| process.nested && process.pid as i32 == pid);
         self.recorder.decided(rule, key.and_then(|key| i32::try_from(key).ok()).filter(|pid| !is_guest(*pid)), &text);
         let mut decisions = self.log.decisions.borrow_mut();
-        // An unchanged "nothing to do" is kept once.
+        // Of consecutive decisions without a process, such as "nothing to do", only the last is kept.
         if key.is_none() && decisions.back().is_some_and(|last| last.key.is_none()) {
             decisions.pop_back();
         }
@@ -38,7 +38,7 @@ impl Scheduler {
     }
 }
 
-/// A process has been moved.
+/// Counts and logs a completed move.
 pub(crate) fn completed(scheduler: &Scheduler, key: u64, moved: &Moved) {
     let mut stats = scheduler.log.stats.borrow_mut();
     stats.migrations += 1;
@@ -49,11 +49,11 @@ pub(crate) fn completed(scheduler: &Scheduler, key: u64, moved: &Moved) {
     }
     stats.freeze_ms.push(moved.freeze_ms);
     drop(stats);
-    scheduler.remember("moved", Some(key), in_words(moved));
+    scheduler.remember("moved", Some(key), describe(moved));
 }
 
-/// For `explain`: where the time of a move went.
-fn in_words(moved: &Moved) -> String {
+/// Timing breakdown of a move, for `explain`.
+fn describe(moved: &Moved) -> String {
     let record = &moved.record;
     format!(
         "{} to {} in {:.0} ms, {} MiB sent; {} at the source, {} at the target. Target ready after {:.0} ms, memory copied for {:.0} ms in {} rounds. \
@@ -74,7 +74,7 @@ fn in_words(moved: &Moved) -> String {
     )
 }
 
-/// A move of this home has come to nothing.
-pub(crate) fn given_up(scheduler: &Scheduler) {
+/// Counts an aborted move of a process of this home.
+pub(crate) fn aborted(scheduler: &Scheduler) {
     scheduler.log.stats.borrow_mut().aborted += 1;
 }

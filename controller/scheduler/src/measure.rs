@@ -1,4 +1,4 @@
-//! Measuring: one sample a period, and what it means for the committed counts.
+//! Measurement: takes one sample per period, and updates the committed load from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -11,24 +11,25 @@ use mosix_policy::{Balancing, NodeId, Stance};
 use mosix_probe::{Comm, Ended, IpcMode, Probe, ProcessSample, Sample, State};
 
 use super::Scheduler;
-use super::fairness::Opening;
-use super::ipc::Costs;
+use super::fairness::InitialAccount;
+use super::ipc::UnitCosts;
 use super::process_tree::{self, Family, Top, Tree};
 use crate::migrator::GuestFigures;
 use crate::pace;
 
-/// A process younger than this has no history worth the name: if it is runnable now, it counts as one that wants a CPU.
+/// A process younger than this has no useful history: if it is runnable, it counts as wanting a full CPU.
 const NO_HISTORY_PERIODS: f64 = 3.0;
 const NO_HISTORY_S: f64 = 0.3;
-/// Who has ended after so long, and wanted this part of a CPU in the last period, was part of the crowd; not a stub, nor one of many short programs.
-const LONG_PERIODS: f64 = 10.0;
-const WORKED: f64 = 0.1;
-/// How often holders tell homes about their guests: each period, but within these bounds.
-const FIGURES_EVERY: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
-/// The same if nothing has changed: clocks drift.
-const FIGURES_AGAIN: Duration = Duration::from_secs(10);
+/// An exit reduces the ledger's count of competing processes only if the process lived for this many periods and wanted more than [`MIN_EXIT_DEMAND`] of a CPU
+/// in the last one. This excludes stubs and short-lived programs.
+const LONG_LIVED_PERIODS: f64 = 10.0;
+const MIN_EXIT_DEMAND: f64 = 0.1;
+/// Bounds for the interval at which a holder reports its guests to their homes; within them it is one period.
+const REPORT_INTERVAL_BOUNDS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
+/// Interval at which unchanged figures are reported again, because clocks drift.
+const REPORT_REFRESH: Duration = Duration::from_secs(10);
 
-/// When communication is watched, for the probe.
+/// The probe's IPC measurement mode for this configuration.
 pub fn mode(measuring: &Measuring) -> IpcMode {
     match measuring.ipc {
         Watch::Off => IpcMode::Off,
@@ -39,18 +40,18 @@ pub fn mode(measuring: &Measuring) -> IpcMode {
     }
 }
 
-/// Samples until the daemon ends. `has_sampled` is called before anything is decided by a new sample.
+/// Samples until the daemon exits. `has_sampled` is called before any decision is based on a new sample.
 pub async fn run(scheduler: Rc<Scheduler>, mut probe: Box<dyn Probe>, has_sampled: impl Fn()) {
     *scheduler.measured.probe.borrow_mut() = probe.backend();
     *scheduler.measured.hooks.borrow_mut() = probe.hooks();
     tracing::info!(backend = probe.backend(), "measuring");
-    let (mut figures_due, mut told) = (Instant::now(), Told::new());
+    let (mut figures_due, mut reported) = (Instant::now(), Reported::new());
     let mut broken = false;
     loop {
         match probe.sample() {
             Ok(sample) => {
                 broken = false;
-                if take(&scheduler, sample) {
+                if apply_sample(&scheduler, sample) {
                     probe.watch_soon();
                 }
                 probe.rest(!scheduler.measured.sample.borrow().processes.iter().any(wants_a_cpu));
@@ -62,33 +63,34 @@ pub async fn run(scheduler: Rc<Scheduler>, mut probe: Box<dyn Probe>, has_sample
             }
             Err(_) => {}
         }
-        let [least, most] = FIGURES_EVERY;
+        let [least, most] = REPORT_INTERVAL_BOUNDS;
         if figures_due.elapsed() >= scheduler.node.config.period().clamp(least, most) {
             figures_due = Instant::now();
-            tell_homes(&scheduler, &mut told);
+            report_guests(&scheduler, &mut reported);
         }
-        scheduler.news.notify_one();
+        scheduler.wakeup.notify_one();
         pace::sleep(scheduler.node.config.period()).await;
     }
 }
 
-/// True if communication should be watched soon: there are processes that might leave and of which nothing is known.
-fn take(scheduler: &Scheduler, mut sample: Sample) -> bool {
+/// Updates the scheduler's state from a sample. Returns true if IPC should be measured soon, because a process that might leave has not been measured yet.
+fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     let taken_at_s = scheduler.node.now_s();
-    calm(&mut sample.processes, &scheduler.stubs());
-    let unborn = unborn(scheduler, &sample);
-    let arriving_bytes = arriving_bytes(&sample, &unborn);
-    sample.processes.retain(|process| !process.kernel_thread && !is_ours(&process.comm) && !unborn.contains(&process.pid));
-    learn_ties(scheduler, &sample);
-    // From 0: the empty sum of floats is -0.
+    clear_stub_demand(&mut sample.processes, &scheduler.stubs());
+    let uncommitted_copies = uncommitted_copies(scheduler, &sample);
+    let arriving_bytes = arriving_bytes(&sample, &uncommitted_copies);
+    sample.processes.retain(|process| !process.kernel_thread && !is_ours(&process.comm) && !uncommitted_copies.contains(&process.pid));
+    update_ipc(scheduler, &sample);
+    // Fold from 0.0, because the empty sum of floats is -0.0.
     let ended = sample.ended.iter().filter(|process| !is_ours(&process.comm)).fold(0.0, |load, process| load + process.demand);
     sample.load = sample.processes.iter().fold(ended, |load, process| load + process.demand);
     let running = running(scheduler, &sample);
     let used_bytes = sample.memory_total_bytes.saturating_sub(sample.memory_available_bytes).saturating_sub(arriving_bytes);
     let mut ledger = scheduler.ledger.borrow_mut();
     tracing::trace!(running, load = sample.load, processes = ?sample.processes.iter().filter(|p| p.demand > 0.01).map(|p| (p.pid, p.state, p.demand)).collect::<Vec<_>>(), "sample");
-    let long_s = LONG_PERIODS * scheduler.params.period_s;
-    let worked = |process: &&Ended| process.demand > WORKED && seconds_since(process.start_time_ns) > long_s && !is_ours(&process.comm);
+    let long_s = LONG_LIVED_PERIODS * scheduler.params.period_s;
+    let worked =
+        |process: &&Ended| process.demand > MIN_EXIT_DEMAND && seconds_since(process.start_time_ns) > long_s && !is_ours(&process.comm);
     sample.ended.iter().filter(worked).for_each(|_| ledger.ended(1));
     let before = ledger.committed();
     ledger.sample(running.round().clamp(0.0, f64::from(u16::MAX)) as u16, used_bytes, taken_at_s);
@@ -102,21 +104,21 @@ fn take(scheduler: &Scheduler, mut sample: Sample) -> bool {
     tracing::trace!(committed = ledger.committed(), incoming = ledger.incoming(), outgoing = ledger.outgoing(), "ledger");
     drop(ledger);
     if scheduler.params.rotation {
-        share_out(scheduler, &sample, taken_at_s);
+        update_fairness(scheduler, &sample, taken_at_s);
     }
     let trees = find_trees(scheduler, &sample);
-    let is_curious = {
-        let (ties, balances) = (scheduler.measured.ipc.borrow(), scheduler.balance.get() != Balancing::Off);
-        balances && sample.processes.iter().any(|process| !process.nested && wants_a_cpu(process) && ties.is_curious(process))
+    let needs_measurement = {
+        let (ipc, balances) = (scheduler.measured.ipc.borrow(), scheduler.balance.get() != Balancing::Off);
+        balances && sample.processes.iter().any(|process| !process.nested && wants_a_cpu(process) && ipc.needs_measurement(process))
     };
     scheduler.results.borrow_mut().watch(&trees, scheduler.measured.speed.get().value);
     *scheduler.measured.trees.borrow_mut() = trees;
     *scheduler.measured.sample.borrow_mut() = sample;
-    is_curious
+    needs_measurement
 }
 
-/// What a process did here before it left is no demand of its stub: another one would follow it.
-fn calm(processes: &mut [ProcessSample], stubs: &BTreeSet<i32>) {
+/// Zeroes the demand of stubs. Otherwise the load from before a move would still count here, and another process would be sent away.
+fn clear_stub_demand(processes: &mut [ProcessSample], stubs: &BTreeSet<i32>) {
     for stub in processes.iter_mut().filter(|process| stubs.contains(&(process.pid as i32))) {
         (stub.demand, stub.cpu_rate) = (0.0, 0.0);
     }
@@ -126,21 +128,21 @@ fn find_trees(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<Top, Tree> {
     let mut bound = scheduler.measured.bound.borrow_mut();
     bound.forget_ended(&sample.processes);
     let now = Instant::now();
-    // Of a node that is being cleared the sleepers go, too.
+    // On a node that evicts or is drained, sleeping processes leave too.
     let all = scheduler.constraints.stance.get() != Stance::Open;
-    let ties = scheduler.measured.ipc.borrow();
-    // It would want so much at home, and waits for home instead.
-    let is_held_up = |process: &ProcessSample| process.nested && process.demand * (1.0 + ties.kappa(process.pid)) >= WANTS_A_CPU;
+    let ipc = scheduler.measured.ipc.borrow();
+    // A guest that would want a CPU at home, but spends its time waiting for home instead.
+    let is_held_up = |process: &ProcessSample| process.nested && process.demand * (1.0 + ipc.kappa(process.pid)) >= WANTS_A_CPU;
     process_tree::find(&sample.processes, |process| all || wants_a_cpu(process) || is_held_up(process), |process| bound.holds(process, now))
 }
 
-/// How many CPUs all processes want, for the committed count.
+/// CPU demand of all processes, for the committed load.
 fn running(scheduler: &Scheduler, sample: &Sample) -> f64 {
     let leaving = scheduler.leaving.borrow();
     if leaving.is_empty() {
         return sample.processes.iter().map(|process| wants(scheduler, process)).sum();
     }
-    // Frozen or not, it counts until it is gone: the ledger subtracts it.
+    // A leaving process counts in full until it is gone, even while frozen, because the ledger subtracts it.
     let family = Family::new(&sample.processes);
     let guests = scheduler.migrator.guests();
     let firsts = guests.iter().filter(|(group, _)| leaving.contains_key(group)).filter_map(|(_, guest)| guest.outer_pid);
@@ -155,17 +157,17 @@ fn running(scheduler: &Scheduler, sample: &Sample) -> f64 {
     staying + leaving.values().map(|cpus| f64::from(*cpus)).sum::<f64>()
 }
 
-/// How many CPUs a guest can use, by its first process.
+/// Number of CPUs that a guest can use; `pid` is its first process.
 pub(crate) fn cpus_of_guest(scheduler: &Scheduler, pid: i32) -> u16 {
     let (sample, trees) = (scheduler.measured.sample.borrow(), scheduler.measured.trees.borrow());
     let agent = sample.processes.iter().find(|process| process.pid as i32 == pid).map(|process| process.ppid);
-    // One that is about to part from others has itself on top.
+    // A process that is about to be split off is the root of its own tree.
     let tree = trees.get(&Top::Process(pid as u32)).or_else(|| trees.get(&Top::Agent(agent?)));
     tree.map_or(1, Tree::cpus)
 }
 
-/// The guest of which this process is one.
-pub(crate) fn guest_with(scheduler: &Scheduler, key: u64) -> Option<u64> {
+/// The group of the guest to which a process belongs.
+pub(crate) fn guest_containing(scheduler: &Scheduler, key: u64) -> Option<u64> {
     let sample = scheduler.measured.sample.borrow();
     let process = sample.processes.iter().find(|process| process.nested && u64::from(process.pid) == key)?;
     let family = Family::new(&sample.processes);
@@ -174,7 +176,7 @@ pub(crate) fn guest_with(scheduler: &Scheduler, key: u64) -> Option<u64> {
     guests.iter().find(|(_, guest)| guest.outer_pid == Some(first)).map(|(group, _)| *group)
 }
 
-/// How many CPUs a process can use with all that descend from it.
+/// Number of CPUs that a process and its descendants can use.
 pub(crate) fn cpus_below(scheduler: &Scheduler, pid: u32) -> u16 {
     let sample = scheduler.measured.sample.borrow();
     let family = Family::new(&sample.processes);
@@ -190,27 +192,31 @@ pub(crate) fn wants_a_cpu(process: &ProcessSample) -> bool {
     process.demand >= WANTS_A_CPU
 }
 
-/// Keeps the accounts of what each process got of its fair share.
-fn share_out(scheduler: &Scheduler, sample: &Sample, now_s: f64) {
+/// Updates each process's lag behind its fair share.
+fn update_fairness(scheduler: &Scheduler, sample: &Sample, now_s: f64) {
     let fair = mosix_policy::lag::fair_rate(&scheduler.params, &scheduler.figures(), &scheduler.peers.window.borrow(), now_s);
-    let guests: BTreeMap<u32, Opening> = scheduler.migrator.guests().values().filter_map(|guest| opening(guest, now_s)).collect();
+    let guests: BTreeMap<u32, InitialAccount> =
+        scheduler.migrator.guests().values().filter_map(|guest| initial_account(guest, now_s)).collect();
     let accounts = sample.processes.iter().filter(|process| !process.nested || guests.contains_key(&process.pid)).map(|process| {
         let work_s = work(scheduler, process);
-        let fresh = Opening { lag_s: 0.0, work_s, at_s: now_s };
+        let fresh = InitialAccount { lag_s: 0.0, work_s, at_s: now_s };
         (process, wants_a_cpu(process), work_s, guests.get(&process.pid).copied().unwrap_or(fresh))
     });
-    let mut shares = scheduler.measured.fairness.borrow_mut();
-    shares.take(fair, now_s, accounts);
-    scheduler.measured.lags.set(shares.summary(sample.processes.iter().filter(|process| wants_a_cpu(process)).map(|process| process.pid)));
+    let mut fairness = scheduler.measured.fairness.borrow_mut();
+    fairness.update(fair, now_s, accounts);
+    scheduler
+        .measured
+        .lags
+        .set(fairness.summary(sample.processes.iter().filter(|process| wants_a_cpu(process)).map(|process| process.pid)));
 }
 
-fn learn_ties(scheduler: &Scheduler, sample: &Sample) {
+fn update_ipc(scheduler: &Scheduler, sample: &Sample) {
     if sample.watched_s <= 0.0 {
         return;
     }
     let (trip_s, byte_s) = (|other| scheduler.trip_s(other), scheduler.costs.borrow().byte_s());
     let costs =
-        Costs { trip_s: &trip_s, byte_s, speed: scheduler.measured.speed.get().value, effective_speed: scheduler.effective_speed() };
+        UnitCosts { trip_s: &trip_s, byte_s, speed: scheduler.measured.speed.get().value, effective_speed: scheduler.effective_speed() };
     let member = |ip| Some(NodeId(scheduler.node.identity.members().at(ip)?.id));
     let guests = scheduler.migrator.guests();
     let firsts: BTreeMap<i32, NodeId> =
@@ -222,20 +228,20 @@ fn learn_ties(scheduler: &Scheduler, sample: &Sample) {
     scheduler.measured.ipc.borrow_mut().learn(sample, &costs, scheduler.node.id(), member, home);
 }
 
-fn opening(guest: &Guest, now_s: f64) -> Option<(u32, Opening)> {
+fn initial_account(guest: &Guest, now_s: f64) -> Option<(u32, InitialAccount)> {
     let at_s = now_s - guest.since.elapsed().as_secs_f64();
-    Some((u32::try_from(guest.outer_pid?).ok()?, Opening { lag_s: guest.lag_before_s, work_s: 0.0, at_s }))
+    Some((u32::try_from(guest.outer_pid?).ok()?, InitialAccount { lag_s: guest.lag_before_s, work_s: 0.0, at_s }))
 }
 
-/// Memory that has come of processes that are not here yet: their reservations count all of it.
-fn arriving_bytes(sample: &Sample, unborn: &BTreeSet<u32>) -> u64 {
-    let arriving = |process: &&ProcessSample| &*process.comm == "criu" || unborn.contains(&process.pid);
+/// Memory already received for incoming processes. Their reservations cover all of it, so it must not count twice.
+fn arriving_bytes(sample: &Sample, uncommitted_copies: &BTreeSet<u32>) -> u64 {
+    let arriving = |process: &&ProcessSample| &*process.comm == "criu" || uncommitted_copies.contains(&process.pid);
     sample.processes.iter().filter(arriving).map(|process| process.rss_bytes).sum()
 }
 
-/// Copies that have been restored and wait for home's word: the reservation counts them already, and they may never run. Counted twice, they make nodes look
-/// fuller than they are, and processes are moved for nothing.
-fn unborn(scheduler: &Scheduler, sample: &Sample) -> BTreeSet<u32> {
+/// Restored copies that wait for home's commit. Their reservations already count them, and they may never run. Counting them twice would make the node look
+/// fuller than it is and cause needless moves.
+fn uncommitted_copies(scheduler: &Scheduler, sample: &Sample) -> BTreeSet<u32> {
     let guests = scheduler.migrator.guests();
     let running: BTreeSet<i32> = guests.values().filter_map(|guest| guest.outer_pid).collect();
     let coming = guests.values().filter(|guest| guest.outer_pid.is_none());
@@ -247,7 +253,7 @@ fn unborn(scheduler: &Scheduler, sample: &Sample) -> BTreeSet<u32> {
     restored.map(|process| process.pid).filter(|pid| !running.contains(&(*pid as i32))).collect()
 }
 
-/// How many CPUs a process wants, for the committed count.
+/// CPU demand of a process, for the committed load.
 fn wants(scheduler: &Scheduler, process: &ProcessSample) -> f64 {
     let young_s = (NO_HISTORY_PERIODS * scheduler.params.period_s).max(NO_HISTORY_S);
     if process.state == State::Running && age_s(process) < young_s { process.demand.max(1.0) } else { process.demand }
@@ -258,7 +264,7 @@ pub fn age_s(process: &ProcessSample) -> f64 {
     seconds_since(process.start_time_ns)
 }
 
-/// Since a time after the boot.
+/// Seconds since a `CLOCK_BOOTTIME` timestamp.
 fn seconds_since(boottime_ns: u64) -> f64 {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from);
     now.saturating_sub(Duration::from_nanos(boottime_ns)).as_secs_f64()
@@ -270,34 +276,34 @@ pub(crate) fn work_of(scheduler: &Scheduler, pid: i32) -> f64 {
     sample.processes.iter().find(|process| process.pid as i32 == pid).map_or(0.0, |process| work(scheduler, process))
 }
 
-/// The same, from its sample.
+/// Work that a sampled process has done on this node.
 pub(crate) fn work(scheduler: &Scheduler, process: &ProcessSample) -> f64 {
     process.cpu_ns as f64 / 1e9 * scheduler.measured.speed.get().value
 }
 
-/// The name of a process here.
+/// Command name of a local process.
 pub(crate) fn comm_of(scheduler: &Scheduler, pid: i32) -> Option<Comm> {
     scheduler.measured.sample.borrow().processes.iter().find(|process| process.pid as i32 == pid).map(|process| process.comm)
 }
 
-/// What homes were told of their guests last, by group.
-type Told = BTreeMap<u64, (GuestFigures, Instant)>;
+/// The figures last reported for each guest and the time of the report, by group.
+type Reported = BTreeMap<u64, (GuestFigures, Instant)>;
 
-fn tell_homes(scheduler: &Scheduler, told: &mut Told) {
+fn report_guests(scheduler: &Scheduler, reported: &mut Reported) {
     let (sample, guests) = (scheduler.measured.sample.borrow(), scheduler.migrator.guests());
-    told.retain(|group, _| guests.contains_key(group));
+    reported.retain(|group, _| guests.contains_key(group));
     let (first, work) = (Family::new(&sample.processes), work_of_guests(scheduler, &sample));
     for (group, guest) in &*guests {
         let Some(process) = guest.outer_pid.filter(|_| guest.running).and_then(|pid| first.get(pid.unsigned_abs())) else { continue };
         let figures = figures_of(scheduler, guest, &work, process);
-        if told.get(group).is_none_or(|(known, at)| *known != figures || at.elapsed() >= FIGURES_AGAIN) {
-            told.insert(*group, (figures, Instant::now()));
+        if reported.get(group).is_none_or(|(known, at)| *known != figures || at.elapsed() >= REPORT_REFRESH) {
+            reported.insert(*group, (figures, Instant::now()));
             scheduler.migrator.report(*group, figures);
         }
     }
 }
 
-/// Work of the processes of each guest since they came, by the guest's agent.
+/// Work of each guest's processes since their arrival, by the pid of the guest's agent.
 pub(crate) fn work_of_guests(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<u32, f64> {
     let (family, mut all) = (Family::new(&sample.processes), BTreeMap::new());
     for process in sample.processes.iter().filter(|process| process.nested) {
@@ -308,7 +314,7 @@ pub(crate) fn work_of_guests(scheduler: &Scheduler, sample: &Sample) -> BTreeMap
     all
 }
 
-/// What a home is told of its guest here: work of all its processes since its start; memory and lag of `first`.
+/// The figures reported to a guest's home: the work of all its processes since its start, and the memory and lag of `first`.
 pub(crate) fn figures_of(scheduler: &Scheduler, guest: &Guest, work: &BTreeMap<u32, f64>, first: &ProcessSample) -> GuestFigures {
     let work_s = work.get(&first.ppid).copied().unwrap_or_default();
     let lag_s = scheduler.measured.fairness.borrow().lag_s(first.pid);
@@ -320,10 +326,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_just_left_wants_nothing_here() {
+    fn stubs_have_no_demand() {
         let busy = |pid| ProcessSample { pid, demand: 0.7, cpu_rate: 0.7, ..ProcessSample::default() };
         let mut processes = [busy(5), busy(6)];
-        calm(&mut processes, &BTreeSet::from([5]));
+        clear_stub_demand(&mut processes, &BTreeSet::from([5]));
         assert_eq!(processes.map(|process| process.demand), [0.0, 0.7]);
     }
 }

@@ -13,7 +13,10 @@ use crate::process;
 
 /// Moves processes, and knows where they are.
 pub trait Migrator {
-    /// Moves a process of this home. Resolves when it runs on the target, or stays.
+    /// Moves a process of this home. Resolves when it runs on the target.
+    ///
+    /// # Errors
+    /// The move is refused or fails; the process stays where it is.
     fn migrate(&self, migration: Migration) -> Pin<Box<dyn Future<Output = Result<Moved, MoveError>> + '_>>;
 
     /// Asks the home of a guest to move it, or only the process with the policy key `part`. The outcome arrives through [`crate::Admission`].
@@ -49,7 +52,7 @@ pub struct Migration {
     pub work_s: f64,
     /// How far it lags behind its fair share.
     pub lag_s: f64,
-    /// Receives the stages of the move, in words.
+    /// Receives a description of each stage of the move.
     pub progress: Option<mpsc::UnboundedSender<String>>,
 }
 
@@ -64,7 +67,7 @@ pub struct GuestFigures {
     pub lag_s: f64,
 }
 
-/// Resident memory of a guest, but at least what it was announced with.
+/// Resident memory of a guest, but at least the size announced in its offer.
 pub fn memory_of(guest: &Guest) -> u64 {
     guest.outer_pid.and_then(process::resident_bytes).unwrap_or(0).max(guest.memory_bytes)
 }

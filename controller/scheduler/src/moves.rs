@@ -1,4 +1,4 @@
-//! Moves of processes of this home, and what the target is asked for them.
+//! Moves of this home's processes, and their admission requests.
 
 use mosix_link::local::MoveError;
 use mosix_policy::{Features, Figures, NodeId, Request, Terms};
@@ -9,7 +9,10 @@ use tokio::sync::mpsc;
 use super::migrator::Migration;
 use super::{Scheduler, measure};
 
-/// Has a process moved; resolves when it runs there, or stays.
+/// Moves a process of this home. Resolves when it runs on `target`.
+///
+/// # Errors
+/// The move is refused or fails; the process stays where it is.
 pub async fn migrate(
     scheduler: &Scheduler,
     pid: i32,
@@ -21,12 +24,12 @@ pub async fn migrate(
     scheduler.migrator.migrate(Migration { pid, target, request, work_s, lag_s, progress }).await
 }
 
-/// What a process may use of a CPU.
+/// CPU features that a process may use, and therefore needs on a target.
 pub(crate) fn needs_of(scheduler: &Scheduler, pid: i32) -> Features {
     scheduler.migrator.processes().get(&pid).map_or(scheduler.features, |process| process.needs)
 }
 
-/// For a move that somebody wants: only room is asked for, not whether it pays off.
+/// Admission request for a manual move: the target checks only its capacity, not whether the move pays off.
 pub fn request(scheduler: &Scheduler, pid: i32) -> Request {
     let moved = scheduler.migrator.processes().get(&pid).map(|process| (process.node, process.rss_bytes));
     let source = match moved.filter(|(source, _)| *source != scheduler.node.id()) {
@@ -53,9 +56,9 @@ pub fn request(scheduler: &Scheduler, pid: i32) -> Request {
     }
 }
 
-/// The same for its images alone, which come to this node.
+/// Admission request for a checkpoint, in which only the images of a process come to this node.
 pub fn copy(scheduler: &Scheduler, pid: i32) -> Request {
     let request = request(scheduler, pid);
-    // Nobody may send to himself what is to run there; these do not.
+    // A node refuses processes from itself. The images do not run here, so the request names a dummy source.
     Request { source: Figures { node: NodeId(u32::MAX), ..request.source }, ..request }
 }

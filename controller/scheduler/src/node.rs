@@ -1,4 +1,4 @@
-//! Who this node is: its configuration, its place among the members, and its clock.
+//! Configuration, cluster identity and clock of this node.
 
 use std::cell::RefCell;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -14,16 +14,23 @@ use rand_chacha::ChaCha8Rng;
 
 /// This node.
 pub struct Node {
+    /// The daemon's configuration.
     pub config: Config,
+    /// Name and keys of this node, and the member list.
     pub identity: Identity,
-    /// Connects with other members.
+    /// Opens connections to other members.
     pub tls: Tls,
+    /// Start time of this daemon.
     pub started: Instant,
+    /// Random numbers for decisions, gossip and request IDs.
     pub rng: RefCell<ChaCha8Rng>,
 }
 
 impl Node {
-    /// A member of the cluster, as configured.
+    /// Creates the node from its configuration and identity.
+    ///
+    /// # Errors
+    /// TLS cannot be set up with the identity's certificate and key.
     pub fn new(config: Config, identity: Identity) -> Result<Self> {
         let lease = config.lease();
         let tls = Tls::new(&identity)?.preparing(move |socket| drop(keepalive::enable(socket, lease)));
@@ -32,22 +39,22 @@ impl Node {
         Ok(Self { config, identity, tls, started: Instant::now(), rng: RefCell::new(ChaCha8Rng::seed_from_u64(seed)) })
     }
 
-    /// Its number.
+    /// ID of this node.
     pub fn id(&self) -> NodeId {
         NodeId(self.identity.id())
     }
 
-    /// Seconds on this daemon's own clock.
+    /// Seconds since this daemon started.
     pub fn now_s(&self) -> f64 {
         self.started.elapsed().as_secs_f64()
     }
 
-    /// Name of a member.
+    /// Name of a member, or its ID as text if it is unknown.
     pub fn name_of(&self, id: NodeId) -> String {
         self.identity.members().by_id(id.0).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    /// Number of a member.
+    /// ID of a member.
     pub fn id_of(&self, name: &str) -> Option<NodeId> {
         self.identity.members().get(name).map(|member| NodeId(member.id))
     }

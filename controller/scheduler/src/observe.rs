@@ -1,4 +1,4 @@
-//! Balancing that only observes (`mosixctl balance observe`): it decides as if its moves had been made, and adds up what they would gain.
+//! Observe mode (`mosixctl balance observe`): the balancer decides as if its moves had been made, and adds up their predicted gain.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use mosix_policy::{Local, Move, NodeId, Window};
 use mosix_wire::control::ObservedRow;
 
-/// Most processes that are remembered as moved. Beyond that the one with the lowest key is forgotten, and can count again.
+/// Maximum number of processes remembered as moved. Beyond it the one with the lowest key is forgotten, and may be counted again.
 const MAX_AWAY: usize = 1000;
 
 /// The moves that were not made.
@@ -38,7 +38,7 @@ impl Observed {
         self.away.retain(|key, _| lives(*key));
     }
 
-    /// Changes this node's state, and what it knows of others, to what they would be after these moves.
+    /// Adjusts the local state and the gossip window as if the moves had been made.
     pub(crate) fn apply(&self, local: &mut Local, window: &mut Window) {
         let Local { figures, candidates, .. } = local;
         for candidate in candidates {

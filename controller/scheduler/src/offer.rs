@@ -1,23 +1,22 @@
-//! What this node has to offer, as decisions and other nodes count it.
+//! Capacity and load of this node, as seen by the policy and by other nodes.
 
 use mosix_policy::{Figures, GuestRoom, Record, Stance};
 use mosix_probe::speed::rounded;
 
 use super::{Scheduler, constraints};
 
-/// However much is stolen or slowed down, so much is left.
-const LEAST_SHARE: f64 = 0.05;
+/// Lower bound of the correction for steal time and clock throttling.
+const MIN_SHARE: f64 = 0.05;
 
 impl Scheduler {
-    /// Work per CPU second and the share of it that is to be had: what one CPU of this node gives in a second. What was measured is corrected
-    /// by what a hypervisor steals, and by clocks that have been slowed down since. All predictions use this, not the speed alone: under a quota of 5 % a process
-    /// gets a twentieth.
+    /// Work per second that one CPU of this node delivers: its speed times the available CPU share. A measured speed is corrected for hypervisor steal time and
+    /// for clock throttling since the measurement. All predictions use this instead of the raw speed: under a 5 % quota a process gets a twentieth.
     pub(crate) fn effective_speed(&self) -> f64 {
         let sample = self.measured.sample.borrow();
         let is_known = self.node.config.node.speed.is_some() || sample.cpus == 0;
         let left = if is_known { 1.0 } else { (1.0 - sample.steal) * sample.clock / self.measured.speed.get().clock };
-        // In steps: what is stolen only where something runs would have it hop between equal nodes.
-        self.measured.speed.get().value * self.node.config.node.cpu_share * rounded(left.max(LEAST_SHARE))
+        // Rounded, because steal time only shows on busy nodes and would make a process hop between equal ones.
+        self.measured.speed.get().value * self.node.config.node.cpu_share * rounded(left.max(MIN_SHARE))
     }
 
     /// CPUs available to processes without an explicit affinity.
@@ -31,7 +30,7 @@ impl Scheduler {
         self.node.config.node.cpus.unwrap_or_else(|| u16::try_from(self.measured.sample.borrow().cpus.max(1)).unwrap_or(u16::MAX))
     }
 
-    /// Committed figures: what decisions use.
+    /// The figures on which decisions are based, with the committed load.
     pub(crate) fn figures(&self) -> Figures {
         let ledger = self.ledger.borrow();
         Figures {
@@ -44,7 +43,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether processes of other homes may come.
+    /// Whether this node accepts processes of other homes.
     pub(crate) fn takes_guests(&self) -> bool {
         let is_wanted = self.node.config.node.accept_guests
             && self.constraints.stance.get() == Stance::Open
@@ -52,13 +51,13 @@ impl Scheduler {
         is_wanted && self.constraints.is_member.get() && !self.migrator.is_stopping()
     }
 
-    /// What guests may still use of this node.
+    /// Remaining capacity for guests.
     pub(crate) fn guest_room(&self) -> GuestRoom {
         let room = self.constraints.guest_limits.get().beside(constraints::foreign(self).into_iter().map(|(.., bytes)| bytes));
         GuestRoom { count: room.count.saturating_sub(self.ledger.borrow().incoming()), ..room }
     }
 
-    /// A fresh record of this node.
+    /// Creates the next gossip record of this node.
     pub fn record(&self) -> Record {
         let figures = self.constraints.stance.get().told(self.figures());
         self.records.set(self.records.get() + 1);

@@ -1,16 +1,16 @@
-//! Waiting in step: all who look at something every few seconds do so at the same moments, and wake an idle machine once.
+//! Aligned timers: periodic tasks wake at the same instants, so that an idle machine wakes only once for all of them.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Sleeps until the next multiple of `every` since the daemon's start.
+/// Sleeps until the next multiple of `every`, counted from the first call in this process.
 pub async fn sleep(every: Duration) {
     tokio::time::sleep_until((Instant::now() + until_next(START.elapsed(), every)).into()).await;
 }
 
-/// One that is very near is left out.
+/// Time until the next multiple of `every`. A multiple that is less than a quarter interval away is skipped.
 fn until_next(elapsed: Duration, every: Duration) -> Duration {
     let since = Duration::from_nanos((elapsed.as_nanos() % every.as_nanos().max(1)) as u64);
     let rest = every.saturating_sub(since);

@@ -1,4 +1,4 @@
-//! What is known of the other members.
+//! State of the other members.
 
 use mosix_policy::{NodeId, Record, Standing};
 use mosix_wire::control::NodeRow;
@@ -6,19 +6,19 @@ use mosix_wire::format::natural;
 
 use super::Scheduler;
 
-/// A node that was not heard of for so many periods is silent. Gossip reaches everybody in about ln(n) of them.
+/// A node counts as silent after this many periods without a record. Gossip reaches all nodes in about ln(n) periods.
 const SILENT_PERIODS: f64 = 20.0;
-/// ... but not before so many seconds.
+/// Minimum time before a node counts as silent.
 const SILENT_S: f64 = 3.0;
 
 impl Scheduler {
-    /// What a process pays when it waits for an answer of that node, in seconds.
+    /// Round-trip time to a node as a process experiences it, in seconds.
     pub(crate) fn trip_s(&self, other: NodeId) -> f64 {
         self.peers.trips.borrow().to(other).unwrap_or(self.node.config.measuring.home_call_us / 1e6)
     }
 
-    /// Keeps what the window has now, if it may not keep that.
-    pub(super) fn keep_heard(&self) {
+    /// Saves the window's records for display, if the cluster is too large for the window to hold them all.
+    pub(super) fn save_records(&self) {
         let members = self.node.identity.members();
         if members.len() > self.params.window_len {
             let window = self.peers.window.borrow();
@@ -27,36 +27,36 @@ impl Scheduler {
         }
     }
 
-    /// Takes in a record that came outside of gossip, with an answer.
+    /// Merges a record that arrived outside of gossip, in a reply.
     pub(crate) fn learn(&self, record: Record) {
         self.peers.window.borrow_mut().learn(&self.params, record, self.node.now_s());
     }
 
-    /// A node could not be reached: it is no target until it is heard of again, and the others are told.
-    pub(crate) fn does_not_answer(&self, name: &str) {
+    /// Marks a node as dead: it is not a target until a new record of it arrives, and gossip informs the other nodes.
+    pub(crate) fn mark_unreachable(&self, name: &str) {
         if let Some(id) = self.node.id_of(name) {
             self.peers.window.borrow_mut().died(&self.params, id, self.node.identity.members().len(), self.node.now_s());
         }
     }
 
-    /// Whether a member lives, as far as that is known.
+    /// Liveness of a member, as far as it is known.
     pub fn standing(&self, id: NodeId) -> Standing {
         self.peers.window.borrow().standing(&self.params, id, self.node.identity.members().len(), self.node.now_s())
     }
 
-    /// Whether there is news of a member that is younger than `since_s`.
+    /// Whether the latest record of a member was created after `since_s` on this node's clock.
     pub fn has_news(&self, id: NodeId, since_s: f64) -> bool {
         let now_s = self.node.now_s();
         self.peers.window.borrow().get(id).is_some_and(|heard| heard.age_s(now_s) < now_s - since_s)
     }
 
-    /// One has left the cluster.
+    /// Forgets a member that has left the cluster.
     pub fn forget_member(&self, name: &str, id: NodeId) {
-        self.does_not_answer(name);
+        self.mark_unreachable(name);
         self.peers.heard.borrow_mut().remove(&id);
     }
 
-    /// All members as they are known here, by name.
+    /// The known state of all members, sorted by name.
     pub fn members(&self) -> Vec<NodeRow> {
         let now_s = self.node.now_s();
         let mut rows: Vec<NodeRow> =

@@ -1,26 +1,27 @@
-//! One process of this machine, as `/proc` tells of it.
+//! Information about a local process from `/proc`.
 
 use mosix_ptrace::procfs::text;
 use serde::{Deserialize, Serialize};
 
-/// Kernel clock ticks, in which `/proc` tells times.
+/// Length of a clock tick, the unit of times in `/proc`.
 const TICK_NS: u64 = 10_000_000;
-/// The probe tells the start of a process more exactly than `/proc`.
+/// Tolerance for comparing start times: the probe's are more precise than those in `/proc`.
 const SAME_START_NS: u64 = 2 * TICK_NS;
 const PAGE_BYTES: u64 = 4096;
 
-/// A process that is known for ever: its number may be given to another one.
+/// Identity of a process that stays unique when its pid is reused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
+    /// Process ID.
     pub pid: u32,
-    /// Since boot.
+    /// Start time, since boot.
     pub started_ns: u64,
-    /// To be shown.
+    /// Command name, for display.
     pub name: String,
 }
 
 impl Process {
-    /// The one that has this number now.
+    /// The process that currently has this pid.
     pub fn with_pid(pid: i32) -> Option<Self> {
         let stat = text(pid, "stat").ok()?;
         let (head, rest) = stat.rsplit_once(") ")?;
@@ -28,12 +29,12 @@ impl Process {
         Some(Self { pid: pid.unsigned_abs(), started_ns: ticks * TICK_NS, name: head.split_once(" (")?.1.to_owned() })
     }
 
-    /// Whether the one with this number and start is the same.
+    /// Whether this pid and start time identify the same process.
     pub fn is(&self, pid: u32, started_ns: u64) -> bool {
         self.pid == pid && self.started_ns.abs_diff(started_ns) < SAME_START_NS
     }
 
-    /// Whether it is still there. One whose parent has not taken notice of its end is not.
+    /// Whether the process still exists and is not a zombie.
     pub fn lives(&self) -> bool {
         let pid = self.pid.cast_signed();
         let stat = || text(pid, "stat").unwrap_or_default();
@@ -41,7 +42,7 @@ impl Process {
     }
 }
 
-/// Memory of a process, now.
+/// Current resident memory of a process.
 pub fn resident_bytes(pid: i32) -> Option<u64> {
     let pages: u64 = text(pid, "statm").ok()?.split_ascii_whitespace().nth(1)?.parse().ok()?;
     Some(pages * PAGE_BYTES)
@@ -55,7 +56,7 @@ pub fn cpu_s(pid: i32) -> Option<f64> {
     Some(ticks as f64 / nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK).ok()?? as f64)
 }
 
-/// Owner of a process.
+/// Real user ID of a process.
 pub fn uid(pid: i32) -> Option<u32> {
     use std::os::unix::fs::MetadataExt;
     let status = text(pid, "status").ok()?;

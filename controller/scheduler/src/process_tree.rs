@@ -1,14 +1,16 @@
-//! What moves together: a process with all that descend from it.
+//! Units of migration: a process with all its descendants.
 //!
-//! Most processes that want a CPU have no children, and are a tree of one. A child moves alone while its parent stays. Those cannot that share with others what cannot be shared
-//! between nodes, e.g. memory (Python's `multiprocessing`): they are *bound*, and move with their parent, once a look at them has told so. A guest's first process has its agent on top. Its
-//! children part from it only where several want a CPU: to move one guest is cheaper than to keep a stub of its child beside it and another deputy at home.
+//! Most processes that want a CPU have no children and form a tree of one. A child moves alone while its parent stays, unless it shares a resource that cannot
+//! be shared between nodes, such as memory (Python's `multiprocessing`). Once an inspection has found that, it is *bound* and moves with its parent.
+//!
+//! The tree of a guest's first process is identified by its agent. Children are split off a guest only if several of its processes want a CPU: moving the whole
+//! guest is cheaper than keeping a stub for the child beside it and another deputy at home.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use mosix_probe::{Comm, ProcessSample};
 
-/// Parents that are followed upwards: a sample is not taken at one moment, so that there might be a ring.
+/// Maximum number of ancestors to follow. A sample is not atomic, so parent links may form a cycle.
 const MAX_DEPTH: usize = 64;
 
 /// A process and its descendants, of which at least one wants a CPU.
@@ -16,16 +18,16 @@ const MAX_DEPTH: usize = 64;
 pub struct Tree {
     /// Threads that want a CPU.
     pub(crate) demand: f64,
-    /// CPUs that the processes which want one get.
+    /// CPUs actually used by the processes that want one.
     pub(crate) cpu_rate: f64,
-    /// What the processes that want one have used.
+    /// Total CPU time of the processes that want a CPU.
     pub(crate) cpu_ns: u64,
-    /// The one of these that wants most.
+    /// Pid of the process with the highest demand.
     pub(crate) busiest: u32,
-    /// Memory that goes with them, swapped memory included: of all, but what they share once.
+    /// Memory of all its processes, including swap; shared memory counts once.
     pub(crate) rss_bytes: u64,
-    /// Below it are trees that may move by themselves: it stays.
-    pub(crate) leads: bool,
+    /// The tree has subtrees that can move on their own, so it stays.
+    pub(crate) has_subtrees: bool,
 }
 
 impl Tree {
@@ -35,16 +37,16 @@ impl Tree {
     }
 }
 
-/// Who is on top of a tree.
+/// The root of a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Top {
     /// A process of this node.
     Process(u32),
-    /// The agent of a guest, which is not in samples: the parent of its first process.
+    /// The agent of a guest: the parent of its first process. Agents are not in samples.
     Agent(u32),
 }
 
-/// All trees of a sample with a process that is `wanting`. Those that are `bound` belong to their parent's.
+/// Finds all trees of a sample that contain a `wanting` process. A `bound` process belongs to its parent's tree.
 pub(crate) fn find(
     processes: &[ProcessSample],
     wanting: impl Fn(&ProcessSample) -> bool,
@@ -74,38 +76,40 @@ pub(crate) fn find(
         let (own, next) = (above.next(), above.next());
         drop(above);
         if let Some((top, tree)) = own.and_then(|top| Some((top, trees.get_mut(&top)?))) {
-            // Whoever has most of it is taken to have all of it.
+            // Assume that the process with the most shared memory maps all of the tree's shared memory.
             let (shared, most) = (process.rss_file_bytes.saturating_add(process.rss_shared_bytes), most_shared.entry(top).or_default());
             let alone = process.rss_bytes.saturating_sub(shared).saturating_add(process.swap_bytes);
             tree.rss_bytes = tree.rss_bytes.saturating_add(alone).saturating_add(shared.saturating_sub(*most));
             *most = shared.max(*most);
         }
         if let Some(tree) = next.and_then(|top| trees.get_mut(&top)) {
-            tree.leads = true;
+            tree.has_subtrees = true;
         }
     }
     trees
 }
 
-/// The children of one parent that have one name. What cannot leave one of them cannot leave the others, nor those that come later: workers of a pool.
+/// Children of one parent with the same command name, such as the workers of a pool. If one of them cannot move alone, neither can the others, including future
+/// ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Kind {
+pub(crate) struct SiblingGroup {
     pub(crate) parent: u32,
     comm: Comm,
 }
 
-impl Kind {
+impl SiblingGroup {
     pub(crate) fn of(process: &ProcessSample) -> Self {
         Self { parent: process.ppid, comm: process.comm }
     }
 }
 
-/// Who descends from whom.
+/// Parent links between the processes of a sample.
 pub struct Family<'a> {
     by_pid: HashMap<u32, &'a ProcessSample>,
 }
 
 impl<'a> Family<'a> {
+    /// Indexes the processes by pid.
     pub fn new(processes: &'a [ProcessSample]) -> Self {
         Self { by_pid: processes.iter().map(|process| (process.pid, process)).collect() }
     }
@@ -114,12 +118,12 @@ impl<'a> Family<'a> {
         self.by_pid.get(&pid).copied()
     }
 
-    /// The process, its parent, and so on.
+    /// The process and its ancestors, nearest first.
     pub fn line<'b>(&'b self, process: &'a ProcessSample) -> impl Iterator<Item = &'a ProcessSample> + use<'a, 'b> {
         std::iter::successors(Some(process), |process| self.by_pid.get(&process.ppid).copied()).take(MAX_DEPTH)
     }
 
-    /// All trees to which it could belong, the smallest first.
+    /// Roots of all trees to which a process could belong, smallest tree first.
     fn tops(&self, process: &'a ProcessSample) -> impl Iterator<Item = Top> {
         self.line(process).map(|member| self.as_top(member))
     }
@@ -136,12 +140,12 @@ impl<'a> Family<'a> {
         agents.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
     }
 
-    /// The agent that holds it, if it is a guest's (or in another's pid namespace: then it is not found among the guests).
+    /// Pid of the agent, if the process belongs to a guest. For a process in an unrelated pid namespace the result matches no guest.
     pub(crate) fn agent(&self, process: &'a ProcessSample) -> Option<u32> {
         self.line(process).take_while(|member| member.nested).last().map(|top| top.ppid)
     }
 
-    /// With whom it moves.
+    /// The root of the tree with which a process moves.
     pub(crate) fn top(&self, process: &'a ProcessSample, bound: impl Fn(&ProcessSample) -> bool) -> Top {
         let top = self.line(process).find(|member| !bound(member) || !self.by_pid.contains_key(&member.ppid));
         self.as_top(top.unwrap_or(process))
@@ -164,12 +168,12 @@ mod tests {
         find(processes, |process| process.demand >= 0.5, |process| bound.contains(&process.pid))
     }
 
-    fn tree(busiest: u32, demand: f64, wanting: u64, all: u64, leads: bool) -> Tree {
-        Tree { demand, cpu_rate: 0.0, cpu_ns: 10 * wanting, busiest, rss_bytes: 100 * all, leads }
+    fn tree(busiest: u32, demand: f64, wanting: u64, all: u64, has_subtrees: bool) -> Tree {
+        Tree { demand, cpu_rate: 0.0, cpu_ns: 10 * wanting, busiest, rss_bytes: 100 * all, has_subtrees }
     }
 
     #[test]
-    fn children_go_alone_and_parents_with_those_that_sleep() {
+    fn busy_children_move_alone_with_their_sleeping_descendants() {
         let all = [process(1, 0, 0.0), process(5, 1, 0.0), process(6, 5, 1.0), process(7, 5, 3.7), process(8, 7, 0.1)];
         let found = trees(&all, &[]);
         assert_eq!(found, BTreeMap::from([(Top::Process(6), tree(6, 1.0, 1, 1, false)), (Top::Process(7), tree(7, 3.7, 1, 2, false))]));
@@ -178,12 +182,12 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_go_with_their_parent_unless_others_below_it_are_free() {
+    fn bound_children_move_with_their_parent_unless_it_has_free_subtrees() {
         let all = [process(5, 1, 0.0), process(6, 5, 1.0), process(7, 5, 1.0)];
         assert_eq!(trees(&all, &[6, 7]), BTreeMap::from([(Top::Process(5), tree(6, 2.0, 2, 3, false))]));
         let half = trees(&all, &[6]);
         assert_eq!(half, BTreeMap::from([(Top::Process(5), tree(6, 1.0, 1, 2, true)), (Top::Process(7), tree(7, 1.0, 1, 1, false))]));
-        // Its parent is not known: it cannot be followed.
+        // The parent is not in the sample, so the process is its own root.
         assert_eq!(trees(&all[1..2], &[6]).into_keys().collect::<Vec<_>>(), [Top::Process(6)]);
     }
 
@@ -196,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guests_children_part_only_from_a_crowd() {
+    fn a_guest_splits_only_if_several_processes_are_busy() {
         let all = [nested(10, 9, 0.0), nested(11, 10, 1.0), nested(12, 10, 1.0), nested(20, 19, 0.0), nested(21, 20, 1.0)];
         let alone = |pid| (Top::Process(pid), tree(pid, 1.0, 1, 1, false));
         assert_eq!(trees(&all, &[]), BTreeMap::from([alone(11), alone(12), (Top::Agent(19), tree(21, 1.0, 1, 2, false))]));
@@ -204,14 +208,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_tree_shares_counts_once_and_what_is_swapped_counts() {
+    fn shared_memory_counts_once_and_swap_counts() {
         let member = |pid, shared, swap_bytes| ProcessSample { rss_shared_bytes: shared, swap_bytes, ..process(pid, 5, 0.0) };
         let all = [process(5, 1, 1.0), member(6, 90, 0), member(7, 80, 7)];
         assert_eq!(trees(&all, &[])[&Top::Process(5)].rss_bytes, 100 + 100 + (20 + 7));
     }
 
     #[test]
-    fn a_ring_of_parents_ends() {
+    fn a_cycle_of_parents_terminates() {
         assert_eq!(trees(&[process(5, 6, 1.0), process(6, 5, 1.0)], &[5, 6]).len(), 2, "each is its own");
     }
 }

@@ -1,23 +1,23 @@
-//! What being away has cost programs: the next process of the same program leaves only if that pays all the same.
+//! Slowdowns that programs have shown away from home. The next process of such a program leaves only if the move pays off despite the slowdown.
 //!
-//! It holds for [`LASTS`], and twice as long each time when it is found again. Then one of them may try anew.
+//! An entry lasts for [`LIFETIME`], which doubles each time the slowdown is seen again. After that, a process of the program may try again.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mosix_probe::Comm;
 
-/// The first time.
-pub(crate) const LASTS: Duration = Duration::from_secs(600);
+/// Initial lifetime of an entry.
+pub(crate) const LIFETIME: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: u32 = 3;
-/// Programs that are remembered; the one that would be forgotten first makes room.
+/// Maximum number of entries; the one that expires first is evicted.
 const MAX_PROGRAMS: usize = 1000;
-/// What these run is the program, not they.
+/// For these commands the script identifies the program.
 const INTERPRETERS: [&str; 12] = ["python", "perl", "ruby", "node", "java", "php", "lua", "awk", "gawk", "mawk", "Rscript", "tclsh"];
-/// Longer ones are cut.
+/// Longer script arguments are truncated.
 const MAX_SCRIPT_BYTES: usize = 200;
 
-/// A program by its name, and by the script if it is an interpreter.
+/// A program, identified by its command name and, for an interpreter, its script.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Program {
     comm: Comm,
@@ -25,7 +25,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// That of a process, which may be a stub.
+    /// The program of a process, which may be a stub.
     pub(crate) fn of(pid: u32, comm: Comm) -> Self {
         let interprets = INTERPRETERS.iter().any(|name| comm.starts_with(name));
         let arguments = if interprets { std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default() } else { Vec::new() };
@@ -33,7 +33,7 @@ impl Program {
     }
 }
 
-/// The arguments up to the first that is no option: a file, or the script itself.
+/// The arguments up to and including the first non-option, which is a file name or the script's text.
 fn script_of(arguments: &[u8]) -> String {
     let mut script = Vec::new();
     for word in arguments.split(|byte| *byte == 0).skip(1) {
@@ -47,47 +47,47 @@ fn script_of(arguments: &[u8]) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// What a process of a program has shown.
+/// The slowdown measured for a process away from home.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Lesson {
+pub(crate) struct Slowdown {
     /// Extra time per unit of work away from home.
     pub(crate) kappa: f64,
-    /// What it waited for, in words.
+    /// Description of what the process waited for.
     pub(crate) why: String,
 }
 
 #[derive(Debug)]
-struct Known {
-    lesson: Lesson,
+struct Entry {
+    slowdown: Slowdown,
     until: Instant,
-    /// How often it was found.
-    times: u32,
+    /// Number of times the lifetime has been doubled.
+    doublings: u32,
 }
 
-/// See the module.
+/// Known slowdowns, by program.
 #[derive(Debug, Default)]
 pub(crate) struct Programs {
-    known: BTreeMap<Program, Known>,
+    known: BTreeMap<Program, Entry>,
 }
 
 impl Programs {
-    pub(crate) fn learn(&mut self, program: Program, lesson: Lesson, now: Instant) {
-        let times = self.known.get(&program).map_or(0, |known| known.times + 1).min(MAX_DOUBLINGS);
+    pub(crate) fn learn(&mut self, program: Program, slowdown: Slowdown, now: Instant) {
+        let doublings = self.known.get(&program).map_or(0, |known| known.doublings + 1).min(MAX_DOUBLINGS);
         if self.known.len() >= MAX_PROGRAMS
             && !self.known.contains_key(&program)
             && let Some(first) = self.known.iter().min_by_key(|(_, known)| known.until).map(|(program, _)| program.clone())
         {
             self.known.remove(&first);
         }
-        self.known.insert(program, Known { lesson, until: now + LASTS * 2_u32.pow(times), times });
+        self.known.insert(program, Entry { slowdown, until: now + LIFETIME * 2_u32.pow(doublings), doublings });
     }
 
-    pub(crate) fn get(&self, program: &Program, now: Instant) -> Option<&Lesson> {
-        self.known.get(program).filter(|known| known.until > now).map(|known| &known.lesson)
+    pub(crate) fn get(&self, program: &Program, now: Instant) -> Option<&Slowdown> {
+        self.known.get(program).filter(|known| known.until > now).map(|known| &known.slowdown)
     }
 
-    /// The same for a process. Looks at it only if there is something to be known.
-    pub(crate) fn of_process(&self, pid: u32, comm: Comm, now: Instant) -> Option<&Lesson> {
+    /// The slowdown of a process's program. Reads its command line only if there is an entry with its command name.
+    pub(crate) fn of_process(&self, pid: u32, comm: Comm, now: Instant) -> Option<&Slowdown> {
         let first = Program { comm, script: String::new() };
         self.known.range(first..).next().filter(|(program, _)| program.comm == comm)?;
         self.get(&Program::of(pid, comm), now)
@@ -102,8 +102,8 @@ mod tests {
         Program { comm: name.into(), script: script.into() }
     }
 
-    fn lesson(kappa: f64) -> Lesson {
-        Lesson { kappa, why: String::new() }
+    fn slowdown(kappa: f64) -> Slowdown {
+        Slowdown { kappa, why: String::new() }
     }
 
     #[test]
@@ -117,16 +117,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_ends_lasts_longer_when_it_is_found_again_and_is_bounded() {
+    fn entries_expire_last_longer_when_repeated_and_are_bounded() {
         let (mut programs, now) = (Programs::default(), Instant::now());
         let (jobs, other) = (program("python3", "jobs.py"), program("python3", "other.py"));
-        programs.learn(jobs.clone(), lesson(3.0), now);
-        assert_eq!((programs.get(&jobs, now), programs.get(&other, now)), (Some(&lesson(3.0)), None));
-        assert_eq!(programs.get(&jobs, now + LASTS), None);
-        programs.learn(jobs.clone(), lesson(2.0), now + LASTS);
-        assert_eq!(programs.get(&jobs, now + 2 * LASTS), Some(&lesson(2.0)));
+        programs.learn(jobs.clone(), slowdown(3.0), now);
+        assert_eq!((programs.get(&jobs, now), programs.get(&other, now)), (Some(&slowdown(3.0)), None));
+        assert_eq!(programs.get(&jobs, now + LIFETIME), None);
+        programs.learn(jobs.clone(), slowdown(2.0), now + LIFETIME);
+        assert_eq!(programs.get(&jobs, now + 2 * LIFETIME), Some(&slowdown(2.0)));
         for number in 0..2 * MAX_PROGRAMS {
-            programs.learn(program("sh", &number.to_string()), lesson(1.0), now + Duration::from_secs(number as u64));
+            programs.learn(program("sh", &number.to_string()), slowdown(1.0), now + Duration::from_secs(number as u64));
         }
         assert_eq!(programs.known.len(), MAX_PROGRAMS);
         assert!(programs.of_process(1, "gzip".into(), now).is_none());

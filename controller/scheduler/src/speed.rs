@@ -1,5 +1,5 @@
-//! How fast this node's CPUs are: measured at the start and again while the node is idle. The best result counts, for whoever else uses the machine or its host makes it
-//! look slower, never faster.
+//! CPU speed of this node, measured at start-up and again while the node is idle. The best result counts, because other users of the machine or of its host can
+//! only make it look slower.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,18 +8,18 @@ use tokio::task::spawn_blocking;
 
 use super::Scheduler;
 
-/// Before the second measurement; each later pause is twice as long. A measurement takes some 50 ms of one CPU.
+/// Pause before the second measurement; each later pause is twice as long. A measurement takes about 50 ms of one CPU.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
-/// CPUs that processes may want on an idle node.
+const MAX_PAUSE: Duration = Duration::from_secs(3600);
+/// Load below which the node counts as idle.
 const IDLE_LOAD: f64 = 0.1;
 
-/// A result.
+/// A CPU speed, with the clock limit at which it applies.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Speed {
     /// Work per CPU second.
     pub(crate) value: f64,
-    /// How fast the CPUs' clocks might go then.
+    /// The CPUs' clock limit at that time, as a fraction of their maximum frequency.
     pub(crate) clock: f64,
 }
 
@@ -29,18 +29,18 @@ impl Speed {
         Self::known(mosix_probe::speed::measure())
     }
 
-    /// One that was configured, or measured before.
+    /// A configured or previously measured speed.
     pub(crate) fn known(value: f64) -> Self {
         Self { value, clock: mosix_probe::speed::clock() }
     }
 
-    /// The better of two, at equal clocks.
+    /// The faster of two results, normalised to the same clock.
     fn best(self, other: Self) -> Self {
         if other.value / other.clock > self.value / self.clock { other } else { self }
     }
 }
 
-/// Measures again and again, at ever longer intervals. A configured speed stays.
+/// Repeats the measurement at growing intervals. Does nothing if the speed is configured.
 pub async fn run(scheduler: Rc<Scheduler>) {
     if scheduler.node.config.node.speed.is_some() {
         return;
@@ -56,11 +56,11 @@ pub async fn run(scheduler: Rc<Scheduler>) {
         let best = known.best(measured);
         if best != known {
             tracing::info!(speed = best.value, before = known.value, "this node is faster than it seemed");
-            // The work of all its processes is counted by the new speed from now on: none of it was done just now.
+            // Work is computed with the new speed from now on; rescale the accounts so that the difference does not look like new work.
             scheduler.measured.fairness.borrow_mut().scale_work(best.value / known.value);
             scheduler.measured.speed.set(best);
         }
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_PAUSE);
     }
 }
 

@@ -1,7 +1,7 @@
-//! How long other nodes take to answer: measured for each pair of nodes, by the question how loaded they are.
+//! Round-trip times to other nodes, measured for each pair of nodes with a load query.
 //!
-//! A process pays that much each time when it waits for an answer of its home, or of a partner on another node. It says more than the network's own delay, which is only a part of
-//! it: both daemons have to be woken.
+//! A process pays this time whenever it waits for a reply from its home or from a partner on another node. It exceeds the network latency, because it includes
+//! waking both daemons.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -12,38 +12,38 @@ use mosix_policy::NodeId;
 use super::{Scheduler, birth};
 use crate::pace;
 
-/// Answers of a node that are kept: their median counts.
-const KEPT: usize = 5;
-/// Between two looks at whom to ask.
-const LOOK: Duration = Duration::from_secs(2);
-/// The homes of guests here, and nodes that have processes of this home, are asked again after this.
-const NEEDED_AGAIN: Duration = Duration::from_secs(30);
-/// One of the others is asked so often.
-const OTHERS: Duration = Duration::from_secs(60);
+/// Measurements kept per node; their median is used.
+const MAX_SAMPLES: usize = 5;
+/// Interval at which the next node to query is chosen.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Query interval for the homes of local guests and the holders of this home's processes.
+const NEEDED_INTERVAL: Duration = Duration::from_secs(30);
+/// Another node is queried if there was no measurement for this long.
+const OTHERS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What is known, by node. One entry a member at most.
+/// Measurements by node; at most one entry per member.
 #[derive(Debug, Default)]
-pub(crate) struct Trips {
-    by_node: BTreeMap<NodeId, Known>,
+pub(crate) struct RoundTrips {
+    by_node: BTreeMap<NodeId, Samples>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct Samples {
     last_s: VecDeque<f64>,
     at: Instant,
 }
 
-impl Trips {
+impl RoundTrips {
     pub(crate) fn note(&mut self, node: NodeId, trip: Duration, now: Instant) {
-        let known = self.by_node.entry(node).or_insert_with(|| Known { last_s: VecDeque::new(), at: now });
-        if known.last_s.len() >= KEPT {
+        let known = self.by_node.entry(node).or_insert_with(|| Samples { last_s: VecDeque::new(), at: now });
+        if known.last_s.len() >= MAX_SAMPLES {
             known.last_s.pop_front();
         }
         known.last_s.push_back(trip.as_secs_f64());
         known.at = now;
     }
 
-    /// In seconds, to a node and back. As long as it has not been asked, what is usual; `None` before any answer.
+    /// Round-trip time to a node, in seconds. For an unmeasured node this is the median of all nodes; `None` before the first measurement.
     pub(crate) fn to(&self, node: NodeId) -> Option<f64> {
         match self.by_node.get(&node) {
             Some(known) => median(known.last_s.iter().copied()),
@@ -51,12 +51,12 @@ impl Trips {
         }
     }
 
-    /// Whom to ask next: somebody who matters, or else any other now and then.
+    /// The next node to query: a `needed` one that is due, or occasionally one of the `others`.
     fn next(&self, needed: &[NodeId], others: &[NodeId], now: Instant) -> Option<NodeId> {
         let since = |node: &NodeId| self.by_node.get(node).map_or(Duration::MAX, |known| now.saturating_duration_since(known.at));
         let last = self.by_node.values().map(|known| now.saturating_duration_since(known.at)).min().unwrap_or(Duration::MAX);
         let oldest = |nodes: &[NodeId]| nodes.iter().copied().max_by_key(|node| since(node));
-        oldest(needed).filter(|node| since(node) >= NEEDED_AGAIN).or_else(|| oldest(others).filter(|_| last >= OTHERS))
+        oldest(needed).filter(|node| since(node) >= NEEDED_INTERVAL).or_else(|| oldest(others).filter(|_| last >= OTHERS_INTERVAL))
     }
 }
 
@@ -66,10 +66,10 @@ fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     sorted.get(sorted.len() / 2).copied()
 }
 
-/// Asks until the daemon ends.
+/// Measures round-trip times until the daemon exits.
 pub async fn run(scheduler: Rc<Scheduler>) {
     loop {
-        pace::sleep(LOOK).await;
+        pace::sleep(POLL_INTERVAL).await;
         let next = {
             let (window, own) = (scheduler.peers.window.borrow(), scheduler.node.id());
             let homes = scheduler.migrator.guests().values().filter_map(|guest| scheduler.node.id_of(&guest.home)).collect::<Vec<_>>();
@@ -91,8 +91,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_pair_of_nodes_has_its_own_and_one_slow_answer_says_nothing() {
-        let (mut trips, now) = (Trips::default(), Instant::now());
+    fn times_are_per_node_and_ignore_one_outlier() {
+        let (mut trips, now) = (RoundTrips::default(), Instant::now());
         assert_eq!(trips.to(NodeId(1)), None);
         for ms in [1, 900, 1, 1, 2] {
             trips.note(NodeId(1), Duration::from_millis(ms), now);
@@ -101,19 +101,19 @@ mod tests {
         }
         assert_eq!([1, 2, 4].map(|id| trips.to(NodeId(id))), [Some(0.001), Some(0.04), Some(0.002)]);
         (0..100).for_each(|_| trips.note(NodeId(1), Duration::from_millis(5), now));
-        assert_eq!((trips.to(NodeId(1)), trips.by_node[&NodeId(1)].last_s.len()), (Some(0.005), KEPT));
+        assert_eq!((trips.to(NodeId(1)), trips.by_node[&NodeId(1)].last_s.len()), (Some(0.005), MAX_SAMPLES));
     }
 
     #[test]
-    fn who_matters_is_asked_more_often() {
-        let (mut trips, now) = (Trips::default(), Instant::now());
+    fn needed_nodes_are_queried_more_often() {
+        let (mut trips, now) = (RoundTrips::default(), Instant::now());
         let [one, two, three] = [1, 2, 3].map(NodeId);
         assert_eq!(trips.next(&[], &[one], now), Some(one), "the first answer is wanted soon");
         trips.note(one, Duration::ZERO, now);
         assert_eq!(trips.next(&[two], &[one, two, three], now), Some(two), "a guest has come from there");
         trips.note(two, Duration::ZERO, now);
-        assert_eq!(trips.next(&[two], &[one, three], now + NEEDED_AGAIN / 2), None);
-        assert_eq!(trips.next(&[two], &[one, three], now + NEEDED_AGAIN), Some(two));
-        assert_eq!(trips.next(&[], &[one, two, three], now + OTHERS), Some(three));
+        assert_eq!(trips.next(&[two], &[one, three], now + NEEDED_INTERVAL / 2), None);
+        assert_eq!(trips.next(&[two], &[one, three], now + NEEDED_INTERVAL), Some(two));
+        assert_eq!(trips.next(&[], &[one, two, three], now + OTHERS_INTERVAL), Some(three));
     }
 }

@@ -1,60 +1,60 @@
-//! Nodes on which moves fail.
+//! Back-off for nodes to which moves fail.
 //!
-//! One process that cannot be moved to a node says little about the node: it is left alone itself. When several have failed there in a row, nobody is sent for a
-//! while, which doubles each time.
+//! One process that cannot move to a node says little about the node, so only the process backs off. After consecutive failures of several processes the node
+//! is avoided for a time that doubles with each further failure.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mosix_policy::NodeId;
 
-/// What may not move, or get a process, is looked at again after so long; each failure in a row doubles it.
-const PIN: Duration = Duration::from_secs(1);
-const MAX_PIN_DOUBLINGS: u32 = 8;
-/// A node on which nothing was tried for so long has a clean record again.
-const FADES: Duration = Duration::from_secs(600);
+/// Initial back-off for a process or node; each consecutive failure doubles it.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_DOUBLINGS: u32 = 8;
+/// A node's failures are forgotten this long after its back-off has ended.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
 
-/// How long something is left alone after so many failures before the last one.
-pub(crate) fn pause_after(failures: u32) -> Duration {
-    PIN * 2_u32.pow(failures.min(MAX_PIN_DOUBLINGS))
+/// Back-off after a failure that follows `failures` earlier ones.
+pub(crate) fn backoff_after(failures: u32) -> Duration {
+    INITIAL_BACKOFF * 2_u32.pow(failures.min(MAX_DOUBLINGS))
 }
 
-/// What has gone wrong, without a success since. One entry a member at most.
+/// Failures since the last successful move, by node; at most one entry per member.
 #[derive(Debug, Default)]
-pub(crate) struct Troubles {
-    by_node: BTreeMap<NodeId, Trouble>,
+pub(crate) struct NodeFailures {
+    by_node: BTreeMap<NodeId, Streak>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Trouble {
-    /// Processes in a row.
+struct Streak {
+    /// Number of consecutive processes that failed.
     failures: u32,
-    /// Policy key of the last one.
+    /// Policy key of the last process that failed.
     key: u64,
-    /// The node gets none before.
+    /// End of the back-off.
     until: Instant,
 }
 
-impl Troubles {
-    /// A move of this process there has failed, for a reason that may be the node's.
+impl NodeFailures {
+    /// Records a failed move of a process to `node`, for a reason that may lie with the node.
     pub(crate) fn add(&mut self, node: NodeId, key: u64, now: Instant) {
         let before = self.by_node.get(&node);
-        if before.is_some_and(|trouble| trouble.key == key) {
+        if before.is_some_and(|streak| streak.key == key) {
             return;
         }
-        let failures = before.map_or(0, |trouble| trouble.failures).saturating_add(1);
-        self.by_node.insert(node, Trouble { failures, key, until: now + pause_after(failures) });
+        let failures = before.map_or(0, |streak| streak.failures).saturating_add(1);
+        self.by_node.insert(node, Streak { failures, key, until: now + backoff_after(failures) });
     }
 
-    /// A process runs there.
+    /// Clears the failures of a node after a successful move to it.
     pub(crate) fn clear(&mut self, node: NodeId) {
         self.by_node.remove(&node);
     }
 
-    /// Nodes that are left alone now.
+    /// Nodes that are currently in back-off.
     pub(crate) fn avoided(&mut self, now: Instant) -> Vec<NodeId> {
-        self.by_node.retain(|_, trouble| now < trouble.until + FADES);
-        self.by_node.iter().filter(|(_, trouble)| trouble.failures > 1 && now < trouble.until).map(|(node, _)| *node).collect()
+        self.by_node.retain(|_, streak| now < streak.until + FORGET_AFTER);
+        self.by_node.iter().filter(|(_, streak)| streak.failures > 1 && now < streak.until).map(|(node, _)| *node).collect()
     }
 }
 
@@ -63,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_process_alone_closes_no_node() {
-        let (mut troubles, now, node) = (Troubles::default(), Instant::now(), NodeId(2));
-        (0..9).for_each(|_| troubles.add(node, 7, now));
-        assert!(troubles.avoided(now).is_empty());
-        troubles.add(node, 8, now);
-        assert_eq!(troubles.avoided(now), [node]);
-        assert!(troubles.avoided(now + pause_after(2)).is_empty());
-        troubles.add(node, 9, now);
-        assert_eq!(troubles.avoided(now + pause_after(2)), [node], "for twice as long");
-        troubles.clear(node);
-        assert!(troubles.avoided(now).is_empty());
+    fn failures_of_one_process_do_not_exclude_a_node() {
+        let (mut failures, now, node) = (NodeFailures::default(), Instant::now(), NodeId(2));
+        (0..9).for_each(|_| failures.add(node, 7, now));
+        assert!(failures.avoided(now).is_empty());
+        failures.add(node, 8, now);
+        assert_eq!(failures.avoided(now), [node]);
+        assert!(failures.avoided(now + backoff_after(2)).is_empty());
+        failures.add(node, 9, now);
+        assert_eq!(failures.avoided(now + backoff_after(2)), [node], "for twice as long");
+        failures.clear(node);
+        assert!(failures.avoided(now).is_empty());
     }
 }

@@ -1,9 +1,9 @@
-//! How fast the processes that may be moved write to their memory: looked at beforehand, because a process that writes faster than pages can be sent
-//! stands still for longer than its size tells (`cost.rs`).
+//! Memory write rates of movable processes. They are measured in advance, because a process that dirties pages faster than they can be sent has a longer
+//! downtime than its size suggests (see `cost`).
 //!
-//! One look ([`mosix_pages::dynamics`]) costs some milliseconds of a CPU, whatever the size of the process. There is one at a time, at most one in
-//! [`EVERY`], only for processes that want a CPU and have at least [`LEAST_BYTES`], and none is looked at again within [`AGAIN`]. So all of it
-//! stays far below 1 % of a CPU on any node. What a user asks for by `mosixctl explain` comes on top.
+//! A measurement ([`mosix_pages::dynamics`]) costs a few milliseconds of CPU time, regardless of the size of the process. Measurements run one at a time, at
+//! most one per `INTERVAL`, only for processes that want a CPU and have at least `MIN_BYTES`, and for each process at most once per `REPEAT_AFTER`. The total
+//! stays far below 1 % of a CPU on any node, not counting measurements requested by `mosixctl explain`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,58 +18,58 @@ use rand::RngCore;
 use super::{Scheduler, measure};
 use crate::pace;
 
-/// From one look to the next.
-const EVERY: Duration = Duration::from_secs(2);
-/// A process is not looked at again before.
-const AGAIN: Duration = Duration::from_secs(30);
-/// Less memory than this is sent in the blackout without much harm.
-const LEAST_BYTES: u64 = 16 << 20;
+/// Interval between measurements.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum time between two measurements of one process.
+const REPEAT_AFTER: Duration = Duration::from_secs(30);
+/// Smaller processes are not measured: sending their memory adds little downtime.
+const MIN_BYTES: u64 = 16 << 20;
 
-/// What is known, by pid as this daemon sees it. Only processes of the last sample are kept.
+/// Measurements by pid in this daemon's namespace. Only processes of the last sample are kept.
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
-    by_pid: BTreeMap<u32, Known>,
+pub(crate) struct WriteRates {
+    by_pid: BTreeMap<u32, Measurement>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Known {
+struct Measurement {
     start_time_ns: u64,
     at: Instant,
-    /// `None`: it could not be told.
+    /// `None` if the measurement failed.
     found: Option<Dynamics>,
 }
 
-impl Writes {
-    /// What is known of a process.
+impl WriteRates {
+    /// The last measurement of a process.
     pub(crate) fn of(&self, process: &ProcessSample) -> Option<&Dynamics> {
         self.known(process)?.found.as_ref()
     }
 
-    fn known(&self, process: &ProcessSample) -> Option<&Known> {
+    fn known(&self, process: &ProcessSample) -> Option<&Measurement> {
         self.by_pid.get(&process.pid).filter(|known| known.start_time_ns == process.start_time_ns)
     }
 
-    /// Forgets those that have ended, and names the one that has waited longest for a look.
-    fn next<'a>(&mut self, all: &[ProcessSample], worth: impl Iterator<Item = &'a ProcessSample>, now: Instant) -> Option<(u32, u64)> {
+    /// Forgets processes that have exited, and returns the pid and start time of the one that is most overdue for a measurement.
+    fn next<'a>(&mut self, all: &[ProcessSample], eligible: impl Iterator<Item = &'a ProcessSample>, now: Instant) -> Option<(u32, u64)> {
         self.by_pid.retain(|pid, known| all.iter().any(|process| (process.pid, process.start_time_ns) == (*pid, known.start_time_ns)));
         let age = |process: &ProcessSample| self.known(process).map_or(Duration::MAX, |known| now.saturating_duration_since(known.at));
-        let due = worth.filter(|process| age(process) >= AGAIN);
+        let due = eligible.filter(|process| age(process) >= REPEAT_AFTER);
         due.max_by_key(|process| (age(process), process.rss_bytes)).map(|process| (process.pid, process.start_time_ns))
     }
 
     fn note(&mut self, pid: u32, start_time_ns: u64, found: Option<Dynamics>) {
-        self.by_pid.insert(pid, Known { start_time_ns, at: Instant::now(), found });
+        self.by_pid.insert(pid, Measurement { start_time_ns, at: Instant::now(), found });
     }
 }
 
-/// Looks until the daemon ends.
+/// Measures write rates until the daemon exits.
 pub async fn run(scheduler: Rc<Scheduler>) {
     loop {
-        pace::sleep(EVERY).await;
-        // Where all memory is in the images the process stands still anyway.
+        pace::sleep(INTERVAL).await;
+        // Without pre-copy the write rate is irrelevant: the process is frozen for the whole transfer.
         let next = next(&scheduler).filter(|_| scheduler.memory_mode.get() != MemoryMode::Images);
         if let Some((pid, start_time_ns)) = next {
-            look(&scheduler, pid, start_time_ns).await;
+            measure_process(&scheduler, pid, start_time_ns).await;
         }
     }
 }
@@ -83,15 +83,15 @@ fn next(scheduler: &Scheduler) -> Option<(u32, u64)> {
     let may_move = |process: &&ProcessSample| {
         guests.contains(&process.pid) || !process.nested && !process.kernel_thread && process.uid >= scheduler.node.config.automatic.min_uid
     };
-    let worth = sample.processes.iter().filter(may_move);
-    let worth = worth.filter(|process| process.rss_bytes >= LEAST_BYTES && measure::wants_a_cpu(process));
-    scheduler.measured.writes.borrow_mut().next(&sample.processes, worth, Instant::now())
+    let eligible = sample.processes.iter().filter(may_move);
+    let eligible = eligible.filter(|process| process.rss_bytes >= MIN_BYTES && measure::wants_a_cpu(process));
+    scheduler.measured.writes.borrow_mut().next(&sample.processes, eligible, Instant::now())
 }
 
-async fn look(scheduler: &Rc<Scheduler>, pid: u32, start_time_ns: u64) {
+async fn measure_process(scheduler: &Rc<Scheduler>, pid: u32, start_time_ns: u64) {
     let seed = scheduler.node.rng.borrow_mut().next_u64();
-    let looked = tokio::task::spawn_blocking(move || dynamics::measure(pid as i32, seed)).await;
-    let found = match looked {
+    let measured = tokio::task::spawn_blocking(move || dynamics::measure(pid as i32, seed)).await;
+    let found = match measured {
         Ok(Ok(found)) => Some(found),
         Ok(Err(error)) => {
             tracing::debug!(pid, "how fast it writes is not known: {error}");
@@ -103,12 +103,12 @@ async fn look(scheduler: &Rc<Scheduler>, pid: u32, start_time_ns: u64) {
     scheduler.measured.writes.borrow_mut().note(pid, start_time_ns, found);
 }
 
-/// What `explain` tells of a process here. `now`: look at it first.
+/// Memory figures of a local process, for `explain`. If `now` is set, measures it first.
 pub async fn row(scheduler: &Rc<Scheduler>, pid: i32, now: bool) -> Option<MemoryRow> {
     let find = || scheduler.measured.sample.borrow().processes.iter().find(|process| process.pid as i32 == pid).cloned();
     let process = find()?;
     if now {
-        look(scheduler, process.pid, process.start_time_ns).await;
+        measure_process(scheduler, process.pid, process.start_time_ns).await;
     }
     let writes = scheduler.measured.writes.borrow();
     let (known, found) = (writes.known(&process)?, writes.of(&process)?);
@@ -132,8 +132,8 @@ mod tests {
     }
 
     #[test]
-    fn who_has_waited_longest_is_next_and_nobody_too_often() {
-        let mut writes = Writes::default();
+    fn most_overdue_process_is_next_and_none_repeats_early() {
+        let mut writes = WriteRates::default();
         let all = [process(1, 10), process(2, 30), process(3, 20)];
         let mut order = Vec::new();
         while let Some((pid, start_time_ns)) = writes.next(&all, all.iter(), Instant::now()) {
@@ -141,9 +141,9 @@ mod tests {
             order.push(pid);
         }
         assert_eq!(order, [2, 3, 1]);
-        let later = Instant::now() + AGAIN;
+        let later = Instant::now() + REPEAT_AFTER;
         assert_eq!(writes.next(&all, all.iter(), later), Some((2, 5)));
-        // A number that was given to another process, and one that has ended.
+        // Pid 1 was reused, and process 2 has exited.
         let others = [ProcessSample { start_time_ns: 6, ..process(1, 10) }, process(3, 20)];
         assert_eq!(writes.next(&others, others.iter(), Instant::now()), Some((1, 6)));
         assert_eq!(writes.by_pid.keys().copied().collect::<Vec<_>>(), [3]);

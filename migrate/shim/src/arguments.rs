@@ -1,4 +1,4 @@
-//! The shim's command line. Its manual page is made from this file alone: `controller/cli/examples/manual.rs`.
+//! The shim's command line. `controller/cli/examples/manual.rs` generates the manual page from this file alone.
 
 use std::path::PathBuf;
 
@@ -18,16 +18,16 @@ pub(crate) struct Arguments {
     /// Check whether a shim with this program and configuration could work, and end.
     #[arg(long)]
     pub(crate) check: bool,
-    /// What the node's shim starts that of a guest with, see `guest_shim`.
+    /// Internal: run as the shim of a guest, see `guest_shim`.
     #[arg(long, hide = true)]
     pub(crate) guest: bool,
-    /// The same for that of a login session, see `session_shim`.
+    /// Internal: run as the shim of a login session, see `session_shim`.
     #[arg(long, hide = true, value_name = "SID")]
     pub(crate) session: Option<i32>,
-    /// The same for that of network connections, see `network_shim`.
+    /// Internal: run as the shim for network connections, see `network_shim`.
     #[arg(long, hide = true)]
     pub(crate) network: bool,
-    /// What the shim starts itself with, see `transfer::follow`.
+    /// Internal: run as the userfaultfd helper, see `mosix_transfer::follow`.
     #[arg(long, hide = true, value_name = "PID")]
     pub(crate) take_userfaultfd: Option<i32>,
 }

@@ -1,4 +1,4 @@
-//! The shim's socket for `mosixd`: its orders, and the state that it mirrors. The newest connection counts.
+//! The shim's control socket: it receives the orders of `mosixd`, and sends it the state to mirror. A new connection replaces the previous one.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -20,12 +20,12 @@ use tokio::time::Instant;
 use crate::shutdown::Command;
 use crate::{examine, launch};
 
-/// For `mosixd` to say who it is.
-const INTRODUCTION: Duration = Duration::from_secs(5);
-/// Between two looks at the state while it changes all the time.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Time for `mosixd` to send its hello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between state updates while the state changes continuously.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The socket of this process.
+/// The control socket of this process.
 pub(crate) struct Control {
     pub(crate) path: PathBuf,
     listener: UnixListener,
@@ -34,38 +34,38 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// Makes the socket.
+    /// Creates the socket.
     ///
     /// # Errors
-    /// The state folder cannot be written.
+    /// The state directory cannot be written.
     pub(crate) fn bind(state_dir: &Path, hello: Hello, commands: mpsc::UnboundedSender<Command>) -> Result<Self> {
         let dir = shim_dir(state_dir);
         std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700))?;
         let path = dir.join(format!("{}.sock", hello.pid));
-        // Of a process that had the same number.
+        // Remove the stale socket of an earlier process with the same pid.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path).with_context(|| format!("cannot make the socket {}", path.display()))?;
         Ok(Self { path, listener, hello, commands })
     }
 
-    /// Serves one `mosixd` after the other.
+    /// Serves successive `mosixd` connections.
     pub(crate) async fn serve(self, host: Rc<Host>) {
         let control = Rc::new(self);
         while let Ok((stream, _)) = control.listener.accept().await {
             let (host, control) = (host.clone(), control.clone());
             spawn_local(async move {
-                if let Err(error) = control.talk(&host, stream).await {
+                if let Err(error) = control.serve_connection(&host, stream).await {
                     tracing::debug!("mosixd: {error:#}");
                 }
             });
         }
     }
 
-    async fn talk(&self, host: &Rc<Host>, stream: UnixStream) -> Result<()> {
+    async fn serve_connection(&self, host: &Rc<Host>, stream: UnixStream) -> Result<()> {
         let (reader, mut writer) = stream.into_split();
         let mut receiver = Receiver::new(reader);
-        let first = tokio::time::timeout(INTRODUCTION, receiver.next()).await.context("it says nothing")??;
+        let first = tokio::time::timeout(HELLO_TIMEOUT, receiver.next()).await.context("it says nothing")??;
         let ToShim::Hello { socket, meets_others } = first else { bail!("it does not say who it is") };
         let is_retired = host.node.is_retired.get();
         let hello = Hello {
@@ -76,34 +76,34 @@ impl Control {
         send(&mut writer, &FromShim::Hello(hello)).await?;
         let mut messages = host.node.scheduler.connect(socket, meets_others);
         let result = tokio::select! {
-            result = speak(host, writer, &mut messages) => result,
-            result = self.listen(host, receiver) => result,
+            result = send_messages(host, writer, &mut messages) => result,
+            result = self.receive_orders(host, receiver) => result,
         };
         host.node.scheduler.disconnect(messages);
         result
     }
 
-    async fn listen(&self, host: &Rc<Host>, mut receiver: Receiver) -> Result<()> {
+    async fn receive_orders(&self, host: &Rc<Host>, mut receiver: Receiver) -> Result<()> {
         loop {
-            obey(host, receiver.next().await?, &self.commands);
+            handle_order(host, receiver.next().await?, &self.commands);
         }
     }
 }
 
-/// What `mosixd` was told of the state.
+/// The state as last sent to `mosixd`.
 #[derive(Default)]
-struct Told {
+struct SentState {
     processes: BTreeMap<i32, Process>,
     guests: BTreeMap<u64, Guest>,
 }
 
-/// Sends messages in order, each after the changes of the state that it may refer to.
-async fn speak(host: &Host, mut writer: OwnedWriteHalf, messages: &mut mpsc::UnboundedReceiver<FromShim>) -> Result<()> {
-    let (mut told, mut last) = (Told::default(), Instant::now());
+/// Sends messages in order, each after the state changes that it may refer to.
+async fn send_messages(host: &Host, mut writer: OwnedWriteHalf, messages: &mut mpsc::UnboundedReceiver<FromShim>) -> Result<()> {
+    let (mut sent, mut last) = (SentState::default(), Instant::now());
     loop {
         let changed = async {
             host.node.changed.notified().await;
-            tokio::time::sleep_until(last + PAUSE).await;
+            tokio::time::sleep_until(last + UPDATE_INTERVAL).await;
         };
         let message = tokio::select! {
             biased;
@@ -113,7 +113,7 @@ async fn speak(host: &Host, mut writer: OwnedWriteHalf, messages: &mut mpsc::Unb
             },
             () = changed => None,
         };
-        for change in told.update(host) {
+        for change in sent.update(host) {
             send(&mut writer, &change).await?;
         }
         last = Instant::now();
@@ -123,25 +123,25 @@ async fn speak(host: &Host, mut writer: OwnedWriteHalf, messages: &mut mpsc::Unb
     }
 }
 
-impl Told {
-    /// What has changed since the last call.
+impl SentState {
+    /// Returns the changes since the last call.
     fn update(&mut self, host: &Host) -> Vec<FromShim> {
         let processes: BTreeMap<i32, Process> = host.home.deputies.borrow().iter().map(|(pid, deputy)| (*pid, deputy.state())).collect();
         let guests: BTreeMap<u64, Guest> = host.guests.borrow().iter().map(|(group, guest)| (*group, guest.state())).collect();
         let mut changes = Vec::new();
-        compare(&self.processes, &processes, |pid, state| changes.push(FromShim::Process { pid, state: state.cloned().map(Box::new) }));
-        compare(&self.guests, &guests, |group, state| changes.push(FromShim::Guest { group, state: state.cloned().map(Box::new) }));
+        diff(&self.processes, &processes, |pid, state| changes.push(FromShim::Process { pid, state: state.cloned().map(Box::new) }));
+        diff(&self.guests, &guests, |group, state| changes.push(FromShim::Guest { group, state: state.cloned().map(Box::new) }));
         (self.processes, self.guests) = (processes, guests);
         changes
     }
 }
 
-fn compare<K: Ord + Copy, V: PartialEq>(before: &BTreeMap<K, V>, now: &BTreeMap<K, V>, mut tell: impl FnMut(K, Option<&V>)) {
+fn diff<K: Ord + Copy, V: PartialEq>(before: &BTreeMap<K, V>, now: &BTreeMap<K, V>, mut tell: impl FnMut(K, Option<&V>)) {
     before.keys().filter(|key| !now.contains_key(key)).for_each(|key| tell(*key, None));
     now.iter().filter(|(key, value)| before.get(key) != Some(value)).for_each(|(key, value)| tell(*key, Some(value)));
 }
 
-fn obey(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender<Command>) {
+fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender<Command>) {
     let scheduler = &host.node.scheduler;
     match order {
         ToShim::Hello { .. } => tracing::debug!("mosixd introduces itself again"),
@@ -174,7 +174,7 @@ fn obey(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender<Command
         }
         ToShim::Evict { group: Some(group), why } => drop(tell_guest(host, group, Event::Evict { why })),
         ToShim::Evict { group: None, why } => evict_all(host, &why),
-        // A task that is busy gets the next ones.
+        // If the guest's task is busy, it gets the next figures instead.
         ToShim::Figures { group, work_s, rss_bytes, lag_s } => drop(tell_guest(host, group, Event::Figures { work_s, rss_bytes, lag_s })),
         ToShim::Admitted { id, record } => scheduler.answered(id, Ok(record)),
         ToShim::Refused { id, why, record } => scheduler.answered(id, Err((why, record))),
@@ -193,18 +193,18 @@ fn obey(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender<Command
                 host.node.scheduler.tell(FromShim::SessionStarted { id, pid });
             });
         }
-        // Else the shim is ending.
+        // Sending fails only if the shim is exiting.
         ToShim::Retire => drop(commands.send(Command::Retire)),
         ToShim::Stop { guests_ms } => drop(commands.send(Command::Stop(Duration::from_millis(guests_ms)))),
     }
 }
 
-/// False if the guest is not here, or its task is busy.
+/// Sends an event to a guest's task. Returns false if the guest is not here, or the task's queue is full.
 fn tell_guest(host: &Host, group: u64, event: Event) -> bool {
     host.guests.borrow().get(&group).is_some_and(|guest| guest.events.try_send(event).is_ok())
 }
 
-/// Moves a process of this home, and tells `mosixd` how that goes.
+/// Moves a process of this home, and reports progress and outcome to `mosixd`.
 async fn migrate(host: Rc<Host>, id: u64, order: mosix_home::Wanted) {
     let (progress, mut stages) = mpsc::unbounded_channel();
     let moving = mosix_home::move_process(&host.home, order, Some(progress));
@@ -227,11 +227,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_changes_are_told() {
+    fn only_changes_are_sent() {
         let before = BTreeMap::from([(1, 'a'), (2, 'b'), (3, 'c')]);
         let now = BTreeMap::from([(2, 'b'), (3, 'd'), (4, 'e')]);
-        let mut told = Vec::new();
-        compare(&before, &now, |key, value| told.push((key, value.copied())));
-        assert_eq!(told, [(1, None), (3, Some('d')), (4, Some('e'))]);
+        let mut sent = Vec::new();
+        diff(&before, &now, |key, value| sent.push((key, value.copied())));
+        assert_eq!(sent, [(1, None), (3, Some('d')), (4, Some('e'))]);
     }
 }

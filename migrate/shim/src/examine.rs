@@ -1,4 +1,4 @@
-//! What can be moved here, and how well: the shim's part of `mosixctl doctor`.
+//! The shim's part of `mosixctl doctor`: checks what this node can move, and how fast.
 
 use mosix_node::Node;
 use mosix_node::sys::memory_bytes;
@@ -8,7 +8,7 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 use crate::network_shim;
 
-/// Looks at everything.
+/// Runs all checks.
 pub(crate) async fn examine(node: &Node) -> Vec<Check> {
     vec![criu(node), precopy(node), state_dir(node), sockets(node).await, links(node).await]
 }
@@ -52,10 +52,10 @@ fn precopy(node: &Node) -> Check {
 fn state_dir(node: &Node) -> Check {
     let dir = &node.config.state_dir;
     let is_memory = statfs(dir).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
-    // All memory of a process goes through it.
-    let way = node.precopy().map_or(MemoryMode::Images, |precopy| precopy.memory_mode());
+    // All memory of a moving process passes through this directory.
+    let mode = node.precopy().map_or(MemoryMode::Images, |precopy| precopy.memory_mode());
     let (free_bytes, total_bytes) = (room::usable_bytes(dir), memory_bytes("MemTotal"));
-    if is_memory && room::of_memory(way, total_bytes / 2) > free_bytes {
+    if is_memory && room::of_memory(mode, total_bytes / 2) > free_bytes {
         let most = free_bytes >> 20;
         check("state folder", Health::Slow, format!("{} has room for processes of {most} MiB at most: {}", dir.display(), room::HINT))
     } else if is_memory {
@@ -65,7 +65,7 @@ fn state_dir(node: &Node) -> Check {
     }
 }
 
-/// Tries it: the programs are loaded, and gone again unless somebody needs them.
+/// Checks socket migration by loading the BPF programs; they are unloaded again unless they are in use.
 async fn sockets(node: &Node) -> Check {
     match mosix_home::steering(node).await {
         Ok(_) => check(
@@ -77,7 +77,7 @@ async fn sockets(node: &Node) -> Check {
     }
 }
 
-/// Where the kernel carries packets of guests by itself.
+/// Checks on which links the kernel forwards guests' packets directly.
 async fn links(node: &Node) -> Check {
     let (mut works, mut fails) = (Vec::new(), Vec::new());
     for (member, lanes) in network_shim::lanes(node).await {

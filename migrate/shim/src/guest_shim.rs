@@ -1,4 +1,4 @@
-//! Each guest of another home has a shim of its own, so that a crash costs nobody else.
+//! Each guest from another home has its own shim, so that a crash affects no other guest.
 //!
 //! ```text
 //! home or another node                    node's shim, with the port              guest's shim
@@ -7,9 +7,9 @@
 //!  | -- TLS hello about that group ----------> | -- passes the connection -------> |
 //! ```
 //!
-//! So no data of a guest passes the node's shim, which may crash and be replaced. What another process needs to pass connections is in the file system
-//! ([`mosix_node::routes`]). Guests that are offered by nodes of an older version are in the node's shim, and those that have come home in that of their session
-//! ([`crate::session_shim`]), which is started ([`crate::launch`]) and reached in the same way.
+//! No guest data passes through the node's shim, which may therefore crash and be replaced. The routes for passing connections are in the file system
+//! ([`mosix_node::routes`]). Guests offered by nodes of an older version run in the node's shim. Guests that have returned home run in the shim of their
+//! session ([`crate::session_shim`]), which is started ([`crate::launch`]) and reached in the same way.
 
 use std::net::TcpStream as StdTcpStream;
 use std::rc::Rc;
@@ -29,17 +29,17 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
 use crate::control::Control;
-use crate::launch::{Inherited, LISTENS, Start};
+use crate::launch::{Inherited, READY, Start};
 use crate::{members, port, recover, shutdown};
 
-/// Between two looks whether what is left of a guest has gone, too.
-const LOOK: Duration = Duration::from_millis(100);
-/// For the next `mosixd` to hear what has happened.
-const LAST_NEWS: Duration = Duration::from_secs(60);
-/// How often a guest is asked to go home after its shim has been replaced.
-const EVICT_AGAIN: Duration = Duration::from_secs(1);
+/// Interval at which the shim checks whether the guest and its leftovers are gone.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait for the next `mosixd` to collect pending messages, and for the guest's freezers to disappear.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which a guest is asked to go home after its shim has been retired.
+const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Carries a guest until it has ended or moved on, or was not taken.
+/// Carries a guest until it exits, moves on, or is refused.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited) -> Result<()> {
     let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
     let offer = StdTcpStream::from(output);
@@ -55,13 +55,13 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     let control = Control::bind(&node.config.state_dir, hello, commands)?;
     let path = control.path.clone();
     spawn_local(control.serve(host.clone()));
-    spawn_local(port::take_passed(host.clone(), passed));
+    spawn_local(port::serve_passed(host.clone(), passed));
     spawn_local(members::watch(node.clone()));
-    // Whoever started this process may have ended.
-    let _ = parent.write_all(LISTENS).await;
+    // The parent may have exited.
+    let _ = parent.write_all(READY).await;
     let serving = {
         let host = host.clone();
-        // The node's shim learns by its end of the connection that a member has proved itself.
+        // `parent` is closed after the handshake, which tells the node's shim that authentication is over.
         spawn_local(async move { port::accept(&host, offer, parent).await })
     };
     let over = async {
@@ -77,28 +77,28 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     };
     shutdown::until(&host, over, orders, retire).await?;
     routes::remove(&node.config.state_dir, std::process::id() as i32);
-    shutdown::leave_control(&path).await;
+    shutdown::close_control(&path).await;
     Ok(())
 }
 
-/// The node has a newer program or configuration: the guest may come back to that.
+/// Evicts the guest because the node has a newer program or configuration; the guest may then return to a new shim.
 async fn go_home(host: Rc<Host>) {
     loop {
         evict_all(&host, "a newer mosix-shim takes guests there from now on");
-        tokio::time::sleep(EVICT_AGAIN).await;
+        tokio::time::sleep(EVICT_INTERVAL).await;
     }
 }
 
-/// Resolves when nothing is left of the guest and of what was split off, and no home may ask what became of a copy.
+/// Resolves when the guest and all groups split off it are gone, and no home can still ask about the outcome of a move.
 async fn until_unneeded(host: &Host) {
     let node = &host.node;
     while shutdown::is_needed(host) || host.asked_until.get().is_some_and(|until| until > Instant::now()) {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let (over, groups) = (Instant::now(), routes::groups_of(&node.config.state_dir, std::process::id() as i32));
-    // As long as this process has names for its groups, the node's shim removes what it leaves if it is killed.
-    let is_left = || !recover::left_of(&groups, &node.freezer_root, recover::GUEST).is_empty();
-    while (node.scheduler.has_news() || is_left()) && over.elapsed() < LAST_NEWS {
-        tokio::time::sleep(LOOK).await;
+    // While this process has routes for its groups, the node's shim cleans up after it if it is killed.
+    let is_left = || !recover::leftovers_of(&groups, &node.freezer_root, recover::GUEST_PREFIX).is_empty();
+    while (node.scheduler.has_news() || is_left()) && over.elapsed() < LINGER_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

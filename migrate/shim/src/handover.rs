@@ -1,4 +1,5 @@
-//! A newer shim takes the port: this one tells it how it is reached ([`predecessors`]), and gets from it what concerns its processes.
+//! Handover of the port to a newer shim: the old shim publishes how to reach it ([`mosix_node::predecessors`]), and the new one forwards the connections that
+//! concern the old one's processes.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -17,48 +18,48 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::spawn_local;
 
-/// Between two looks whether a predecessor still lives.
-const LOOK: Duration = Duration::from_secs(1);
-/// Longest frame of a [`Wanted`].
-const MAX_WANTED_BYTES: usize = 4096;
+/// Interval at which predecessors are checked for liveness.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum frame size of a [`FilesRequest`].
+const MAX_REQUEST_BYTES: usize = 4096;
 
-/// Who wants the files of which group.
+/// Identifies the peer and the group of a forwarded file connection.
 #[derive(Debug, Serialize, Deserialize)]
-struct Wanted {
+struct FilesRequest {
     stamp: MigrationId,
     peer: String,
 }
 
-/// Forgets those that end, until none is left.
+/// Forgets predecessors as they exit, until none is left.
 pub(crate) async fn watch(node: Rc<Node>) {
     while !node.predecessors.borrow().is_empty() {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         *node.predecessors.borrow_mut() = find(&node.config.state_dir);
     }
 }
 
-/// Another node wants the files of a group that is not this shim's: its own gets the connection.
+/// Forwards a peer's connection for the files of a group to the predecessor that has the group.
 ///
 /// # Errors
-/// Nobody has the group, or the connection broke.
+/// No predecessor has the group, or the connection breaks.
 pub(crate) async fn serve_files(node: &Node, stamp: MigrationId, peer: String, mut stream: Stream) -> Result<()> {
     let path = {
         let predecessors = node.predecessors.borrow();
         let found = predecessors.iter().find(|predecessor| predecessor.groups.contains(&stamp.group));
         found.context("the files of a process that is not known here")?.files.clone()
     };
-    // It ends with this shim.
+    // The forwarded connection would end with this shim, so keep the shim alive.
     let _needed = node.needed.clone();
     let mut other = UnixStream::connect(&path).await.context("the shim that has this process does not answer")?;
-    frame::write_frame(&mut other, &Wanted { stamp, peer }).await?;
+    frame::write_frame(&mut other, &FilesRequest { stamp, peer }).await?;
     copy_bidirectional(&mut stream, &mut other).await.context("the connection for the files of a process broke")?;
     Ok(())
 }
 
-/// This shim is replaced, and answers `mosixd` at `control`. Its successor finds it from now on.
+/// Publishes this shim as a predecessor, so that its successor finds it. `control` is its socket for `mosixd`.
 ///
 /// # Errors
-/// The state folder cannot be written.
+/// The state directory cannot be written.
 pub(crate) fn announce(host: &Rc<Host>, control: &Path) -> Result<()> {
     let (pid, dir) = (std::process::id() as i32, folder(&host.node.config.state_dir));
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
@@ -75,13 +76,13 @@ pub(crate) fn announce(host: &Rc<Host>, control: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Takes the connections that the successor passes on.
+/// Accepts the connections that the successor forwards.
 async fn receive(host: Rc<Host>, files: UnixListener) {
     while let Ok((mut stream, _)) = files.accept().await {
         let host = host.clone();
         spawn_local(async move {
-            let result = match frame::read_frame::<Wanted>(&mut stream, MAX_WANTED_BYTES).await {
-                Ok(Wanted { stamp, peer }) => mosix_home::serve_files(&host.home, stamp, peer, Box::new(stream)).await,
+            let result = match frame::read_frame::<FilesRequest>(&mut stream, MAX_REQUEST_BYTES).await {
+                Ok(FilesRequest { stamp, peer }) => mosix_home::serve_files(&host.home, stamp, peer, Box::new(stream)).await,
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = result {

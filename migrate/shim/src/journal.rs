@@ -1,6 +1,6 @@
-//! The shim's log under systemd. A shim runs outside of `mosixd`'s control group, so that it outlives the service; the journal would not show
-//! its lines under `journalctl -u mosixd`. They are therefore sent by the journal's own protocol, as messages about that unit. Those about a move
-//! have its ID in a field of their own: `journalctl MOSIX_MOVE=ID`.
+//! The shim's log under systemd. A shim runs outside of `mosixd`'s cgroup in order to outlive the service, so `journalctl -u mosixd` would not show its lines.
+//! They are therefore sent with the journal's native protocol, as messages about that unit. Lines about a move carry its ID in a separate field: `journalctl
+//! MOSIX_MOVE=ID`.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
@@ -16,7 +16,7 @@ const UNIT: &str = "mosixd.service";
 pub(crate) struct Journal(UnixDatagram);
 
 impl Journal {
-    /// `None` if standard error is not connected to the journal, as the environment variable `JOURNAL_STREAM` tells.
+    /// Connects to the journal. Returns `None` if, according to `JOURNAL_STREAM`, standard error is not connected to it.
     pub(crate) fn connect() -> Option<Self> {
         let stream = std::env::var("JOURNAL_STREAM").ok()?;
         let stderr = fstat(io::stderr()).ok()?;
@@ -43,7 +43,7 @@ impl<'a> MakeWriter<'a> for Journal {
     }
 }
 
-/// Writes one log line, which arrives in one piece.
+/// Writer for one log line, which must be passed in a single `write`.
 pub(crate) struct Entry<'a> {
     socket: &'a UnixDatagram,
     priority: u8,
@@ -60,7 +60,7 @@ impl Write for Entry<'_> {
     }
 }
 
-/// Syslog's priority.
+/// The syslog priority of a level.
 fn priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
@@ -70,13 +70,13 @@ fn priority(level: Level) -> u8 {
     }
 }
 
-/// ID of the move that a line is about: it begins with the span of [`mosix_transfer::span`] then.
+/// ID of the move that a line is about. Such a line begins with the span of [`mosix_transfer::span`].
 fn move_id(line: &[u8]) -> Option<&str> {
     let id = line.strip_prefix(b"move{id=")?.split(|byte| *byte == b'}').next()?;
     str::from_utf8(id).ok().filter(|id| !id.contains(char::is_control))
 }
 
-/// A datagram of the journal's native protocol. The message has its length in front, because it may contain line breaks.
+/// Builds a datagram of the journal's native protocol. The message is length-prefixed, because it may contain line breaks.
 fn entry(line: &[u8], priority: u8) -> Vec<u8> {
     let message = line.strip_suffix(b"\n").unwrap_or(line);
     let id = move_id(line).map(|id| format!("MOSIX_MOVE={id}\n")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The node's shim starts those of guests, sessions and network connections, and cleans up after one that was killed.
+//! The node's shim starts the shims for guests, sessions and network connections, and cleans up after any that is killed.
 
 use std::ffi::CStr;
 use std::io::Read;
@@ -24,39 +24,39 @@ use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::recover;
 
-/// Of the process.
+/// Process name (`comm`) of a new shim.
 const NAME: &CStr = c"mosix-shim";
-const FOR_ITSELF: &str = "--guest, --session and --network are for mosix-shim alone";
-/// A new shim says it when `mosixd` can connect.
-pub(crate) const LISTENS: &[u8] = b".";
+const INTERNAL_ONLY: &str = "--guest, --session and --network are for mosix-shim alone";
+/// Sent by a new shim to its parent once `mosixd` can connect.
+pub(crate) const READY: &[u8] = b".";
 
-/// What a new shim is told at its start: the node's shim has found it out, and both must agree.
+/// Start-up parameters of a new shim. The node's shim supplies them, because both must use the same values.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Start {
-    /// Of the configuration.
+    /// Path of the configuration file.
     pub(crate) file: PathBuf,
-    /// With the configuration's text.
+    /// Program and configuration, including the configuration's text.
     pub(crate) edition: Edition,
-    /// How memory is copied before the freeze; else why all of it has to be in the images.
+    /// The pre-copy method, or the reason why all memory must go into the images.
     pub(crate) precopy: Result<Precopy, String>,
 }
 
-/// What a shim has from the node's, which has started it.
+/// What a shim inherits from the node's shim that started it.
 pub(crate) struct Inherited {
     pub(crate) start: Start,
-    /// To the node's shim.
+    /// Connection to the node's shim.
     pub(crate) parent: StdUnixStream,
-    /// Its standard output: for a guest's the connection by which that is offered.
+    /// The original standard output: the connection with the offer for a guest's shim, the listening socket for the network shim.
     pub(crate) output: OwnedFd,
 }
 
 impl Inherited {
-    /// Takes it from standard input and output. Call this once, before others use these.
+    /// Takes over standard input and output, and replaces them with `/dev/null`. Call this once, before anything else uses them.
     ///
     /// # Errors
-    /// Somebody else has started this process.
+    /// This process was not started by the node's shim.
     pub(crate) fn take() -> Result<Self> {
-        // The path by which it was started has another one.
+        // Otherwise the name would come from the path that was executed.
         let _ = rustix::thread::set_name(NAME);
         let mut parent = StdUnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
         let output = std::io::stdout().as_fd().try_clone_to_owned()?;
@@ -64,24 +64,24 @@ impl Inherited {
         nix::unistd::dup2_stdin(&nothing)?;
         nix::unistd::dup2_stdout(&nothing)?;
         let mut text = Vec::new();
-        parent.read_to_end(&mut text).context(FOR_ITSELF)?;
-        let start = serde_json::from_slice(&text).context(FOR_ITSELF)?;
+        parent.read_to_end(&mut text).context(INTERNAL_ONLY)?;
+        let start = serde_json::from_slice(&text).context(INTERNAL_ONLY)?;
         parent.set_nonblocking(true)?;
         Ok(Self { start, parent, output })
     }
 }
 
-/// Whether the process that is offered from this address is to have a shim of its own. Strangers must not have processes started.
-pub(crate) fn is_wanted(node: &Node, from: IpAddr) -> bool {
+/// Whether a process offered from this address gets its own shim. Non-members must not be able to make this node start processes.
+pub(crate) fn needs_own_shim(node: &Node, from: IpAddr) -> bool {
     let is_member =
         || node.identity.members().iter().flat_map(Member::addresses).any(|address| address.to_canonical() == from.to_canonical());
     node.scheduler.meets_others() && !node.closing.get() && node.guest_shims() < MAX_GUESTS && is_member()
 }
 
-/// Starts a shim for the process that is offered by this connection. Resolves when the other side has proved that it is a member, or has not.
+/// Starts a shim for the process offered on this connection. Resolves when authentication of the peer has succeeded or failed.
 ///
 /// # Errors
-/// It cannot be started: the connection is closed, and the process stays where it is.
+/// The shim cannot be started. The connection is then closed, and the process stays where it is.
 pub(crate) async fn start(node: &Rc<Node>, offer: TcpStream) -> Result<()> {
     if let Some((pid, mut parent)) = spawn(node, &["--guest"], OwnedFd::from(offer.into_std()?).into()).await? {
         node.scheduler.tell(FromShim::Started { pid });
@@ -90,7 +90,7 @@ pub(crate) async fn start(node: &Rc<Node>, offer: TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// Starts a shim for the processes of a login session. Returns its process number, or `None` if there can be none.
+/// Starts a shim for the processes of a login session. Returns its pid, or `None` if none can be started.
 pub(crate) async fn start_session(node: &Rc<Node>, session: i32) -> Option<i32> {
     if node.closing.get() || node.guest_shims() >= MAX_GUESTS {
         return None;
@@ -104,10 +104,10 @@ pub(crate) async fn start_session(node: &Rc<Node>, session: i32) -> Option<i32> 
     }
 }
 
-/// Starts the shim for network connections, which serves deputies that connect to this socket. Resolves when it has ended.
+/// Starts the network shim, which serves the deputies that connect to `listener`. Resolves when it exits.
 ///
 /// # Errors
-/// It cannot be started.
+/// The shim cannot be started.
 pub(crate) async fn serve_networks(node: &Rc<Node>, listener: OwnedFd) -> Result<()> {
     let (pid, _parent) = spawn(node, &["--network"], listener.into()).await?.context("the mosix-shim for them has ended at once")?;
     node.scheduler.tell(FromShim::Started { pid });
@@ -115,29 +115,29 @@ pub(crate) async fn serve_networks(node: &Rc<Node>, listener: OwnedFd) -> Result
     Ok(())
 }
 
-/// Starts a shim with these arguments and standard output. Returns its process number and the connection to it ([`Inherited::parent`]) when it
-/// listens; `None` if it has ended before, and said why.
+/// Starts a shim with these arguments and standard output. Returns its pid and the connection to it ([`Inherited::parent`]) once it listens, or `None` if it
+/// exits before that; it then reports the reason itself.
 async fn spawn(node: &Rc<Node>, arguments: &[&str], output: Stdio) -> Result<Option<(i32, UnixStream)>> {
     let (ours, theirs) = StdUnixStream::pair().context("cannot make a socket pair")?;
     ours.set_nonblocking(true)?;
     let mut command = Command::new(OWN_PROGRAM);
     command.arg0("mosix-shim").args(arguments).stdin(OwnedFd::from(theirs)).stdout(output).stderr(Stdio::inherit());
     let child = command.spawn().context("cannot start another mosix-shim")?;
-    // Closes our ends of what is the child's.
+    // Closes this process's copies of the child's descriptors.
     drop(command);
     let pid = child.id() as i32;
     spawn_local(watch(node.clone(), pid, Some(child)));
     let start = Start { file: node.config.file.clone(), edition: node.edition.clone(), precopy: node.precopy() };
     let mut parent = UnixStream::from_std(ours)?;
-    // Whether it has ended shows below.
+    // If the child has exited, the read below fails.
     let _ = parent.write_all(&serde_json::to_vec(&start)?).await;
     let _ = parent.shutdown().await;
-    let listens = parent.read_exact(&mut [0; LISTENS.len()]).await.is_ok();
+    let listens = parent.read_exact(&mut [0; READY.len()]).await.is_ok();
     Ok(listens.then_some((pid, parent)))
 }
 
-/// Takes over the shims of guests and sessions that live, and cleans up after the others: they may have died since this shim looked what was left of the one before.
-pub(crate) fn find(node: &Rc<Node>) {
+/// Adopts the running shims of guests and sessions, and cleans up after dead ones, which may have died since this shim's start-up recovery.
+pub(crate) fn adopt_existing(node: &Rc<Node>) {
     let state_dir = &node.config.state_dir;
     for dir in [guests_dir(state_dir), sessions_dir(state_dir)] {
         for pid in routes::shims(&dir) {
@@ -150,7 +150,7 @@ pub(crate) fn find(node: &Rc<Node>) {
     }
 }
 
-/// Waits until such a shim ends.
+/// Waits for a shim to exit, then cleans up after it.
 async fn watch(node: Rc<Node>, pid: i32, child: Option<Child>) {
     let _counted = node.guest_shims.clone();
     if let Ok(process) = sys::process_descriptor(pid) {
@@ -162,7 +162,7 @@ async fn watch(node: Rc<Node>, pid: i32, child: Option<Child>) {
     clean_up(&node, pid);
 }
 
-/// Forgets a shim that has ended. What it has left is removed, or runs on.
+/// Removes the routes of a shim that has exited. Its leftovers are removed, or thawed.
 fn clean_up(node: &Node, pid: i32) {
     let groups = routes::remove(&node.config.state_dir, pid);
     if !groups.is_empty() {

@@ -1,10 +1,10 @@
-//! `mosix-shim` carries what must outlive `mosixd`: the stubs of processes that are away, their channels, guests, and both halves of every move. `mosixd` measures and decides,
-//! and may end at any time.
+//! `mosix-shim` carries what must outlive `mosixd`: the stubs of processes that are away, their channels, guests, and both halves of every move. `mosixd`
+//! measures and decides, and may exit at any time.
 //!
-//! One thread runs everything that waits ([`tokio`], current-thread); blocking work (CRIU, ptrace) goes to helper threads.
+//! One thread runs all asynchronous tasks ([`tokio`], current-thread); blocking work (CRIU, ptrace) goes to helper threads.
 //!
-//! The work is done by libraries: [`mosix_home`] for processes of this home that are away, [`mosix_host`] for guests, and [`mosix_node`] for what both share. This crate
-//! has the process around them:
+//! The work is done by libraries: [`mosix_home`] for processes of this home that are away, [`mosix_host`] for guests, and [`mosix_node`] for what both share.
+//! This crate is the process around them:
 //!
 //! | module | duty |
 //! |---|---|
@@ -49,20 +49,20 @@ use mosix_node::{Node, predecessors, routes, sys};
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Identity;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use shutdown::{Command, Signals, leave_control};
+use shutdown::{Command, Signals, close_control};
 use tokio::runtime::LocalOptions;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
 
-/// Most helper threads. Each write to a file has one: many may wait for a server that does not answer, and others must not wait for them.
+/// Maximum number of helper threads. Each file write uses one; many may block on an unresponsive server, and must not delay others.
 const MAX_THREADS: usize = 1024;
-/// Helper threads end when they have had nothing to do for so long.
-const THREADS_WAIT: Duration = Duration::from_secs(20);
-/// Without `mosixd` and without processes a shim ends after this.
-const IDLE: Duration = Duration::from_secs(60);
-/// For moves that are under way when a newer shim wants the port.
-const SETTLING: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(20);
+/// Idle time after which a helper thread exits.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(20);
+/// Time after which a shim without `mosixd` and without processes exits.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for moves in progress to finish when a newer shim wants the port.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> ExitCode {
     sys::keep_memory_small();
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
 }
 
 fn start(args: &Arguments) -> Result<()> {
-    // Keys for the terminal in which `mosixd` runs are not for this process. It may lead its group already.
+    // Detach from the terminal of `mosixd`, so that its keyboard signals do not arrive here. This fails if the process already leads its group.
     let _ = nix::unistd::setsid();
     let inherited = (args.guest || args.network || args.session.is_some()).then(Inherited::take).transpose()?;
     let config = match &inherited {
@@ -95,19 +95,19 @@ fn start(args: &Arguments) -> Result<()> {
     }
     let filter = config.log_filter("mosix_shim", &["home", "host", "node", "transfer"]);
     let filter = tracing_subscriber::EnvFilter::try_new(&filter).with_context(|| format!("log = {:?}", config.log))?;
-    // A log that cannot be written must not cost more than its lines: telling that would panic.
+    // A failed log write must only lose its line: reporting the failure would panic.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false);
     match Journal::connect() {
         Some(journal) => log.without_time().with_level(false).with_writer(journal).init(),
         None => log.with_writer(std::io::stderr).init(),
     }
-    if let Err(error) = allow_descriptors() {
+    if let Err(error) = raise_descriptor_limit() {
         tracing::warn!("this shim cannot have more files open, and so not many guests: {error}");
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(MAX_THREADS)
-        .thread_keep_alive(THREADS_WAIT)
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
         // With a `LocalSet` each event would cost two more system calls.
         .build_local(LocalOptions::default())?;
     let result = runtime.block_on(async {
@@ -119,30 +119,30 @@ fn start(args: &Arguments) -> Result<()> {
             (None, _) => run(config, identity).await,
         }
     });
-    // Ends all tasks, for which helper threads may wait.
+    // Drops all tasks, on which helper threads may be waiting.
     runtime.shutdown_background();
-    shutdown::wait_for_threads(shutdown::THREADS_END, shutdown::has_threads);
+    shutdown::wait_for_threads(shutdown::THREADS_TIMEOUT, shutdown::has_threads);
     result
 }
 
-/// A guest with sockets needs some 26 descriptors, and a shell gives its programs 1024.
-fn allow_descriptors() -> nix::Result<()> {
+/// Raises the descriptor limit to the hard limit: a guest with sockets needs about 26 descriptors, and the usual soft limit is 1024.
+fn raise_descriptor_limit() -> nix::Result<()> {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most, most)
 }
 
-/// Keeps one helper thread alive. If there were none and the kernel refused one, whoever needs it would end by a panic; so it only has to wait.
+/// Keeps one helper thread alive. If there is none and the kernel refuses a new one, `spawn_blocking` panics; with one, the work is only queued.
 async fn keep_a_thread() {
     loop {
         let _ = tokio::task::spawn_blocking(|| ()).await;
-        tokio::time::sleep(THREADS_WAIT / 2).await;
+        tokio::time::sleep(THREAD_KEEP_ALIVE / 2).await;
     }
 }
 
 async fn run(config: Config, identity: Identity) -> Result<()> {
     std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
     let freezer_root = config.freezer_root()?;
-    let found = recover::Found::look(&freezer_root, &config.state_dir)?;
+    let found = recover::Leftovers::list(&freezer_root, &config.state_dir)?;
     let predecessors = predecessors::find(&config.state_dir);
     let mut held = predecessors::groups(&predecessors);
     held.extend(routes::groups(&config.state_dir));
@@ -151,14 +151,14 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     leave_unit(&freezer_root);
     if !is_alone {
         let freezer_root = freezer_root.clone();
-        tokio::task::spawn_blocking(move || recover::end_forsaken(&freezer_root));
+        tokio::task::spawn_blocking(move || recover::kill_abandoned_stubs(&freezer_root));
     }
     let edition = Edition::of(Path::new(OWN_PROGRAM), &config.file).context("cannot read the program and the configuration")?;
     let criu = Criu::at(config.criu()?);
     let precopy = mosix_node::find_precopy(&config, &criu);
     let node = Rc::new(Node::new((config, edition.clone()), identity, predecessors, precopy)?);
     check_criu(&criu)?;
-    launch::find(&node);
+    launch::adopt_existing(&node);
     let home = Rc::new(Home::new(&node));
     let host = Rc::new(Host::new(home.clone()));
     let listener = port::bind(&node).await?;
@@ -167,13 +167,13 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     let hello = Hello { is_retired: false, starts_sessions: true, ..Hello::beside_the_nodes(pid, edition) };
     let control = Control::bind(&node.config.state_dir, hello, commands)?;
     let path = control.path.clone();
-    network_shim::offer(&node)?;
+    network_shim::listen(&node)?;
     let mut port = Some(spawn_local(port::serve(host.clone(), listener)));
     spawn_local(control.serve(host.clone()));
     spawn_local(handover::watch(node.clone()));
     spawn_local(members::watch(node.clone()));
     spawn_local(mosix_node::find_precopy_later(node.clone()));
-    spawn_local(leave_room(home.clone()));
+    spawn_local(keep_pids_free(home.clone()));
     spawn_local(mosix_home::settings::watch(home));
     let mut signals = Signals::listen()?;
     tracing::info!(name = node.identity.name(), "carries processes");
@@ -184,7 +184,7 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
                 shutdown::stop(&host, least, signals.next()).await;
                 break;
             }
-            () = until_forgotten(&host) => break,
+            () = until_unneeded(&host) => break,
             Some(order) = orders.recv() => match order {
                 Command::Retire => {
                     let error = retire(&host, &mut port, &path).await.err().map(|error| format!("{error:#}"));
@@ -200,11 +200,11 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
             }
         }
     }
-    leave_control(&path).await;
+    close_control(&path).await;
     Ok(())
 }
 
-/// A service manager may end all that is in the control group of `mosixd`'s unit. Freezers are outside of it, and so is this process from now on.
+/// Moves this process out of the cgroup of `mosixd`'s unit, all of whose members a service manager may kill. The freezers are outside of it too.
 fn leave_unit(freezer_root: &Path) {
     let group = freezer_root.join("shims");
     let entered = std::fs::create_dir_all(&group).and_then(|()| std::fs::write(group.join("cgroup.procs"), std::process::id().to_string()));
@@ -213,14 +213,14 @@ fn leave_unit(freezer_root: &Path) {
     }
 }
 
-/// Nobody needs this shim: it has no processes, and no `mosixd` wants it for new ones.
-async fn until_forgotten(host: &Host) {
+/// Resolves when this shim is unneeded: it has no processes, and no `mosixd` wants it for new ones.
+async fn until_unneeded(host: &Host) {
     let node = &host.node;
     let is_retired = node.is_retired.get();
-    let idle = if is_retired { Duration::ZERO } else { IDLE };
+    let idle = if is_retired { Duration::ZERO } else { IDLE_TIMEOUT };
     let mut since = Instant::now();
     loop {
-        // The next shim looks after those of guests.
+        // Once this shim is retired, its successor supervises the guests' shims.
         if shutdown::is_needed(host) || !is_retired && (node.scheduler.is_connected() || node.guest_shims() > 0) {
             since = Instant::now();
         } else if since.elapsed() >= idle {
@@ -233,29 +233,29 @@ async fn until_forgotten(host: &Host) {
     }
 }
 
-/// Makes room for a newer shim.
+/// Retires this shim and releases the port for a newer one.
 ///
 /// # Errors
-/// A move is under way, or the state folder cannot be written. This shim goes on as before.
+/// A move does not finish in time, or the state directory cannot be written. This shim then continues as before.
 async fn retire(host: &Rc<Host>, port: &mut Option<JoinHandle<()>>, control: &Path) -> Result<()> {
     if port.is_none() {
         return Ok(());
     }
     let node = &host.node;
-    // Nothing new from now on; what is under way comes to its end.
+    // Refuse new moves, and let those in progress finish.
     node.closing.set(true);
     let started = Instant::now();
     while mosix_home::is_moving(&host.home) || mosix_host::is_coming(host) {
-        if started.elapsed() > SETTLING {
+        if started.elapsed() > RETIRE_TIMEOUT {
             node.closing.set(false);
             bail!("a move is still under way: try again later");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     handover::announce(host, control).inspect_err(|_| node.closing.set(false))?;
     if let Some(port) = port.take() {
         port.abort();
-        // That it was aborted.
+        // The only possible error is the cancellation.
         let _ = port.await;
     }
     node.is_retired.set(true);
@@ -263,15 +263,15 @@ async fn retire(host: &Rc<Host>, port: &mut Option<JoinHandle<()>>, control: &Pa
     Ok(())
 }
 
-/// Keeps process numbers free for what groups start away.
-async fn leave_room(home: Rc<Home>) {
+/// Keeps pids free for the processes that groups start while they are away.
+async fn keep_pids_free(home: Rc<Home>) {
     loop {
         tokio::time::sleep(home.node.config.period()).await;
         home.numbers.borrow().leave_room();
     }
 }
 
-/// Also fills CRIU's cache of kernel features, which every later run saves time by.
+/// Checks that CRIU is recent enough and works. This also fills its cache of kernel features, which speeds up every later run.
 fn check_criu(criu: &Criu) -> Result<()> {
     let version = criu.version()?;
     if version < OLDEST {

@@ -1,4 +1,4 @@
-//! Follows the list of members in the cluster folder, which `mosixd` and `mosixctl` change.
+//! Watches the member list in the cluster directory, which `mosixd` and `mosixctl` change.
 
 use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
@@ -7,20 +7,20 @@ use std::time::Duration;
 use mosix_node::Node;
 use mosix_wire::cluster::{self, MEMBERS};
 
-/// Between two looks at the file.
-const LOOK: Duration = Duration::from_secs(1);
-/// The same for the shim of a guest, of which there may be many. `mosixd` tells them of changes.
-const GUEST_LOOK: Duration = Duration::from_secs(60);
+/// Interval at which the file is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Poll interval in the shims that the node's shim starts, of which there may be many. `mosixd` notifies them of changes.
+const CHILD_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Applies changes as long as the shim lives.
+/// Applies changes to the list for the lifetime of the shim.
 pub(crate) async fn watch(node: Rc<Node>) {
     let path = node.config.cluster_dir.join(MEMBERS);
-    let look = || std::fs::metadata(&path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
-    let pause = if node.routes.is_some() { GUEST_LOOK } else { LOOK };
-    // Whatever changed before this is found by the first comparison.
+    let file_version = || std::fs::metadata(&path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
+    let pause = if node.routes.is_some() { CHILD_POLL_INTERVAL } else { POLL_INTERVAL };
+    // The first comparison picks up any earlier change.
     let mut seen = None;
     loop {
-        let now = look();
+        let now = file_version();
         if now.is_some() && now != seen {
             seen = now;
             apply(&node);
@@ -34,7 +34,7 @@ fn apply(node: &Node) {
         Ok(members) => members,
         Err(error) => return tracing::error!("the list of members stays as it was: {error}"),
     };
-    // Processes that a node which has left still has to do with elsewhere are reached by the old list.
+    // A node that has left the cluster keeps the old list, so that it can still reach its processes on other nodes.
     if new.get(node.identity.name()).is_some() && new != *node.identity.members() {
         node.identity.roster().replace(new);
         node.links.follow(&node.identity);

@@ -1,7 +1,9 @@
-//! One shim steers the packets of all groups of this home that have sockets, and does nothing else: a crash of another one, also of that with the port, costs no connection.
+//! One dedicated shim steers the packets of all groups of this home that have sockets, so that a crash of any other shim, including the node's, breaks no
+//! connection.
 //!
-//! Deputies give it orders by a socket ([`mosix_home::serve_network`]). The node's shim listens there, and starts this one when the first of them connects. If both live
-//! the next deputies find it by the same socket; if the node's shim has been replaced, the new one starts another, and this one ends with its last group.
+//! Deputies send it orders over a socket ([`mosix_home::serve_network`]). The node's shim listens on that socket, and starts this shim when the first deputy
+//! connects. While both run, later deputies reach it through the same socket. If the node's shim is replaced, the new one starts another network shim, and this
+//! one exits with its last group.
 
 use std::fs::{DirBuilder, File};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -28,25 +30,25 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::control::Control;
-use crate::launch::{self, Inherited, LISTENS, Start};
+use crate::launch::{self, Inherited, READY, Start};
 use crate::{members, shutdown};
 
-/// After a start that failed.
-const AGAIN: Duration = Duration::from_secs(1);
-/// Between two looks whether there are groups.
-const LOOK: Duration = Duration::from_millis(200);
-/// For the next group.
-const IDLE: Duration = Duration::from_secs(3);
+/// Delay after a failed start.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Interval at which the shim checks whether it still has groups.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time to wait for another group before exiting.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Listens for deputies from now on, and has a shim serve them.
+/// Listens for deputies, and starts a network shim on demand to serve them.
 ///
 /// # Errors
-/// The state folder cannot be written.
-pub(crate) fn offer(node: &Rc<Node>) -> Result<()> {
+/// The state directory cannot be written.
+pub(crate) fn listen(node: &Rc<Node>) -> Result<()> {
     let dir = sessions_dir(&node.config.state_dir);
     DirBuilder::new().recursive(true).mode(0o700).create(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
     let path = mosix_home::network_socket(&node.config.state_dir);
-    // Of the one before, which keeps its connections.
+    // Remove the previous shim's socket; its established connections are unaffected.
     let _ = std::fs::remove_file(&path);
     let listener = StdUnixListener::bind(&path).with_context(|| format!("cannot make the socket {}", path.display()))?;
     listener.set_nonblocking(true)?;
@@ -54,49 +56,49 @@ pub(crate) fn offer(node: &Rc<Node>) -> Result<()> {
     let node = node.clone();
     spawn_local(async move {
         loop {
-            // Whoever has connected waits there until it is up.
+            // Clients wait in the listen backlog until the network shim is up.
             match listener.readable().await {
                 Ok(mut ready) => ready.clear_ready(),
                 Err(error) => return tracing::error!("nobody can move network connections: {error}"),
             }
-            // The last shim may have served them all.
-            if !is_waited_for(listener.get_ref()) {
+            // The previous network shim may have accepted all of them.
+            if !has_pending_connection(listener.get_ref()) {
                 continue;
             }
             let started = async { launch::serve_networks(&node, listener.get_ref().try_clone()?.into()).await };
             if let Err(error) = started.await {
                 tracing::error!("network connections cannot be moved: {error:#}");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     });
     Ok(())
 }
 
-/// Somebody has connected and is not served yet.
-fn is_waited_for(listener: &File) -> bool {
+/// Whether a connection is waiting to be accepted.
+fn has_pending_connection(listener: &File) -> bool {
     let mut wanted = [PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
-    // After an error a new shim finds out.
+    // If polling fails, start a shim anyway and let it find out.
     poll(&mut wanted, PollTimeout::ZERO).map_or(true, |ready| ready > 0)
 }
 
-/// What is known of trusted links where packets are steered; nothing if nobody steers.
+/// State of the trusted links according to the network shim; empty if none is running.
 pub(crate) async fn lanes(node: &Node) -> Vec<mosix_home::Link> {
-    match Steers::begin(&node.config.state_dir) {
-        Ok(Steers { is_alone: false, .. }) => mosix_home::lanes(node).await.unwrap_or_default(),
+    match SteeringLock::acquire(&node.config.state_dir) {
+        Ok(SteeringLock { is_alone: false, .. }) => mosix_home::lanes(node).await.unwrap_or_default(),
         _ => Vec::new(),
     }
 }
 
-/// Serves deputies until none needs it.
+/// Serves deputies until none needs this shim.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited) -> Result<()> {
     let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
     let parent_pid = parent_id();
-    let steers = Steers::begin(&config.state_dir)?;
-    // By its name there `mosixd` finds it, and the node's shim what it leaves.
-    let (routes, _nobody_calls) = Routes::bind(sessions_dir(&config.state_dir))?;
+    let steering = SteeringLock::acquire(&config.state_dir)?;
+    // Through this entry `mosixd` finds the shim, and the node's shim finds its leftovers.
+    let (routes, _unused_listener) = Routes::bind(sessions_dir(&config.state_dir))?;
     let predecessors = predecessors::find(&config.state_dir);
-    let is_alone = steers.is_alone && predecessors.is_empty();
+    let is_alone = steering.is_alone && predecessors.is_empty();
     let mut node = Node::new((config, edition.clone()), identity, predecessors, precopy)?;
     (node.routes, node.steers_alone) = (Some(routes), is_alone);
     let node = Rc::new(node);
@@ -109,11 +111,11 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     spawn_local(control.serve(host.clone()));
     spawn_local(members::watch(node.clone()));
     let serving = mosix_home::serve_network(&host.home, listener(output)?);
-    // Whoever started this process may have ended.
-    let _ = UnixStream::from_std(parent)?.write_all(LISTENS).await;
+    // The parent may have exited.
+    let _ = UnixStream::from_std(parent)?.write_all(READY).await;
     shutdown::until(&host, until_unneeded(&host, parent_pid, serving), orders, || node.is_retired.set(true)).await?;
     routes::remove(&node.config.state_dir, pid);
-    shutdown::leave_control(&path).await;
+    shutdown::close_control(&path).await;
     Ok(())
 }
 
@@ -123,27 +125,27 @@ fn listener(inherited: OwnedFd) -> Result<UnixListener> {
     Ok(UnixListener::from_std(listener)?)
 }
 
-/// Resolves when there is no group, and either there was none for long or the node's shim has ended: then no other one comes.
+/// Resolves when the shim has no group and expects none: it has been idle for [`IDLE_TIMEOUT`], it is retired, or the node's shim has exited.
 async fn until_unneeded(host: &Host, parent: u32, serving: JoinHandle<()>) {
     let mut since = Instant::now();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if shutdown::is_needed(host) {
             since = Instant::now();
-        } else if parent_id() != parent || host.node.is_retired.get() || since.elapsed() >= IDLE {
+        } else if parent_id() != parent || host.node.is_retired.get() || since.elapsed() >= IDLE_TIMEOUT {
             return serving.abort();
         }
     }
 }
 
-/// Held by each process that steers: what one of them reserves is none of a crash.
-struct Steers {
+/// Shared lock held by every process that steers packets. While another process holds it, existing reservations are not leftovers of a crash.
+struct SteeringLock {
     _lock: File,
     is_alone: bool,
 }
 
-impl Steers {
-    fn begin(state_dir: &Path) -> Result<Self> {
+impl SteeringLock {
+    fn acquire(state_dir: &Path) -> Result<Self> {
         let path = sessions_dir(state_dir).join("network.lock");
         let open = || File::options().create(true).truncate(false).write(true).open(&path);
         let lock = open().with_context(|| format!("cannot open {}", path.display()))?;
@@ -158,12 +160,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_begins_beside_another_knows_it() {
+    fn second_lock_holder_is_not_alone() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(sessions_dir(dir.path())).unwrap();
-        let first = Steers::begin(dir.path()).unwrap();
-        assert!(first.is_alone && !Steers::begin(dir.path()).unwrap().is_alone);
+        let first = SteeringLock::acquire(dir.path()).unwrap();
+        assert!(first.is_alone && !SteeringLock::acquire(dir.path()).unwrap().is_alone);
         drop(first);
-        assert!(Steers::begin(dir.path()).unwrap().is_alone);
+        assert!(SteeringLock::acquire(dir.path()).unwrap().is_alone);
     }
 }

@@ -1,5 +1,5 @@
-//! The node's port: streams of other members are accepted here, and given to whom they concern. What concerns decisions goes to `mosixd`, what concerns a guest
-//! to its shim ([`crate::guest_shim`]), which accepts streams here, too.
+//! The node's port: accepts streams from other members and routes them. Streams about decisions go to `mosixd`; streams about a guest go to its shim
+//! ([`crate::guest_shim`]), which accepts them with this module too.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -26,29 +26,29 @@ use tokio::task::spawn_local;
 
 use crate::{handover, launch};
 
-/// Handshakes under way at a time.
+/// Maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// After an error of accept(2), e.g. out of descriptors.
+/// Pause after an error of accept(2), such as running out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// A predecessor may be about to leave the port.
-const FREEING: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(50);
+/// Time to wait for a predecessor to release the port.
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Listens at the address that the list of members gives this node.
+/// Listens on this node's address in the member list.
 ///
 /// # Errors
-/// The port is somebody else's, or the node is no member.
+/// The port is in use, or this node is not a member.
 pub(crate) async fn bind(node: &Node) -> Result<TcpListener> {
     let address = node.identity.members().by_id(node.id().0).context("this node is no member")?.address;
     let binding = async {
         loop {
             match TcpListener::bind(address).await {
-                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => tokio::time::sleep(LOOK).await,
+                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => tokio::time::sleep(BIND_RETRY_INTERVAL).await,
                 result => return result,
             }
         }
     };
-    let listener = match tokio::time::timeout(FREEING, binding).await {
+    let listener = match tokio::time::timeout(BIND_TIMEOUT, binding).await {
         Ok(result) => result,
         Err(_) => TcpListener::bind(address).await,
     };
@@ -79,20 +79,20 @@ pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
     }
 }
 
-/// Gives a connection to the shim that it concerns, before the handshake.
+/// Routes a connection to the responsible shim, before the TLS handshake.
 async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
     let subject = tokio::time::timeout(host.node.config.connect_timeout(), subject::read(&tcp)).await.context("it says nothing")??;
     match subject.and_then(|subject| subject.parse().ok()) {
-        Some(Subject::Offer) if launch::is_wanted(&host.node, from.ip()) => return launch::start(&host.node, tcp).await,
-        // Otherwise it is here, or has just ended.
+        Some(Subject::Offer) if launch::needs_own_shim(&host.node, from.ip()) => return launch::start(&host.node, tcp).await,
+        // If passing fails, the group is in this shim or has just ended.
         Some(Subject::Group(group)) if routes::pass(&host.node.config.state_dir, group, tcp.as_fd()).await.is_ok() => return Ok(()),
         _ => {}
     }
     accept(host, tcp, permit).await
 }
 
-/// Accepts connections that the node's shim passes to this one, which has a guest.
-pub(crate) async fn take_passed(host: Rc<Host>, listener: UnixListener) {
+/// Accepts the connections that the node's shim passes to the shim of a guest or session.
+pub(crate) async fn serve_passed(host: Rc<Host>, listener: UnixListener) {
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
@@ -120,7 +120,7 @@ async fn accept_passed(host: &Rc<Host>, connection: OwnedFd, permit: OwnedSemaph
         tcp.set_nonblocking(true)?;
         return accept(host, TcpStream::from_std(tcp)?, permit).await;
     }
-    // Another guest's shim on this node needs neither keys nor encryption.
+    // A connection from another guest's shim on this node needs neither authentication nor encryption.
     let local = std::os::unix::net::UnixStream::from(connection);
     local.set_nonblocking(true)?;
     let mut local = UnixStream::from_std(local)?;
@@ -135,17 +135,17 @@ async fn accept_passed(host: &Rc<Host>, connection: OwnedFd, permit: OwnedSemaph
     }
 }
 
-/// Completes a connection and serves it. `pending` is dropped when the other side has proved who it is, or has not.
+/// Performs the handshake and serves the connection. `pending` is dropped once authentication has succeeded or failed.
 pub(crate) async fn accept<T>(host: &Rc<Host>, tcp: TcpStream, pending: T) -> Result<()> {
     let opened = open(&host.node, tcp).await;
     drop(pending);
     match opened? {
         Opened::Member(stream, peer, opening) => dispatch(host, *stream, peer, opening).await,
-        Opened::Joining(joining) => admit(&host.node, *joining).await,
+        Opened::Joining(joining) => answer_join(&host.node, *joining).await,
     }
 }
 
-/// Who has connected, and what for.
+/// The peer and purpose of a connection.
 enum Opened {
     Member(Box<Stream>, PeerName, Opening),
     Joining(Box<Joining>),
@@ -172,7 +172,7 @@ async fn dispatch(host: &Rc<Host>, stream: Stream, peer: PeerName, opening: Open
     }
 }
 
-/// It concerns a guest that has a shim of its own.
+/// Whether the stream concerns a group that another shim on this node has.
 fn is_elsewhere(host: &Host, opening: &Opening) -> bool {
     match Subject::of(opening) {
         Some(Subject::Group(group)) => !host.guests.borrow().contains_key(&group) && routes::has(&host.node.config.state_dir, group),
@@ -180,22 +180,22 @@ fn is_elsewhere(host: &Host, opening: &Opening) -> bool {
     }
 }
 
-/// A node of an older version has not said before the handshake whom it wants.
+/// Relays a stream to the responsible shim. Nodes of an older version do not name the subject before the handshake, so their connections cannot be passed.
 async fn relay(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName, opening: Opening) -> Result<()> {
     let Some(subject) = Subject::of(&opening) else { return Ok(()) };
     let mut shim = node.tls.connect_about(&subject.to_string(), node.identity.name(), node.config.connect_timeout()).await?;
     frame::write_frame(&mut shim, &Opening::Relayed { name, id, opening: Box::new(opening) }).await?;
-    // However it ends, both ends learn of it.
+    // Errors need no handling: both sides see the connection close.
     let _ = copy_bidirectional(&mut stream, &mut shim).await;
     Ok(())
 }
 
 async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening: Opening) -> Result<()> {
     match opening {
-        Opening::Offer(offer) => take(host, stream, peer, *offer, Vec::new()).await,
+        Opening::Offer(offer) => accept_offer(host, stream, peer, *offer, Vec::new()).await,
         Opening::Trees(paths) => {
             let (offer, trees) = trees::answer(&host.node, &mut stream, paths).await?;
-            take(host, stream, peer, offer, trees).await
+            accept_offer(host, stream, peer, offer, trees).await
         }
         Opening::Part(order) => mosix_host::split_off(host, stream, peer.name, order).await,
         Opening::Direct { stamp, home, to } => {
@@ -225,33 +225,33 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         Opening::Body { stamp } => mosix_host::receive_body(host, stamp, &peer, stream).await,
         Opening::Tunnel { stamp } => mosix_host::connect_tunnel(host, stamp, &peer, stream).await,
         opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {
-            pass_on(&host.node, stream, peer, opening).await
+            forward_to_daemon(&host.node, stream, peer, opening).await
         }
         Opening::Relayed { .. } => bail!("it was relayed twice"),
     }
 }
 
-async fn take(host: &Rc<Host>, stream: Stream, peer: PeerName, offer: Offer, trees: Vec<Tree>) -> Result<()> {
+async fn accept_offer(host: &Rc<Host>, stream: Stream, peer: PeerName, offer: Offer, trees: Vec<Tree>) -> Result<()> {
     if offer.request.home.0 != peer.id {
         bail!("{} offers a process of another home", peer.name);
     }
     mosix_host::take(host, stream, peer.name, offer, trees).await
 }
 
-/// To `mosixd`. If that does not run the stream closes, as that of a node that is down.
-async fn pass_on(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName, opening: Opening) -> Result<()> {
+/// Forwards a stream to `mosixd`. If that is not running, the stream is closed, as if the node were down.
+async fn forward_to_daemon(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName, opening: Opening) -> Result<()> {
     if !node.scheduler.is_connected() {
         return Ok(());
     }
     let mut other = UnixStream::connect(node.scheduler.socket()).await.context("mosixd does not take a connection")?;
     frame::write_frame(&mut other, &Introduction { name, id, opening }).await?;
-    // However it ends, both ends learn of it.
+    // Errors need no handling: both sides see the connection close.
     let _ = copy_bidirectional(&mut stream, &mut other).await;
     Ok(())
 }
 
 /// Answers a node that wants to join.
-async fn admit(node: &Node, joining: Joining) -> Result<()> {
+async fn answer_join(node: &Node, joining: Joining) -> Result<()> {
     let member = node.door.answer(joining, node.config.connect_timeout()).await?;
     tracing::info!(name = member.name, address = %member.address, "has joined by a token");
     node.scheduler.tell(FromShim::Members);

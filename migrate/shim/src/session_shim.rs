@@ -1,9 +1,10 @@
-//! The processes of one login session of this home have a shim of their own from their first move on, so that a crash costs no other session.
+//! From their first move on, the processes of a login session of this home have their own shim, so that a crash affects no other session.
 //!
-//! Nearly all that ties processes together stays within a session: job control, the terminal, pipelines, the children of `make`. Their deputies share this shim, and
-//! find each other in it. Between sessions data of pipes passes home, and a process stays above a stub that another shim has.
+//! Nearly all relations between processes stay within a session: job control, the terminal, pipelines, the children of `make`. Their deputies share this shim
+//! and find each other in it. Between sessions, pipe data goes through home, and a process cannot move if one of its descendants is a stub of another shim.
 //!
-//! The node's shim starts it when `mosixd` asks for it, and passes on connections of other nodes. It ends with the last process that has ever moved.
+//! The node's shim starts this shim at the request of `mosixd`, and passes it connections from other nodes. It exits with the last process of the session that
+//! has ever moved.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -22,15 +23,15 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
 use crate::control::Control;
-use crate::launch::{Inherited, LISTENS, Start};
+use crate::launch::{Inherited, READY, Start};
 use crate::{members, port, shutdown};
 
-/// Between two looks whether there are processes.
-const LOOK: Duration = Duration::from_millis(500);
-/// For the next process of the session: its jobs often follow each other.
-const LINGERING: Duration = Duration::from_secs(1);
-/// The same for the next `mosixd`.
-const IDLE: Duration = Duration::from_secs(60);
+/// Interval at which the shim checks whether it still has processes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Wait for the session's next process before reporting idleness: jobs often follow each other.
+const LINGER_TIME: Duration = Duration::from_secs(1);
+/// Idle time after which the shim exits on its own, for example if no `mosixd` connects.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Carries the processes of a session until the last of them has ended.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited, session: i32) -> Result<()> {
@@ -47,19 +48,19 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     let control = Control::bind(&node.config.state_dir, hello, commands)?;
     let path = control.path.clone();
     spawn_local(control.serve(host.clone()));
-    spawn_local(port::take_passed(host.clone(), passed));
+    spawn_local(port::serve_passed(host.clone(), passed));
     spawn_local(members::watch(node.clone()));
     spawn_local(mosix_node::find_precopy_later(node.clone()));
     spawn_local(mosix_home::settings::watch(home));
-    // Whoever started this process may have ended.
-    let _ = UnixStream::from_std(parent)?.write_all(LISTENS).await;
+    // The parent may have exited.
+    let _ = UnixStream::from_std(parent)?.write_all(READY).await;
     shutdown::until(&host, until_unneeded(&host), orders, || node.is_retired.set(true)).await?;
     routes::remove(&node.config.state_dir, pid);
-    shutdown::leave_control(&path).await;
+    shutdown::close_control(&path).await;
     Ok(())
 }
 
-/// Resolves when there are no processes, and `mosixd` has no orders for others.
+/// Resolves when the shim has no processes, and `mosixd` has no orders for new ones.
 async fn until_unneeded(host: &Host) {
     let node = &host.node;
     let mut since = Instant::now();
@@ -67,11 +68,11 @@ async fn until_unneeded(host: &Host) {
         let (is_connected, idle) = (node.scheduler.is_connected(), since.elapsed());
         if shutdown::is_needed(host) {
             since = Instant::now();
-        } else if node.is_retired.get() && !node.scheduler.has_news() || idle >= IDLE {
+        } else if node.is_retired.get() && !node.scheduler.has_news() || idle >= IDLE_TIMEOUT {
             return;
-        } else if is_connected && idle >= LINGERING {
+        } else if is_connected && idle >= LINGER_TIME {
             node.scheduler.tell(FromShim::Idle);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! How a shim ends: guests go home, and processes of this home that have moved are waited for, since they end with it.
+//! Shutdown of a shim: it sends guests home, and waits for this home's moved processes, which cannot outlive it.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -9,41 +9,41 @@ use mosix_host::{Host, evict_all};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// Between two looks whether all have left.
-const LOOK: Duration = Duration::from_millis(50);
-/// How often guests are asked to go: home may have been busy with others.
-const EVICT_AGAIN: Duration = Duration::from_millis(200);
-/// For those who end with this shim.
-const LAST_WORDS: Duration = Duration::from_secs(2);
-/// For the last messages to `mosixd`.
-const LAST_ANSWERS: Duration = Duration::from_millis(100);
-/// For helper threads. One that writes to a file server that is gone may never return; what others leave undone the next start does.
-pub(crate) const THREADS_END: Duration = Duration::from_secs(20);
+/// Interval at which the shim checks whether all processes have left.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which eviction is repeated, because home may have been busy with other guests.
+const EVICT_INTERVAL: Duration = Duration::from_millis(200);
+/// Time for the remaining deputies to finish after they are told to stop.
+const DEPUTY_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to deliver the last messages to `mosixd`.
+const FLUSH_TIME: Duration = Duration::from_millis(100);
+/// Time for helper threads to finish. One that writes to an unreachable file server may never return; the next start completes what the others leave undone.
+pub(crate) const THREADS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits for helper threads, but no longer than `patience`: those that are still blocked end with the process.
-pub(crate) fn wait_for_threads(patience: Duration, has_threads: impl Fn() -> bool) {
+/// Waits at most `timeout` for helper threads; those that are still blocked end with the process.
+pub(crate) fn wait_for_threads(timeout: Duration, has_threads: impl Fn() -> bool) {
     let started = Instant::now();
-    while has_threads() && started.elapsed() < patience {
-        std::thread::sleep(LOOK / 10);
+    while has_threads() && started.elapsed() < timeout {
+        std::thread::sleep(POLL_INTERVAL / 10);
     }
 }
 
-/// What `mosixd` wants of the shim itself.
+/// Orders of `mosixd` that concern the shim itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// To make room for a newer one.
+    /// Make way for a newer shim.
     Retire,
-    /// To end; guests have so long.
+    /// Shut down; guests have this long to go home.
     Stop(Duration),
 }
 
-/// No other `mosixd` connects, and this one gets the last messages.
-pub(crate) async fn leave_control(socket: &Path) {
+/// Removes the control socket so that no new `mosixd` connects, and gives the current one time to receive the last messages.
+pub(crate) async fn close_control(socket: &Path) {
     let _ = std::fs::remove_file(socket);
-    tokio::time::sleep(LAST_ANSWERS).await;
+    tokio::time::sleep(FLUSH_TIME).await;
 }
 
-/// Signals by which a shim is told to end.
+/// The signals that request a shutdown.
 pub(crate) struct Signals {
     term: Signal,
     int: Signal,
@@ -59,15 +59,15 @@ impl Signals {
     }
 }
 
-/// This process has other threads.
+/// Whether this process has more than one thread.
 pub(crate) fn has_threads() -> bool {
     std::fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() > 1)
 }
 
-/// Obeys `mosixd` and signals until `over` resolves, or this shim has been told to end. For those that the node's shim has started.
+/// Main loop of the shims that the node's shim starts: handles orders and signals until `over` resolves or the shim is told to stop.
 ///
 /// # Errors
-/// Signals cannot be watched.
+/// The signal handlers cannot be installed.
 pub(crate) async fn until(
     host: &Rc<Host>,
     over: impl Future<Output = ()>,
@@ -95,8 +95,8 @@ pub(crate) async fn until(
     }
 }
 
-/// Sends guests home within `for_guests`. Processes of this home that have moved have `timing.stop_ms` to end by themselves, and then end with the shim. So does
-/// everything as soon as `at_once` resolves.
+/// Sends guests home within `for_guests`. Moved processes of this home have `timing.stop_ms` to exit by themselves, and then end with the shim. If `at_once`
+/// resolves, everything ends immediately.
 pub(crate) async fn stop(host: &Rc<Host>, for_guests: Duration, at_once: impl Future<Output = ()>) {
     host.node.closing.set(true);
     let least = Duration::from_millis(host.node.config.timing.stop_ms);
@@ -112,35 +112,35 @@ pub(crate) async fn stop(host: &Rc<Host>, for_guests: Duration, at_once: impl Fu
         );
     }
     let started = Instant::now();
-    let is_waited_for = || {
+    let should_wait = || {
         let has_guests = || host.guests.borrow().values().any(|guest| guest.is_foreign(host));
         let elapsed = started.elapsed();
         elapsed < least && is_needed(host) || elapsed < for_guests && has_guests()
     };
-    tokio::select! { () = clear_while(host, is_waited_for) => {}, () = at_once => {} }
+    tokio::select! { () = evict_while(host, should_wait) => {}, () = at_once => {} }
     end_all(host, started.elapsed()).await;
     tracing::info!("stopped");
 }
 
-/// The shim has something to carry.
+/// Whether the shim has guests, deputies, or tasks that must finish first.
 pub(crate) fn is_needed(host: &Host) -> bool {
     !host.guests.borrow().is_empty() || !host.home.deputies.borrow().is_empty() || Rc::strong_count(&host.node.needed) > 1
 }
 
-/// Sends guests home as long as `needed`.
-async fn clear_while(host: &Host, needed: impl Fn() -> bool) {
+/// Evicts guests repeatedly while `needed` returns true.
+async fn evict_while(host: &Host, needed: impl Fn() -> bool) {
     let mut asked = None::<Instant>;
     while needed() {
-        if asked.is_none_or(|at| at.elapsed() > EVICT_AGAIN) {
+        if asked.is_none_or(|at| at.elapsed() > EVICT_INTERVAL) {
             asked = Some(Instant::now());
             evict_all(host, &format!("{} is stopping", host.node.identity.name()));
             host.home.numbers.borrow().leave_room();
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Who is left ends, and the log says who that is.
+/// Stops the remaining deputies, and logs the guests that are lost.
 async fn end_all(host: &Host, waited: Duration) {
     let deputies: Vec<_> = host.home.deputies.borrow().values().map(|deputy| deputy.events.clone()).collect();
     for events in deputies {
@@ -151,7 +151,7 @@ async fn end_all(host: &Host, waited: Duration) {
         let program = info.outer_pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()).unwrap_or_default();
         tracing::error!("lost: {}, a guest from {}, could not go home within {} s", program.trim(), info.home, waited.as_secs());
     }
-    let deadline = Instant::now() + LAST_WORDS;
+    let deadline = Instant::now() + DEPUTY_STOP_TIMEOUT;
     while !host.home.deputies.borrow().is_empty() && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
