@@ -1,31 +1,31 @@
-//! What a group asks of its home while it is away, counted by channel: `mosixd` judges by it whether the group waits for its home.
+//! Counts a remote group's requests to home, by channel. `mosixd` uses the count to judge whether the group spends its time waiting for home.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use mosix_engine::eligible::Channel;
 
-/// Counts for one group. There is one entry a channel at most.
+/// Request counts of one group, with at most one entry per channel.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
     total: Cell<u64>,
-    /// Since the last [`Self::busiest`].
+    /// Requests by channel since the last call of [`Self::busiest`].
     recent: RefCell<BTreeMap<u16, u64>>,
 }
 
 impl Calls {
-    /// The group has asked for something by this channel. What it only sends does not count: it does not wait for that.
+    /// Counts a request on this channel. One-way messages are not counted, because the group does not wait for them.
     pub(crate) fn note(&self, channel: u16) {
         self.total.update(|total| total + 1);
         *self.recent.borrow_mut().entry(channel).or_default() += 1;
     }
 
-    /// All so far.
+    /// Number of requests so far.
     pub(crate) fn total(&self) -> u64 {
         self.total.get()
     }
 
-    /// What most were about since the last call, as a stub has it open: a path, or `pipe:[5]`.
+    /// The channel with the most requests since the last call, named as in a stub's `/proc/PID/fd`: a path, or `pipe:[5]`.
     pub(crate) fn busiest(&self, channels: &[Channel]) -> Option<String> {
         let (id, _) = self.recent.take().into_iter().max_by_key(|(_, count)| *count)?;
         let end = channels.iter().find(|channel| channel.id == id)?.fds.first()?;
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_that_is_asked_for_most_is_named() {
+    fn the_most_requested_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("jobs.db");
         let file = std::fs::File::create(&path).unwrap();

@@ -1,7 +1,7 @@
-//! Checkpoints: the images of a process in a folder, from which `mosixctl restore` can make it again. The process runs on.
+//! Checkpoints: the images of a process in a directory, from which `mosixctl restore` can recreate it. The process keeps running.
 //!
-//! A process is saved by a move to this node that is given up as soon as its images have come. So whatever can move can be saved, wherever it runs, and all that
-//! holds for a failed move holds here. The images have all memory: the process stands still until they are complete.
+//! A checkpoint is a move to this node that is aborted as soon as the images have arrived. So any process that can move can be saved, wherever it
+//! runs, with the guarantees of a failed move. The images contain all memory: the process is frozen until they are complete.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -23,20 +23,20 @@ use mosix_wire::checkpoint::{Checkpoint, SavedFile, VERSION};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use super::{Event, Home, LOOK_AGAIN, MoveOrder, Spent, TREE_PATIENCE, adopt, handle_of, is_part};
+use super::{Event, Home, MoveOrder, POLL_INTERVAL, Spent, TREE_TIMEOUT, adopt, handle_of, is_remote_non_root};
 
-/// The reason for which such a move ends if all goes well.
+/// Abort reason of the move after a successful checkpoint.
 const SAVED: &str = "its images are saved";
 
-/// Saves a process with all that descends from it in the new folder `dir`. One that is just being moved is waited for.
+/// Saves a process and its descendants in the new directory `dir`. Waits for a move in progress.
 ///
 /// # Errors
-/// It cannot move, has connections that could not be made again, or there is no room. It runs on.
+/// The process cannot move or has connections that could not be restored, or the images cannot be stored. The process keeps running.
 pub async fn save(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Result<Checkpoint> {
     let asked = Instant::now();
     loop {
         match save_now(home, pid, dir, request.clone()).await {
-            Err(why) if asked.elapsed() < TREE_PATIENCE && is_passing(&format!("{why:#}")) => tokio::time::sleep(LOOK_AGAIN).await,
+            Err(why) if asked.elapsed() < TREE_TIMEOUT && is_passing(&format!("{why:#}")) => tokio::time::sleep(POLL_INTERVAL).await,
             done => return done,
         }
     }
@@ -46,7 +46,7 @@ async fn save_now(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Re
     if home.node.is_retired.get() {
         bail!("an older mosix-shim has this process, which can be saved no more");
     }
-    if is_part(home, pid) {
+    if is_remote_non_root(home, pid) {
         bail!("process {pid} has moved as a part of others: save the first of them");
     }
     let events = match handle_of(home, pid) {
@@ -67,11 +67,11 @@ async fn save_now(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Re
         Ok(Err(error)) => error.why,
         Err(_) => "the process has just ended".to_owned(),
     };
-    // Somebody else may be saving it.
-    let kept = home.saving.borrow_mut().extract_if(group..=group, |_, (of, _)| *of == id).next();
-    let Some((_, (_, kept))) = kept else { bail!(why) };
+    // The entry may belong to another request for the same group.
+    let staged = home.saving.borrow_mut().extract_if(group..=group, |_, (of, _)| *of == id).next();
+    let Some((_, (_, staged))) = staged else { bail!(why) };
     if !why.ends_with(SAVED) {
-        files::discard(&kept);
+        files::discard(&staged);
         bail!(why);
     }
     let known = Checkpoint {
@@ -90,28 +90,28 @@ async fn save_now(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Re
     };
     let dir = dir.to_owned();
     let storing = spawn_blocking(move || {
-        let stored = store(&kept, &dir, known);
-        files::discard(&kept);
+        let stored = store(&staged, &dir, known);
+        files::discard(&staged);
         stored
     });
     storing.await?
 }
 
-/// The images of this group will come here soon, to be kept for the request with that number.
+/// Registers that the next images of this group are to be saved for request `id`.
 pub(super) fn expect(home: &Home, group: u64, id: u64) {
-    // Its name has the group, so that a crash leaves nothing for ever.
+    // The name contains the group number, so that the directory can be cleaned up after a crash.
     let dir = home.node.images_dir("saved", group, 0);
     home.saving.borrow_mut().insert(group, (id, dir));
 }
 
-/// Keeps images that have come. The process stands still meanwhile, so they are not copied. Returns the reason to give up the move.
-pub fn keep(dir: &Path, kept: &Path, carried: &Carried) -> anyhow::Error {
+/// Moves received images from `dir` to `staged`, by renaming, because the process is still frozen. Returns the reason for aborting the move, also on success.
+pub fn keep(dir: &Path, staged: &Path, carried: &Carried) -> anyhow::Error {
     if !carried.placeholders.is_empty() {
         return anyhow!("some of its children run elsewhere");
     }
-    // CRIU does not note the size of a file that is only appended to.
+    // CRIU does not record the size of a file that is only appended to.
     let sized = written::with_sizes(dir, dir, |file| file.size.or_else(|| Some(size_now(file)?.max(file.pos))));
-    match sized.map_err(anyhow::Error::from).and_then(|()| Ok(fs::rename(dir, kept)?)) {
+    match sized.map_err(anyhow::Error::from).and_then(|()| Ok(fs::rename(dir, staged)?)) {
         Ok(()) => anyhow!(SAVED),
         Err(error) => anyhow!("its images cannot be kept: {error:#}"),
     }
@@ -121,22 +121,22 @@ fn size_now(file: &RegFile) -> Option<u64> {
     fs::metadata(path_of(file)).ok().map(|now| now.len())
 }
 
-/// Copies the images to where the user wants them. They appear there whole, or not at all.
-fn store(kept: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
-    let kept_at = fs::metadata(kept)?;
+/// Copies the images to the user's directory, which appears complete or not at all.
+fn store(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
+    let staged_at = fs::metadata(staged)?;
     if dir.exists() {
         bail!("there is something at {} already: name a new folder", dir.display());
     }
     let new = dir.with_added_extension("partial");
     fs::DirBuilder::new().mode(0o700).create(&new).with_context(|| format!("cannot make the folder {}", new.display()))?;
-    let copied = copy(kept, &new).and_then(|bytes| {
-        let files = written::written(kept)?.into_iter();
+    let copied = copy(staged, &new).and_then(|bytes| {
+        let files = written::written(staged)?.into_iter();
         let checkpoint = Checkpoint {
-            // Renaming it was the last that happened before the process ran on.
-            time_ms: u64::try_from(kept_at.ctime() * 1000 + kept_at.ctime_nsec() / 1_000_000).unwrap_or(0),
-            processes: processes_in(kept)?,
+            // The rename was the last step before the process resumed.
+            time_ms: u64::try_from(staged_at.ctime() * 1000 + staged_at.ctime_nsec() / 1_000_000).unwrap_or(0),
+            processes: processes_in(staged)?,
             bytes,
-            shell_job: is_shell_job(kept, known.pid)?,
+            shell_job: is_shell_job(staged, known.pid)?,
             files: files.map(|file| SavedFile { path: path_of(&file), bytes: file.size.unwrap_or(0) }).collect(),
             ..known
         };
@@ -152,7 +152,7 @@ fn store(kept: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
     copied.with_context(|| format!("cannot write to {}", dir.display()))
 }
 
-/// Nothing of it is lost if the machine loses its power now.
+/// Copies all files of a directory and syncs each to disk. Returns their total size.
 fn copy(from: &Path, to: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(from)? {
@@ -164,7 +164,7 @@ fn copy(from: &Path, to: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Whether the first process is in a session that another one leads.
+/// Whether the root process is not the leader of its session.
 fn is_shell_job(images: &Path, pid: i32) -> Result<bool> {
     let mut image = Image::open(&images.join("pstree.img"), Kind::Pstree)?;
     while let Some(item) = image.record::<PstreeItem>()? {

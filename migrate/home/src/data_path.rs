@@ -1,5 +1,5 @@
-//! Data between home and the holder of a group that passes the deputy's event queue ([`mosix_node::shortcut`]): the task that reads a pipe writes to
-//! the link, and the task that reads the link writes to the pipe.
+//! Data path between home and a group's holder that bypasses the deputy's event queue ([`mosix_node::shortcut`]): the task that reads a pipe writes
+//! to the link, and the task that reads the link writes to the pipe.
 
 use std::rc::Rc;
 
@@ -9,23 +9,23 @@ use mosix_link::sender::Sender;
 use mosix_node::shortcut::Shortcut;
 
 use super::deputy::Event;
-use super::flow_control::Windows;
+use super::flow_control::FlowControl;
 use super::output::Outputs;
 
 /// Open while the deputy is idle and the group at rest with its holder.
 pub(super) type DataPath = Shortcut<Event, Direct>;
 
-/// What is needed to forward data in both directions.
+/// Handles for forwarding data in both directions.
 pub(super) struct Direct {
     pub(super) holder: Sender<ToHolder>,
     pub(super) outputs: Rc<Outputs>,
-    pub(super) windows: Rc<Windows>,
+    pub(super) flow_control: Rc<FlowControl>,
 }
 
 impl Direct {
     /// Sends input to the guest.
     pub(super) fn send_input(&self, id: u16, bytes: Vec<u8>) {
-        self.windows.fill(id, bytes.len());
+        self.flow_control.fill(id, bytes.len());
         self.holder.send(&ToHolder::Agent(ToAgent::Data { id, bytes }));
     }
 
@@ -34,7 +34,7 @@ impl Direct {
         let FromHolder::Agent(FromAgent::Data { id, mut bytes }) = message else { return Some(message) };
         let credit = self.outputs.write_now(id, &mut bytes);
         if credit > 0
-            && let Some(credit) = self.windows.written(id, credit)
+            && let Some(credit) = self.flow_control.written(id, credit)
         {
             self.holder.send(&ToHolder::Agent(ToAgent::Credit { id, bytes: u32::try_from(credit).unwrap_or(u32::MAX) }));
         }

@@ -8,14 +8,14 @@ use mosix_guest::{INPUT_WINDOW_BYTES, OUTPUT_WINDOW_BYTES, message_cost};
 
 /// Windows of all channels of a group.
 #[derive(Default)]
-pub(super) struct Windows {
+pub(super) struct FlowControl {
     /// Remaining input window of the holder. Negative if the last message exceeded it.
     room: RefCell<BTreeMap<u16, isize>>,
     /// Credit of written output that the holder has not been sent yet.
     owed: RefCell<BTreeMap<u16, usize>>,
 }
 
-impl Windows {
+impl FlowControl {
     /// The holder accepts `bytes` more of input.
     pub(super) fn open(&self, id: u16, bytes: usize) {
         let mut rooms = self.room.borrow_mut();
@@ -68,25 +68,25 @@ mod tests {
 
     #[test]
     fn input_ends_when_the_window_is_full() {
-        let windows = Windows::default();
-        assert_eq!(windows.room(1), 0);
-        windows.open(1, INPUT_WINDOW_BYTES);
+        let flow_control = FlowControl::default();
+        assert_eq!(flow_control.room(1), 0);
+        flow_control.open(1, INPUT_WINDOW_BYTES);
         let mut messages = 0;
-        while windows.room(1) > 0 {
-            windows.fill(1, 0);
+        while flow_control.room(1) > 0 {
+            flow_control.fill(1, 0);
             messages += 1;
         }
         assert!((2..=INPUT_WINDOW_BYTES).contains(&messages));
-        windows.open(1, 1);
-        assert_eq!(windows.room(1), 1);
+        flow_control.open(1, 1);
+        assert_eq!(flow_control.room(1), 1);
     }
 
     #[test]
     fn the_guest_can_always_write_when_nothing_is_under_way() {
-        let (windows, mut credit) = (Windows::default(), OUTPUT_WINDOW_BYTES);
+        let (flow_control, mut credit) = (FlowControl::default(), OUTPUT_WINDOW_BYTES);
         for bytes in [1, OUTPUT_WINDOW_BYTES / 4 - 2, 1, 5, OUTPUT_WINDOW_BYTES / 2, 7] {
             credit -= bytes;
-            credit += windows.written(1, bytes).unwrap_or(0);
+            credit += flow_control.written(1, bytes).unwrap_or(0);
             assert!(credit > OUTPUT_WINDOW_BYTES / 2);
         }
     }

@@ -1,7 +1,6 @@
-//! Home's end of the folder trees that a process sees elsewhere: [`mosix_files::trees`].
+//! Home's end of the directory trees that are served to a remote process: [`mosix_files::trees`].
 //!
-//! Each node that has the group, or is about to have it, uses them by a connection of its own, with its own open files: those of the former holder are
-//! closed when it lets the group go.
+//! Each present or future holder has its own connection, with its own open files. The former holder's files are closed when it releases the group.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -18,29 +17,29 @@ use tokio::sync::{OnceCell, oneshot};
 
 use super::lock_turns::Turns;
 
-/// A guest's node is told after this at the latest that nothing has changed, and asks again.
+/// Long-poll timeout: the holder is then told that nothing has changed, and asks again.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
-/// Between a change and its report. Many may come at a time. If they turn out to be the guest's own, the next look is later.
-const GATHERING: Duration = Duration::from_millis(2);
-const LONGEST_GATHERING: Duration = Duration::from_millis(16);
-/// Without the kernel's reports nothing is cached, and there is nothing to report.
+/// Delay between a change and its report, to batch changes. It doubles while the changes turn out to be the guest's own.
+const BATCH_DELAY: Duration = Duration::from_millis(2);
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
+/// Poll interval without change notifications from the kernel: then nothing is cached, and there is nothing to report.
 const PAUSE: Duration = LONGEST_WAIT;
 
-/// The trees for one group.
+/// The trees served to one group.
 pub(super) struct HomeTrees {
     folders: Vec<PathBuf>,
-    /// Its processes, whose rights count.
+    /// The group's processes, whose permissions apply.
     pids: Vec<i32>,
     held: Rc<OnceCell<Arc<Held>>>,
     connected: RefCell<Vec<Weak<Connected>>>,
 }
 
-/// The same for one node.
+/// The trees as served on one holder's connection.
 pub(super) struct Connected {
     folders: Vec<PathBuf>,
     pids: Vec<i32>,
     held: Rc<OnceCell<Arc<Held>>>,
-    /// Once they are used.
+    /// Opened on first use.
     trees: OnceCell<Arc<Trees>>,
     pub(super) turns: Turns,
 }
@@ -51,7 +50,7 @@ impl HomeTrees {
         Self { folders, pids, held: Rc::default(), connected: RefCell::default() }
     }
 
-    /// For a node that has just connected.
+    /// Creates the state for a new connection.
     pub(super) fn connected(&self) -> Rc<Connected> {
         let (folders, pids, held) = (self.folders.clone(), self.pids.clone(), self.held.clone());
         let new = Rc::new(Connected { folders, pids, held, trees: OnceCell::new(), turns: Turns::default() });
@@ -61,7 +60,7 @@ impl HomeTrees {
         new
     }
 
-    /// The group has ended: its locks must not outlive it, whatever its node does.
+    /// Closes the files of all connections when the group has ended: its locks must not outlive it, whatever its holder does.
     pub(super) fn close(&self) {
         for connected in self.connected.borrow().iter().filter_map(Weak::upgrade) {
             if let Some(trees) = connected.trees.get().cloned() {
@@ -74,10 +73,10 @@ impl HomeTrees {
 impl Connected {
     pub(super) async fn answer(&self, user: User, call: Call) -> Result<Done, i32> {
         let trees = self.trees.get_or_try_init(|| self.open()).await?;
-        let Call::Await(after) = call else { return make(trees, user, call).await };
-        let (until, mut gathering) = (Instant::now() + LONGEST_WAIT, GATHERING);
+        let Call::Await(after) = call else { return run_call(trees, user, call).await };
+        let (until, mut batch_delay) = (Instant::now() + LONGEST_WAIT, BATCH_DELAY);
         loop {
-            let answer = make(trees, user, Call::Check(after)).await;
+            let answer = run_call(trees, user, Call::Check(after)).await;
             if has_news(&answer) || Instant::now() >= until {
                 return answer;
             }
@@ -85,8 +84,8 @@ impl Connected {
                 Some(events) => drop(tokio::time::timeout_at(until.into(), events.readable()).await),
                 None => tokio::time::sleep(PAUSE).await,
             }
-            tokio::time::sleep(gathering).await;
-            gathering = (gathering * 2).min(LONGEST_GATHERING);
+            tokio::time::sleep(batch_delay).await;
+            batch_delay = (batch_delay * 2).min(MAX_BATCH_DELAY);
         }
     }
 
@@ -106,7 +105,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> +
     })
 }
 
-async fn make(trees: &Trees, user: User, call: Call) -> Result<Done, i32> {
+async fn run_call(trees: &Trees, user: User, call: Call) -> Result<Done, i32> {
     let (tell, told) = oneshot::channel();
     trees.call(user, call, move |result| drop(tell.send(result)));
     told.await.unwrap_or(Err(libc::EIO))

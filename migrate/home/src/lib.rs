@@ -56,36 +56,37 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Queue length of a deputy task, in events. Output is bounded by credits, and signals coalesce in the kernel.
 const QUEUE: usize = 512;
-/// The deputy of a guest that comes home may be busy for so long.
-const FILES_PATIENCE: Duration = Duration::from_secs(1);
+/// Time that [`own_files`] waits for a busy deputy.
+const FILES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Processes of this home that are or were away, and all that home does for them.
+/// State of this home: its processes that are or were remote, and the services that it runs for them.
 pub struct Home {
+    /// The node on which this shim runs.
     pub node: Rc<Node>,
-    /// By pid.
+    /// Deputy handles, by pid.
     pub deputies: Watched<BTreeMap<i32, Deputy>>,
-    /// Deputies of groups that are being split off others, and have no stubs of their own yet, by number.
-    parting: RefCell<BTreeMap<u64, mpsc::Sender<Event>>>,
-    /// Who has processes of this home with sockets.
+    /// Deputies of groups that are being split off and have no stubs of their own yet, by group number.
+    splitting: RefCell<BTreeMap<u64, mpsc::Sender<Event>>>,
+    /// Current holders of the groups with network sockets.
     pub(crate) holders: Holders,
-    /// Other processes of this home.
+    /// This home's process list, as shown to guests.
     processes: Processes,
-    /// Process numbers reserved for what they start away.
+    /// Pid ranges reserved for processes that are forked remotely.
     pub numbers: RefCell<Ranges>,
     /// Settings of stubs and of their processes.
     mirrors: Mirrors,
-    /// What was found out about folder trees.
+    /// Cached comparisons of directory trees with other nodes.
     trees: Comparisons,
-    /// Groups that are being saved, with the number of the request and the folder for their images.
+    /// Checkpoints in progress: request id and image directory, by group.
     pub saving: RefCell<BTreeMap<u64, (u64, PathBuf)>>,
 }
 
 impl Home {
-    /// Nobody is away yet.
+    /// Creates a home without remote processes.
     pub fn new(node: &Rc<Node>) -> Self {
         Self {
             deputies: Watched::new(BTreeMap::new(), &node.changed),
-            parting: RefCell::default(),
+            splitting: RefCell::default(),
             holders: Holders::default(),
             processes: Processes::default(),
             numbers: RefCell::new(Ranges::of_node(&node.config.state_dir)),
@@ -100,6 +101,7 @@ impl Home {
 /// Public state of a group of this home.
 #[derive(Debug, Clone)]
 pub struct Info {
+    /// Group number, unique in the cluster.
     pub group: u64,
     /// The process from which all others descend. `rss_bytes` refers to its body.
     pub(crate) root: i32,
@@ -110,13 +112,13 @@ pub struct Info {
     pub(crate) since: Moment,
     pub(crate) born: Instant,
     pub(crate) work_s: f64,
-    /// Questions to home so far, and what most of the last ones were about.
+    /// Number of requests to home so far, and the file or pipe that most of the recent ones concerned.
     pub(crate) calls: u64,
     pub(crate) busiest: Option<String>,
     pub(crate) rss_bytes: u64,
     /// Fairness account as of the last move, with later updates from the holder.
     pub(crate) share: Share,
-    /// CPU features that it may use.
+    /// CPU features that the group may use.
     pub(crate) needs: Features,
     /// Lead of the guest's clocks over home's.
     pub(crate) clock_lead: Lead,
@@ -134,14 +136,16 @@ impl Info {
 
 /// A process with the handle of its group's deputy task.
 pub struct Deputy {
+    /// Event queue of the deputy task.
     pub events: mpsc::Sender<Event>,
+    /// State of the group, shared by all its members.
     pub info: Rc<Watched<Info>>,
     pub(crate) comm: String,
     pub(crate) uid: u32,
 }
 
 impl Deputy {
-    /// The state as `mosixd` gets it.
+    /// The state as reported to `mosixd`.
     pub fn state(&self) -> Process {
         let info = self.info.borrow();
         Process {
@@ -172,41 +176,50 @@ pub struct MoveOrder {
     pub(crate) progress: Option<mpsc::UnboundedSender<String>>,
     pub(crate) reply: oneshot::Sender<Result<Moved, MoveError>>,
     pub(crate) asked: Instant,
-    /// Its images are kept, and the process is not moved.
+    /// The images are saved as a checkpoint, and the process is not moved.
     pub(crate) is_checkpoint: bool,
 }
 
 /// Measurements by `mosixd` of a process that has never left home.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Spent {
+    /// Work since the process started: CPU seconds times speed.
     pub work_s: f64,
+    /// Lag behind its fair share, in CPU seconds at speed 1.
     pub lag_s: f64,
 }
 
 /// How long a manual move waits for other processes of the same tree that are just leaving home. The end of a move is reported before all
 /// of home has recorded it. If the wait takes longer, the user gets an error.
-pub(crate) const TREE_PATIENCE: Duration = Duration::from_secs(5);
-/// For a process to start a program. One that shares its memory for longer is no such.
-const START_PATIENCE: Duration = Duration::from_millis(200);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+pub(crate) const TREE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for a new child to call exec. A process that shares its memory for longer is not between vfork and exec.
+const EXEC_TIMEOUT: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A move that `mosixd` orders.
 pub struct Wanted {
+    /// The process to move, with its descendants.
     pub pid: i32,
+    /// The node to move it to.
     pub target: NodeId,
+    /// Admission request for the target.
     pub request: Request,
+    /// Work and lag so far; used only for the first move.
     pub spent: Spent,
 }
 
-/// Moves a process of this home; resolves when it runs on the target, or stays.
+/// Moves a process of this home; resolves when it runs on the target. Stage descriptions are sent to `progress`.
+///
+/// # Errors
+/// The process has ended or cannot move, the target refuses it, or the move fails.
 pub async fn move_process(
     home: &Rc<Home>,
     Wanted { pid, target, request, spent }: Wanted,
     progress: Option<mpsc::UnboundedSender<String>>,
 ) -> Result<Moved, MoveError> {
     let events = match handle_of(home, pid) {
-        Some(events) if is_part(home, pid) => {
-            return deputy::move_part(home, events, SplitRequest { pid, target, request, progress }).await;
+        Some(events) if is_remote_non_root(home, pid) => {
+            return deputy::split_and_move(home, events, SplitRequest { pid, target, request, progress }).await;
         }
         Some(events) => events,
         None => adopt(home, pid, request.manual).await.map_err(|why| match has_ended(pid) {
@@ -226,7 +239,7 @@ async fn plan_of(home: &Home, pid: i32) -> Result<(Plan, Facts)> {
     loop {
         let stubs = stubs(home);
         match tokio::task::spawn_blocking(move || judge_closely(pid, &stubs, &[])).await? {
-            Err(JudgeError::Stays { is_brief: true, .. }) if asked.elapsed() < START_PATIENCE => tokio::time::sleep(LOOK_AGAIN).await,
+            Err(JudgeError::Stays { is_brief: true, .. }) if asked.elapsed() < EXEC_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             result => return Ok(result?),
         }
     }
@@ -249,7 +262,7 @@ pub fn is_moving(home: &Home) -> bool {
 }
 
 /// Whether the process is remote as a member of a group, but not as its root: it was moved with the others or started remotely.
-fn is_part(home: &Home, pid: i32) -> bool {
+fn is_remote_non_root(home: &Home, pid: i32) -> bool {
     home.deputies.borrow().get(&pid).is_some_and(|deputy| {
         let info = deputy.info.borrow();
         info.is_stub && info.root != pid
@@ -278,13 +291,16 @@ fn request_to_come_home(node: &Node, info: &Info, epoch: u32) -> Request {
     }
 }
 
-/// A present or future holder of a guest of this home asks for the guest's files.
+/// Passes a file-service connection from `peer`, the present or next holder of a group, to the group's deputy.
+///
+/// # Errors
+/// This shim has no deputy for the group.
 pub async fn serve_files(home: &Home, stamp: MigrationId, peer: String, stream: Box<dyn Connection>) -> Result<()> {
     let _ = deputy_of(home, stamp)?.send(Event::Files(stamp, peer, stream)).await;
     Ok(())
 }
 
-/// The regular files of a guest that is to come home, if this shim has its deputy.
+/// Opens the served regular files of a guest that returns home. Empty if this shim does not have its deputy, or the deputy does not answer in time.
 pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
     let Ok(deputy) = deputy_of(home, stamp) else { return OwnFiles::new() };
     let (reply, files) = oneshot::channel();
@@ -292,8 +308,8 @@ pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
         deputy.send(Event::OwnFiles(reply)).await.ok()?;
         files.await.ok()
     };
-    // Without them it is served.
-    tokio::time::timeout(FILES_PATIENCE, ask).await.ok().flatten().unwrap_or_default()
+    // Without these descriptors the guest uses the file service.
+    tokio::time::timeout(FILES_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
 /// Whether this shim has the deputy of a group.
@@ -304,7 +320,7 @@ pub fn has(home: &Home, stamp: MigrationId) -> bool {
 fn deputy_of(home: &Home, stamp: MigrationId) -> Result<mpsc::Sender<Event>> {
     let deputies = home.deputies.borrow();
     let deputy = deputies.values().find(|deputy| deputy.info.borrow().group == stamp.group).map(|deputy| deputy.events.clone());
-    deputy.or_else(|| home.parting.borrow().get(&stamp.group).cloned()).context("the files of a process that is not known here")
+    deputy.or_else(|| home.splitting.borrow().get(&stamp.group).cloned()).context("the files of a process that is not known here")
 }
 
 /// Starts the deputy task of a process that has not been moved before.
@@ -313,8 +329,8 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
     // An ancestor may be moving right now, and would take this process along.
     tree.extend(std::iter::successors(parent_of(pid), |pid| parent_of(*pid)));
     let asked = Instant::now();
-    while may_wait && tree.iter().any(|member| is_leaving(home, *member)) && asked.elapsed() < TREE_PATIENCE {
-        tokio::time::sleep(LOOK_AGAIN).await;
+    while may_wait && tree.iter().any(|member| is_leaving(home, *member)) && asked.elapsed() < TREE_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     refuse_moving(home, pid, tree)?;
     let (plan, facts) = plan_of(home, pid).await?;
@@ -370,7 +386,7 @@ fn refuse_moving(home: &Home, pid: i32, tree: impl IntoIterator<Item = i32>) -> 
 
 /// Registers the current members of a group.
 pub(crate) fn register(home: &Home, plan: &Plan, events: &mpsc::Sender<Event>, info: &Rc<Watched<Info>>) {
-    strike_off(home, info.borrow().group);
+    unregister(home, info.borrow().group);
     let mut deputies = home.deputies.borrow_mut();
     for member in plan.members() {
         let deputy = Deputy { events: events.clone(), info: info.clone(), comm: member.comm.clone(), uid: member.uid };
@@ -379,6 +395,6 @@ pub(crate) fn register(home: &Home, plan: &Plan, events: &mpsc::Sender<Event>, i
 }
 
 /// Unregisters all members of a group.
-pub(crate) fn strike_off(home: &Home, group: u64) {
+pub(crate) fn unregister(home: &Home, group: u64) {
     home.deputies.borrow_mut().retain(|_, deputy| deputy.info.borrow().group != group);
 }

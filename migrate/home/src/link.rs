@@ -23,8 +23,13 @@ use super::deputy::Event;
 /// Event of a link.
 #[derive(Debug)]
 pub enum LinkNews {
+    /// A message from the holder.
     Message(FromHolder),
-    Lost { why: String },
+    /// The link could not be opened, or has closed.
+    Lost {
+        /// Description of the cause.
+        why: String,
+    },
 }
 
 /// Sending half of a link. The stream closes when this and all its [`Link::sender`]s are dropped.
@@ -68,7 +73,7 @@ impl Link {
         Self { epoch: stamp.epoch, messages }
     }
 
-    /// For tasks that outlive the borrow of the link.
+    /// Returns a sender for tasks that outlive the borrow of the link.
     pub(super) fn sender(&self) -> Sender<ToHolder> {
         self.messages.clone()
     }
@@ -89,7 +94,7 @@ async fn connect(home: &Home, target: &str, mut offer: Offer) -> Result<Stream> 
     let started = Instant::now();
     let limit = node.config.connect_timeout();
     let subject = match (target == node.identity.name(), &node.routes) {
-        // What comes home is carried by this shim.
+        // A group that returns home is hosted by this shim.
         (true, Some(_)) => Some(Subject::Group(offer.stamp.group)),
         (true, None) => None,
         (false, _) => Some(Subject::Offer),

@@ -1,11 +1,13 @@
-//! Gives a guest its turn at locks that programs at home take again and again.
+//! Keeps a guest from starving on file locks that programs at home take repeatedly.
 //!
-//! A question of a guest takes about a millisecond. A program at home that lets go of a lock for less has it again before the guest asks. Worse, some programs
-//! take several locks in a row without waiting, and begin again when one is refused: SQLite shares two before it takes the one that only one writer can have.
+//! A guest's request takes about a millisecond. A program at home that releases a lock for less time retakes it before the guest asks. Worse, some
+//! programs take several locks in a row without blocking, and start over when one is refused: SQLite takes two shared locks before the writer's
+//! exclusive one.
 //!
-//! So the lock that was refused last is remembered ([`Turn`]). When the guest begins again, its first lock is answered as soon as the refused one is free, or after
-//! the time that the guest itself let pass since the refusal. From then on until it has asked for that one, its shared locks are exclusive, so that nobody comes
-//! before it. All of them are locks that the guest has asked for: at home nobody meets one that the guest does not know of.
+//! So the last refused lock is remembered ([`Turn`]). When the guest starts over, its first request is answered as soon as the refused lock is free,
+//! or after as much time as has passed since the refusal. From then until the guest requests the refused lock, its shared locks are taken as
+//! exclusive, so that no other process gets ahead of it. Only ranges that the guest has requested are locked: processes at home never meet a lock
+//! that the guest does not know of.
 
 mod turn;
 
@@ -23,7 +25,7 @@ use super::home_trees::Connected;
 use super::served::Served;
 
 const PAUSE: Duration = Duration::from_millis(1);
-/// Pairs of file and owner that are remembered.
+/// Maximum number of (file, owner) pairs that are tracked.
 const MAX_TURNS: usize = 1000;
 
 /// By file and owner.
@@ -36,9 +38,9 @@ pub(super) struct Turns(RefCell<ByOwner>);
 /// A file that is locked for the guest.
 #[derive(Clone)]
 pub(super) enum LockedFile {
-    /// One of [`Served`], by its number.
+    /// A file of [`Served`], by channel number.
     Served(Rc<Served>, u16),
-    /// One of home's folders, by its handle.
+    /// A file in one of home's served trees, by handle.
     InTree(Rc<Connected>, User, u64),
 }
 
@@ -57,9 +59,9 @@ impl LockedFile {
         }
     }
 
-    /// Takes a lock that is asked for to be shared as an exclusive one, if that is possible. Returns whether it is.
+    /// Takes a requested shared lock as exclusive if possible, otherwise as requested. Also returns whether it was upgraded.
     async fn take_exclusively(&self, asked: Lock) -> (Result<Done, i32>, bool) {
-        // flock(2) would let go of it before it is shared again.
+        // Not for flock(2), which releases a lock before it downgrades it.
         if i32::from(asked.kind) == libc::F_RDLCK && asked.owner != Owner::Flock {
             let result = self.take(Lock { kind: libc::F_WRLCK as i16, ..asked }).await;
             if result.is_ok() {
@@ -69,7 +71,7 @@ impl LockedFile {
         (self.take(asked).await, false)
     }
 
-    /// The same when `wanted` is free, too. Takes it as asked for at the end of the wait.
+    /// Like [`Self::take_exclusively`], but first waits for `wanted` to be free. After `until`, takes the lock as requested.
     async fn take_in_turn(&self, asked: Lock, wanted: Lock, until: Instant) -> (Result<Done, i32>, bool) {
         while Instant::now() < until {
             if asked == wanted || self.is_free(wanted).await {
@@ -84,7 +86,7 @@ impl LockedFile {
         (self.take(asked).await, false)
     }
 
-    /// Whether nobody has a lock that conflicts with this one. Of those of flock(2) the kernel does not tell.
+    /// Whether no conflicting lock is held. The kernel does not report flock(2) locks.
     async fn is_free(&self, lock: Lock) -> bool {
         let lock = Lock { owner: Owner::Description, ..lock };
         let found = match self {
@@ -94,8 +96,8 @@ impl LockedFile {
         !matches!(found, Ok(Done::Holder(Some(_))))
     }
 
-    /// Gives exclusive locks the kind that was asked for. The kernel always grants that.
-    async fn share(&self, locks: Vec<Lock>) {
+    /// Downgrades upgraded locks to the requested kind, which the kernel always grants.
+    async fn downgrade(&self, locks: Vec<Lock>) {
         for lock in locks {
             let _ = self.take(lock).await;
         }
@@ -103,40 +105,40 @@ impl LockedFile {
 }
 
 impl Turns {
-    /// Takes, changes or gives back a lock.
+    /// Takes, converts or releases a lock.
     pub(super) async fn lock(&self, file: &LockedFile, asked: Lock) -> Result<Done, i32> {
         let Some(turn) = self.turn(file.number(), asked.owner) else { return file.take(asked).await };
         let mut now = turn.lock().await;
-        file.share(now.meets(&asked)).await;
+        file.downgrade(now.before_request(&asked)).await;
         if i32::from(asked.kind) == libc::F_UNLCK {
-            now.releases(&asked);
+            now.on_release(&asked);
             return file.take(asked).await;
         }
-        let (result, is_exclusive) = match now.begins(&asked, Instant::now()) {
+        let (result, is_exclusive) = match now.on_request(&asked, Instant::now()) {
             Step::Take => (file.take(asked).await, false),
             Step::TakeExclusively => file.take_exclusively(asked).await,
             Step::Wait { wanted, until } => file.take_in_turn(asked, wanted, until).await,
         };
         let shared = match result {
-            Ok(_) => now.has(asked, is_exclusive),
-            Err(libc::EAGAIN) => now.is_refused(asked, Instant::now()),
-            Err(_) => now.ends(),
+            Ok(_) => now.on_granted(asked, is_exclusive),
+            Err(libc::EAGAIN) => now.on_refused(asked, Instant::now()),
+            Err(_) => now.end(),
         };
-        file.share(shared).await;
+        file.downgrade(shared).await;
         if is_exclusive && let Some((number, until)) = now.limit() {
             let (file, turn) = (file.clone(), turn.clone());
             tokio::task::spawn_local(async move {
                 tokio::time::sleep_until(until.into()).await;
                 let mut now = turn.lock().await;
                 if now.limit().is_some_and(|(same, _)| same == number) {
-                    file.share(now.ends()).await;
+                    file.downgrade(now.end()).await;
                 }
             });
         }
         result
     }
 
-    /// `None`: there are too many.
+    /// Returns the turn of this file and owner; `None` if the table is full.
     fn turn(&self, file: u64, owner: Owner) -> Option<Rc<Mutex<Turn>>> {
         let owner = match owner {
             Owner::Process(pid) => pid,
@@ -145,7 +147,7 @@ impl Turns {
         };
         let mut turns = self.0.borrow_mut();
         if turns.len() >= MAX_TURNS {
-            // Nobody uses those that only this list has.
+            // Keep the turns that are in use or still needed.
             turns.retain(|_, turn| Rc::strong_count(turn) > 1 || turn.try_lock().is_ok_and(|turn| turn.is_needed(Instant::now())));
         }
         let has_room = turns.len() < MAX_TURNS || turns.contains_key(&(file, owner));

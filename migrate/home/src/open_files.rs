@@ -1,6 +1,7 @@
-//! What a process has closed while it is away its stub closes, too: else the space of a deleted log would be free only when the process ends, and nobody could unmount its file system.
+//! Closes in a stub the files that its remote process has closed. Otherwise the space of a deleted log would be freed only when the process ends, and
+//! the file system could not be unmounted.
 //!
-//! This is about files that the process has opened by path on its node. Channels and served files have their own ways ([`super::deputy`]).
+//! This covers files that the process has open by path on its node. Channels and served files are handled by [`super::deputy`].
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,10 +18,10 @@ use tokio::task::spawn_blocking;
 use super::deputy::Event;
 use super::{Home, handle_of};
 
-/// What is open there is no file, or not home's.
+/// Path prefixes of descriptors that are not regular files of home.
 const NO_FILES: [&[u8]; 4] = [b"/dev/", b"/proc/", b"/sys/", b"/memfd:"];
 
-/// Has the stubs of a group close what its holder reports, until the holder reports no more.
+/// Forwards the holder's reports of closed files to the group's deputy, until the stream fails.
 pub(super) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infallible> {
     let stubs: Vec<i32> = {
         let deputies = home.deputies.borrow();
@@ -36,7 +37,7 @@ pub(super) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infa
     loop {
         let closed: Vec<(i32, i32)> = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?;
         let closed = closed.into_iter().map(|(pid, fd)| Descriptor { pid, fd }).filter(|file| files.contains(file)).collect();
-        // It has ended, and so will the caller.
+        // On an error the deputy has ended, and the caller is about to be aborted.
         let _ = deputy.send(Event::FilesClosed(closed)).await;
     }
 }
@@ -51,8 +52,8 @@ fn files_of(pid: i32) -> Vec<Descriptor> {
     fds.into_iter().filter(is_file).map(|fd| Descriptor { pid, fd }).collect()
 }
 
-/// Which of the descriptors that its guest has closed a stub may close now, and which later: with any descriptor of a file it loses all its record locks on that, so a file
-/// is closed when the last one is.
+/// Splits the descriptors that the guest has closed into those that the stub may close now and those that must wait. Closing any descriptor of a file
+/// releases all the stub's record locks on it, so a file is closed only with its last descriptor.
 pub(super) fn to_close(pid: i32, closed: &BTreeSet<i32>) -> (Vec<i32>, Vec<i32>) {
     let inode = |fd: &i32| inode_of(pid, *fd);
     let open = numbers(&format!("/proc/{pid}/fd")).unwrap_or_default();

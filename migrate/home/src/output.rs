@@ -173,7 +173,7 @@ impl Backlog {
         Some(cost)
     }
 
-    /// The same for terminal settings.
+    /// Like [`Self::put`], for terminal settings.
     pub(super) fn put_modes(&self, modes: Modes) -> Option<usize> {
         let cost = self.count(0)?;
         self.parts.borrow_mut().push_back((Piece::Modes(modes), cost));
@@ -242,7 +242,7 @@ pub(super) fn groups(pid: i32) -> Option<(i32, i32)> {
     Some((fields.next()?.parse().ok()?, fields.nth(2)?.parse().ok()?))
 }
 
-/// Writes the backlog of an output, until that has ended.
+/// Writes the backlog of an output until the output ends.
 pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<Event>) {
     let output = &outlet.output;
     while let Some((piece, cost)) = outlet.backlog.take().await {
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_waits_is_bounded_and_gives_back_the_credit_that_it_took() {
+    async fn the_backlog_is_bounded_and_returns_its_credit() {
         for has_packets in [false, true] {
             let backlog = Backlog::new(has_packets);
             let mut taken = 0;

@@ -1,7 +1,7 @@
-//! Other processes of this home, for guests: a program that waits for one, or looks for a service, finds it wherever it runs itself.
+//! Shows this home's other processes to guests, so that a program that waits for a process or looks for a service finds it from any node.
 //!
-//! A holder is told of those of the guest's user before the guest runs there, and of changes within a fraction of a second ([`Opening::Processes`]). Signals that the guest
-//! sends to them are sent again here, by the stub of who has sent them.
+//! A holder gets the processes of the guest's user before the guest runs there, and changes within a fraction of a second ([`Opening::Processes`]).
+//! Signals that the guest sends to these processes are re-sent here by the sender's stub.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,81 +33,81 @@ use tokio::task::{spawn_blocking, spawn_local};
 use super::Home;
 use super::deputy::Event;
 
-/// Time between two looks at all processes.
+/// Interval between scans of all processes.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// With very many processes a look takes long: this part of the time at most, for all shims of the node together.
-const MOST_PART: u32 = 50;
-/// A process so young may be about to run its program.
-const YOUTH: Duration = Duration::from_secs(1);
-/// New ones are not told of before: most are gone by then.
-const LEAST_AGE: Duration = Duration::from_millis(100);
-/// For a stub that cannot send a signal yet.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// A scan of very many processes is slow: all shims of the node together spend at most 1/N of the time on scans.
+const SCAN_TIME_DIVISOR: u32 = 50;
+/// A process below this age may still call exec, so each scan reads it again.
+const YOUNG_AGE: Duration = Duration::from_secs(1);
+/// New processes are reported only from this age on: most have ended by then.
+const MIN_AGE: Duration = Duration::from_millis(100);
+/// How long to retry while a stub cannot send a signal yet.
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(20);
-/// The kernel's number that was given last.
+/// The pid that the kernel allocated last.
 const CURSOR: &str = "/proc/sys/kernel/ns_last_pid";
-/// Programs of ours, which serve this node only.
+/// MOSIX's own programs, which serve this node only and are not shown.
 const OWN_PROGRAMS: [&[u8]; 3] = [b"mosixd", b"mosix-shim", b"mosix-agent"];
 /// `PF_KTHREAD`
 const KERNEL_THREAD: u64 = 0x20_0000;
 
-/// All processes of this home; one look serves all groups.
+/// All processes of this home; one scan serves all groups.
 #[derive(Default)]
 pub(crate) struct Processes {
-    last: Mutex<Option<Look>>,
-    /// Each holder that is told waits for the next one.
-    changes: watch::Sender<Arc<Found>>,
-    /// Somebody looks for changes.
+    last: Mutex<Option<Scan>>,
+    /// Publishes each changed snapshot to the tasks that report to holders.
+    changes: watch::Sender<Arc<Snapshot>>,
+    /// The task that scans for changes is running.
     is_watched: Cell<bool>,
 }
 
-struct Look {
-    /// When the next one is due.
+struct Scan {
+    /// When the next scan is due.
     next: Instant,
-    found: Arc<Found>,
+    found: Arc<Snapshot>,
 }
 
 #[derive(Default)]
-struct Found {
+struct Snapshot {
     cursor: Option<i32>,
-    all: BTreeMap<i32, Arc<Resident>>,
-    /// Kernel threads, zombies, and what is in containers or belongs to guests.
+    all: BTreeMap<i32, Arc<ProcessEntry>>,
+    /// Pids that are not shown: kernel threads, zombies, MOSIX's own programs, and processes of containers and guests.
     others: BTreeSet<i32>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Resident {
+struct ProcessEntry {
     process: HomeProcess,
     session: i32,
-    /// Since boot.
+    /// Start time, since boot.
     started: Duration,
 }
 
 impl Processes {
-    async fn look(&self, state_dir: &Path) -> Arc<Found> {
+    async fn scan(&self, state_dir: &Path) -> Arc<Snapshot> {
         let mut last = self.last.lock().await;
-        if let Some(look) = last.as_ref().filter(|look| Instant::now() < look.next) {
-            return look.found.clone();
+        if let Some(scan) = last.as_ref().filter(|scan| Instant::now() < scan.next) {
+            return scan.found.clone();
         }
-        let before = last.take().map(|look| look.found).unwrap_or_default();
+        let before = last.take().map(|scan| scan.found).unwrap_or_default();
         let (begun, known) = (Instant::now(), before.clone());
         let found = spawn_blocking(move || known.now()).await.ok().flatten().map_or(before, Arc::new);
         let shims = u32::try_from(routes::shims(&sessions_dir(state_dir)).len()).unwrap_or(u32::MAX).max(1);
-        let pause = INTERVAL.max(begun.elapsed().saturating_mul(MOST_PART.saturating_mul(shims)));
-        *last = Some(Look { next: Instant::now() + pause, found: found.clone() });
+        let pause = INTERVAL.max(begun.elapsed().saturating_mul(SCAN_TIME_DIVISOR.saturating_mul(shims)));
+        *last = Some(Scan { next: Instant::now() + pause, found: found.clone() });
         found
     }
 }
 
-/// What has changed since, as long as somebody wants to know.
-fn changes(home: &Rc<Home>) -> watch::Receiver<Arc<Found>> {
+/// Subscribes to changed snapshots. Scanning continues as long as there is a subscriber.
+fn changes(home: &Rc<Home>) -> watch::Receiver<Arc<Snapshot>> {
     let changes = home.processes.changes.subscribe();
     if !home.processes.is_watched.replace(true) {
         let home = home.clone();
         spawn_local(async move {
             let Processes { changes, is_watched, .. } = &home.processes;
             while changes.receiver_count() > 0 {
-                let found = home.processes.look(&home.node.config.state_dir).await;
+                let found = home.processes.scan(&home.node.config.state_dir).await;
                 changes.send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, found.clone()), &found));
                 tokio::time::sleep(INTERVAL).await;
             }
@@ -117,22 +117,22 @@ fn changes(home: &Rc<Home>) -> watch::Receiver<Arc<Found>> {
     changes
 }
 
-impl Found {
-    /// `None`: nothing has changed.
+impl Snapshot {
+    /// Takes a new snapshot; `None` if nothing has changed or `/proc` cannot be read.
     fn now(&self) -> Option<Self> {
         let cursor = fs::read_to_string(CURSOR).ok().and_then(|text| text.trim().parse().ok());
         let uptime = uptime();
-        let is_young = |resident: &Resident| uptime.saturating_sub(resident.started) < YOUTH;
+        let is_young = |entry: &ProcessEntry| uptime.saturating_sub(entry.started) < YOUNG_AGE;
         let lives = |pid: &i32| kill(Pid::from_raw(*pid), None) != Err(Errno::ESRCH);
-        let is_calm = cursor.is_some() && cursor == self.cursor && !self.all.values().any(|resident| is_young(resident));
+        let is_calm = cursor.is_some() && cursor == self.cursor && !self.all.values().any(|entry| is_young(entry));
         if is_calm && self.all.keys().all(lives) {
             return None;
         }
         let mut found = Self { cursor, ..Self::default() };
         for pid in numbers("/proc").ok()? {
-            let known = self.all.get(&pid).filter(|resident| !is_young(resident)).cloned();
-            match known.or_else(|| if self.others.contains(&pid) { None } else { Resident::read(pid).map(Arc::new) }) {
-                Some(resident) => drop(found.all.insert(pid, resident)),
+            let known = self.all.get(&pid).filter(|entry| !is_young(entry)).cloned();
+            match known.or_else(|| if self.others.contains(&pid) { None } else { ProcessEntry::read(pid).map(Arc::new) }) {
+                Some(entry) => drop(found.all.insert(pid, entry)),
                 None => drop(found.others.insert(pid)),
             }
         }
@@ -140,18 +140,18 @@ impl Found {
     }
 }
 
-impl Resident {
+impl ProcessEntry {
     fn read(pid: i32) -> Option<Self> {
-        let mut resident = Self::parse(pid, &text(pid, "stat").ok()?, &text(pid, "status").ok()?)?;
-        let process = &mut resident.process;
+        let mut entry = Self::parse(pid, &text(pid, "stat").ok()?, &text(pid, "status").ok()?)?;
+        let process = &mut entry.process;
         process.command_line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         process.command_line.truncate(COMMAND_LINE_BYTES);
         let program = fs::read_link(format!("/proc/{pid}/exe")).map(|path| path.into_os_string().into_vec());
         process.program = program.ok().filter(|path| path.len() < PROGRAM_BYTES).unwrap_or_default();
-        Some(resident)
+        Some(entry)
     }
 
-    /// `None` if it is nobody whom a user has started here.
+    /// Parses `/proc/PID/stat` and `status`; `None` unless this is a live process that a user has started here.
     fn parse(pid: i32, stat: &str, status: &str) -> Option<Self> {
         let (start, rest) = stat.rsplit_once(") ")?;
         let comm = start.split_once('(')?.1.as_bytes().to_vec();
@@ -165,7 +165,7 @@ impl Resident {
             let mut values = line(name)?.map_while(|value| value.parse().ok());
             Some([values.next()?, values.next()?, values.next()?])
         };
-        // One that has several numbers is in a pid namespace below.
+        // A process with several pids is in a nested pid namespace.
         if line("NSpid:").is_some_and(|numbers| numbers.count() > 1) {
             return None;
         }
@@ -178,9 +178,9 @@ impl Resident {
     }
 }
 
-/// Whether a process has wanted a CPU for most of its life. Who watches others mostly waits, so this one need not see them: parallel jobs of one user would
-/// otherwise show each other on every node.
-pub(super) fn computes(pid: i32) -> bool {
+/// Whether a process has been runnable for most of its life. A program that watches other processes mostly sleeps, so a CPU-bound one need not see
+/// them. Otherwise the parallel jobs of one user would be shown to each other on every node.
+pub(super) fn is_cpu_bound(pid: i32) -> bool {
     let of_thread = |tid: i32| {
         let times = text(pid, &format!("task/{tid}/schedstat")).ok()?;
         let mut times = times.split_ascii_whitespace().map_while(|time| time.parse::<u64>().ok());
@@ -206,33 +206,34 @@ fn ticks_per_s() -> u64 {
 pub(super) struct Subject {
     pub(super) stamp: MigrationId,
     pub(super) holder: NodeId,
-    /// Of its first process.
+    /// User, parent and session of the root process.
     pub(super) user: u32,
     pub(super) parent: i32,
     pub(super) session: i32,
-    /// It is told of its parent only, see [`computes`].
-    pub(super) computes: bool,
+    /// The group is shown only its parent; see [`is_cpu_bound`].
+    pub(super) is_cpu_bound: bool,
 }
 
 impl Subject {
-    /// What is new to a holder that knows the processes `told`. `is_own`: whether a process belongs to the group itself.
-    fn news(&self, found: &Found, told: &BTreeSet<i32>, is_own: impl Fn(i32) -> bool) -> ProcessNews {
+    /// Changes for a holder that knows the processes `told`. `is_own` tells whether a process belongs to the group itself.
+    fn news(&self, found: &Snapshot, told: &BTreeSet<i32>, is_own: impl Fn(i32) -> bool) -> ProcessNews {
         let uptime = uptime();
         let ended: Vec<i32> = told.iter().copied().filter(|pid| !found.all.contains_key(pid)).collect();
-        let is_wanted = |resident: &&Arc<Resident>| {
-            let HomeProcess { pid, uids: [user, ..], .. } = resident.process;
-            let is_settled = told.is_empty() || uptime.saturating_sub(resident.started) >= LEAST_AGE;
-            (user == self.user && !self.computes || pid == self.parent) && is_settled && !told.contains(&pid) && !is_own(pid)
+        let is_wanted = |entry: &&Arc<ProcessEntry>| {
+            let HomeProcess { pid, uids: [user, ..], .. } = entry.process;
+            let is_settled = told.is_empty() || uptime.saturating_sub(entry.started) >= MIN_AGE;
+            (user == self.user && !self.is_cpu_bound || pid == self.parent) && is_settled && !told.contains(&pid) && !is_own(pid)
         };
-        let mut begun: Vec<&Arc<Resident>> = found.all.values().filter(is_wanted).collect();
-        // Its own session first, then what runs for longest: services.
-        begun.sort_by_key(|resident| (resident.process.pid != self.parent, resident.session != self.session, resident.started));
+        let mut begun: Vec<&Arc<ProcessEntry>> = found.all.values().filter(is_wanted).collect();
+        // The parent first, then the group's own session, then the oldest processes, which are services.
+        begun.sort_by_key(|entry| (entry.process.pid != self.parent, entry.session != self.session, entry.started));
         begun.truncate(MAX_HOME_PROCESSES.saturating_sub(told.len() - ended.len()));
-        ProcessNews { ended, begun: begun.into_iter().map(|resident| resident.process.clone()).collect() }
+        ProcessNews { ended, begun: begun.into_iter().map(|entry| entry.process.clone()).collect() }
     }
 }
 
-/// Tells the next holder of a group, as long as it has it. `events` gets [`Event::Introduced`] when the holder knows them, or will not.
+/// Reports home's processes to a group's next holder, as long as it holds the group. `events` gets [`Event::Introduced`] when the holder has
+/// acknowledged the first report, or that report has failed.
 pub(super) async fn report(home: Rc<Home>, subject: Subject, events: mpsc::Sender<Event>) {
     let holder = home.node.name_of(subject.holder);
     let begun = introduce(&home, &subject, &holder).await;
@@ -243,8 +244,8 @@ pub(super) async fn report(home: Rc<Home>, subject: Subject, events: mpsc::Sende
             let (reader, writer) = tokio::io::split(stream);
             let is_taken = Cell::new(true);
             tokio::select! {
-                ended = listen(&home, &subject, reader, &is_taken) => ended,
-                ended = speak(&home, &subject, writer, &is_taken, told) => ended,
+                ended = read_replies(&home, &subject, reader, &is_taken) => ended,
+                ended = write_changes(&home, &subject, writer, &is_taken, told) => ended,
             }
         }
         Err(error) => Err(error),
@@ -264,7 +265,7 @@ async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Stre
 }
 
 async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>) -> ProcessNews {
-    let found = home.processes.look(&home.node.config.state_dir).await;
+    let found = home.processes.scan(&home.node.config.state_dir).await;
     let deputies = home.deputies.borrow();
     let is_own = |pid: i32| deputies.get(&pid).is_some_and(|deputy| deputy.info.borrow().group == subject.stamp.group);
     let news = subject.news(&found, told, is_own);
@@ -273,7 +274,7 @@ async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>) -> Proce
     news
 }
 
-async fn speak(
+async fn write_changes(
     home: &Rc<Home>,
     subject: &Subject,
     mut writer: WriteHalf<Stream>,
@@ -281,7 +282,7 @@ async fn speak(
     mut told: BTreeSet<i32>,
 ) -> Result<()> {
     let mut changes = changes(home);
-    // Something may have happened since the holder was told first.
+    // Processes may have changed since the first report.
     changes.mark_changed();
     loop {
         // The sender lives as long as this home.
@@ -298,7 +299,7 @@ async fn speak(
     }
 }
 
-async fn listen(home: &Rc<Home>, subject: &Subject, mut reader: ReadHalf<Stream>, is_taken: &Cell<bool>) -> Result<()> {
+async fn read_replies(home: &Rc<Home>, subject: &Subject, mut reader: ReadHalf<Stream>, is_taken: &Cell<bool>) -> Result<()> {
     loop {
         match frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await? {
             ProcessReply::Taken => is_taken.set(true),
@@ -307,10 +308,10 @@ async fn listen(home: &Rc<Home>, subject: &Subject, mut reader: ReadHalf<Stream>
     }
 }
 
-/// Sends a signal in the name of who has sent it away. Its body may be about to become a stub, or the stub be stopped for a moment.
+/// Sends a signal on behalf of a remote process. Retries, because its body may not be a stub yet, or the stub may be stopped briefly.
 async fn deliver(home: &Home, subject: &Subject, SentSignal { sender, pid, signo, value }: SentSignal) {
     let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < SIGNAL_TIMEOUT {
         if let Some(stub) = stub_of(home, subject, sender) {
             let watcher = home.node.watcher.clone();
             match spawn_blocking(move || watcher.send(stub, pid, signo, value)).await {
@@ -323,7 +324,7 @@ async fn deliver(home: &Home, subject: &Subject, SentSignal { sender, pid, signo
     tracing::warn!(sender, pid, signo, "a signal of a guest is lost: nobody here could send it");
 }
 
-/// The stub of a process that the holder has; if that has none, one of its group.
+/// The stub of `sender`, which must be at this holder; if it has none, another stub of the group.
 fn stub_of(home: &Home, subject: &Subject, sender: i32) -> Option<i32> {
     let deputies = home.deputies.borrow();
     let is_there = |pid: &i32| {
@@ -344,25 +345,25 @@ mod tests {
     }
 
     #[test]
-    fn only_what_users_have_started_here_is_read() {
-        let found = Resident::parse(70, &stat('S', 0), STATUS).unwrap();
+    fn only_local_user_processes_are_listed() {
+        let found = ProcessEntry::parse(70, &stat('S', 0), STATUS).unwrap();
         assert_eq!((found.process.comm.as_slice(), found.process.pgid, found.session), (&b"a) b"[..], 71, 72));
         assert_eq!((found.process.uids, found.process.gids), ([1000, 1001, 1002], [5, 6, 7]));
         assert!(found.started > Duration::ZERO);
         let nested = STATUS.replace("NSpid:\t70", "NSpid:\t70\t3");
         for (stat, status) in [(stat('Z', 0), STATUS), (stat('S', KERNEL_THREAD), STATUS), (stat('S', 0), &nested), ("7".into(), "")] {
-            assert_eq!(Resident::parse(70, &stat, status), None);
+            assert_eq!(ProcessEntry::parse(70, &stat, status), None);
         }
         let own = std::process::id().cast_signed();
-        assert!(Found::default().now().unwrap().all.contains_key(&own));
+        assert!(Snapshot::default().now().unwrap().all.contains_key(&own));
     }
 
     #[test]
-    fn who_sleeps_does_not_compute() {
+    fn a_sleeping_process_is_not_cpu_bound() {
         let mut sleeper = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let mut burner = std::process::Command::new("sh").args(["-c", "while :; do :; done"]).spawn().unwrap();
         std::thread::sleep(Duration::from_millis(500));
-        let found = [&sleeper, &burner].map(|child| computes(child.id().cast_signed()));
+        let found = [&sleeper, &burner].map(|child| is_cpu_bound(child.id().cast_signed()));
         for child in [&mut sleeper, &mut burner] {
             child.kill().unwrap();
             child.wait().unwrap();
@@ -370,26 +371,32 @@ mod tests {
         assert_eq!(found, [false, true]);
     }
 
-    fn resident(pid: i32, user: u32, session: i32) -> (i32, Arc<Resident>) {
+    fn entry(pid: i32, user: u32, session: i32) -> (i32, Arc<ProcessEntry>) {
         let process = HomeProcess { pid, uids: [user; 3], ..HomeProcess::default() };
-        (pid, Arc::new(Resident { process, session, started: Duration::from_millis(pid.cast_unsigned().into()) }))
+        (pid, Arc::new(ProcessEntry { process, session, started: Duration::from_millis(pid.cast_unsigned().into()) }))
     }
 
     #[test]
-    fn a_holder_is_told_of_its_user_and_the_parent_and_of_no_more_than_it_shows() {
-        let subject =
-            Subject { stamp: MigrationId { group: 1, epoch: 1 }, holder: NodeId(2), user: 1000, parent: 9, session: 40, computes: false };
-        let few = [resident(9, 0, 9), resident(10, 0, 40), resident(11, 1000, 11), resident(12, 1000, 40), resident(13, 1000, 40)];
-        let found = Found { all: few.into_iter().collect(), ..Found::default() };
+    fn a_holder_gets_the_parent_and_the_users_processes_up_to_the_limit() {
+        let subject = Subject {
+            stamp: MigrationId { group: 1, epoch: 1 },
+            holder: NodeId(2),
+            user: 1000,
+            parent: 9,
+            session: 40,
+            is_cpu_bound: false,
+        };
+        let few = [entry(9, 0, 9), entry(10, 0, 40), entry(11, 1000, 11), entry(12, 1000, 40), entry(13, 1000, 40)];
+        let found = Snapshot { all: few.into_iter().collect(), ..Snapshot::default() };
         let pids = |news: &ProcessNews| news.begun.iter().map(|process| process.pid).collect::<Vec<_>>();
         let first = subject.news(&found, &BTreeSet::new(), |pid| pid == 13);
         assert_eq!((pids(&first), &first.ended), (vec![9, 12, 11], &vec![]));
-        let computing = Subject { computes: true, ..subject };
+        let computing = Subject { is_cpu_bound: true, ..subject };
         assert_eq!(pids(&computing.news(&found, &BTreeSet::new(), |pid| pid == 13)), [9]);
-        let subject = Subject { computes: false, ..computing };
+        let subject = Subject { is_cpu_bound: false, ..computing };
         let later = subject.news(&found, &[9, 12, 77].into(), |pid| pid == 13);
         assert_eq!((pids(&later), later.ended), (vec![11], vec![77]));
-        let many = Found { all: (100..1000).map(|pid| resident(pid, 1000, 1)).collect(), ..Found::default() };
+        let many = Snapshot { all: (100..1000).map(|pid| entry(pid, 1000, 1)).collect(), ..Snapshot::default() };
         assert_eq!(subject.news(&many, &[5].into(), |_| false).begun.len(), MAX_HOME_PROCESSES, "one has ended");
         assert_eq!(subject.news(&many, &[100].into(), |_| false).begun.len(), MAX_HOME_PROCESSES - 1);
     }

@@ -1,10 +1,10 @@
-//! Home's end of the files that stay here while their process is away: [`mosix_files`].
+//! Home's end of the files that stay here while their process is remote: [`mosix_files`].
 //!
-//! The descriptions are those of the stubs, taken while these were still the process. Questions come by a stream of their own from the node that has the
-//! guest, and are answered as they come; a frozen guest has none open, so at a hop nothing is lost or done twice. What waits for readers, locks or the disk
-//! does so beside the others.
+//! The open file descriptions are the stubs' own, duplicated before the first move. Requests arrive from the holder on a separate stream, and are
+//! answered as they arrive. A frozen guest has no outstanding request, so at a hop none is lost or executed twice. Requests that wait for readers,
+//! locks or the disk run concurrently with the others.
 //!
-//! Regular files that nobody shares are cached by the guest's kernel. [`Originals`] knows when somebody else changes them, and is asked for each lock.
+//! The guest's kernel caches regular files whose description is not shared. [`Originals`] detects changes by other processes, and is checked at each lock.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -34,17 +34,17 @@ use super::home_trees::{Connected, HomeTrees};
 use super::lock_turns::{LockedFile, Turns};
 use super::stdio::{any_of, reopen};
 
-/// Questions of one guest that are worked on at a time; more wait in the stream.
+/// Maximum number of concurrent requests of one guest; further ones wait in the stream.
 const MAX_OPEN: usize = 1024;
-/// Who waits for a file is told after this at the latest, and asks again if it still wants to know.
+/// Long-poll timeout: a request that waits for a file is then answered, and the guest repeats it if needed.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
-/// Between a change and its report to a guest that has not asked. Many may come at a time, most of them the guest's own.
-const GATHERING: Duration = Duration::from_millis(1);
-/// A stub may still be in the making when its guest runs already.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Delay between a change and its report to a waiting guest, to batch changes. Most of them are the guest's own.
+const BATCH_DELAY: Duration = Duration::from_millis(1);
+/// How long a lock request waits for a stub, which may not be ready when its guest already runs.
+const STUB_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// From the node that has the guest, or from this daemon's successor, which took it in.
+/// A byte stream from a guest's holder: direct, or passed on by the shim that accepted it.
 pub trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
@@ -52,7 +52,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
 /// All served descriptions of a group.
 pub(crate) struct Served {
     files: RefCell<BTreeMap<u16, Rc<Description>>>,
-    /// Those that are cached.
+    /// Change detection for the cached files.
     originals: RefCell<Option<Shared<Originals>>>,
     watcher: Arc<Watcher>,
     events: mpsc::Sender<Event>,
@@ -63,26 +63,26 @@ pub(crate) struct Served {
 
 struct Description {
     io: Io,
-    /// Where the stubs have it.
+    /// The stubs' descriptors for this description.
     ends: RefCell<Vec<Descriptor>>,
-    /// The guest's kernel may cache it: nobody shares the description.
+    /// The guest's kernel may cache the file, because the description is not shared.
     cached: bool,
-    /// An output: the guest goes on before its writes are done, and may have ended when one fails.
+    /// Writes are asynchronous: the guest continues before they complete, and may have ended when one fails.
     write_behind: bool,
     /// The last write failed.
     is_lost: Cell<bool>,
-    /// For processes that were started away, whose stubs have no files: their own locks, each with a description of its own.
+    /// A separate description for the locks of each remotely started process, whose stub has no files; by pid.
     proxies: RefCell<BTreeMap<i32, Shared<File>>>,
 }
 
 enum Io {
     File(Shared<File>),
-    /// The end of a pipe, opened anew to be in non-blocking mode.
+    /// The end of a pipe, reopened in non-blocking mode.
     Stream(File),
 }
 
 impl Served {
-    /// Takes hold of all of them while the process is still whole.
+    /// Opens all served descriptions, while the descriptors of the process are still available.
     pub(crate) fn open(plan: &Plan, node: &Node, events: mpsc::Sender<Event>, calls: Rc<Calls>) -> Result<Self> {
         let mut files = BTreeMap::new();
         let mut watched = Vec::new();
@@ -99,7 +99,7 @@ impl Served {
                 files.insert(channel.id, Rc::new(description));
             }
         }
-        // Before the guest reads anything.
+        // Watching must start before the guest reads anything.
         let watched: Vec<_> = watched.iter().map(|(id, file)| (*id, file.as_fd())).collect();
         let originals = if watched.is_empty() { None } else { Some(Originals::watch(&watched).context("cannot watch its files")?) };
         let trees = HomeTrees::new(plan, node.config.files.home_trees.clone());
@@ -108,7 +108,7 @@ impl Served {
         Ok(Self { files: RefCell::new(files), originals, watcher: node.watcher.clone(), events, calls, trees, turns })
     }
 
-    /// The plan was made again: descriptors may have come and gone.
+    /// Updates the stubs' descriptors from a new plan: some may have been opened or closed.
     pub(crate) fn update(&self, plan: &Plan) {
         let files = self.files.borrow();
         for channel in &plan.channels {
@@ -118,7 +118,7 @@ impl Served {
         }
     }
 
-    /// Another descriptor of a file.
+    /// Duplicates the descriptor of a served file; `None` for a pipe or a closed file.
     pub(crate) fn copy_of(&self, id: u16) -> Option<OwnedFd> {
         match &self.files.borrow().get(&id)?.io {
             Io::File(file) => file.as_fd().try_clone_to_owned().ok(),
@@ -126,7 +126,8 @@ impl Served {
         }
     }
 
-    /// The regular files, for a guest at home. Those that nobody shares are opened anew: the locks of the guest's description must end as soon as it closes that.
+    /// The regular files, for a guest at home. Unshared ones are reopened, because the locks of the guest's description must be released as soon as
+    /// the guest closes it.
     pub(crate) async fn own_files(&self) -> OwnFiles {
         let regular = |(id, description): (&u16, &Rc<Description>)| match &description.io {
             Io::File(file) => Some((*id, file.clone(), description.cached)),
@@ -137,30 +138,30 @@ impl Served {
             if !cached {
                 return Some((id, file));
             }
-            // The kernel will open it so, too.
+            // The kernel opens it in this mode, too.
             let anew = OpenOptions::new().read(true).write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
             Some((id, Shared::new(anew)))
         };
         tokio::task::spawn_blocking(move || regular.into_iter().filter_map(own).collect()).await.unwrap_or_default()
     }
 
-    /// Lets go of all: who waits at home for the end of a pipe, or for a lock, must not wait for us.
+    /// Closes all files, so that processes at home that wait for end-of-file on a pipe, or for a lock, are not blocked by this shim.
     pub(crate) fn close(&self) {
         self.files.borrow_mut().clear();
         self.originals.borrow_mut().take();
         self.trees.close();
     }
 
-    /// Answers until the other end closes.
+    /// Answers requests until the other end closes the stream.
     pub(crate) async fn serve(self: Rc<Self>, stream: Box<dyn Connection>) {
         let (mut reader, writer) = tokio::io::split(stream);
         let (answers, queue) = mpsc::channel(MAX_OPEN);
-        let writing = tokio::task::spawn_local(speak(writer, queue));
+        let writing = tokio::task::spawn_local(write_answers(writer, queue));
         let open = Arc::new(Semaphore::new(MAX_OPEN));
         let trees = self.trees.connected();
         while let Ok(Ask { id, file, what }) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await {
             let Ok(permit) = open.clone().acquire_owned().await else { break };
-            if keeps_waiting(&what) {
+            if blocks_guest(&what) {
                 self.calls.note(file);
             }
             let (served, answers, trees) = (self.clone(), answers.clone(), trees.clone());
@@ -189,14 +190,14 @@ impl Served {
             What::Lock(lock) => self.turns.lock(&LockedFile::Served(self.clone(), file), lock).await,
             What::LockAndCheck(lock) => {
                 let result = self.turns.lock(&LockedFile::Served(self.clone(), file), lock).await?;
-                // Only now: who had it before has written all.
+                // Check only after locking: by then the previous lock holder has written everything.
                 if result == Done::Nothing { self.versions(Some(file)).await } else { Ok(result) }
             }
             what => self.answer_about(file, what).await,
         }
     }
 
-    /// Of all cached files, with the state of this one.
+    /// The versions of all cached files, with the `stat` of file `of`.
     async fn versions(&self, of: Option<u16>) -> Result<Done, i32> {
         let file = of.and_then(|id| match &self.files.borrow().get(&id)?.io {
             Io::File(file) => Some(file.clone()),
@@ -214,7 +215,7 @@ impl Served {
         tokio::task::spawn_blocking(look).await.map_err(|_| libc::EIO)
     }
 
-    /// The versions when somebody has changed a file since, or after a while.
+    /// Returns the versions once one is newer than `newest`, or after [`LONGEST_WAIT`].
     async fn change_after(&self, newest: u64) -> Result<Done, i32> {
         let until = Instant::now() + LONGEST_WAIT;
         loop {
@@ -232,7 +233,7 @@ impl Served {
                 }
             };
             let _ = tokio::time::timeout_at(until.into(), told).await;
-            tokio::time::sleep(GATHERING).await;
+            tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 
@@ -264,7 +265,7 @@ impl Served {
                 }
                 result
             }
-            (what, Io::File(file)) => beside(file.clone(), what).await,
+            (what, Io::File(file)) => execute_blocking(file.clone(), what).await,
         }
     }
 
@@ -274,7 +275,7 @@ impl Served {
         }
     }
 
-    /// The guest has closed it: so do we, and its stubs.
+    /// The guest has closed this file: closes it here and in the stubs.
     async fn end(&self, file: u16) {
         self.files.borrow_mut().remove(&file);
         let (done, closed) = oneshot::channel();
@@ -283,7 +284,7 @@ impl Served {
         }
     }
 
-    /// Locks of a process are its stub's.
+    /// Sets or tests a record lock of a process. The lock is held by the process's stub.
     async fn lock(&self, description: &Description, file: &Shared<File>, pid: i32, lock: Lock, test: bool) -> Result<Done, i32> {
         let fd = description.ends.borrow().iter().find(|end| end.pid == pid).map(|end| end.fd);
         let Some(fd) = fd else { return lock_by_proxy(description, file, pid, lock, test).await };
@@ -301,12 +302,12 @@ impl Served {
                 }
                 Ok(Ok(Ok(_))) => return Ok(if test { Done::Holder(None) } else { Done::Nothing }),
                 Ok(Ok(Err(error))) => return Err(error.raw_os_error().unwrap_or(libc::ENOLCK)),
-                // It was killed, and its locks have ended with it.
+                // The stub was killed, which has released its locks.
                 Ok(Err(StubError::Unknown { .. })) if has_ended(pid) => return Err(libc::ENOLCK),
-                Ok(Err(StubError::Unknown { .. } | StubError::Stopped { .. } | StubError::Busy)) if started.elapsed() < PATIENCE => {
+                Ok(Err(StubError::Unknown { .. } | StubError::Stopped { .. } | StubError::Busy)) if started.elapsed() < STUB_TIMEOUT => {
                     tokio::time::sleep(PAUSE).await;
                 }
-                // Just then, and the watcher tells nobody else.
+                // The stub was killed during this call, and the watcher reports that only here.
                 Ok(Err(StubError::Gone { .. })) => {
                     let _ = self.events.send(Event::Killed(pid)).await;
                     return Err(libc::ENOLCK);
@@ -317,8 +318,8 @@ impl Served {
     }
 }
 
-/// Whether the guest stands still until this is answered.
-fn keeps_waiting(what: &What) -> bool {
+/// Whether the guest blocks until this request is answered.
+fn blocks_guest(what: &What) -> bool {
     match what {
         What::Await { .. } | What::AwaitChange { .. } => false,
         What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Close(_)),
@@ -326,11 +327,11 @@ fn keeps_waiting(what: &What) -> bool {
     }
 }
 
-async fn beside(file: Shared<File>, what: What) -> Result<Done, i32> {
+async fn execute_blocking(file: Shared<File>, what: What) -> Result<Done, i32> {
     tokio::task::spawn_blocking(move || execute(&file, &what)).await.unwrap_or(Err(libc::EIO))
 }
 
-/// A stub without files cannot have locks: a description that is only this process's stands for it. Others see a lock of nobody's, but see it.
+/// A stub without files cannot hold locks, so a description private to this process holds them. Other processes see these locks, but without an owner pid.
 async fn lock_by_proxy(description: &Description, file: &Shared<File>, pid: i32, lock: Lock, test: bool) -> Result<Done, i32> {
     let known = description.proxies.borrow().get(&pid).cloned();
     let is_end = lock == Lock::none_of(pid);
@@ -349,7 +350,7 @@ async fn lock_by_proxy(description: &Description, file: &Shared<File>, pid: i32,
         description.proxies.borrow_mut().remove(&pid);
     }
     let lock = Lock { owner: Owner::Description, ..lock };
-    beside(proxy, if test { What::TestLock(lock) } else { What::Lock(lock) }).await
+    execute_blocking(proxy, if test { What::TestLock(lock) } else { What::Lock(lock) }).await
 }
 
 fn take(channel: &Channel) -> Result<Io> {
@@ -360,14 +361,14 @@ fn take(channel: &Channel) -> Result<Io> {
 fn open_stream(channel: &Channel, access: i32) -> Result<Io> {
     let (reads, writes) = (access != libc::O_WRONLY, access != libc::O_RDONLY);
     let open = |end: Descriptor| {
-        // An end to write to cannot be opened while nobody reads: so we do, for that moment.
+        // The write end cannot be opened without a reader, so a temporary one is opened.
         let _reader = if reads { None } else { Some(reopen(end, OpenOptions::new().read(true).write(true))?) };
         reopen(end, OpenOptions::new().read(reads).write(writes))
     };
     Ok(Io::Stream(any_of(&channel.fds, open)?))
 }
 
-/// What has come of `events`; none if nothing comes for long.
+/// Waits for the poll `events` and returns those that occurred; 0 after [`LONGEST_WAIT`].
 async fn wait(stream: &File, events: i16) -> i16 {
     let come = async {
         loop {
@@ -378,7 +379,7 @@ async fn wait(stream: &File, events: i16) -> i16 {
             if now != 0 {
                 return now;
             }
-            // Watched anew each time: a named pipe that all have closed may be opened again, but to the event loop it is closed for ever.
+            // Registered anew each time: a FIFO that all processes have closed may be reopened, but the event loop treats it as closed for ever.
             let Ok(stream) = stream.try_clone().and_then(sys::watch) else { return libc::POLLERR };
             let ready = if events & libc::POLLIN != 0 { stream.readable().await } else { stream.writable().await };
             if ready.is_err() {
@@ -389,7 +390,7 @@ async fn wait(stream: &File, events: i16) -> i16 {
     tokio::time::timeout(LONGEST_WAIT, come).await.unwrap_or(0)
 }
 
-async fn speak(mut writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>) {
+async fn write_answers(mut writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>) {
     while let Some(answer) = queue.recv().await {
         if frame::write_frame(&mut writer, &answer).await.is_err() {
             return;

@@ -1,8 +1,8 @@
-//! Compares stubs with their processes. A stub is what is left of the task that has gone, so `renice`, `prlimit`, `taskset`, `ionice` and `chrt` change
-//! it as they would change the process, and `ps` shows what it has.
+//! Keeps the settings of stubs and their remote processes in sync. A stub is the original task, so `renice`, `prlimit`, `taskset`, `ionice` and
+//! `chrt` change it as they would change the process, and `ps` shows its settings.
 //!
-//! One look at all stubs each second, and one after each move. What has changed at home is sent to the holder, and is sent again until that confirms it:
-//! a process that is being copied gets it on its next node. What the process has changed is set on the stub. See [`Mirror`] for who wins.
+//! All stubs are scanned each second and after each move. Changes at home are sent to the holder until it confirms them, so a process that is being
+//! copied gets them on its next node. Changes by the process are applied to the stub. See [`Mirror`] for how conflicts are resolved.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,11 +23,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Home, open_files};
 
-/// Time between two looks at the stubs.
+/// Interval between scans of the stubs.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The same when there is news.
-const LEAST_INTERVAL: Duration = Duration::from_millis(200);
-/// Time until a holder is asked again that has refused or closed a settings stream, as older ones do; each time twice as long.
+/// Minimum interval between scans when one is requested.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+/// Initial delay before reconnecting to a holder that has refused or closed a settings stream, as older versions do. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LAST_PAUSE: Duration = Duration::from_secs(3600);
 
@@ -37,66 +37,66 @@ pub(crate) struct Mirrors {
     /// By stub.
     known: RefCell<BTreeMap<i32, Mirror>>,
     /// By group.
-    holders: RefCell<BTreeMap<u64, Following>>,
+    holders: RefCell<BTreeMap<u64, Subscription>>,
     news: Notify,
 }
 
-/// A group that is away.
-struct Away {
-    /// Its node, and the number of its moves.
+/// A remote group.
+struct RemoteGroup {
+    /// The group's node and move count.
     place: (NodeId, u32),
     is_moving: bool,
     stubs: Vec<i32>,
 }
 
-/// What the holder of a group has reported.
+/// State of the settings stream to a group's holder.
 #[derive(Default)]
 struct Reported {
     now: RefCell<BTreeMap<i32, Vec<Attribute>>>,
-    /// Changes that it has not answered.
+    /// Changes that the holder has not answered yet.
     sent: RefCell<Option<Settings>>,
     /// A stream is open.
-    is_heard: Cell<bool>,
+    is_open: Cell<bool>,
 }
 
-/// A task that keeps a settings stream to the holder of a group.
-struct Following {
+/// A task that keeps a settings stream open to the holder of a group.
+struct Subscription {
     place: (NodeId, u32),
     reported: Rc<Reported>,
     orders: mpsc::UnboundedSender<Settings>,
     task: JoinHandle<()>,
 }
 
-impl Drop for Following {
+impl Drop for Subscription {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 impl Mirrors {
-    /// Processes have left home with these settings, and have stubs now.
+    /// Records the settings with which processes have left home. They have stubs now.
     pub(crate) fn begin(&self, settings: BTreeMap<i32, Vec<Attribute>>) {
         let mut known = self.known.borrow_mut();
         for (pid, settings) in settings {
-            // A process that was away before has a stub already, and that was among them.
+            // The stubs of already remote processes may be among them; these keep their entries.
             known.entry(pid).or_insert_with(|| Mirror::of_body(settings));
         }
         drop(known);
-        self.look();
+        self.request_scan();
     }
 
-    /// There is something to compare.
-    pub(crate) fn look(&self) {
+    /// Requests an early scan.
+    pub(crate) fn request_scan(&self) {
         self.news.notify_one();
     }
 
     /// Compares the stubs of a group, whose settings are in `found`, with what its holder has reported.
-    fn compare(&self, home: &Rc<Home>, group: u64, away: &Away, found: &BTreeMap<i32, Vec<Attribute>>, free: &Cpus) {
+    fn compare(&self, home: &Rc<Home>, group: u64, away: &RemoteGroup, found: &BTreeMap<i32, Vec<Attribute>>, free: &Cpus) {
         let mut holders = self.holders.borrow_mut();
         if holders.get(&group).is_none_or(|holder| holder.place != away.place) {
-            // Not before all of home has recorded the move.
+            // Wait until all of home has recorded the move.
             if !away.is_moving {
-                holders.insert(group, Following::start(home, group, away.place));
+                holders.insert(group, Subscription::start(home, group, away.place));
             }
             return;
         }
@@ -108,7 +108,7 @@ impl Mirrors {
             let Some(process) = reported.get(stub).filter(|process| !mirror.is_alike(home, process)) else { continue };
             let changes = mirror.compare(home, process);
             tracing::debug!(pid = stub, ?changes, "settings have changed");
-            // What a stub cannot have it need not show.
+            // Errors are ignored: a stub need not show a setting that cannot be applied to it.
             changes.for_home.iter().for_each(|attribute| drop(set(*stub, attribute, free)));
             let home = settings(*stub, free).unwrap_or_else(|_| home.clone());
             mirror.note(&home, process, &changes.for_away);
@@ -123,8 +123,8 @@ impl Mirrors {
         }
     }
 
-    /// News from a holder.
-    fn hear(&self, reported: &Reported, SettingsNews { has_taken, now }: SettingsNews) {
+    /// Handles a report from a holder.
+    fn handle_report(&self, reported: &Reported, SettingsNews { has_taken, now }: SettingsNews) {
         if let Some(has_taken) = has_taken {
             let sent = reported.sent.take().unwrap_or_default();
             let mut known = self.known.borrow_mut();
@@ -133,27 +133,27 @@ impl Mirrors {
             }
         }
         reported.now.borrow_mut().extend(now);
-        // A refused change is tried again with the next regular look.
+        // A refused change is retried at the next regular scan.
         if has_taken != Some(false) {
-            self.look();
+            self.request_scan();
         }
     }
 }
 
 impl Reported {
     fn is_free(&self) -> bool {
-        self.is_heard.get() && self.sent.borrow().is_none()
+        self.is_open.get() && self.sent.borrow().is_none()
     }
 
-    /// The stream has ended: the next one begins anew.
+    /// Resets the state after the stream has ended.
     fn forget(&self) {
-        self.is_heard.set(false);
+        self.is_open.set(false);
         self.sent.take();
         self.now.take();
     }
 }
 
-impl Following {
+impl Subscription {
     fn start(home: &Rc<Home>, group: u64, place: (NodeId, u32)) -> Self {
         let reported = Rc::new(Reported::default());
         let (orders, queue) = mpsc::unbounded_channel();
@@ -168,8 +168,8 @@ async fn follow(home: Rc<Home>, group: u64, holder: String, reported: Rc<Reporte
     loop {
         let ended = match home.node.ask(&holder, &Opening::Settings { group }).await {
             Ok(stream) => {
-                reported.is_heard.set(true);
-                converse(&home, (group, &holder), stream, &reported, &mut queue).await
+                reported.is_open.set(true);
+                exchange(&home, (group, &holder), stream, &reported, &mut queue).await
             }
             Err(error) => Err(error),
         };
@@ -181,7 +181,7 @@ async fn follow(home: Rc<Home>, group: u64, holder: String, reported: Rc<Reporte
     }
 }
 
-async fn converse(
+async fn exchange(
     home: &Home,
     (group, holder): (u64, &str),
     stream: Stream,
@@ -190,33 +190,33 @@ async fn converse(
 ) -> Result<()> {
     let (reader, writer) = tokio::io::split(stream);
     let files = async {
-        // Older holders do not report them.
+        // Older holders do not report closed files.
         let Err(error) = open_files::follow(home, group, holder).await;
         tracing::debug!(group, "{holder} does not report closed files: {error:#}");
         std::future::pending().await
     };
-    tokio::select! { ended = listen(home, reader, reported) => ended, ended = speak(writer, queue) => ended, ended = files => ended }
+    tokio::select! { ended = read_reports(home, reader, reported) => ended, ended = write_changes(writer, queue) => ended, ended = files => ended }
 }
 
-async fn listen(home: &Home, mut reader: ReadHalf<Stream>, reported: &Reported) -> Result<()> {
+async fn read_reports(home: &Home, mut reader: ReadHalf<Stream>, reported: &Reported) -> Result<()> {
     loop {
-        home.mirrors.hear(reported, frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await?);
+        home.mirrors.handle_report(reported, frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await?);
     }
 }
 
-async fn speak(mut writer: WriteHalf<Stream>, queue: &mut mpsc::UnboundedReceiver<Settings>) -> Result<()> {
+async fn write_changes(mut writer: WriteHalf<Stream>, queue: &mut mpsc::UnboundedReceiver<Settings>) -> Result<()> {
     while let Some(order) = queue.recv().await {
         frame::write_frame(&mut writer, &order).await?;
     }
     Ok(())
 }
 
-/// Looks at all stubs from time to time.
+/// Periodically syncs the settings of all stubs with their processes. Never returns.
 pub async fn watch(home: Rc<Home>) {
     let free = free_cpus();
     loop {
         let last = Instant::now();
-        tokio::select! { () = sleep(INTERVAL) => {}, () = home.mirrors.news.notified() => sleep_until(last + LEAST_INTERVAL).await }
+        tokio::select! { () = sleep(INTERVAL) => {}, () = home.mirrors.news.notified() => sleep_until(last + MIN_INTERVAL).await }
         home.mirrors.known.borrow_mut().retain(|pid, _| home.deputies.borrow().contains_key(pid));
         let groups = groups_away(&home);
         home.mirrors.holders.borrow_mut().retain(|group, _| groups.contains_key(group));
@@ -225,20 +225,20 @@ pub async fn watch(home: Rc<Home>) {
         }
         let stubs: Vec<i32> = groups.values().flat_map(|away| away.stubs.iter().copied()).collect();
         let of_stubs = free.clone();
-        let looking = spawn_blocking(move || stubs.into_iter().filter_map(|pid| Some((pid, settings(pid, &of_stubs).ok()?))).collect());
-        let Ok(found) = looking.await else { continue };
+        let scanning = spawn_blocking(move || stubs.into_iter().filter_map(|pid| Some((pid, settings(pid, &of_stubs).ok()?))).collect());
+        let Ok(found) = scanning.await else { continue };
         for (group, away) in &groups {
             home.mirrors.compare(&home, *group, away, &found, &free);
         }
     }
 }
 
-fn groups_away(home: &Home) -> BTreeMap<u64, Away> {
+fn groups_away(home: &Home) -> BTreeMap<u64, RemoteGroup> {
     let mut groups = BTreeMap::new();
     for (pid, deputy) in home.deputies.borrow().iter() {
         let info = deputy.info.borrow();
         if info.is_stub {
-            let away = || Away { place: (info.node, info.moves), is_moving: info.moving, stubs: Vec::new() };
+            let away = || RemoteGroup { place: (info.node, info.moves), is_moving: info.moving, stubs: Vec::new() };
             groups.entry(info.group).or_insert_with(away).stubs.push(*pid);
         }
     }

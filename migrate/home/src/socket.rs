@@ -23,7 +23,7 @@ use nix::sys::socket::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::unix_datagrams::Letters;
+use super::unix_datagrams::UnixDatagrams;
 
 /// User and group `nobody`, for an unknown owner.
 const NOBODY: u32 = 65534;
@@ -34,17 +34,17 @@ pub(crate) struct Socket {
     kind: Kind,
     /// Credentials that the other end sees for the sender, if it asks.
     owner: UnixCredentials,
-    way: Way,
+    destination: Destination,
 }
 
-/// Destination of what is written.
-enum Way {
+/// Destination of written data.
+enum Destination {
     /// The connected peer.
     Connection,
     /// Whichever socket is bound to this path.
     Place(UnixAddr),
     /// Any socket, addressed by name in each datagram.
-    Letters(Letters),
+    UnixDatagrams(UnixDatagrams),
 }
 
 fn known(id: u32) -> u32 {
@@ -57,11 +57,11 @@ impl Socket {
         Self::new(take_socket(end)?, socket_type, owner)
     }
 
-    /// The same for a datagram socket that addresses others by name.
-    pub(super) fn take_letters(end: Descriptor, owner: (i32, u32, u32)) -> Result<Self> {
+    /// Like [`Self::take`], for a datagram socket that addresses others by name.
+    pub(super) fn take_datagrams(end: Descriptor, owner: (i32, u32, u32)) -> Result<Self> {
         let socket = take_socket(end)?;
-        let letters = Letters::new(&socket, owner)?;
-        Ok(Self { way: Way::Letters(letters), ..Self::new(socket, libc::SOCK_DGRAM, owner)? })
+        let datagrams = UnixDatagrams::new(&socket, owner)?;
+        Ok(Self { destination: Destination::UnixDatagrams(datagrams), ..Self::new(socket, libc::SOCK_DGRAM, owner)? })
     }
 
     /// Creates a socket that sends to whichever socket is bound to this path. The path must be accessible to all users; otherwise the guest
@@ -73,14 +73,14 @@ impl Socket {
         let address = UnixAddr::new(place)?;
         let ours = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
         connect(ours.as_raw_fd(), &address)?;
-        Ok(Self { way: Way::Place(address), ..Self::new(ours, libc::SOCK_DGRAM, owner)? })
+        Ok(Self { destination: Destination::Place(address), ..Self::new(ours, libc::SOCK_DGRAM, owner)? })
     }
 
     fn new(socket: OwnedFd, socket_type: i32, owner: (i32, u32, u32)) -> Result<Self> {
         let peer = getsockopt(&socket, sockopt::PeerCredentials).context("cannot ask whose the other end of a socket is")?;
         let kind = Kind { socket_type, peer: (known(peer.uid()), known(peer.gid())) };
         let owner = UnixCredentials::from(libc::ucred { pid: owner.0, uid: owner.1, gid: owner.2 });
-        Ok(Self { file: sys::watch(File::from(socket))?, kind, owner, way: Way::Connection })
+        Ok(Self { file: sys::watch(File::from(socket))?, kind, owner, destination: Destination::Connection })
     }
 
     pub(super) fn kind(&self) -> Kind {
@@ -103,7 +103,7 @@ impl Socket {
 
     /// Whether it exchanges datagrams with any socket, by name.
     pub(super) fn is_for_datagrams(&self) -> bool {
-        matches!(self.way, Way::Letters(_))
+        matches!(self.destination, Destination::UnixDatagrams(_))
     }
 
     /// Waits until there may be input.
@@ -113,9 +113,9 @@ impl Socket {
 
     pub(super) fn receive(&self, most: usize) -> Received {
         let socket = self.file.get_ref().as_fd();
-        let received = match &self.way {
-            Way::Letters(letters) => letters.receive(self.kind, socket),
-            Way::Connection | Way::Place(_) => self.kind.receive(socket, most),
+        let received = match &self.destination {
+            Destination::UnixDatagrams(datagrams) => datagrams.receive(self.kind, socket),
+            Destination::Connection | Destination::Place(_) => self.kind.receive(socket, most),
         };
         if received == Received::Nothing {
             // Clears tokio's readiness.
@@ -126,20 +126,20 @@ impl Socket {
 
     /// Writes as much as the connected peer accepts at once.
     pub(super) fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
-        match self.way {
-            Way::Connection => send(self.as_fd(), bytes, Some(&self.owner)),
-            Way::Place(_) | Way::Letters(_) => Ok(0),
+        match self.destination {
+            Destination::Connection => send(self.as_fd(), bytes, Some(&self.owner)),
+            Destination::Place(_) | Destination::UnixDatagrams(_) => Ok(0),
         }
     }
 
     /// Writes all of `bytes`; as one packet if the socket preserves message boundaries.
     pub(super) async fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        if let Way::Letters(letters) = &self.way {
-            letters.post(self.file.get_ref(), bytes, &self.owner).await;
+        if let Destination::UnixDatagrams(datagrams) = &self.destination {
+            datagrams.post(self.file.get_ref(), bytes, &self.owner).await;
             return Ok(());
         }
         let result = self.write_all(bytes).await;
-        let (Way::Place(place), true) = (&self.way, result.is_err()) else { return result };
+        let (Destination::Place(place), true) = (&self.destination, result.is_err()) else { return result };
         // A restarted service has a new socket at this path. If there is none, the datagram is lost, as for a sender at home.
         if connect(self.file.get_ref().as_raw_fd(), place).is_ok() {
             let _ = self.write_all(bytes).await;
@@ -162,7 +162,7 @@ impl Socket {
         shows(self.file.get_ref(), PollFlags::POLLHUP)
     }
 
-    /// The process no longer writes to it.
+    /// Shuts the socket down for writing, as the process has done.
     pub(super) fn end_output(&self) {
         let _ = shutdown(self.file.get_ref().as_raw_fd(), Shutdown::Write);
     }
@@ -197,7 +197,7 @@ fn shows(socket: &File, what: PollFlags) -> bool {
     fds[0].revents().is_some_and(|events| events.contains(what))
 }
 
-/// The real socket behind a name to which others connect.
+/// The real listening socket at home.
 pub(crate) struct Listener {
     file: File,
     socket_type: i32,

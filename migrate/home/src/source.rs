@@ -32,8 +32,8 @@ use mosix_wire::tls::Tls;
 use rustix::fs::{FlockOperation, flock};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::deputy::{Event, Lend, StubLoan};
-use super::network::{Doors, silence};
+use super::deputy::{Event, HandoffRequest, StubHandoff};
+use super::network::{PacketGate, silence};
 use super::{Home, stubs};
 
 /// The body of a group that has not left yet.
@@ -51,17 +51,17 @@ pub(crate) struct Body {
     membership: Membership,
     others: Arc<Mutex<BTreeMap<i32, Membership>>>,
     /// Occupants of the cgroups that must not become empty while the processes are in the freezer.
-    kept: Arc<Mutex<BTreeMap<PathBuf, Occupant>>>,
+    occupants: Arc<Mutex<BTreeMap<PathBuf, Occupant>>>,
     /// The group as last checked; after sending, as it was frozen.
     found: Arc<Mutex<Plan>>,
-    /// Deputies of the remote processes in its tree, and the stubs that they have lent.
-    lenders: Vec<mpsc::Sender<Event>>,
-    loans: Arc<Mutex<Vec<StubLoan>>>,
+    /// Deputies of the remote processes in its tree, and the stubs that they have handed off.
+    stub_owners: Vec<mpsc::Sender<Event>>,
+    handoffs: Arc<Mutex<Vec<StubHandoff>>>,
     /// Signal state from the images.
     signals: Arc<Mutex<BTreeMap<i32, Signals>>>,
     attributes: Arc<Group>,
     /// Set if the group has sockets.
-    doors: Option<Doors>,
+    gate: Option<PacketGate>,
     criu: Criu,
     tls: Tls,
     deadline: Duration,
@@ -77,8 +77,8 @@ impl Body {
         Self {
             plan: plan.clone(),
             stubs: Arc::new(Mutex::new(stubs(home))),
-            lenders: lenders(home, plan.root.pid),
-            loans: Arc::default(),
+            stub_owners: stub_owners(home, plan.root.pid),
+            handoffs: Arc::default(),
             pid: plan.root.pid,
             shell_job: plan.root.sid != plan.root.pid,
             external: {
@@ -88,11 +88,11 @@ impl Body {
             freezer_dir,
             membership: Membership::of(plan.root.pid).touched_by(touched.iter(), &Mounts::read()),
             others: Arc::default(),
-            kept: Arc::default(),
+            occupants: Arc::default(),
             signals: Arc::default(),
             found: Arc::new(Mutex::new(plan.clone())),
             attributes: attributes::of_home(),
-            doors: None,
+            gate: None,
             dump_cgroups,
             criu: node.criu.clone(),
             tls: node.tls.clone(),
@@ -101,12 +101,12 @@ impl Body {
         }
     }
 
-    /// The same, with control over the packets for its sockets.
-    pub(crate) fn with(self, doors: Option<Doors>) -> Self {
-        Self { doors, ..self }
+    /// Adds the gate that controls the packets for the group's sockets.
+    pub(crate) fn with(self, gate: Option<PacketGate>) -> Self {
+        Self { gate, ..self }
     }
 
-    /// Copies its memory, freezes it, dumps it into `dir` and sends it, unless `give_up` is notified. On an error the process runs.
+    /// Copies the body's memory, freezes it, dumps it into `dir` and sends it, unless `give_up` is notified. On an error the process keeps running.
     pub(crate) async fn send(
         self,
         target: String,
@@ -123,7 +123,7 @@ impl Body {
         let parcel = Parcel { link, dir: dir.clone(), pid: self.pid, pages, attributes: self.attributes.clone() };
         let body = self.clone();
         let sending = mosix_transfer::in_thread(move || {
-            let mut dumper = Native { body: &body, dir: &parcel.dir.clone() };
+            let mut dumper = SourceDumper { body: &body, dir: &parcel.dir.clone() };
             send(parcel, &mut dumper, &StillAsPlanned { body: &body, seen: Mutex::default() }, &mut |sent| announce(sent))
         });
         tokio::pin!(sending);
@@ -174,12 +174,12 @@ impl Body {
         lock(&self.found).clone()
     }
 
-    /// The settings with which its processes have left.
+    /// The settings that the processes had when they left home.
     pub(crate) fn settings(&self) -> BTreeMap<i32, Vec<Attribute>> {
         self.attributes.left()
     }
 
-    /// Whether its copy is stopped by job control.
+    /// Whether the root process was dumped in a job-control stop.
     pub(crate) fn was_stopped(&self) -> bool {
         lock(&self.signals).get(&self.pid).is_some_and(|signals| signals.is_stopped)
     }
@@ -187,13 +187,13 @@ impl Body {
     /// Moves the whole tree into the freezer. Processes forked meanwhile start in it, unless their parent is not in it yet.
     fn enter(&self, freezer: &Freezer) -> Result<()> {
         /// Limit of rounds: a tree that forks faster than this is not caught.
-        const MOST_ROUNDS: usize = 16;
+        const MAX_ROUNDS: usize = 16;
         let root = self.freezer_dir.parent().context("the freezer has no place")?;
-        // Another shim may be about to move a part of the tree. Whoever comes second gives up.
+        // Another shim may be about to move a part of the tree. The second one to take this lock gives up.
         let turn = std::fs::File::open(root)?;
         flock(&turn, FlockOperation::LockExclusive)?;
         let touched: Vec<PathBuf> = self.dump_cgroups.iter().cloned().chain([self.freezer_dir.clone()]).collect();
-        for _ in 0..MOST_ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let inside = freezer.members();
             let new: Vec<i32> = descendants(self.pid)?.into_iter().filter(|pid| !inside.contains(pid) && !has_ended(*pid)).collect();
             if new.is_empty() {
@@ -205,7 +205,7 @@ impl Body {
                     bail!("process {pid} of its tree is being moved by itself: try again in a moment");
                 }
                 let membership = membership.touched_by(touched.iter(), &Mounts::read());
-                self.keep(&membership)?;
+                self.occupy(&membership)?;
                 lock(&self.others).insert(pid, membership);
                 freezer.enter(pid).or_else(|error| if pid != self.pid && has_ended(pid) { Ok(()) } else { Err(error) })?;
             }
@@ -214,13 +214,13 @@ impl Body {
     }
 
     /// Keeps cgroups from becoming empty when their processes leave them for the freezer.
-    fn keep(&self, membership: &Membership) -> Result<()> {
-        let mut kept = lock(&self.kept);
+    fn occupy(&self, membership: &Membership) -> Result<()> {
+        let mut occupants = lock(&self.occupants);
         for dir in membership.watched() {
-            if !kept.contains_key(dir) {
+            if !occupants.contains_key(dir) {
                 let occupant =
                     Occupant::of(dir).with_context(|| format!("its control group {} would be empty meanwhile", dir.display()))?;
-                kept.insert(dir.clone(), occupant);
+                occupants.insert(dir.clone(), occupant);
             }
         }
         Ok(())
@@ -228,14 +228,14 @@ impl Body {
 
     /// Borrows the stubs in this tree from their deputies: they are detached and move along.
     fn borrow_stubs(&self) -> Result<()> {
-        for lender in &self.lenders {
+        for owner in &self.stub_owners {
             let (reply, answer) = oneshot::channel();
-            let _ = lender.blocking_send(Event::Lend(Lend { below: self.pid, since: Instant::now(), reply }));
+            let _ = owner.blocking_send(Event::StubHandoff(HandoffRequest { below: self.pid, since: Instant::now(), reply }));
             // Without an answer the deputy has ended, and its stubs with it.
-            if let Ok(loan) = answer.blocking_recv() {
-                let loan = loan.map_err(anyhow::Error::msg)?;
-                lock(&self.stubs).extend(&loan.pids);
-                lock(&self.loans).push(loan);
+            if let Ok(handoff) = answer.blocking_recv() {
+                let handoff = handoff.map_err(anyhow::Error::msg)?;
+                lock(&self.stubs).extend(&handoff.pids);
+                lock(&self.handoffs).push(handoff);
             }
         }
         Ok(())
@@ -243,8 +243,8 @@ impl Body {
 
     /// The borrowed stubs, each with the queue for its events.
     pub(crate) fn borrowed(&self) -> Vec<(i32, Arc<SignalQueue>)> {
-        let loans = lock(&self.loans);
-        loans.iter().flat_map(|loan| loan.pids.iter().map(|pid| (*pid, loan.signal_queue.clone()))).collect()
+        let handoffs = lock(&self.handoffs);
+        handoffs.iter().flat_map(|handoff| handoff.pids.iter().map(|pid| (*pid, handoff.signal_queue.clone()))).collect()
     }
 
     fn membership_of(&self, pid: i32) -> Membership {
@@ -267,17 +267,17 @@ impl Body {
 
     fn put_back(&self) {
         /// Each round only has to move processes forked during the previous one.
-        const MOST_ROUNDS: usize = 8;
-        for _ in 0..MOST_ROUNDS {
+        const MAX_ROUNDS: usize = 8;
+        for _ in 0..MAX_ROUNDS {
             let pids = self.held_pids();
             if pids.is_empty() {
                 break;
             }
             pids.into_iter().for_each(|pid| self.membership_of(pid).restore(pid));
         }
-        lock(&self.kept).clear();
+        lock(&self.occupants).clear();
         self.remove_freezer();
-        lock(&self.loans).clear();
+        lock(&self.handoffs).clear();
     }
 
     /// Removes the freezer, if it still exists, once it is empty: killed processes take a while to exit.
@@ -301,16 +301,16 @@ impl Body {
         let (held, borrowed) = (self.held_pids(), self.borrowed());
         held.iter().copied().for_each(silence);
         let body = |pid: i32| {
-            let lender = borrowed.iter().find(|(stub, _)| *stub == pid).map(|(_, signal_queue)| signal_queue);
+            let owner = borrowed.iter().find(|(stub, _)| *stub == pid).map(|(_, signal_queue)| signal_queue);
             let mut signals = lock(&self.signals).get(&pid).cloned().unwrap_or_default();
             // The copy of a stub forwards signals from processes, but not those from terminal keys.
-            signals.pending.retain(|pending| lender.is_none() || pending.code != libc::SI_KERNEL);
-            member(pid, &signals, lender.unwrap_or(signal_queue).clone())
+            signals.pending.retain(|pending| owner.is_none() || pending.code != libc::SI_KERNEL);
+            member(pid, &signals, owner.unwrap_or(signal_queue).clone())
         };
         let stubs = watcher.stubs()?;
         watcher.adopt_group(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer_dir)?;
-        for loan in std::mem::take(&mut *lock(&self.loans)) {
-            let _ = loan.back.send(events.clone());
+        for handoff in std::mem::take(&mut *lock(&self.handoffs)) {
+            let _ = handoff.back.send(events.clone());
         }
         self.put_back();
         Ok(self.found().members().map(|member| member.pid).filter(|pid| !held.contains(pid)).collect())
@@ -322,7 +322,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Deputies of the remote processes below `root`.
-fn lenders(home: &Home, root: i32) -> Vec<mpsc::Sender<Event>> {
+fn stub_owners(home: &Home, root: i32) -> Vec<mpsc::Sender<Event>> {
     let tree = descendants(root).unwrap_or_default();
     let deputies = home.deputies.borrow();
     let away = tree.iter().filter_map(|pid| deputies.get(pid)).filter(|deputy| deputy.info.borrow().is_stub);
@@ -376,7 +376,7 @@ impl StillAsPlanned<'_> {
 
 impl Check for StillAsPlanned<'_> {
     fn beforehand(&self) -> Result<()> {
-        if self.body.doors.is_some() { self.judge(fingerprints(self.body.pid).unwrap_or_default()) } else { Ok(()) }
+        if self.body.gate.is_some() { self.judge(fingerprints(self.body.pid).unwrap_or_default()) } else { Ok(()) }
     }
 
     fn before(&self) -> Result<()> {
@@ -412,22 +412,22 @@ fn placed(plan: &Plan) -> Vec<Placed> {
     served.flat_map(placed).collect()
 }
 
-/// CRIU as run by this shim.
-struct Native<'a> {
+/// Dumps a body at home by running CRIU from this shim.
+struct SourceDumper<'a> {
     body: &'a Body,
     dir: &'a Path,
 }
 
-impl Dumper for Native<'_> {
-    fn dump(&mut self, options: &DumpOptions<'_>, beside: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
+impl Dumper for SourceDumper<'_> {
+    fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
         let body = self.body;
-        body.borrow_stubs().inspect_err(|_| lock(&body.loans).clear())?;
+        body.borrow_stubs().inspect_err(|_| lock(&body.handoffs).clear())?;
         let freezer = Freezer::create(&body.freezer_dir)?;
         if let Err(error) = body.enter(&freezer) {
             body.put_back();
             return Err(error);
         }
-        let mut external: BTreeSet<String> = lock(&body.loans).iter().flat_map(|loan| loan.external.clone()).collect();
+        let mut external: BTreeSet<String> = lock(&body.handoffs).iter().flat_map(|handoff| handoff.external.clone()).collect();
         external.extend(body.external.iter().cloned());
         let external: Vec<String> = external.into_iter().collect();
         let request = DumpRequest { pid: body.pid, images_dir: self.dir, external: &external, shell_job: body.shell_job };
@@ -435,12 +435,12 @@ impl Dumper for Native<'_> {
         let mut at = |moment| {
             let stage = match moment {
                 Moment::Before => {
-                    beside(DumpStage::Ready)?;
-                    body.doors.iter().try_for_each(|doors| doors.close(&freezer.members())).map_err(text)?;
+                    on_stage(DumpStage::Ready)?;
+                    body.gate.iter().try_for_each(|gate| gate.close(&freezer.members())).map_err(text)?;
                     DumpStage::Quiet
                 }
                 Moment::Stopped => {
-                    body.doors.iter().try_for_each(|doors| doors.shut(&freezer.members())).map_err(text)?;
+                    body.gate.iter().try_for_each(|gate| gate.shut(&freezer.members())).map_err(text)?;
                     DumpStage::Stopped
                 }
                 Moment::Held { since } => {
@@ -461,10 +461,10 @@ impl Dumper for Native<'_> {
                     DumpStage::Held { since, carried }
                 }
             };
-            beside(stage)
+            on_stage(stage)
         };
         // Only files that stay at home are locked, and the locks stay as well: CRIU must accept them, but does not migrate them.
-        let file_locks = body.plan.channels.iter().any(|channel| channel.kind.is_served()) || !lock(&body.loans).is_empty();
+        let file_locks = body.plan.channels.iter().any(|channel| channel.kind.is_served()) || !lock(&body.handoffs).is_empty();
         let options = DumpOptions { file_locks, ..*options };
         match dump_and_hold(&body.criu, &request, &options, &freezer, &body.dump_cgroups, body.deadline, &mut at) {
             Ok(_) => Ok(()),

@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 
 use super::data_path::{DataPath, Direct};
 use super::deputy::Event;
-use super::flow_control::Windows;
+use super::flow_control::FlowControl;
 use super::output::{Outlet, Output, Outputs, groups, is_foreground, write_out};
 use super::socket::{Listener, Socket};
 use super::unix_datagrams::others;
@@ -54,7 +54,7 @@ pub(crate) struct Stdio {
     kinds: BTreeMap<u16, mosix_guest::Socket>,
     listeners: BTreeMap<u16, Rc<Listener>>,
     places: BTreeMap<u16, PathBuf>,
-    pub(super) windows: Rc<Windows>,
+    pub(super) flow_control: Rc<FlowControl>,
     terminal: Option<Rc<AsyncFd<File>>>,
     /// Last terminal settings known to both home and guest.
     modes: Rc<Cell<Option<Modes>>>,
@@ -78,6 +78,7 @@ enum Written {
 
 /// Result of reading an input.
 pub enum Input {
+    /// Data for the guest.
     Bytes(Vec<u8>),
     /// End-of-file.
     End,
@@ -103,7 +104,7 @@ impl Stdio {
             kinds: BTreeMap::new(),
             listeners: BTreeMap::new(),
             places: BTreeMap::new(),
-            windows: Rc::default(),
+            flow_control: Rc::default(),
             terminal: None,
             modes: Rc::default(),
             window: None,
@@ -160,7 +161,7 @@ impl Stdio {
             ChannelKind::Socket(socket_type) => {
                 self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take(end, socket_type, owner))?);
             }
-            ChannelKind::Datagrams => self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take_letters(end, owner))?),
+            ChannelKind::Datagrams => self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take_datagrams(end, owner))?),
             ChannelKind::Listener(socket_type) => {
                 let listener = any_of(&channel.fds, |end| Listener::take(end, socket_type, owner))?;
                 self.listeners.insert(channel.id, Rc::new(listener));
@@ -183,12 +184,12 @@ impl Stdio {
         self.writers.push(tokio::task::spawn_local(write_out(id, outlet, self.events.clone())));
     }
 
-    /// What the link to `holder` needs to carry data past the deputy.
+    /// Returns the handles with which data to and from `holder` bypasses the deputy.
     pub(super) fn data_path(&self, holder: Sender<ToHolder>) -> Direct {
-        Direct { holder, outputs: self.outputs.clone(), windows: self.windows.clone() }
+        Direct { holder, outputs: self.outputs.clone(), flow_control: self.flow_control.clone() }
     }
 
-    /// Starts to carry input, or to report it ([`Event::InputReady`]), and to report clients ([`Event::Caller`]).
+    /// Starts to forward or report input ([`Event::InputReady`]), and to report clients ([`Event::ClientWaiting`]).
     pub(crate) fn watch_inputs(&mut self) {
         let ids: Vec<u16> = self.inputs.keys().chain(self.sockets.keys()).copied().collect();
         ids.into_iter().for_each(|id| self.watch_input(id));
@@ -196,13 +197,13 @@ impl Stdio {
         ids.into_iter().for_each(|id| self.watch_listener(id));
     }
 
-    /// Reports the next client once ([`Event::Caller`]).
+    /// Reports the next client once ([`Event::ClientWaiting`]).
     pub(crate) fn watch_listener(&mut self, id: u16) {
         let Some(listener) = self.listeners.get(&id).filter(|listener| listener.listens()).cloned() else { return };
         let events = self.events.clone();
         self.add_watcher(id, async move {
             if listener.readable().await.is_ok() {
-                let _ = events.send(Event::Caller(id)).await;
+                let _ = events.send(Event::ClientWaiting(id)).await;
             }
         });
     }
@@ -231,7 +232,7 @@ impl Stdio {
         }
     }
 
-    /// The same for the terminal.
+    /// Duplicates the descriptor of the terminal.
     pub(super) fn copy_of_terminal(&self) -> Option<OwnedFd> {
         self.terminal.as_ref()?.get_ref().as_fd().try_clone_to_owned().ok()
     }
@@ -268,10 +269,10 @@ impl Stdio {
         self.sockets.get(&id).is_some_and(|socket| socket.is_for_datagrams())
     }
 
-    /// Carries the input of this channel while the holder's receive window is open; reports it when the deputy has to handle it.
+    /// Forwards the input of this channel while the holder's receive window is open; reports it when the deputy has to handle it.
     pub(crate) fn watch_input(&mut self, id: u16) {
         let is_watched = self.watchers.get(&id).is_some_and(|watcher| !watcher.is_finished());
-        if is_watched || id != TERMINAL && self.windows.room(id) == 0 {
+        if is_watched || id != TERMINAL && self.flow_control.room(id) == 0 {
             return;
         }
         let (events, pid) = (self.events.clone(), self.pid);
@@ -295,7 +296,7 @@ impl Stdio {
         };
         let shortcut = self.shortcut.clone();
         self.add_watcher(id, async move {
-            if let Some(event) = carry_input(id, &source, &shortcut).await {
+            if let Some(event) = forward_input(id, &source, &shortcut).await {
                 let _ = events.send(event).await;
             }
         });
@@ -355,9 +356,9 @@ impl Stdio {
     pub(super) fn has_sent(&mut self, id: u16, length: usize) {
         // The guest requests datagrams one by one.
         if self.is_for_datagrams(id) {
-            self.windows.take_room(id);
+            self.flow_control.take_room(id);
         } else {
-            self.windows.fill(id, length)
+            self.flow_control.fill(id, length)
         }
     }
 
@@ -405,7 +406,7 @@ impl Stdio {
         if let Some(left) = self.unwritten.get_mut(&id) {
             *left = left.saturating_sub(bytes);
         }
-        self.windows.written(id, bytes)
+        self.flow_control.written(id, bytes)
     }
 
     /// Whether all output of this channel has been written.
@@ -446,7 +447,7 @@ impl Stdio {
         self.unwritten.iter().all(|(id, left)| *left == 0 || !is_other(id))
     }
 
-    /// Whether a reader at home is too far behind for a move: for an automatic one earlier than for one by hand.
+    /// Whether a reader at home is too far behind for a move. The limit is lower for automatic moves than for manual ones.
     pub(crate) fn is_behind(&self, manual: bool) -> bool {
         self.outputs.any(|backlog| if manual { backlog.is_full() } else { backlog.is_long() })
     }
@@ -470,7 +471,7 @@ impl Stdio {
         self.inputs.remove(&id);
         self.sockets.remove(&id);
         self.listeners.remove(&id);
-        self.windows.close(id);
+        self.flow_control.close(id);
         if let Some(watcher) = self.watchers.remove(&id) {
             watcher.abort();
         }
@@ -525,7 +526,7 @@ impl Stdio {
 
 impl Drop for Stdio {
     fn drop(&mut self) {
-        // These and the tasks hold the files open, and readers at home get end-of-file only after the last close.
+        // The outputs and the tasks hold the files open, and readers at home get end-of-file only after the last close.
         self.outputs.clear();
         self.writers.iter().chain(self.watchers.values()).for_each(JoinHandle::abort);
     }
@@ -538,7 +539,7 @@ enum Source {
 }
 
 /// Sends input to the guest's holder until the window is closed, or until there is something for the deputy, which is returned.
-async fn carry_input(id: u16, source: &Source, shortcut: &DataPath) -> Option<Event> {
+async fn forward_input(id: u16, source: &Source, shortcut: &DataPath) -> Option<Event> {
     loop {
         match source {
             Source::Pipe(file) => drop(file.readable().await.ok()?),
@@ -547,7 +548,7 @@ async fn carry_input(id: u16, source: &Source, shortcut: &DataPath) -> Option<Ev
         // The guest requests datagrams one by one.
         let is_for_datagrams = matches!(source, Source::Socket(socket) if socket.is_for_datagrams());
         let Some(direct) = shortcut.get().filter(|_| !is_for_datagrams) else { return Some(Event::InputReady(id)) };
-        let room = direct.windows.room(id);
+        let room = direct.flow_control.room(id);
         if room == 0 {
             return None;
         }
@@ -557,7 +558,7 @@ async fn carry_input(id: u16, source: &Source, shortcut: &DataPath) -> Option<Ev
         };
         match input {
             Input::Bytes(bytes) => {
-                // Less than there was room for: the pipe is empty, and another read would only confirm that.
+                // A short read means that the pipe is empty; another read would only confirm that.
                 if let Source::Pipe(file) = source
                     && bytes.len() < CHUNK_BYTES
                 {
@@ -599,7 +600,7 @@ fn input_of(file: &AsyncFd<File>, read: std::io::Result<Vec<u8>>) -> Input {
     }
 }
 
-/// Has tokio wait for the next event of the kernel. Events that come after the last read are not lost, since this thread also takes them.
+/// Makes tokio wait for the next readiness event. Events after the last read are not lost, because this thread also polls for them.
 fn clear_readiness(file: &AsyncFd<File>) {
     let _ = file.try_io(tokio::io::Interest::READABLE, |_| Err::<(), _>(ErrorKind::WouldBlock.into()));
 }

@@ -1,5 +1,5 @@
-//! Unix datagram sockets that address others by name, at home: the real socket, which others can find, receives and sends for the guest's
-//! socket.
+//! Home's end of Unix datagram sockets that address others by name. The real socket stays reachable at home, and sends and receives on behalf of the
+//! guest's socket.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -22,16 +22,16 @@ use rustix::thread::set_thread_groups;
 
 /// How long a datagram waits for a receiver with a full queue if the process's socket is non-blocking. For a blocking socket it waits for
 /// ever, as the process would.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum number of other sockets at home whose names a guest gets when it arrives at a node.
-const MOST_OTHERS: usize = 100;
+const MAX_NAMES: usize = 100;
 
-/// State besides the socket itself.
-pub(super) struct Letters {
+/// State of such a socket, apart from its descriptor.
+pub(super) struct UnixDatagrams {
     /// Sends for the guest's unbound sockets.
-    nameless: OwnedFd,
+    unbound: OwnedFd,
     waits: bool,
     /// Working directory of the process, to which paths may be relative.
     folder: PathBuf,
@@ -40,11 +40,11 @@ pub(super) struct Letters {
     groups: Vec<Gid>,
 }
 
-impl Letters {
+impl UnixDatagrams {
     pub(super) fn new(socket_of_process: &OwnedFd, (pid, user, group): (i32, u32, u32)) -> Result<Self> {
         let flags = OFlag::from_bits_retain(fcntl(socket_of_process, FcntlArg::F_GETFL)?);
         Ok(Self {
-            nameless: socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?,
+            unbound: socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?,
             waits: !flags.contains(OFlag::O_NONBLOCK),
             folder: PathBuf::from(format!("/proc/{pid}/cwd")),
             user: (user, group),
@@ -77,7 +77,7 @@ impl Letters {
         let (started, mut pause) = (Instant::now(), Duration::from_millis(1));
         // The kernel does not notify when the receiver has room again.
         while let Err(error) = self.send(socket.as_fd(), &letter, sender) {
-            if error.kind() != ErrorKind::WouldBlock || !self.waits && started.elapsed() > PATIENCE {
+            if error.kind() != ErrorKind::WouldBlock || !self.waits && started.elapsed() > SEND_TIMEOUT {
                 let to = String::from_utf8_lossy(&letter.name).replace('\0', "@");
                 return tracing::debug!("a datagram to {to} was lost: {error}");
             }
@@ -87,14 +87,14 @@ impl Letters {
     }
 
     fn send(&self, socket: BorrowedFd<'_>, letter: &Letter, sender: &UnixCredentials) -> io::Result<()> {
-        let from = if letter.can_be_answered { socket } else { self.nameless.as_fd() };
+        let from = if letter.can_be_answered { socket } else { self.unbound.as_fd() };
         let is_peer = || getpeername(from.as_raw_fd()).is_ok_and(|peer: UnixAddr| name_in(&peer) == letter.name);
         match (letter.name.strip_prefix(&[0]), path_of(&letter.name)) {
             _ if is_peer() => send(from, &letter.bytes, Some(sender)),
             (Some(name), _) => send_to(from, &letter.bytes, Some(&UnixAddr::new_abstract(name)?), Some(sender)),
             (None, Some(path)) => {
                 let folder = open(&self.folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                self.with_its_rights(|| {
+                self.with_process_credentials(|| {
                     let place = openat(&folder, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
                     let address = UnixAddr::new(format!("/proc/self/fd/{}", place.as_raw_fd()).as_str())?;
                     send_to(from, &letter.bytes, Some(&address), Some(sender))
@@ -106,7 +106,7 @@ impl Letters {
     }
 
     /// Runs `act` with the process's permissions, so that the kernel checks whether it may send there. Affects only the calling thread.
-    fn with_its_rights<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn with_process_credentials<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let groups = getgroups()?;
         set_thread_groups(&self.groups)?;
         let before = (setfsgid(unistd::Gid::from_raw(self.user.1)), setfsuid(Uid::from_raw(self.user.0)));
@@ -133,6 +133,6 @@ fn is_socket(path: &Path) -> bool {
 pub(super) fn others() -> Vec<Vec<u8>> {
     let mut names = datagram_names().unwrap_or_default();
     names.retain(|name| path_of(name).is_none_or(|path| path.is_absolute() && is_socket(path)));
-    names.truncate(MOST_OTHERS);
+    names.truncate(MAX_NAMES);
     names
 }

@@ -44,13 +44,13 @@ use mosix_policy::{NodeId, Record};
 use mosix_transfer::failure::failure;
 use mosix_transfer::send::Sent;
 use mosix_wire::control::{Downtime, MemoryMode};
-use peer_channel::{Bridges, Neighbour};
-use pending_messages::Kept;
+use peer_channel::{PeerChannels, PeerMessage};
+use pending_messages::PendingMessages;
 use split::{Origin, Relative};
-pub(crate) use split::{SplitRequest, Start, move_part};
-use split_off::Parts;
-pub(crate) use split_off::{Leaving, Whole};
-pub(crate) use stub_handoff::{Lend, StubLoan};
+pub(crate) use split::{SplitRequest, Start, split_and_move};
+use split_off::SplitOff;
+pub(crate) use split_off::{OldGroup, TakeoverRequest};
+pub(crate) use stub_handoff::{HandoffRequest, StubHandoff};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{Instrument, Span};
 
@@ -64,10 +64,10 @@ use super::stdio::{Input, Stdio};
 use super::{Home, Info, MoveOrder, Spent};
 
 /// Time to deliver the output of a killed process. After that the deputy ends, whatever the holder does.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between checks whether the holder has caught up.
-const CATCHING_UP: Duration = Duration::from_millis(10);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Events of a deputy task.
 pub enum Event {
@@ -83,24 +83,24 @@ pub enum Event {
     Stubbed(MigrationId, Result<Vec<i32>, String>),
     /// Home has input on this channel.
     InputReady(u16),
-    /// This was read from the channel, and is more than data for the guest.
+    /// The result of reading this channel needs handling by the deputy: it is not plain data for the guest.
     Input(u16, Input),
     /// A client connects to this socket of the process.
-    Caller(u16),
+    ClientWaiting(u16),
     /// Message from another deputy.
-    Neighbour(Neighbour),
-    /// This process is to be split off.
-    Whole(i32, oneshot::Sender<Result<Whole, String>>),
+    Peer(PeerMessage),
+    /// This process is to be split off: its new deputy needs a description of the group.
+    PrepareSplit(i32, oneshot::Sender<Result<OldGroup, String>>),
     /// The copy of a split-off process runs: its new deputy takes over the stubs.
-    PartLeaves(Leaving),
-    /// A process leaves home that has some of this group's stubs below it.
-    Lend(Lend),
+    SplitCommitted(TakeoverRequest),
+    /// A process that leaves home has some of this group's stubs among its descendants, and needs them handed off.
+    StubHandoff(HandoffRequest),
     /// A split-off process was stopped by this signal, or continued (`None`).
-    PartStopped(i32, Option<i32>),
+    SplitStopped(i32, Option<i32>),
     /// A split-off process has ended.
-    PartEnded(i32, End),
+    SplitExited(i32, End),
     /// These split-off processes have another deputy now, which has this event queue.
-    PartParts(BTreeSet<i32>, Arc<SignalQueue>),
+    SplitReassigned(BTreeSet<i32>, Arc<SignalQueue>),
     /// Output that took this much of the guest's credit has reached its reader.
     Written(u16, usize),
     /// This output has no reader any more; for a file, with the reason.
@@ -117,7 +117,7 @@ pub enum Event {
     ServedClosed(u16, oneshot::Sender<()>),
     /// The guest has closed these files, which it had opened by path.
     FilesClosed(Vec<Descriptor>),
-    /// The target of a move knows home's other processes, or will not.
+    /// The target of a move has received the list of home's other processes, or sending it has failed.
     Introduced(MigrationId),
     /// No progress in this state within its time limit.
     Timeout(MigrationId, State),
@@ -137,7 +137,7 @@ struct DeputyTask {
     plan: Plan,
     info: Rc<Watched<Info>>,
     events: mpsc::Sender<Event>,
-    /// For data that need not pass this task.
+    /// Lets data bypass this task.
     shortcut: Rc<DataPath>,
     machine: Coordinator,
     /// The original body, until it is a stub.
@@ -155,7 +155,7 @@ struct DeputyTask {
     served: Option<Rc<Served>>,
     calls: Rc<Calls>,
     signal_queue: Arc<SignalQueue>,
-    bridges: Bridges,
+    peer_channels: PeerChannels,
     /// CRIU keys of the channels at the present holder, and at the next one.
     keys: Vec<(u16, String)>,
     next_keys: Vec<(u16, String)>,
@@ -165,34 +165,34 @@ struct DeputyTask {
     departure: Option<Departure>,
     /// Channels that the guest has closed, but the stub has not yet.
     closed: BTreeSet<u16>,
-    /// The same for files that are no channels.
+    /// Files other than channels that the guest has closed, but the stub has not yet.
     closed_files: BTreeSet<Descriptor>,
     /// The terminal has input that the guest has not asked for yet.
-    pending: bool,
+    terminal_pending: bool,
     /// Listening sockets with clients that wait until the guest has arrived.
-    callers: BTreeSet<u16>,
+    waiting_listeners: BTreeSet<u16>,
     /// Last number given to a channel that was added while the process was remote.
     last_channel: u16,
     /// Messages kept for a frozen guest.
-    held_back: Kept,
+    pending_messages: PendingMessages,
     /// Messages that reached the holder after it had frozen the guest for a hop, and came back.
-    late: Kept,
+    late: PendingMessages,
     /// When the guest arrived at its present holder as a stopped process. That holder is about to report a stop that home already knows.
     came_stopped: Option<Instant>,
     /// The source of a hop is about to freeze the guest: messages sent now would arrive too late.
     holder_freezes: bool,
     /// The target's copy was ready before the source had reported that everything was sent.
     early_prepared: bool,
-    /// The target is being told of home's other processes.
+    /// The move whose target is being sent the list of home's other processes.
     introducing: Option<MigrationId>,
-    /// It wanted a CPU for most of its time here, when it left last.
-    computes: bool,
-    /// Its copy waits for that.
+    /// The root process was runnable for most of its life when it left home.
+    is_cpu_bound: bool,
+    /// The target's copy is ready, but the commit waits until the target has the list of home's other processes.
     prepared_waits: bool,
     /// The state machine wants the body to become a stub, but CRIU has not released it yet.
     release_waits: bool,
     /// Why the body has not become a stub yet.
-    in_the_way: String,
+    stub_error: String,
     /// How the target can receive memory.
     takes: MemoryMode,
     frozen_at: Option<Instant>,
@@ -202,28 +202,28 @@ struct DeputyTask {
     follower: Option<mosix_pages::Source>,
     /// Live members, including remotely started ones that have a stub.
     alive: BTreeSet<i32>,
-    /// Those of them that were started remotely.
-    born: BTreeSet<i32>,
+    /// Members of `alive` that were started remotely.
+    forked: BTreeSet<i32>,
     /// Remotely started processes without a stub at home.
     unseen: BTreeSet<i32>,
     /// Remotely started processes whose stubs cannot be created before their parent's stub is continued.
-    unborn: Vec<Kin>,
+    deferred_forks: Vec<Kin>,
     /// Messages from the holder that wait until the bodies are stubs: the first one that concerns stubs, and all later ones.
     early: Vec<FromAgent>,
     /// Exit status of members that have ended while their stubs still exist.
-    ends: Vec<(i32, End)>,
+    exits: Vec<(i32, End)>,
     root_ended: bool,
-    /// Limits how long these ends wait for earlier output.
+    /// Limits how long these exits wait for earlier output.
     patience: Patience,
     /// Set if this group was split off from another one.
     origin: Option<Origin>,
     relatives: Vec<Relative>,
-    parts: Parts,
+    split_off: SplitOff,
     /// When the last member was killed at home.
     killed_at: Option<Instant>,
     /// No process of the group runs any more.
     is_empty: bool,
-    /// That of the current move, for the log.
+    /// Tracing span of the current move.
     span: Span,
     over: bool,
 }
@@ -237,44 +237,44 @@ pub(crate) async fn run(
     mut queue: mpsc::Receiver<Event>,
     start: Option<Start>,
 ) {
-    let mut run = DeputyTask::new(home, plan, info, events, start);
-    let signal_queue = run.signal_queue.clone();
+    let mut task = DeputyTask::new(home, plan, info, events, start);
+    let signal_queue = task.signal_queue.clone();
     // Keeps the shim alive: there may still be output to write when no process of the group is registered any more.
-    let _needed = run.node.needed.clone();
-    while !run.over {
-        run.shortcut.open(run.direct());
-        let is_behind = run.holder.as_ref().is_some_and(Link::is_behind);
+    let _needed = task.node.needed.clone();
+    while !task.over {
+        task.shortcut.open(task.direct());
+        let is_behind = task.holder.as_ref().is_some_and(Link::is_behind);
         tokio::select! {
             event = queue.recv() => {
-                run.shortcut.close();
+                task.shortcut.close();
                 match event {
-                    Some(Event::Lend(lend)) => run.lend(lend, &mut queue).await,
+                    Some(Event::StubHandoff(request)) => task.hand_off_stubs(request, &mut queue).await,
                     Some(event) => {
-                        let span = run.span.clone();
-                        run.take(event).instrument(span).await;
+                        let span = task.span.clone();
+                        task.take(event).instrument(span).await;
                     }
                     None => break,
                 }
             }
             () = signal_queue.wait(), if !is_behind => {
-                run.shortcut.close();
+                task.shortcut.close();
                 // A shell should not learn of a child's end before it has received its own signal.
-                let mut events = signal_queue.gather(&run.alive).await;
-                events.sort_by_key(|(pid, _)| (run.born.contains(pid), *pid));
+                let mut events = signal_queue.gather(&task.alive).await;
+                events.sort_by_key(|(pid, _)| (task.forked.contains(pid), *pid));
                 for (pid, event) in events {
-                    run.stub_event(pid, event).await;
+                    task.stub_event(pid, event).await;
                 }
             }
             // Split-off processes may still communicate through the rest of the group.
-            () = at(run.killed_at.filter(|_| !run.parts.live()).map(|killed| killed + LAST_WORDS)) => run.cut_short(),
-            () = at(run.patience.due()) => {}
+            () = at(task.killed_at.filter(|_| !task.split_off.live()).map(|killed| killed + DRAIN_TIMEOUT)) => task.cut_short(),
+            () = at(task.patience.due()) => {}
             // Signals stay in the queue, where they merge.
-            () = tokio::time::sleep(CATCHING_UP), if is_behind => {}
+            () = tokio::time::sleep(CATCH_UP_INTERVAL), if is_behind => {}
         }
-        run.shortcut.close();
-        run.finish_if_ended().await;
+        task.shortcut.close();
+        task.finish_if_ended().await;
     }
-    run.end().await;
+    task.end().await;
 }
 
 async fn at(time: Option<Instant>) {
@@ -313,41 +313,41 @@ impl DeputyTask {
             served: None,
             calls: Rc::default(),
             signal_queue: Arc::new(SignalQueue::default()),
-            bridges: Bridges::default(),
+            peer_channels: PeerChannels::default(),
             keys,
             next_keys: Vec::new(),
             refused: None,
             departure: None,
             closed: BTreeSet::new(),
             closed_files: BTreeSet::new(),
-            pending: false,
-            callers: BTreeSet::new(),
+            terminal_pending: false,
+            waiting_listeners: BTreeSet::new(),
             last_channel: 0,
-            held_back: Kept::default(),
-            late: Kept::default(),
+            pending_messages: PendingMessages::default(),
+            late: PendingMessages::default(),
             came_stopped: None,
             holder_freezes: false,
             early_prepared: false,
             introducing: None,
-            computes: false,
+            is_cpu_bound: false,
             prepared_waits: false,
             release_waits: false,
-            in_the_way: String::new(),
+            stub_error: String::new(),
             takes: MemoryMode::Images,
             frozen_at: None,
             downtime: Downtime::default(),
             prepare_ms: 0.0,
             follower: None,
-            born: BTreeSet::new(),
+            forked: BTreeSet::new(),
             unseen: BTreeSet::new(),
-            unborn: Vec::new(),
+            deferred_forks: Vec::new(),
             early: Vec::new(),
-            ends: Vec::new(),
+            exits: Vec::new(),
             root_ended: false,
             patience: Patience::default(),
             origin,
             relatives: Vec::new(),
-            parts: Parts::default(),
+            split_off: SplitOff::default(),
             killed_at: None,
             is_empty: false,
             span: Span::none(),
@@ -358,14 +358,14 @@ impl DeputyTask {
     async fn end(&mut self) {
         let group = self.machine.stamp().group;
         // Without a holder there are no connections left to close.
-        if let Some(network) = self.network.take().filter(|_| self.body.is_none() && self.holder.is_some() && !self.is_parting()) {
+        if let Some(network) = self.network.take().filter(|_| self.body.is_none() && self.holder.is_some() && !self.is_splitting()) {
             network.finish();
         }
         self.tell_relatives_of_all().await;
-        self.let_go();
+        self.close_channels();
         self.leave_body();
-        super::strike_off(&self.home, group);
-        self.home.parting.borrow_mut().remove(&group);
+        super::unregister(&self.home, group);
+        self.home.splitting.borrow_mut().remove(&group);
         self.home.numbers.borrow_mut().release(group);
         self.node.routes.iter().for_each(|routes| routes.drop_group(group));
         // If the group ended during a move, dropping this reports that it does not leave.
@@ -383,17 +383,17 @@ impl DeputyTask {
             Event::InputReady(id) => self.input_ready(id).await,
             Event::Input(id, input) => {
                 self.take_input(id, input).await;
-                self.open_bridge(id).await;
+                self.open_peer_channel(id).await;
             }
-            Event::Caller(listener) => self.called(listener).await,
-            Event::Neighbour(message) => self.neighbour(message).await,
-            Event::Whole(pid, reply) => drop(reply.send(self.whole(pid))),
-            Event::PartLeaves(leaving) => self.part_leaves(leaving).await,
-            // Arrived while the stubs were lent to another process of the tree that was leaving home.
-            Event::Lend(lend) => self.lend_later(lend),
-            Event::PartStopped(pid, signal) => self.part_stopped(pid, signal),
-            Event::PartParts(pids, signal_queue) => self.part_parts(&pids, &signal_queue),
-            Event::PartEnded(pid, end) => self.part_ended(pid, end),
+            Event::ClientWaiting(listener) => self.accept_client(listener).await,
+            Event::Peer(message) => self.peer_message(message).await,
+            Event::PrepareSplit(pid, reply) => drop(reply.send(self.describe_for_split(pid))),
+            Event::SplitCommitted(takeover) => self.hand_over_stubs(takeover).await,
+            // Arrived during a handoff of the stubs to another process of the tree that was leaving home.
+            Event::StubHandoff(request) => self.retry_handoff(request),
+            Event::SplitStopped(pid, signal) => self.split_stopped(pid, signal),
+            Event::SplitReassigned(pids, signal_queue) => self.split_reassigned(&pids, &signal_queue),
+            Event::SplitExited(pid, end) => self.split_exited(pid, end),
             Event::Written(id, bytes) => self.written(id, bytes),
             Event::Broken(id, lost) => {
                 if let Some(why) = lost {
@@ -402,7 +402,7 @@ impl DeputyTask {
                 if let Some(stdio) = &mut self.stdio {
                     stdio.close_output(id);
                 }
-                self.parts.are_unread(id);
+                self.split_off.output_closed(id);
                 self.tell_guest(ToAgent::Closed { id });
             }
             Event::Unwritten(id, why) => self.output_is_lost(id, &why),
@@ -415,12 +415,12 @@ impl DeputyTask {
             Event::NetworkLost => self.network_lost().await,
             Event::ServedClosed(id, done) => {
                 self.closed.insert(id);
-                self.carry_closes().await;
+                self.propagate_closes().await;
                 let _ = done.send(());
             }
             Event::FilesClosed(files) => {
                 self.closed_files.extend(files);
-                self.carry_closes().await;
+                self.propagate_closes().await;
             }
             Event::Introduced(stamp) => self.introduced(stamp).await,
             Event::Timeout(stamp, state) => {
@@ -456,10 +456,10 @@ impl DeputyTask {
         }
     }
 
-    /// While the group is at rest with its holder, data need not pass this task. It must if something is to happen between two messages: the
-    /// bodies become stubs, or a peer channel opens.
+    /// Returns the data path if data may bypass this task, which requires the group to be at rest with its holder. Data may not bypass it while
+    /// something must happen between two messages: the bodies become stubs, or a peer channel opens.
     fn direct(&self) -> Option<Direct> {
-        let is_steady = self.machine.at_rest() && self.body.is_none() && self.early.is_empty() && !self.bridges.are_opening();
+        let is_steady = self.machine.at_rest() && self.body.is_none() && self.early.is_empty() && !self.peer_channels.are_opening();
         let (holder, stdio) = (self.holder.as_ref()?, self.stdio.as_ref()?);
         is_steady.then(|| stdio.data_path(holder.sender()))
     }
@@ -483,7 +483,7 @@ impl DeputyTask {
         let frozen = self.is_frozen();
         match &self.holder {
             Some(holder) if !frozen => holder.send(ToHolder::Agent(message)),
-            _ => self.held_back.push(message),
+            _ => self.pending_messages.push(message),
         }
     }
 
@@ -537,7 +537,7 @@ impl DeputyTask {
             }
             FromHolder::Dumped { frozen_us, downtime } => {
                 // Restores the order of sending.
-                self.held_back.begin_with(std::mem::take(&mut self.late));
+                self.pending_messages.begin_with(std::mem::take(&mut self.late));
                 let since = Instant::now().checked_sub(Duration::from_micros(frozen_us)).unwrap_or_else(Instant::now);
                 self.sent(self.machine.stamp(), since, downtime).await;
             }
@@ -546,7 +546,7 @@ impl DeputyTask {
             FromHolder::Released | FromHolder::Beat => {}
             FromHolder::Wish { target, request } => self.wish(NodeId(target), request).await,
             FromHolder::WishPart { key, pid, target, request } => {
-                self.wish_part(key, SplitRequest { pid, target: NodeId(target), request, progress: None })
+                self.wish_split(key, SplitRequest { pid, target: NodeId(target), request, progress: None })
             }
             FromHolder::Evict { why } => self.evict(why).await,
             FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks } => {
@@ -560,11 +560,11 @@ impl DeputyTask {
                 info.share = Share { lag_s, ..info.share }.checked();
             }
             FromHolder::Joined { id, number } => self.joined(id, number),
-            FromHolder::Returned { id, number, given, parts } => self.returned(id, number, given, parts).await,
-            FromHolder::Parted { id, number, room, given } => self.parted(id, number, room, given).await,
-            FromHolder::PartSettled { pid } => self.part_has_settled(pid),
-            FromHolder::PartSignal(signal) => self.part_signal(signal),
-            FromHolder::PartForgotten { pid } => self.part_is_forgotten(pid),
+            FromHolder::Returned { id, number, given, parts } => self.peer_output_closed(id, number, given, parts).await,
+            FromHolder::Parted { id, number, room, given } => self.peer_input_closed(id, number, room, given).await,
+            FromHolder::PartSettled { pid } => self.split_settled(pid),
+            FromHolder::PartSignal(signal) => self.signal_split_off(signal),
+            FromHolder::PartForgotten { pid } => self.split_forgotten(pid),
             FromHolder::Part(_) => tracing::warn!(pid = self.plan.root.pid, "its holder tells of a part for which nobody has asked"),
             FromHolder::Agent(news) => self.guest_news(news).await,
         }

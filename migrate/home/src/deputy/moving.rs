@@ -21,16 +21,16 @@ use tracing::{Instrument, Span};
 use super::{DeputyTask, Event};
 use crate::link::{Link, LinkNews};
 use crate::network::Network;
-use crate::processes::{Subject, computes, report};
+use crate::processes::{Subject, is_cpu_bound, report};
 use crate::served::Served;
 use crate::stdio::Stdio;
 use crate::{MoveOrder, checkpoint, plan_again, register};
 
 /// Interval between queries to a target that does not answer.
-const ASKING: Duration = Duration::from_millis(500);
+const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between attempts to turn a body into a stub.
 const STUB_PAUSE: Duration = Duration::from_secs(1);
-/// A descriptor from the plan has been closed since.
+/// Error text for a plan whose descriptors have changed since it was made.
 const CHANGED: &str = "its open files changed meanwhile: try again";
 
 impl DeputyTask {
@@ -39,10 +39,10 @@ impl DeputyTask {
             Some("the process has just ended".to_owned())
         } else if self.root_ended {
             Some("the process with which its tree began has ended: what it has left behind stays where it is, until it ends".to_owned())
-        } else if self.parts.are_leaving() {
+        } else if self.split_off.is_in_progress() {
             Some("one of its processes is being moved by itself: try again in a moment".to_owned())
-        } else if !self.in_the_way.is_empty() {
-            Some(format!("what it left at home cannot become its deputy yet, which is tried each second: {}", self.in_the_way))
+        } else if !self.stub_error.is_empty() {
+            Some(format!("what it left at home cannot become its deputy yet, which is tried each second: {}", self.stub_error))
         } else if self.order.is_some() || !self.machine.at_rest() {
             Some("it is being moved already: try again in a moment".to_owned())
         } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint) {
@@ -56,7 +56,7 @@ impl DeputyTask {
         };
         if let Some(why) = reason {
             let _ = order.reply.send(Err(MoveError::failed(why)));
-            self.over = (self.body.is_some() || self.is_parting()) && self.order.is_none() && self.machine.at_rest();
+            self.over = (self.body.is_some() || self.is_splitting()) && self.order.is_none() && self.machine.at_rest();
             return;
         }
         let target = self.node.name_of(order.target);
@@ -76,7 +76,7 @@ impl DeputyTask {
         self.step(stamp, On::Begin { target }).instrument(span).await;
     }
 
-    /// Why a copy could not run without its home.
+    /// Why a checkpoint could not be restored: the group has connections that cannot be recreated. `None` if it has none.
     fn is_connected(&self) -> Option<String> {
         let what = if self.plan.tty.is_some() {
             "a terminal"
@@ -124,12 +124,12 @@ impl DeputyTask {
             self.channels_are_open();
         }
         if self.network.is_none()
-            && (self.plan.has_network || (self.body.is_some() || self.is_parting()) && self.node.config.moving.home_network)
+            && (self.plan.has_network || (self.body.is_some() || self.is_splitting()) && self.node.config.moving.home_network)
         {
             let network = Network::open(&self.node, self.events.clone()).await;
             self.network = Some(network.map_err(|error| format!("{error:#}"))?);
         } else if let Some(network) = &mut self.network {
-            network.look().await.map_err(|error| format!("{error:#}"))?;
+            network.refresh_identity().await.map_err(|error| format!("{error:#}"))?;
         }
         Ok(())
     }
@@ -158,9 +158,9 @@ impl DeputyTask {
         }
         if !was_at_rest && self.machine.at_rest() {
             // Handles clients that connected, and reports about children, from the time when the bodies became stubs.
-            self.tell_of_parts();
-            self.call_again().await;
-            self.greet();
+            self.report_split_off();
+            self.accept_waiting_clients().await;
+            self.announce_ends();
             self.span = Span::none();
         }
     }
@@ -256,7 +256,7 @@ impl DeputyTask {
         tokio::task::spawn_local(async move {
             let asking = async {
                 while node.ask(&target, &Opening::NeverRan { stamp }).await.is_err() {
-                    tokio::time::sleep(ASKING).await;
+                    tokio::time::sleep(QUERY_INTERVAL).await;
                 }
             };
             let outcome = match tokio::time::timeout(node.config.lease().home(), asking).await {
@@ -308,7 +308,7 @@ impl DeputyTask {
         };
         self.leave();
         let Some(body) = self.body.clone() else { return };
-        let body = body.with(self.network.as_ref().map(Network::doors));
+        let body = body.with(self.network.as_ref().map(Network::gate));
         let give_up = Rc::new(Notify::new());
         self.dumping = Some(give_up.clone());
         let dir = self.node.images_dir("home", stamp.group, stamp.epoch);
@@ -334,7 +334,7 @@ impl DeputyTask {
             Ok(follower) => self.follower = follower,
             Err(why) => self.step(stamp, On::DumpFailed { why }).await,
         }
-        // Actions that had to wait for that.
+        // Actions that had to wait for the end of the dump.
         if self.machine.state() == State::Thawing
             && let Some(thawed) = self.thaw().await
         {
@@ -354,7 +354,7 @@ impl DeputyTask {
             self.plan = body.found();
             self.served.iter().for_each(|served| served.update(&self.plan));
             self.alive = self.plan.members().map(|member| member.pid).collect();
-            self.parts.stand_there(body.borrowed());
+            self.split_off.set_placeholders(body.borrowed());
             self.info.borrow_mut().stopped = body.was_stopped();
         }
         self.downtime = Downtime { prepare_ms: self.prepare_ms, restored, ..record };
@@ -371,10 +371,10 @@ impl DeputyTask {
             return;
         }
         if self.order.as_ref().is_some_and(|order| order.is_checkpoint) {
-            // Another shim has the port, and does not know that the images are only to be kept.
+            // Another shim owns the node port, and does not know that the images are for a checkpoint.
             return self.step(stamp, On::Cancel { why: "a newer mosix-shim took its images: try again".into() }).await;
         }
-        // It sees home's other processes from its first instruction on.
+        // The guest must see home's other processes from its first instruction on.
         if self.introducing == Some(stamp) {
             self.prepared_waits = true;
             return;
@@ -389,9 +389,9 @@ impl DeputyTask {
         (self.introducing, self.prepared_waits) = (Some(stamp), false);
         let Member { pid, uid, sid, .. } = self.plan.root;
         if self.body.is_some() {
-            self.computes = computes(pid);
+            self.is_cpu_bound = is_cpu_bound(pid);
         }
-        let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, computes: self.computes };
+        let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, is_cpu_bound: self.is_cpu_bound };
         tokio::task::spawn_local(report(self.home.clone(), subject, self.events.clone()));
     }
 
@@ -408,7 +408,7 @@ impl DeputyTask {
         tokio::task::spawn_local(async move { events.send(Event::Dumped(stamp, Box::new(Err(why)))).await });
     }
 
-    /// From now on the process counts as leaving.
+    /// Tells the scheduler that the process is leaving.
     pub(super) fn leave(&mut self) {
         let (cpus, memory_bytes) = self.order.as_ref().map_or((1, 0), |order| (order.request.cpus, order.request.memory_bytes));
         let pid = self.plan.root.pid;
@@ -448,7 +448,7 @@ impl DeputyTask {
             network.arrived().await;
         }
         if self.body.is_none() {
-            let killed = if self.is_parting() { self.take_over().await } else { Vec::new() };
+            let killed = if self.is_splitting() { self.take_over().await } else { Vec::new() };
             let previous = std::mem::replace(&mut self.holder, self.next.take());
             if let Some(previous) = previous {
                 previous.send(ToHolder::Release);
@@ -482,8 +482,8 @@ impl DeputyTask {
         tokio::task::spawn_local(leaving.in_current_span());
     }
 
-    /// Thaws the body, or removes its freezer. A process killed while frozen is not moved back to its cgroups by anybody else, and others
-    /// of its tree may still be frozen.
+    /// Thaws the body, or removes its freezer. Nothing else moves a process that was killed while frozen back to its cgroups, and other processes of
+    /// its tree may still be frozen.
     pub(super) fn leave_body(&self) {
         let Some(body) = &self.body else { return };
         if self.may_have_left() {
@@ -526,7 +526,7 @@ impl DeputyTask {
                 if let Some(body) = self.body.take() {
                     self.home.mirrors.begin(body.settings());
                 }
-                self.in_the_way.clear();
+                self.stub_error.clear();
                 register(&self.home, &self.plan, &self.events, &self.info);
                 {
                     let mut info = self.info.borrow_mut();
@@ -536,7 +536,7 @@ impl DeputyTask {
                 if let Some(stdio) = &mut self.stdio {
                     stdio.watch_inputs();
                 }
-                self.carry_closes().await;
+                self.propagate_closes().await;
                 for pid in killed {
                     self.was_killed(pid).await;
                 }
@@ -557,10 +557,10 @@ impl DeputyTask {
             self.is_empty = true;
             return self.step(stamp, On::Released).await;
         }
-        if self.in_the_way != why {
+        if self.stub_error != why {
             tracing::error!(pid, "the home body cannot become a stub yet, so neither signals nor input reach the process: {why}");
             self.node.scheduler.note("stub", pid as u64, why.clone());
-            self.in_the_way = why;
+            self.stub_error = why;
         }
         {
             let mut info = self.info.borrow_mut();

@@ -69,7 +69,7 @@ impl DeputyTask {
                 listeners: stdio.map(Stdio::listeners).unwrap_or_default(),
                 datagrams: stdio.map(Stdio::datagrams).unwrap_or_default(),
                 tty,
-                numbers: self.numbers(),
+                numbers: self.pid_range(),
                 work_s,
                 age_s: info.born.elapsed().as_secs_f64(),
                 share: self.share_after(&info),
@@ -79,7 +79,7 @@ impl DeputyTask {
         })
     }
 
-    /// Parent at home. That of a stub may have ended since it left.
+    /// The root's parent at home. For a stub it is read anew, because the original parent may have ended.
     pub(super) fn parent(&self) -> i32 {
         let now = if self.body.is_none() { parent_of(self.plan.root.pid) } else { None };
         now.unwrap_or(self.plan.root.ppid)

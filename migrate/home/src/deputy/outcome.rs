@@ -66,7 +66,7 @@ impl DeputyTask {
         let Moved { total_ms, freeze_ms, sent_bytes, .. } = moved;
         self.node.scheduler.record(order.request.id, What::Moved { of: self.movement(&order, from), total_ms, freeze_ms, sent_bytes });
         let _ = order.reply.send(Ok(moved));
-        self.home.mirrors.look();
+        self.home.mirrors.request_scan();
         self.catch_up(true).await;
     }
 
@@ -83,20 +83,20 @@ impl DeputyTask {
             self.node.scheduler.tell(FromShim::GivenUp);
             tracing::info!(pid = self.plan.root.pid, "stays: {why}");
         }
-        // A node that is full says so again and again, and automatic moves just go elsewhere.
+        // Refusals of automatic moves are not recorded: a full node refuses repeatedly, and such moves just go elsewhere.
         if let Some(order) = self.order.as_ref().filter(|order| !is_checkpoint && (order.request.manual || record.is_none())) {
             let of = self.movement(order, self.info.borrow().node);
             self.node.scheduler.record(order.request.id, What::MoveFailed { of, error: why.clone() });
         }
-        let gone = (self.body.is_some() || !self.is_parting()) && has_ended(self.plan.root.pid);
+        let gone = (self.body.is_some() || !self.is_splitting()) && has_ended(self.plan.root.pid);
         let error = if gone { MoveError::gone(why) } else { MoveError { record: record.clone(), ..self.failure(why, record.is_some()) } };
         self.answer(Err(error));
         self.catch_up(false).await;
-        // A process that never left needs no deputy; one that was to be split off still has that of its group.
-        self.over = self.body.is_some() || self.is_parting();
+        // A process that never left needs no deputy; one that was to be split off still has its old group's deputy.
+        self.over = self.body.is_some() || self.is_splitting();
     }
 
-    /// The current move, for the record of events.
+    /// Describes the current move for the event log.
     pub(super) fn movement(&self, order: &MoveOrder, from: NodeId) -> Move {
         let root = &self.plan.root;
         Move {
@@ -117,22 +117,21 @@ impl DeputyTask {
         }
     }
 
-    /// Delivers the messages that were kept. A new holder also gets the current state, and is asked again whether the guest waits for
-    /// input.
+    /// Delivers the pending messages. A new holder also gets the current state, and is asked again whether the guest waits for input.
     pub(super) async fn catch_up(&mut self, is_new: bool) {
         if is_new {
             self.came_stopped = self.info.borrow().stopped.then(Instant::now);
         }
         if let Some(stdio) = self.stdio.as_mut().filter(|_| is_new) {
             stdio.forget_window();
-            stdio.windows.forget_room();
-            self.bridges.forget();
+            stdio.flow_control.forget_room();
+            self.peer_channels.forget();
             self.show_terminal().await;
         }
         let mut has_old_window = false;
-        for message in std::mem::take(&mut self.held_back) {
+        for message in std::mem::take(&mut self.pending_messages) {
             match message {
-                // Only the current state counts: that of the window is sent already, that of input follows below.
+                // Only the current state counts: the window has been sent already, and pending input is reported below.
                 ToAgent::Terminal { modes: None, .. } | ToAgent::Pending if is_new => {}
                 message => {
                     has_old_window |= matches!(message, ToAgent::Terminal { .. });
@@ -144,11 +143,11 @@ impl DeputyTask {
             stdio.forget_window();
             self.show_terminal().await;
         }
-        self.tell_of_parts();
-        self.call_again().await;
+        self.report_split_off();
+        self.accept_waiting_clients().await;
         if is_new {
             self.tell_unseen().await;
-            if self.pending {
+            if self.terminal_pending {
                 self.tell_guest(ToAgent::Pending);
             }
             // The new pipes do not have the end-of-file yet.

@@ -1,5 +1,5 @@
-//! Peer channels: guests that hold the two ends of a pipe or Unix socket exchange data directly, not through home (`host/peer_channel.rs`).
-//! This module finds such guests, and ensures that no data is reordered, lost or duplicated ([`mosix_node::reliable_pipe`]).
+//! Peer channels: guests that hold the two ends of a pipe or Unix socket exchange data directly, not through home (`mosix_host::peer_channel`). This
+//! module finds such guests, and ensures that no data is reordered, lost or duplicated ([`mosix_node::reliable_pipe`]).
 //!
 //! When a guest has settled on a node, its deputy tells the other deputies which ends it has. For each matching direction the writer's
 //! deputy sends `Join`. The holder answers `Joined` after the last byte that goes through home. When that byte is in home's pipe or socket,
@@ -37,17 +37,48 @@ pub struct End {
 }
 
 /// Messages between deputies, and from a deputy to itself for later.
-pub enum Neighbour {
-    /// This group has settled on that node, and has these ends.
-    Here { group: u64, node: NodeId, ends: Vec<End>, events: mpsc::Sender<Event> },
-    /// Data that the guest writes to its channel `id` is read by this reader.
-    Join { id: u16, reader: Reader },
+pub enum PeerMessage {
+    /// A group has settled on a node, and announces its ends.
+    Here {
+        /// The announcing group.
+        group: u64,
+        /// Its holder.
+        node: NodeId,
+        /// Its ends of pipes and sockets.
+        ends: Vec<End>,
+        /// Event queue of its deputy.
+        events: mpsc::Sender<Event>,
+    },
+    /// Another guest reads what this guest writes to a channel.
+    Join {
+        /// The writer's channel.
+        id: u16,
+        /// The reading guest.
+        reader: Reader,
+    },
     /// All data that went through home is in the pipe or socket from which this channel reads.
-    Follow { id: u16, follower: Follower },
-    /// The peer channel `number` has ended. It delivered `given` chunks to the reader of the guest's channel `id`.
-    Given { id: u16, number: u32, given: u64 },
-    /// Time for another attempt, if there was none since.
-    Again { id: u16, number: u32 },
+    Follow {
+        /// The reader's channel.
+        id: u16,
+        /// The peer channel to open once that data is read.
+        follower: Follower,
+    },
+    /// A peer channel from this guest has ended.
+    Given {
+        /// The writer's channel.
+        id: u16,
+        /// Attempt number of the peer channel.
+        number: u32,
+        /// Number of chunks delivered to the reader.
+        given: u64,
+    },
+    /// Retries a peer channel, unless there has been a later attempt.
+    Again {
+        /// The writer's channel.
+        id: u16,
+        /// Number of the attempt that has ended.
+        number: u32,
+    },
 }
 
 /// The reader of a guest's output.
@@ -68,7 +99,7 @@ pub struct Follower {
 
 /// State of the peer channels, by channel number.
 #[derive(Default)]
-pub(super) struct Bridges {
+pub(super) struct PeerChannels {
     /// Channels that the guest writes to, each with its reader.
     outlets: BTreeMap<u16, (Outlet, Reader)>,
     /// Channels that the guest reads from, while home still has data for them.
@@ -77,7 +108,7 @@ pub(super) struct Bridges {
     open: BTreeMap<u16, Follower>,
 }
 
-impl Bridges {
+impl PeerChannels {
     /// Whether home still has data for a channel that will then be read from another guest.
     pub(super) fn are_opening(&self) -> bool {
         !self.following.is_empty()
@@ -94,9 +125,9 @@ impl Bridges {
 }
 
 /// Sends without blocking: deputies must not wait for each other.
-fn post(to: &mpsc::Sender<Event>, message: Neighbour) {
+fn post(to: &mpsc::Sender<Event>, message: PeerMessage) {
     let to = to.clone();
-    tokio::task::spawn_local(async move { drop(to.send(Event::Neighbour(message)).await) });
+    tokio::task::spawn_local(async move { drop(to.send(Event::Peer(message)).await) });
 }
 
 /// The ends of pipes and sockets that only this group has.
@@ -127,7 +158,7 @@ impl DeputyTask {
     }
 
     /// The guest has settled: announces its ends to the other remote groups.
-    pub(super) fn greet(&self) {
+    pub(super) fn announce_ends(&self) {
         let ends = self.own_ends();
         let (own, node) = (self.machine.stamp().group, self.info.borrow().node);
         let mut others = BTreeMap::new();
@@ -138,24 +169,25 @@ impl DeputyTask {
             }
         }
         for to in others.values() {
-            post(to, Neighbour::Here { group: own, node, ends: ends.clone(), events: self.events.clone() });
+            post(to, PeerMessage::Here { group: own, node, ends: ends.clone(), events: self.events.clone() });
         }
     }
 
-    pub(super) async fn neighbour(&mut self, message: Neighbour) {
+    pub(super) async fn peer_message(&mut self, message: PeerMessage) {
         match message {
-            Neighbour::Here { group, node, ends, events } => self.meet((group, node), &ends, &events).await,
-            Neighbour::Join { id, reader } => self.join(id, reader).await,
-            Neighbour::Follow { id, follower } => {
-                self.bridges.following.insert(id, follower);
-                self.open_bridge(id).await;
+            PeerMessage::Here { group, node, ends, events } => self.match_ends((group, node), &ends, &events).await,
+            PeerMessage::Join { id, reader } => self.join(id, reader).await,
+            PeerMessage::Follow { id, follower } => {
+                self.peer_channels.following.insert(id, follower);
+                self.open_peer_channel(id).await;
             }
-            Neighbour::Given { id, number, given } => {
-                self.bridges.outlets.get_mut(&id).iter_mut().for_each(|(outlet, _)| outlet.given(number, given));
-                self.mend(id).await;
+            PeerMessage::Given { id, number, given } => {
+                self.peer_channels.outlets.get_mut(&id).iter_mut().for_each(|(outlet, _)| outlet.given(number, given));
+                self.resume_output(id).await;
             }
-            Neighbour::Again { id, number } => {
-                let outlet = self.bridges.outlets.get(&id).filter(|(outlet, reader)| outlet.is_last(number) && !reader.events.is_closed());
+            PeerMessage::Again { id, number } => {
+                let outlet =
+                    self.peer_channels.outlets.get(&id).filter(|(outlet, reader)| outlet.is_last(number) && !reader.events.is_closed());
                 if let Some((_, reader)) = outlet {
                     self.join(id, reader.clone()).await;
                 }
@@ -164,7 +196,7 @@ impl DeputyTask {
     }
 
     /// Matches another group's ends with those of this one. A group that has not settled announces itself later.
-    async fn meet(&mut self, (group, node): (u64, NodeId), theirs: &[End], events: &mpsc::Sender<Event>) {
+    async fn match_ends(&mut self, (group, node): (u64, NodeId), theirs: &[End], events: &mpsc::Sender<Event>) {
         // Cheap check first: `own_ends` takes longer.
         if !self.plan.channels.iter().any(|own| theirs.iter().any(|other| other.partner == own.key)) {
             return;
@@ -177,7 +209,7 @@ impl DeputyTask {
                 }
                 if own.reads && other.writes {
                     let to = Inlet { node: self.info.borrow().node, group: self.machine.stamp().group, channel: own.id };
-                    post(events, Neighbour::Join { id: other.id, reader: Reader { to, events: self.events.clone() } });
+                    post(events, PeerMessage::Join { id: other.id, reader: Reader { to, events: self.events.clone() } });
                 }
             }
         }
@@ -188,26 +220,26 @@ impl DeputyTask {
             return;
         }
         let to = reader.to;
-        let (outlet, last_reader) = self.bridges.outlets.entry(id).or_insert_with(|| (Outlet::default(), reader.clone()));
+        let (outlet, last_reader) = self.peer_channels.outlets.entry(id).or_insert_with(|| (Outlet::default(), reader.clone()));
         *last_reader = reader;
         let number = outlet.begin();
         self.tell_holder(ToHolder::Join { id, number, to: Some(to) });
     }
 
-    /// From now on other groups write there, too: their output is merged at home.
+    /// From now on other groups write to this pipe, too, so the output is merged at home.
     pub(super) fn write_with_others(&mut self, id: u16) {
         for channel in self.plan.channels.iter_mut().filter(|channel| channel.id == id) {
             if let ChannelKind::PipeOut { alone } = &mut channel.kind {
                 *alone = false;
             }
         }
-        let number = self.bridges.outlets.get_mut(&id).map(|(outlet, _)| outlet.begin());
+        let number = self.peer_channels.outlets.get_mut(&id).map(|(outlet, _)| outlet.begin());
         number.into_iter().for_each(|number| self.tell_holder(ToHolder::Join { id, number, to: None }));
     }
 
     /// For this attempt no more data comes through home.
     pub(super) fn joined(&mut self, id: u16, number: u32) {
-        if let Some((outlet, _)) = self.bridges.outlets.get_mut(&id) {
+        if let Some((outlet, _)) = self.peer_channels.outlets.get_mut(&id) {
             outlet.joined(number);
             self.follow(id);
         }
@@ -216,40 +248,40 @@ impl DeputyTask {
     /// The reader can switch when all data that came through home is in home's pipe.
     pub(super) fn follow(&mut self, id: u16) {
         let is_written = self.stdio.as_ref().is_some_and(|stdio| stdio.is_written(id));
-        let Some((outlet, reader)) = self.bridges.outlets.get_mut(&id).filter(|_| is_written) else { return };
+        let Some((outlet, reader)) = self.peer_channels.outlets.get_mut(&id).filter(|_| is_written) else { return };
         let Some(number) = outlet.follow() else { return };
         let (given, answer) = oneshot::channel();
         let follower = Follower { number, node: self.info.borrow().node, given };
-        post(&reader.events, Neighbour::Follow { id: reader.to.channel, follower });
+        post(&reader.events, PeerMessage::Follow { id: reader.to.channel, follower });
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             let given = answer.await.unwrap_or(0);
-            let _ = events.send(Event::Neighbour(Neighbour::Given { id, number, given })).await;
+            let _ = events.send(Event::Peer(PeerMessage::Given { id, number, given })).await;
         });
     }
 
     /// Opens the peer channel for reading once home has no more data for this channel.
-    pub(super) async fn open_bridge(&mut self, id: u16) {
+    pub(super) async fn open_peer_channel(&mut self, id: u16) {
         if self.is_frozen() || !self.stdio.as_ref().is_some_and(|stdio| stdio.reads(id)) {
             // The holder has closed the peer channel, or nobody reads there any more.
-            self.bridges.following.remove(&id);
+            self.peer_channels.following.remove(&id);
             return;
         }
-        let Some(stdio) = self.stdio.as_mut().filter(|stdio| self.bridges.following.contains_key(&id) && stdio.is_drained(id)) else {
+        let Some(stdio) = self.stdio.as_mut().filter(|stdio| self.peer_channels.following.contains_key(&id) && stdio.is_drained(id)) else {
             return;
         };
-        let room = stdio.windows.take_room(id);
-        self.bridges.open.extend(self.bridges.following.remove_entry(&id));
+        let room = stdio.flow_control.take_room(id);
+        self.peer_channels.open.extend(self.peer_channels.following.remove_entry(&id));
         self.make_room(id, u32::try_from(room).unwrap_or(u32::MAX)).await;
     }
 
     /// The guest's receive window grows by `room`.
     pub(super) async fn make_room(&mut self, id: u16, room: u32) {
-        if let Some(Follower { number, node, .. }) = self.bridges.open.get(&id) {
+        if let Some(Follower { number, node, .. }) = self.peer_channels.open.get(&id) {
             return self.tell_holder(ToHolder::Open { id, number: *number, node: *node, room });
         }
         let Some(stdio) = &mut self.stdio else { return };
-        stdio.windows.open(id, room as usize);
+        stdio.flow_control.open(id, room as usize);
         // Until the body is a stub, the process may still have to read this input here.
         if self.body.is_none() {
             stdio.watch_input(id);
@@ -257,9 +289,9 @@ impl DeputyTask {
     }
 
     /// The reader's holder has closed the peer channel: input comes through home again.
-    pub(super) async fn parted(&mut self, id: u16, number: u32, room: u32, given: u64) {
-        if self.bridges.open.get(&id).is_some_and(|follower| follower.number == number)
-            && let Some(follower) = self.bridges.open.remove(&id)
+    pub(super) async fn peer_input_closed(&mut self, id: u16, number: u32, room: u32, given: u64) {
+        if self.peer_channels.open.get(&id).is_some_and(|follower| follower.number == number)
+            && let Some(follower) = self.peer_channels.open.remove(&id)
         {
             // Fails if the writer has ended, which is harmless.
             let _ = follower.given.send(given);
@@ -269,25 +301,25 @@ impl DeputyTask {
 
     /// The writer's holder has closed the peer channel: output comes through home again, starting with the chunks that may not have reached
     /// the reader.
-    pub(super) async fn returned(&mut self, id: u16, number: u32, given: u64, parts: Vec<ByteBuf>) {
-        let outlet = self.bridges.outlets.get_mut(&id);
+    pub(super) async fn peer_output_closed(&mut self, id: u16, number: u32, given: u64, parts: Vec<ByteBuf>) {
+        let outlet = self.peer_channels.outlets.get_mut(&id);
         if outlet.is_some_and(|(outlet, _)| outlet.returned(number, given)) {
             self.stdio.iter_mut().for_each(|stdio| stdio.hold(id, parts.len()));
         }
         for part in parts {
             self.guest_news(FromAgent::Data { id, bytes: part.into_vec() }).await;
         }
-        self.mend(id).await;
+        self.resume_output(id).await;
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             tokio::time::sleep(PAUSE).await;
-            let _ = events.send(Event::Neighbour(Neighbour::Again { id, number })).await;
+            let _ = events.send(Event::Peer(PeerMessage::Again { id, number })).await;
         });
     }
 
     /// When both holders have reported how much the peer channel delivered, it is certain what the reader still lacks.
-    async fn mend(&mut self, id: u16) {
-        let overlap = self.bridges.outlets.get_mut(&id).and_then(|(outlet, _)| outlet.overlap());
+    async fn resume_output(&mut self, id: u16) {
+        let overlap = self.peer_channels.outlets.get_mut(&id).and_then(|(outlet, _)| outlet.overlap());
         if let (Some(overlap), Some(stdio)) = (overlap, &mut self.stdio) {
             let bytes = stdio.resume(id, overlap);
             self.written(id, bytes);

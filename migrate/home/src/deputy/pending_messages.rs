@@ -8,15 +8,15 @@ const MAX_OTHERS: usize = 1024;
 
 /// Messages in order of delivery.
 #[derive(Default)]
-pub(super) struct Kept {
+pub(super) struct PendingMessages {
     orders: Vec<ToAgent>,
     input_bytes: usize,
 }
 
-impl Kept {
-    /// Adds a message. Input, credits and the end of a member are never dropped: home reads no more input than the guest has asked for,
-    /// credits for one channel add up, and an end is reported once. Standard signals merge, as in the kernel; the last one counts, since a
-    /// stop and SIGCONT undo each other.
+impl PendingMessages {
+    /// Adds a message. Input, credits and SIGKILL are never dropped: home reads no more input than the guest has asked for, credits for one channel
+    /// add up, and a kill is reported once per member. Standard signals merge, as in the kernel; the last one counts, since a stop and SIGCONT undo
+    /// each other.
     pub(super) fn push(&mut self, order: ToAgent) {
         if matches!(order, ToAgent::Signal { signo: 1..FIRST_REAL_TIME, .. }) {
             self.orders.retain(|other| *other != order);
@@ -60,7 +60,7 @@ impl Kept {
     }
 }
 
-impl IntoIterator for Kept {
+impl IntoIterator for PendingMessages {
     type Item = ToAgent;
     type IntoIter = std::vec::IntoIter<ToAgent>;
 
@@ -80,13 +80,13 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_signals_displaces_neither_input_nor_the_end() {
-        let mut kept = Kept::default();
-        (0..2 * MAX_OTHERS).for_each(|_| kept.push(signal(40)));
-        (0..9).for_each(|_| kept.push(ToAgent::Credit { id: 1, bytes: 1 }));
-        kept.push(ToAgent::Data { id: 1, bytes: vec![1] });
-        kept.push(signal(libc::SIGKILL));
-        let orders: Vec<ToAgent> = kept.into_iter().collect();
+    fn a_flood_of_signals_displaces_neither_input_nor_sigkill() {
+        let mut pending = PendingMessages::default();
+        (0..2 * MAX_OTHERS).for_each(|_| pending.push(signal(40)));
+        (0..9).for_each(|_| pending.push(ToAgent::Credit { id: 1, bytes: 1 }));
+        pending.push(ToAgent::Data { id: 1, bytes: vec![1] });
+        pending.push(signal(libc::SIGKILL));
+        let orders: Vec<ToAgent> = pending.into_iter().collect();
         assert_eq!(orders.len(), MAX_OTHERS + 3);
         assert!(matches!(
             orders[MAX_OTHERS..],
@@ -96,22 +96,22 @@ mod tests {
 
     #[test]
     fn standard_signals_merge_and_the_last_one_counts() {
-        let mut kept = Kept::default();
-        [libc::SIGCONT, libc::SIGSTOP, libc::SIGCONT].into_iter().for_each(|signo| kept.push(signal(signo)));
-        let signals = kept.into_iter().map(|order| if let ToAgent::Signal { signo, .. } = order { signo } else { 0 });
+        let mut pending = PendingMessages::default();
+        [libc::SIGCONT, libc::SIGSTOP, libc::SIGCONT].into_iter().for_each(|signo| pending.push(signal(signo)));
+        let signals = pending.into_iter().map(|order| if let ToAgent::Signal { signo, .. } = order { signo } else { 0 });
         assert_eq!(signals.collect::<Vec<_>>(), [libc::SIGSTOP, libc::SIGCONT]);
     }
 
     #[test]
-    fn a_holder_cannot_give_back_without_end() {
-        let mut late = Kept::default();
+    fn messages_returned_by_a_holder_are_bounded() {
+        let mut late = PendingMessages::default();
         let parts = (0..1_000_000).take_while(|_| late.take_back(ToAgent::Data { id: 1, bytes: vec![0; CHUNK_BYTES] }, 2)).count();
         assert!((2 * INPUT_WINDOW_BYTES / CHUNK_BYTES..100).contains(&parts), "{parts}");
-        let empty = (0..1_000_000).take_while(|_| Kept::take_back(&mut late, ToAgent::Pending, 2)).count();
+        let empty = (0..1_000_000).take_while(|_| PendingMessages::take_back(&mut late, ToAgent::Pending, 2)).count();
         assert!(empty < 1_000_000);
-        let mut kept = Kept::default();
-        kept.push(signal(1));
-        kept.begin_with(late);
-        assert!(matches!(kept.into_iter().last(), Some(ToAgent::Signal { .. })));
+        let mut pending = PendingMessages::default();
+        pending.push(signal(1));
+        pending.begin_with(late);
+        assert!(matches!(pending.into_iter().last(), Some(ToAgent::Signal { .. })));
     }
 }

@@ -19,7 +19,7 @@ impl DeputyTask {
         let Some(news) = self.waits_for_stubs(news) else { return };
         match news {
             FromAgent::Data { id, mut bytes } => {
-                // Not by the task that writes the backlog: later data may pass this queue, and must not overtake this.
+                // Write here, not in the backlog's task: later data may bypass the event queue, and must not overtake this data.
                 let credit = self.stdio.as_ref().map_or(0, |stdio| stdio.write_now(id, &mut bytes));
                 if credit > 0 {
                     self.written(id, credit);
@@ -77,27 +77,27 @@ impl DeputyTask {
                 // It was continued by a relative at the holder, or by home before the report of the stop had arrived.
                 self.order_root(|watcher, pid| watcher.cont(pid)).await;
                 self.tell_relatives_of_stop(None).await;
-                self.carry_closes().await;
-                self.bear_late().await;
+                self.propagate_closes().await;
+                self.create_deferred_stubs().await;
             }
-            FromAgent::Born(kin) => self.born(kin).await,
+            FromAgent::Born(kin) => self.remote_forked(kin).await,
             FromAgent::Changed(kin) => self.changed(kin).await,
             FromAgent::Exited { pid, end, cpu_ms } if self.alive.contains(&pid) => {
                 tracing::debug!(pid, ?end, cpu_ms, "ended away");
                 self.root_ended |= pid == self.plan.root.pid;
                 self.alive.remove(&pid);
-                self.forget_born(pid);
-                self.ends.push((pid, end));
+                self.forget_forked(pid);
+                self.exits.push((pid, end));
             }
             // The process had no stub, or its stub was killed.
             FromAgent::Exited { pid, .. } => {
-                self.forget_born(pid);
+                self.forget_forked(pid);
                 self.root_ended |= pid == self.plan.root.pid;
             }
-            FromAgent::Emptied { pid, id } => self.part_has_said(pid, id),
+            FromAgent::Emptied { pid, id } => self.split_output_received(pid, id),
             FromAgent::Empty => {
                 self.is_empty = true;
-                self.kill_those_who_left();
+                self.kill_split_off();
             }
             // Protocol steps that the holder's shim translates.
             FromAgent::Ready { .. }
@@ -121,7 +121,7 @@ impl DeputyTask {
         if let Some(bytes) = self.stdio.as_mut().and_then(|stdio| stdio.written(id, bytes)) {
             self.tell_guest(ToAgent::Credit { id, bytes: u32::try_from(bytes).unwrap_or(u32::MAX) });
         }
-        self.parts.were_written(id, bytes);
+        self.split_off.output_written(id, bytes);
         self.follow(id);
     }
 
@@ -130,23 +130,23 @@ impl DeputyTask {
         if let Some(stdio) = &mut self.stdio {
             stdio.end(id);
         }
-        self.open_bridge(id).await;
+        self.open_peer_channel(id).await;
         self.closed.insert(id);
-        self.carry_closes().await;
+        self.propagate_closes().await;
         // Remove a channel that was added while the group was remote: no stub has a descriptor for it.
         self.plan.channels.retain(|channel| channel.id != id || !channel.fds.is_empty());
-        self.call_again().await;
+        self.accept_waiting_clients().await;
     }
 
     /// Handles clients that had to wait.
-    pub(super) async fn call_again(&mut self) {
-        for listener in std::mem::take(&mut self.callers) {
-            self.called(listener).await;
+    pub(super) async fn accept_waiting_clients(&mut self) {
+        for listener in std::mem::take(&mut self.waiting_listeners) {
+            self.accept_client(listener).await;
         }
     }
 
     /// Returns a channel number that is not in use and was not used lately: messages about the old channel may still be in transit.
-    pub(super) fn free_number(&mut self) -> u16 {
+    pub(super) fn free_channel_id(&mut self) -> u16 {
         loop {
             self.last_channel = (self.last_channel + 1) % FIRST_PLACE;
             if self.plan.channels.iter().all(|channel| channel.id != self.last_channel) {
@@ -157,13 +157,13 @@ impl DeputyTask {
 
     /// A client connects to a socket of the process. During a move clients wait, as they would for a busy server, because the channels that
     /// the next holder prepares for must not change.
-    pub(super) async fn called(&mut self, listener: u16) {
+    pub(super) async fn accept_client(&mut self, listener: u16) {
         let is_full = self.plan.channels.len() >= MAX_CHANNELS;
         if self.body.is_some() || self.order.is_some() || !self.machine.at_rest() || is_full {
-            self.callers.insert(listener);
+            self.waiting_listeners.insert(listener);
             return;
         }
-        let id = self.free_number();
+        let id = self.free_channel_id();
         let Some(stdio) = &mut self.stdio else { return };
         if let Some(socket) = stdio.accept(listener, id) {
             let kind = ChannelKind::Socket(socket.socket_type);
@@ -197,19 +197,19 @@ impl DeputyTask {
     /// there, too.
     pub(super) async fn input_ready(&mut self, id: u16) {
         if id == TERMINAL {
-            self.pending = true;
+            self.terminal_pending = true;
             return self.tell_guest(ToAgent::Pending);
         }
-        let room = self.stdio.as_ref().map_or(0, |stdio| stdio.windows.room(id));
+        let room = self.stdio.as_ref().map_or(0, |stdio| stdio.flow_control.room(id));
         if room > 0 {
             self.pass_input(id, room).await;
-            self.open_bridge(id).await;
+            self.open_peer_channel(id).await;
         }
     }
 
     /// Closes in the stubs what the guest has closed. Otherwise a process at home that waits for end-of-file on a pipe would wait until the
     /// guest ends.
-    pub(super) async fn carry_closes(&mut self) {
+    pub(super) async fn propagate_closes(&mut self) {
         // The bodies are not stubs yet.
         if self.body.is_some() {
             return;
@@ -266,7 +266,7 @@ impl DeputyTask {
 
     pub(super) async fn wanted(&mut self, id: u16, bytes: u32) {
         if id == TERMINAL {
-            self.pending = false;
+            self.terminal_pending = false;
             self.show_terminal().await;
             return self.pass_input(id, bytes as usize).await;
         }
@@ -316,7 +316,7 @@ impl DeputyTask {
     }
 
     pub(super) async fn stub_event(&mut self, pid: i32, event: StubEvent) {
-        if self.pass_on_to_part(pid, event) {
+        if self.forward_to_split_off(pid, event) {
             return;
         }
         match event {
@@ -336,8 +336,8 @@ impl DeputyTask {
                     self.tell_guest(ToAgent::Signal { pid, signo, value, reach });
                 }
                 if signo == libc::SIGCONT {
-                    self.carry_closes().await;
-                    self.bear_late().await;
+                    self.propagate_closes().await;
+                    self.create_deferred_stubs().await;
                 }
             }
             StubEvent::Gone { .. } => self.was_killed(pid).await,
@@ -352,19 +352,19 @@ impl DeputyTask {
         const KEYS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP];
         let of_terminal = code == libc::SI_KERNEL;
         match (of_terminal && KEYS.contains(&signo), of_terminal || signo == libc::SIGCONT) {
-            (true, _) => self.speaks_for_its_group(pid).then_some(Reach::Group),
-            (false, true) if self.speaks_for_its_group(pid) => Some(Reach::Unseen),
+            (true, _) => self.forwards_for_process_group(pid).then_some(Reach::Group),
+            (false, true) if self.forwards_for_process_group(pid) => Some(Reach::Unseen),
             _ => Some(Reach::Alone),
         }
     }
 
-    fn speaks_for_its_group(&self, pid: i32) -> bool {
+    fn forwards_for_process_group(&self, pid: i32) -> bool {
         let group_of = |pid: i32| nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid)));
         let group = group_of(pid);
         self.alive.iter().find(|member| group_of(**member) == group) == Some(&pid)
     }
 
-    /// Has the watcher act on the stub of the first process. If that stub was killed at this moment, nothing else reports it.
+    /// Runs a watcher operation on the root's stub. Handles a kill of the stub during the operation, which nothing else reports.
     async fn order_root(&mut self, call: impl FnOnce(&mosix_deputy::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
         let root = self.plan.root.pid;
         if let Err(StubError::Gone { .. }) = self.watcher_call(root, call).await {

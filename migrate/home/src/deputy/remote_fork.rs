@@ -18,9 +18,9 @@ use super::DeputyTask;
 use crate::Deputy;
 
 /// Maximum number of remotely started processes of one group that have a stub at the same time. A holder reports no more than 512.
-const MAX_BORN: usize = 1024;
-/// Reports of a stop after this time are about a new stop.
-const OLD_NEWS: Duration = Duration::from_secs(1);
+const MAX_FORKED: usize = 1024;
+/// Time after the arrival of a stopped guest within which a stop report describes the stop that home already knows.
+const KNOWN_STOP_WINDOW: Duration = Duration::from_secs(1);
 
 impl DeputyTask {
     /// Keeps a message that must not be handled before the bodies are stubs, drops a report that is already known, and returns any other
@@ -28,7 +28,7 @@ impl DeputyTask {
     pub(super) fn waits_for_stubs(&mut self, news: FromAgent) -> Option<FromAgent> {
         use FromAgent::{Born, Changed, Continued, Stopped};
         // The process may have been continued since: the old report must not stop its stub again.
-        if matches!(news, Stopped { .. }) && self.came_stopped.take().is_some_and(|since| since.elapsed() < OLD_NEWS) {
+        if matches!(news, Stopped { .. }) && self.came_stopped.take().is_some_and(|since| since.elapsed() < KNOWN_STOP_WINDOW) {
             return None;
         }
         let concerns_stubs = matches!(news, Born(_) | Changed(_) | Stopped { .. } | Continued) || !self.early.is_empty();
@@ -39,29 +39,29 @@ impl DeputyTask {
         Some(news)
     }
 
-    pub(super) async fn born(&mut self, kin: Kin) {
+    pub(super) async fn remote_forked(&mut self, kin: Kin) {
         let pid = kin.pid;
         let is_known = self.alive.contains(&pid) || self.home.deputies.borrow().contains_key(&pid);
-        let has_room = self.born.len() + self.unseen.len() < MAX_BORN;
-        if is_known || !has_room || !self.numbers().contains(pid) || self.body.is_some() {
+        let has_room = self.forked.len() + self.unseen.len() < MAX_FORKED;
+        if is_known || !has_room || !self.pid_range().contains(pid) || self.body.is_some() {
             tracing::debug!(pid, is_known, has_room, "home has no place for what was started away");
             return self.has_no_stub(pid).await;
         }
-        match self.bear(&kin).await {
+        match self.create_stub(&kin).await {
             Ok(()) => {
                 let (events, info, uid) = (self.events.clone(), self.info.clone(), self.plan.root.uid);
                 let deputy = Deputy { events, info, comm: String::from_utf8_lossy(&kin.comm).into_owned(), uid };
                 self.home.deputies.borrow_mut().insert(pid, deputy);
                 self.alive.insert(pid);
-                self.born.insert(pid);
+                self.forked.insert(pid);
             }
             // Created when the parent's stub is continued.
-            Err(StubError::Stopped { .. }) if self.unborn.len() < MAX_BORN => self.unborn.push(kin),
+            Err(StubError::Stopped { .. }) if self.deferred_forks.len() < MAX_FORKED => self.deferred_forks.push(kin),
             Err(_) => self.has_no_stub(pid).await,
         }
     }
 
-    async fn bear(&mut self, kin: &Kin) -> Result<(), StubError> {
+    async fn create_stub(&mut self, kin: &Kin) -> Result<(), StubError> {
         loop {
             let signal_queue = self.signal_queue.clone();
             let pid = kin.pid;
@@ -81,22 +81,22 @@ impl DeputyTask {
     }
 
     async fn has_no_stub(&mut self, pid: i32) {
-        if self.unseen.len() < MAX_BORN {
+        if self.unseen.len() < MAX_FORKED {
             self.unseen.insert(pid);
         }
         self.tell_guest(ToAgent::Unseen { pid });
     }
 
     /// A parent was continued: creates the stubs that had to wait for it.
-    pub(super) async fn bear_late(&mut self) {
-        for kin in std::mem::take(&mut self.unborn) {
-            self.born(kin).await;
+    pub(super) async fn create_deferred_stubs(&mut self) {
+        for kin in std::mem::take(&mut self.deferred_forks) {
+            self.remote_forked(kin).await;
         }
     }
 
     /// A process has changed its process group, session or name.
     pub(super) async fn changed(&mut self, kin: Kin) {
-        if let Some(late) = self.unborn.iter_mut().find(|late| late.pid == kin.pid) {
+        if let Some(late) = self.deferred_forks.iter_mut().find(|late| late.pid == kin.pid) {
             let command_line = if kin.command_line.is_empty() { std::mem::take(&mut late.command_line) } else { kin.command_line };
             *late = Kin { command_line, ..kin };
             return;
@@ -114,10 +114,10 @@ impl DeputyTask {
     }
 
     /// A remotely started process has ended.
-    pub(super) fn forget_born(&mut self, pid: i32) {
-        self.born.remove(&pid);
+    pub(super) fn forget_forked(&mut self, pid: i32) {
+        self.forked.remove(&pid);
         self.unseen.remove(&pid);
-        self.unborn.retain(|kin| kin.pid != pid);
+        self.deferred_forks.retain(|kin| kin.pid != pid);
     }
 
     /// Lists the processes without a stub for a new holder, which otherwise assumes that home has a stub of every process.
@@ -128,7 +128,7 @@ impl DeputyTask {
     }
 
     /// Pids for processes that the group starts.
-    pub(super) fn numbers(&self) -> mosix_guest::Numbers {
+    pub(super) fn pid_range(&self) -> mosix_guest::Numbers {
         self.home.numbers.borrow_mut().of(self.machine.stamp().group)
     }
 }

@@ -1,8 +1,8 @@
 //! Splits a process off its remote group: it becomes a group of its own, which then moves like any other.
 //!
-//! [`move_part`] asks the holder whether the process can be split off (`host/split.rs`), and starts a deputy for the new group, whose guest
-//! is the process on its present node. The first move decides. When the copy runs, the old group's deputy hands over the stubs
-//! ([`super::split_off`]). If the move fails, the new deputy ends and nothing has changed. The two deputies relay signals from the
+//! [`split_and_move`] asks the holder whether the process can be split off (`mosix_host::split`), and starts a deputy for the new group, whose guest
+//! is the process on its present node. The split takes effect only if the first move succeeds: when the copy runs, the old group's deputy hands over
+//! the stubs ([`super::split_off`]). If the move fails, the new deputy ends and nothing has changed. The two deputies relay signals from the
 //! remaining processes to the split-off one, and report back how it stops and ends.
 
 use std::collections::BTreeSet;
@@ -25,8 +25,8 @@ use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::split_channels::{self, Between};
-use super::split_off::{Leaving, Parted, Whole};
+use super::split_channels::{self, SplitChannel};
+use super::split_off::{OldGroup, TakeoverReply, TakeoverRequest};
 use super::{DeputyTask, Event};
 use crate::link::Link;
 use crate::stdio::TERMINAL;
@@ -34,8 +34,8 @@ use crate::{Home, Info, MoveOrder, QUEUE, Spent, register};
 
 /// The group from which a new group was split off.
 pub(crate) struct Origin {
-    whole: Whole,
-    between: Vec<Between>,
+    old_group: OldGroup,
+    split_channels: Vec<SplitChannel>,
     /// Kept open until the new group's channels are open.
     files: Vec<OwnedFd>,
     /// Outputs that both groups write to.
@@ -69,16 +69,16 @@ pub(crate) struct SplitRequest {
 }
 
 /// Moves a process out of a remote group, together with its descendants. The others stay where they are. `old` is the group's deputy.
-pub(crate) async fn move_part(home: &Rc<Home>, old: mpsc::Sender<Event>, wish: SplitRequest) -> Result<Moved, MoveError> {
+pub(crate) async fn split_and_move(home: &Rc<Home>, old: mpsc::Sender<Event>, wish: SplitRequest) -> Result<Moved, MoveError> {
     let ended = || MoveError::gone("the process has just ended");
     let asked = Instant::now();
     let (reply, answer) = oneshot::channel();
-    old.send(Event::Whole(wish.pid, reply)).await.map_err(|_| ended())?;
-    let whole = answer.await.map_err(|_| ended())?.map_err(MoveError::failed)?;
-    if whole.node == wish.target {
-        return Err(MoveError::failed(format!("it runs on {} already", home.node.name_of(whole.node))));
+    old.send(Event::PrepareSplit(wish.pid, reply)).await.map_err(|_| ended())?;
+    let old_group = answer.await.map_err(|_| ended())?.map_err(MoveError::failed)?;
+    if old_group.node == wish.target {
+        return Err(MoveError::failed(format!("it runs on {} already", home.node.name_of(old_group.node))));
     }
-    let events = begin(home, whole, wish.pid).await.map_err(|error| MoveError::failed(format!("{error:#}")))?;
+    let events = begin(home, old_group, wish.pid).await.map_err(|error| MoveError::failed(format!("{error:#}")))?;
     let (reply, answer) = oneshot::channel();
     let (spent, is_checkpoint) = (Spent::default(), false);
     let order = MoveOrder { target: wish.target, request: wish.request, spent, progress: wish.progress, reply, asked, is_checkpoint };
@@ -87,37 +87,37 @@ pub(crate) async fn move_part(home: &Rc<Home>, old: mpsc::Sender<Event>, wish: S
 }
 
 /// Starts the new group's deputy.
-async fn begin(home: &Rc<Home>, whole: Whole, pid: i32) -> Result<mpsc::Sender<Event>> {
+async fn begin(home: &Rc<Home>, old_group: OldGroup, pid: i32) -> Result<mpsc::Sender<Event>> {
     let stamp = MigrationId { group: home.node.new_group(), epoch: 0 };
-    // Its guest may be here, and have made it known already.
+    // The holder may be this node, and may have registered a route for the new group already.
     let forget = |_: &anyhow::Error| home.node.routes.iter().for_each(|routes| routes.drop_group(stamp.group));
-    let (part, stream) = ask(home, &whole, stamp, pid).await.inspect_err(forget)?;
-    let (mut keys, mut channels, mut files, mut between) = (part.keys.clone(), Vec::new(), Vec::new(), Vec::new());
+    let (part, stream) = ask(home, &old_group, stamp, pid).await.inspect_err(forget)?;
+    let (mut keys, mut channels, mut files, mut split_channels) = (part.keys.clone(), Vec::new(), Vec::new(), Vec::new());
     for crossing in &part.crossing {
         let (channel, file, end) = split_channels::make(crossing, (part.root.uid, part.root.gid))?;
         keys.push((crossing.id, crossing.key.clone()));
         channels.push(channel);
         files.push(file);
-        between.push(end);
+        split_channels.push(end);
     }
-    let is_pumped = |id: &u16| whole.plan.channels.iter().any(|channel| channel.id == *id && !channel.kind.is_served());
+    let is_pumped = |id: &u16| old_group.plan.channels.iter().any(|channel| channel.id == *id && !channel.kind.is_served());
     let common = part.keys.iter().map(|(id, _)| *id).filter(is_pumped).collect();
-    let info = Rc::new(Watched::new(info(&whole, &part, stamp), &home.node.changed));
-    let plan = plan(part, &whole.plan, channels);
+    let info = Rc::new(Watched::new(info(&old_group, &part, stamp), &home.node.changed));
+    let plan = plan(part, &old_group.plan, channels);
     let (events, queue) = mpsc::channel(QUEUE);
     let link = Link::over(stream, stamp, home.node.config.lease(), events.clone());
-    let origin = Origin { whole, between, files, common, outputs: Vec::new(), has_left: false };
+    let origin = Origin { old_group, split_channels, files, common, outputs: Vec::new(), has_left: false };
     home.node.routes.iter().try_for_each(|routes| routes.add(stamp.group))?;
-    home.parting.borrow_mut().insert(stamp.group, events.clone());
+    home.splitting.borrow_mut().insert(stamp.group, events.clone());
     tokio::task::spawn_local(super::run(home.clone(), plan, info, events.clone(), queue, Some(Start { link, keys, origin })));
     Ok(events)
 }
 
 /// Asks the holder for the process. The stream becomes the new group's link.
-async fn ask(home: &Home, whole: &Whole, stamp: MigrationId, pid: i32) -> Result<(Part, Stream)> {
-    let holder = home.node.name_of(whole.node);
+async fn ask(home: &Home, old_group: &OldGroup, stamp: MigrationId, pid: i32) -> Result<(Part, Stream)> {
+    let holder = home.node.name_of(old_group.node);
     let asking = async {
-        let order = PartOrder { stamp, whole: whole.stamp, pid, lease: home.node.config.lease() };
+        let order = PartOrder { stamp, whole: old_group.stamp, pid, lease: home.node.config.lease() };
         let mut stream = open(&home.node.tls, &holder, home.node.config.connect_timeout(), &Opening::Part(order)).await?;
         match frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await? {
             FromHolder::Part(part) => Ok((*part, stream)),
@@ -126,18 +126,18 @@ async fn ask(home: &Home, whole: &Whole, stamp: MigrationId, pid: i32) -> Result
         }
     };
     let (part, stream) = tokio::time::timeout(home.node.config.move_timeout(), asking).await.context("its node does not answer")??;
-    let unknown = std::iter::once(&part.root).chain(&part.others).find(|member| !whole.alive.contains(&member.pid));
+    let unknown = std::iter::once(&part.root).chain(&part.others).find(|member| !old_group.alive.contains(&member.pid));
     if let Some(member) = unknown {
         bail!("home does not know process {} ({}) of its tree yet: try again in a moment", member.pid, member.comm);
     }
     Ok((part, stream))
 }
 
-fn info(whole: &Whole, part: &Part, stamp: MigrationId) -> Info {
+fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
     Info {
         group: stamp.group,
         root: part.root.pid,
-        node: whole.node,
+        node: old_group.node,
         is_stub: true,
         since: Moment::now(),
         born: Instant::now(),
@@ -147,7 +147,7 @@ fn info(whole: &Whole, part: &Part, stamp: MigrationId) -> Info {
         rss_bytes: std::iter::once(&part.root).chain(&part.others).map(|member| member.memory_bytes).sum(),
         share: Share::default(),
         needs: part.needs,
-        clock_lead: whole.clock_lead,
+        clock_lead: old_group.clock_lead,
         moves: 0,
         moving: false,
         stopped: false,
@@ -155,16 +155,16 @@ fn info(whole: &Whole, part: &Part, stamp: MigrationId) -> Info {
 }
 
 /// The new group reaches home through the same open file descriptions as the old one.
-fn plan(part: Part, whole: &Plan, others: Vec<Channel>) -> Plan {
+fn plan(part: Part, old_group: &Plan, others: Vec<Channel>) -> Plan {
     let has = |id: u16| part.keys.iter().any(|(own, _)| *own == id);
     let common = |channel: &Channel| match channel.kind {
         ChannelKind::PipeOut { .. } => Channel { kind: ChannelKind::PipeOut { alone: false }, ..channel.clone() },
         _ => channel.clone(),
     };
     Plan {
-        channels: whole.channels.iter().filter(|channel| has(channel.id)).map(common).chain(others).collect(),
-        tty: whole.tty.clone().filter(|_| has(TERMINAL)),
-        hostname: whole.hostname.clone(),
+        channels: old_group.channels.iter().filter(|channel| has(channel.id)).map(common).chain(others).collect(),
+        tty: old_group.tty.clone().filter(|_| has(TERMINAL)),
+        hostname: old_group.hostname.clone(),
         has_network: false,
         root: part.root,
         others: part.others,
@@ -173,7 +173,7 @@ fn plan(part: Part, whole: &Plan, others: Vec<Channel>) -> Plan {
 
 impl DeputyTask {
     /// Whether the process still belongs to the old group.
-    pub(super) fn is_parting(&self) -> bool {
+    pub(super) fn is_splitting(&self) -> bool {
         self.origin.as_ref().is_some_and(|origin| !origin.has_left)
     }
 
@@ -181,10 +181,10 @@ impl DeputyTask {
     pub(super) fn channels_are_open(&mut self) {
         let Some(origin) = &mut self.origin else { return };
         origin.files.clear();
-        origin.whole.files.clear();
+        origin.old_group.files.clear();
         self.plan.channels.iter_mut().for_each(|channel| channel.fds.clear());
         self.plan.tty.iter_mut().for_each(|tty| tty.fds.clear());
-        let peer = (origin.whole.plan.root.uid, origin.whole.plan.root.gid);
+        let peer = (origin.old_group.plan.root.uid, origin.old_group.plan.root.gid);
         let Some(stdio) = &mut self.stdio else { return };
         self.plan.channels.iter().for_each(|channel| stdio.set_peer(channel.id, peer));
         for id in &origin.common {
@@ -199,15 +199,15 @@ impl DeputyTask {
         let Some(origin) = &mut self.origin else { return Vec::new() };
         origin.has_left = true;
         let (reply, answer) = oneshot::channel();
-        let (between, outputs) = (std::mem::take(&mut origin.between), std::mem::take(&mut origin.outputs));
+        let (split_channels, outputs) = (std::mem::take(&mut origin.split_channels), std::mem::take(&mut origin.outputs));
         let (root, pids, signal_queue) = (self.plan.root.pid, self.alive.clone(), self.signal_queue.clone());
-        let leaving = Leaving { root, pids, signal_queue, between, outputs, reply };
-        let _ = origin.whole.events.send(Event::PartLeaves(leaving)).await;
+        let takeover = TakeoverRequest { root, pids, signal_queue, split_channels, outputs, reply };
+        let _ = origin.old_group.events.send(Event::SplitCommitted(takeover)).await;
         // If the old deputy has ended, so have the processes.
-        let Parted { living, ends, relatives } = answer.await.unwrap_or_default();
-        origin.whole.hold = Arc::default();
+        let TakeoverReply { living, ends, relatives } = answer.await.unwrap_or_default();
+        origin.old_group.hold = Arc::default();
         self.relatives = relatives;
-        self.relatives.push(Relative { events: origin.whole.events.clone(), members: living.clone() });
+        self.relatives.push(Relative { events: origin.old_group.events.clone(), members: living.clone() });
         self.tell_holder(ToHolder::Left { ends });
         register(&self.home, &self.plan, &self.events, &self.info);
         if let Some(stdio) = &mut self.stdio {
@@ -220,16 +220,16 @@ impl DeputyTask {
     pub(super) async fn tell_relatives(&mut self, pid: i32, end: End) {
         for relative in &mut self.relatives {
             if relative.members.remove(&pid) {
-                let _ = relative.events.send(Event::PartEnded(pid, end)).await;
+                let _ = relative.events.send(Event::SplitExited(pid, end)).await;
             }
         }
     }
 
-    /// Reports to relatives that the first process was stopped, or continued (`None`).
+    /// Reports to relatives that the root process was stopped, or continued (`None`).
     pub(super) async fn tell_relatives_of_stop(&self, signal: Option<i32>) {
         let pid = self.plan.root.pid;
         for relative in self.relatives.iter().filter(|relative| relative.members.contains(&pid)) {
-            let _ = relative.events.send(Event::PartStopped(pid, signal)).await;
+            let _ = relative.events.send(Event::SplitStopped(pid, signal)).await;
         }
     }
 

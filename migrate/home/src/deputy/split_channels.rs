@@ -11,8 +11,8 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 use super::DeputyTask;
 
-/// The end of the remaining group.
-pub(crate) struct Between {
+/// The remaining group's end of a replacement pipe or socket pair.
+pub(crate) struct SplitChannel {
     /// CRIU's name of the original pipe or socket, at the holder.
     key: String,
     kind: ChannelKind,
@@ -23,7 +23,7 @@ pub(crate) struct Between {
 
 /// Creates a replacement. Also returns the channel of the split-off group, and the descriptor that must stay open until that channel is
 /// open. `peer` is the user and group of the split-off process.
-pub(super) fn make(crossing: &Crossing, peer: (u32, u32)) -> Result<(Channel, OwnedFd, Between)> {
+pub(super) fn make(crossing: &Crossing, peer: (u32, u32)) -> Result<(Channel, OwnedFd, SplitChannel)> {
     let pipe = || std::io::pipe().map(|(read, write)| (OwnedFd::from(read), OwnedFd::from(write)));
     let (own, end, kind) = match crossing.kind {
         ChannelKind::PipeIn => pipe().map(|(read, write)| (read, write, ChannelKind::PipeOut { alone: true }))?,
@@ -35,7 +35,7 @@ pub(super) fn make(crossing: &Crossing, peer: (u32, u32)) -> Result<(Channel, Ow
         }
         _ => bail!("its holder tells of a channel that cannot be made"),
     };
-    Ok((channel(crossing.id, crossing.kind, &own)?, own, Between { key: crossing.key.clone(), kind, end, peer }))
+    Ok((channel(crossing.id, crossing.kind, &own)?, own, SplitChannel { key: crossing.key.clone(), kind, end, peer }))
 }
 
 /// A channel that is reached through a descriptor of this shim.
@@ -51,10 +51,10 @@ pub(super) fn own(fd: i32) -> Descriptor {
 
 impl DeputyTask {
     /// Adds a channel to the remaining group, for its end of the replacement. `None`: the connection breaks.
-    pub(super) fn stay_connected(&mut self, between: Between) -> Option<ChannelSpec> {
-        let id = self.free_number();
-        match self.connect(id, &between) {
-            Ok(direction) => Some(ChannelSpec { id, direction, key: between.key, place: None, is_file: false }),
+    pub(super) fn stay_connected(&mut self, split_channel: SplitChannel) -> Option<ChannelSpec> {
+        let id = self.free_channel_id();
+        match self.connect(id, &split_channel) {
+            Ok(direction) => Some(ChannelSpec { id, direction, key: split_channel.key, place: None, is_file: false }),
             Err(error) => {
                 tracing::error!(pid = self.plan.root.pid, "a connection with a process that goes on by itself breaks: {error:#}");
                 None
@@ -62,12 +62,12 @@ impl DeputyTask {
         }
     }
 
-    fn connect(&mut self, id: u16, between: &Between) -> Result<Direction> {
-        let mut channel = channel(id, between.kind, &between.end)?;
+    fn connect(&mut self, id: u16, split_channel: &SplitChannel) -> Result<Direction> {
+        let mut channel = channel(id, split_channel.kind, &split_channel.end)?;
         let owner = (self.plan.root.pid, self.plan.root.uid, self.plan.root.gid);
         let stdio = self.stdio.as_mut().context("the group has no channels")?;
         stdio.connect(&channel, owner)?;
-        stdio.set_peer(id, between.peer);
+        stdio.set_peer(id, split_channel.peer);
         let direction = match stdio.socket(id) {
             Some(socket) => Direction::Both(socket),
             None if channel.kind == ChannelKind::PipeIn => Direction::Input,
@@ -77,8 +77,8 @@ impl DeputyTask {
         channel.fds.clear();
         // The channel number may have been used before.
         self.keys.retain(|(other, _)| *other != id);
-        self.keys.push((id, between.key.clone()));
-        self.parts.channels.insert(id);
+        self.keys.push((id, split_channel.key.clone()));
+        self.split_off.channels.insert(id);
         self.plan.channels.push(channel);
         Ok(direction)
     }

@@ -1,12 +1,12 @@
-//! What one owner wants to lock in one file. Without I/O.
+//! State machine, without I/O, for the lock requests of one owner on one file.
 
 use std::time::{Duration, Instant};
 
 use mosix_files::protocol::Lock;
 
-/// A guest that begins again later has other plans.
-const MEMORY: Duration = Duration::from_secs(1);
-/// Longest wait for a lock to become free. Signals and moves wait for that, too.
+/// How long a refused lock is remembered. A later request is not taken for a retry.
+const RETRY_WINDOW: Duration = Duration::from_secs(1);
+/// Longest wait for a lock to become free. It also delays signals and moves.
 const LONGEST_WAIT: Duration = Duration::from_millis(25);
 /// Longest time for which a shared lock is exclusive.
 const LONGEST_TURN: Duration = Duration::from_millis(200);
@@ -16,15 +16,15 @@ const LONGEST_TURN: Duration = Duration::from_millis(200);
 pub(super) struct Turn {
     /// The lock that the guest could not get, and may want again.
     wanted: Option<Wanted>,
-    /// When any lock was refused last.
+    /// Time of the last refusal of any lock.
     refused: Option<Instant>,
-    /// The guest's first lock since then.
+    /// Time of the guest's first lock request since then.
     begun: Option<Instant>,
-    /// The guest has begun again when the wanted lock was free, and has not asked for that yet.
+    /// The guest has started over and got its first lock, but has not requested the wanted lock yet.
     is_next: bool,
-    /// Locks that are exclusive until then, as they were asked for.
+    /// Shared locks that are held as exclusive during the turn, in their requested form.
     exclusive: Vec<Lock>,
-    /// Counts turns.
+    /// Sequence number of the turn.
     number: u64,
 }
 
@@ -32,26 +32,26 @@ pub(super) struct Turn {
 struct Wanted {
     lock: Lock,
     refused: Instant,
-    /// From the guest's first lock to this one.
+    /// Time from the guest's first lock request to this one.
     after: Duration,
 }
 
 /// How a lock is to be taken.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// As it was asked for.
+    /// As requested.
     Take,
-    /// The same, but nobody is to share it for now.
+    /// As an exclusive lock for now, even if a shared one was requested.
     TakeExclusively,
-    /// The same, when this one is free, too.
+    /// Like `TakeExclusively`, after waiting at most until `until` for `wanted` to be free.
     Wait { wanted: Lock, until: Instant },
 }
 
 impl Turn {
-    /// The guest takes a lock.
-    pub(super) fn begins(&mut self, asked: &Lock, now: Instant) -> Step {
+    /// The guest requests a lock: decides how to take it.
+    pub(super) fn on_request(&mut self, asked: &Lock, now: Instant) -> Step {
         self.begun.get_or_insert(now);
-        self.wanted.take_if(|wanted| now.duration_since(wanted.refused) > MEMORY);
+        self.wanted.take_if(|wanted| now.duration_since(wanted.refused) > RETRY_WINDOW);
         match (self.wanted, self.refused) {
             (Some(Wanted { lock, .. }), Some(refused)) if !self.is_next => {
                 Step::Wait { wanted: lock, until: now + now.duration_since(refused).min(LONGEST_WAIT) }
@@ -61,13 +61,13 @@ impl Turn {
         }
     }
 
-    /// It has it. Returns those that are to be shared now.
-    pub(super) fn has(&mut self, asked: Lock, is_exclusive: bool) -> Vec<Lock> {
+    /// The lock was granted. Returns the locks to downgrade now.
+    pub(super) fn on_granted(&mut self, asked: Lock, is_exclusive: bool) -> Vec<Lock> {
         self.exclusive.retain(|lock| !overlap(lock, &asked));
         self.exclusive.extend(is_exclusive.then_some(asked));
         if self.wanted.is_none_or(|wanted| wanted.lock == asked) {
             self.wanted = None;
-            return self.ends();
+            return self.end();
         }
         if !std::mem::replace(&mut self.is_next, true) {
             self.number += 1;
@@ -75,49 +75,49 @@ impl Turn {
         Vec::new()
     }
 
-    /// It was refused. Returns the same.
-    pub(super) fn is_refused(&mut self, asked: Lock, now: Instant) -> Vec<Lock> {
+    /// The lock was refused. Returns the locks to downgrade now.
+    pub(super) fn on_refused(&mut self, asked: Lock, now: Instant) -> Vec<Lock> {
         let after = now.duration_since(self.begun.take().unwrap_or(now));
         self.refused = Some(now);
-        // One on the way to another does not matter by itself.
+        // The refusal of a lock that precedes the wanted one does not replace it.
         if self.wanted.is_none_or(|wanted| wanted.lock == asked) {
             self.wanted = Some(Wanted { lock: asked, refused: now, after });
         }
-        self.ends()
+        self.end()
     }
 
-    /// The guest asks for something, or gives it back. Returns those that must be shared before: the kernel would split them.
-    pub(super) fn meets(&mut self, asked: &Lock) -> Vec<Lock> {
+    /// Called before each lock or unlock request. Returns the locks to downgrade first, because the request would make the kernel split them.
+    pub(super) fn before_request(&mut self, asked: &Lock) -> Vec<Lock> {
         let is_whole = |lock: &Lock| (lock.start, lock.length) == (asked.start, asked.length) || (asked.start, asked.length) == (0, 0);
-        if self.exclusive.iter().any(|lock| overlap(lock, asked) && !is_whole(lock)) { self.ends() } else { Vec::new() }
+        if self.exclusive.iter().any(|lock| overlap(lock, asked) && !is_whole(lock)) { self.end() } else { Vec::new() }
     }
 
-    /// It has given it back.
-    pub(super) fn releases(&mut self, asked: &Lock) {
+    /// The guest releases a range.
+    pub(super) fn on_release(&mut self, asked: &Lock) {
         self.exclusive.retain(|lock| !overlap(lock, asked));
         if (asked.start, asked.length) == (0, 0) {
             self.begun = None;
             if std::mem::take(&mut self.is_next) {
-                // It does not want the other one any more.
+                // The guest has released everything without requesting the wanted lock.
                 self.wanted = None;
             }
         }
     }
 
-    /// The turn is over. Returns the locks that are to be shared again.
-    pub(super) fn ends(&mut self) -> Vec<Lock> {
+    /// Ends the turn. Returns the locks to downgrade.
+    pub(super) fn end(&mut self) -> Vec<Lock> {
         self.is_next = false;
         std::mem::take(&mut self.exclusive)
     }
 
-    /// The number of the turn, and when it ends at the latest: the guest should need as long as before.
+    /// The turn's sequence number and deadline, which is based on how long the guest took to reach the wanted lock before.
     pub(super) fn limit(&self) -> Option<(u64, Instant)> {
         let (wanted, begun) = (self.wanted.filter(|_| self.is_next)?, self.begun?);
         Some((self.number, begun + (wanted.after * 2 + LONGEST_WAIT).min(LONGEST_TURN)))
     }
 
     pub(super) fn is_needed(&self, now: Instant) -> bool {
-        !self.exclusive.is_empty() || self.wanted.is_some_and(|wanted| now.duration_since(wanted.refused) <= MEMORY)
+        !self.exclusive.is_empty() || self.wanted.is_some_and(|wanted| now.duration_since(wanted.refused) <= RETRY_WINDOW)
     }
 }
 
@@ -141,21 +141,21 @@ mod tests {
         Lock { owner: Owner::Process(7), kind: kind as i16, start, length }
     }
 
-    /// Takes it at once; returns what is shared again.
+    /// Requests a lock without waiting; returns whether it is upgraded, and the locks to downgrade.
     fn take(turn: &mut Turn, asked: Lock, is_free: bool, now: Instant) -> (bool, Vec<Lock>) {
-        assert!(turn.meets(&asked).is_empty());
-        let is_exclusive = turn.begins(&asked, now) != Step::Take;
-        let shared = if is_free { turn.has(asked, is_exclusive) } else { turn.is_refused(asked, now) };
+        assert!(turn.before_request(&asked).is_empty());
+        let is_exclusive = turn.on_request(&asked, now) != Step::Take;
+        let shared = if is_free { turn.on_granted(asked, is_exclusive) } else { turn.on_refused(asked, now) };
         (is_exclusive, shared)
     }
 
     fn release(turn: &mut Turn, range: (i64, i64)) {
         let asked = lock(libc::F_UNLCK, range);
-        assert!(turn.meets(&asked).is_empty());
-        turn.releases(&asked);
+        assert!(turn.before_request(&asked).is_empty());
+        turn.on_release(&asked);
     }
 
-    /// A writer of SQLite that another one keeps from the third lock.
+    /// An SQLite writer whose third lock is refused because another writer holds it.
     fn refused(now: Instant) -> Turn {
         let mut turn = Turn::default();
         for range in [PENDING, SHARED] {
@@ -168,30 +168,30 @@ mod tests {
     }
 
     #[test]
-    fn who_begins_again_waits_for_the_refused_lock_and_keeps_others_out() {
+    fn a_retry_waits_for_the_refused_lock_and_keeps_others_out() {
         let now = Instant::now();
         let (mut turn, later) = (refused(now), now + Duration::from_millis(8));
         let (pending, shared, reserved) = (lock(libc::F_RDLCK, PENDING), lock(libc::F_RDLCK, SHARED), lock(libc::F_WRLCK, RESERVED));
         let until = later + Duration::from_millis(3);
-        assert_eq!(turn.begins(&pending, later), Step::Wait { wanted: reserved, until });
-        assert_eq!(turn.has(pending, true), []);
+        assert_eq!(turn.on_request(&pending, later), Step::Wait { wanted: reserved, until });
+        assert_eq!(turn.on_granted(pending, true), []);
         assert_eq!(turn.limit(), Some((1, later + Duration::from_millis(35))));
-        assert_eq!(turn.begins(&shared, later), Step::TakeExclusively);
-        assert_eq!(turn.has(shared, true), []);
+        assert_eq!(turn.on_request(&shared, later), Step::TakeExclusively);
+        assert_eq!(turn.on_granted(shared, true), []);
         release(&mut turn, PENDING);
-        assert_eq!(turn.begins(&reserved, later), Step::Take);
-        assert_eq!((turn.has(reserved, false), turn.limit()), (vec![shared], None));
+        assert_eq!(turn.on_request(&reserved, later), Step::Take);
+        assert_eq!((turn.on_granted(reserved, false), turn.limit()), (vec![shared], None));
         assert_eq!(take(&mut turn, lock(libc::F_WRLCK, SHARED), true, later), (false, vec![]));
     }
 
     #[test]
-    fn a_lock_on_the_way_does_not_hide_the_wanted_one() {
+    fn refusal_of_a_preceding_lock_does_not_replace_the_wanted_one() {
         let now = Instant::now();
         let (mut turn, pending) = (refused(now), lock(libc::F_RDLCK, PENDING));
         let later = now + Duration::from_millis(900);
-        turn.begins(&pending, later);
-        turn.is_refused(pending, later);
-        let again = |turn: &mut Turn, now| match turn.begins(&pending, now) {
+        turn.on_request(&pending, later);
+        turn.on_refused(pending, later);
+        let again = |turn: &mut Turn, now| match turn.on_request(&pending, now) {
             Step::Wait { wanted, until } => Some((wanted.start, until.duration_since(now))),
             _ => None,
         };
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_are_as_they_were_asked_for_when_the_turn_is_over() {
+    fn locks_are_downgraded_when_the_turn_ends() {
         let now = Instant::now();
         let shared = lock(libc::F_RDLCK, SHARED);
         let begin = || {
@@ -212,11 +212,11 @@ mod tests {
         let mut turn = begin();
         assert_eq!(take(&mut turn, lock(libc::F_WRLCK, RESERVED), false, now).1, [shared]);
         let mut turn = begin();
-        assert_eq!(turn.meets(&lock(libc::F_UNLCK, (200, 1))), [shared], "a part of it");
+        assert_eq!(turn.before_request(&lock(libc::F_UNLCK, (200, 1))), [shared], "a part of it");
         let mut turn = begin();
-        assert_eq!(turn.ends(), [shared], "it takes too long");
+        assert_eq!(turn.end(), [shared], "it takes too long");
         let mut turn = begin();
         release(&mut turn, ALL);
-        assert!(turn.ends().is_empty() && !turn.is_needed(now), "it only reads");
+        assert!(turn.end().is_empty() && !turn.is_needed(now), "it only reads");
     }
 }

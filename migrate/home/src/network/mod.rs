@@ -1,7 +1,7 @@
 //! The network of a group that is, or is about to be, remote, as its deputy uses it.
 //!
-//! One process of a node steers packets, for whose group each one is shows only in a table of all. It has the [`tunnels`] of all groups, and each
-//! deputy tells it what to do by a connection of its own ([`service`]). If it ends, groups with sockets end, too.
+//! One process per node, the network shim, steers packets, because assigning a packet to its group takes a table of all groups. It owns the
+//! [`tunnels`] of all groups, and each deputy controls it through its own connection ([`service`]). If it ends, groups with sockets end, too.
 
 mod service;
 mod tunnels;
@@ -26,30 +26,30 @@ pub use tunnels::{Holders, steering};
 
 use super::deputy::Event;
 
-/// For that shim to do something.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time for the network shim to answer.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The connection for one group. Its packets are home's own again when this is dropped.
+/// One group's connection to the network shim. When it is dropped, the group's packets are no longer diverted.
 pub(super) struct Network {
     orders: Orders,
     identity: IdentitySpec,
 }
 
-/// What is to be done, with the way for the answer.
+/// Queue of orders, each with the sender for its reply.
 type Orders = mpsc::UnboundedSender<(Order, oneshot::Sender<Reply>)>;
 
 impl Network {
-    /// Sets up everything that home needs; no packet is diverted yet. [`Event::NetworkLost`] tells of its end.
+    /// Sets up everything that home needs; no packet is diverted yet. [`Event::NetworkLost`] reports the loss of the network shim.
     pub(super) async fn open(node: &Node, events: mpsc::Sender<Event>) -> Result<Self> {
         let stream = connect(node).await?;
         let (orders, queue) = mpsc::unbounded_channel();
-        spawn_local(converse(stream, queue, events));
+        spawn_local(forward_orders(stream, queue, events));
         let identity = identity(&orders).await?;
         Ok(Self { orders, identity })
     }
 
-    /// Learns whether home has other addresses by now.
-    pub(super) async fn look(&mut self) -> Result<()> {
+    /// Refreshes the identity, since home's addresses may have changed.
+    pub(super) async fn refresh_identity(&mut self) -> Result<()> {
         self.identity = identity(&self.orders).await?;
         Ok(())
     }
@@ -60,13 +60,13 @@ impl Network {
     }
 
     /// Access for the thread that dumps the body.
-    pub(super) fn doors(&self) -> Doors {
-        Doors(self.orders.downgrade())
+    pub(super) fn gate(&self) -> PacketGate {
+        PacketGate(self.orders.downgrade())
     }
 
     /// Opens a tunnel to the next holder; it carries nothing yet.
     pub(super) fn connect(&self, target: String, stamp: MigrationId) {
-        // Without an answer: what follows is done after it.
+        // The reply is not awaited: orders are executed in sequence.
         let _ = self.orders.send((Order::Connect { target, stamp }, oneshot::channel().0));
     }
 
@@ -75,7 +75,8 @@ impl Network {
         let _ = ask(&self.orders, Order::KeepNew).await;
     }
 
-    /// From now on all packets for the group wait here. Returns the mark by which the holder recognises that all earlier packets have arrived; 0 if there were none.
+    /// From now on all packets for the group wait here. Returns the mark by which the holder recognises that all earlier packets have arrived; 0 if
+    /// there were none.
     pub(super) async fn hold(&self) -> u32 {
         match ask(&self.orders, Order::Hold).await {
             Ok(Reply::Mark { mark }) => mark,
@@ -104,7 +105,10 @@ async fn connect(node: &Node) -> Result<UnixStream> {
     connected.context("the mosix-shim that carries network connections does not run: try again in a moment")
 }
 
-/// Confirms to another node that `holder` has a group of this home, as long as that is true. See [`Holders::vouch`].
+/// Confirms to another node that `holder` has a group of this home, and keeps `stream` open as long as that is true. See [`Holders::vouch`].
+///
+/// # Errors
+/// The network shim cannot be reached, or the confirmation cannot be written to `stream`.
 pub async fn vouch(node: &Node, stamp: MigrationId, holder: String, mut stream: Stream) -> Result<()> {
     let (reader, mut writer) = connect(node).await?.into_split();
     send(&mut writer, &Order::Vouch { stamp, holder }).await?;
@@ -119,11 +123,14 @@ pub async fn vouch(node: &Node, stamp: MigrationId, holder: String, mut stream: 
     Ok(())
 }
 
-/// What is known of trusted links where packets are steered.
+/// Asks the network shim for the fast-lane state of the trusted links.
+///
+/// # Errors
+/// The network shim cannot be reached, does not answer in time, or sends an unexpected reply.
 pub async fn lanes(node: &Node) -> Result<Vec<Link>> {
     let (reader, mut writer) = connect(node).await?.into_split();
     send(&mut writer, &Order::Lanes).await?;
-    match tokio::time::timeout(PATIENCE, Receiver::new(reader).next()).await?? {
+    match tokio::time::timeout(REPLY_TIMEOUT, Receiver::new(reader).next()).await?? {
         Reply::Lanes { links } => Ok(links),
         other => bail!("the mosix-shim that carries network connections says {other:?}"),
     }
@@ -136,7 +143,7 @@ async fn identity(orders: &Orders) -> Result<IdentitySpec> {
     }
 }
 
-/// Resolves when it is done.
+/// Sends an order and waits for its reply.
 async fn ask(orders: &Orders, order: Order) -> Result<Reply> {
     let (reply, answer) = oneshot::channel();
     let _ = orders.send((order, reply));
@@ -150,8 +157,12 @@ fn done(answer: Result<Reply, oneshot::error::RecvError>) -> Result<Reply> {
     }
 }
 
-/// Passes on orders and answers until the deputy needs no network any more.
-async fn converse(stream: UnixStream, mut queue: mpsc::UnboundedReceiver<(Order, oneshot::Sender<Reply>)>, events: mpsc::Sender<Event>) {
+/// Forwards orders and replies until the deputy no longer needs the network.
+async fn forward_orders(
+    stream: UnixStream,
+    mut queue: mpsc::UnboundedReceiver<(Order, oneshot::Sender<Reply>)>,
+    events: mpsc::Sender<Event>,
+) {
     let (reader, mut writer) = stream.into_split();
     let mut replies = Receiver::new(reader);
     loop {
@@ -160,7 +171,7 @@ async fn converse(stream: UnixStream, mut queue: mpsc::UnboundedReceiver<(Order,
                 Some(order) => order,
                 None => return,
             },
-            // Nothing is said unasked: it has ended.
+            // The network shim sends nothing unsolicited, so it has ended.
             _ = replies.next::<Reply>() => break,
         };
         let is_last = matches!(order, Order::Finish);
@@ -168,7 +179,7 @@ async fn converse(stream: UnixStream, mut queue: mpsc::UnboundedReceiver<(Order,
             send(&mut writer, &order).await?;
             replies.next().await
         };
-        match tokio::time::timeout(PATIENCE, asking).await {
+        match tokio::time::timeout(REPLY_TIMEOUT, asking).await {
             Ok(Ok(answer)) => drop(reply.send(answer)),
             _ => break,
         }
@@ -182,9 +193,9 @@ async fn converse(stream: UnixStream, mut queue: mpsc::UnboundedReceiver<(Order,
 
 /// Controls which packets reach a body that is about to be dumped.
 #[derive(Clone)]
-pub(crate) struct Doors(mpsc::WeakUnboundedSender<(Order, oneshot::Sender<Reply>)>);
+pub(crate) struct PacketGate(mpsc::WeakUnboundedSender<(Order, oneshot::Sender<Reply>)>);
 
-impl Doors {
+impl PacketGate {
     /// Called while the processes still run. From now on new connections wait for the copy. Returns when all connections that had begun are
     /// accepted, because a half-open connection cannot be migrated.
     pub(crate) fn close(&self, pids: &[i32]) -> Result<()> {
@@ -208,7 +219,7 @@ impl Doors {
 /// This node's name resolution files.
 pub(super) fn names() -> Vec<(String, Vec<u8>)> {
     /// Longer files are not sent.
-    const MOST_BYTES: usize = 64 << 10;
-    let read = |path: &str| Some((path.to_owned(), std::fs::read(path).ok().filter(|contents| contents.len() <= MOST_BYTES)?));
+    const MAX_BYTES: usize = 64 << 10;
+    let read = |path: &str| Some((path.to_owned(), std::fs::read(path).ok().filter(|contents| contents.len() <= MAX_BYTES)?));
     ["/etc/resolv.conf", "/etc/hosts"].into_iter().filter_map(read).collect()
 }

@@ -1,5 +1,5 @@
-//! What deputies have the shim for network connections do for the sockets of their groups: JSON lines by a Unix socket, one connection for each group. A deputy of an older shim
-//! may talk to a newer one.
+//! Protocol between deputies and the network shim: JSON lines over a Unix socket, one connection per group. A deputy of an older shim may talk to a
+//! newer network shim.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -14,41 +14,42 @@ use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 
-use super::tunnels::{Doors, Tunnels};
+use super::tunnels::{PacketGate, Tunnels};
 use crate::Home;
 
-/// After an error of accept(2), e.g. out of descriptors.
+/// Pause after an error of accept(2), e.g. out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// To the shim for network connections, which answers each before it takes the next.
+/// Request to the network shim, which answers each before it reads the next.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Order {
-    /// What must the next holder know? [`Reply::Identity`] is the answer.
+    /// Asks for home's network identity, for the next holder. Answered by [`Reply::Identity`].
     Identity,
     /// See [`Tunnels::connect`].
     Connect { target: String, stamp: MigrationId },
     /// See [`Tunnels::keep_new`].
     KeepNew,
-    /// See [`Tunnels::hold`]. [`Reply::Mark`] is the answer.
+    /// See [`Tunnels::hold`]. Answered by [`Reply::Mark`].
     Hold,
     /// See [`Tunnels::arrived`].
     Arrived,
     /// See [`Tunnels::stayed`].
     Stayed,
-    /// See [`Doors::close`].
+    /// See [`PacketGate::close`].
     Close { pids: Vec<i32> },
-    /// See [`Doors::shut`].
+    /// See [`PacketGate::shut`].
     Shut { pids: Vec<i32> },
     /// See [`Tunnels::finish`].
     Finish,
-    /// Not about a group, and alone: see [`Holders::vouch`](super::Holders::vouch). [`Reply::Done`] is the answer; the connection closes when it is no longer true.
+    /// Sent on a connection of its own: see [`Holders::vouch`](super::Holders::vouch). Answered by [`Reply::Done`]; the connection closes when
+    /// `holder` no longer has the group.
     Vouch { stamp: MigrationId, holder: String },
-    /// Not about a group, and alone: where do packets pass the kernel alone? [`Reply::Lanes`] is the answer.
+    /// Sent on a connection of its own: asks which links have fast lanes, on which the kernel forwards packets by itself. Answered by [`Reply::Lanes`].
     Lanes,
 }
 
-/// From the shim for network connections.
+/// Reply of the network shim.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Reply {
@@ -56,7 +57,7 @@ pub(super) enum Reply {
     Mark {
         mark: u32,
     },
-    /// The trusted links by member, with what is known of them.
+    /// The trusted links, each with its fast-lane state.
     Lanes {
         links: Vec<Link>,
     },
@@ -66,15 +67,15 @@ pub(super) enum Reply {
     },
 }
 
-/// A trusted link: the member, and whether packets pass the kernel alone, or why not; `None` if that is not known yet.
+/// A trusted link: the member's name, and whether fast lanes (forwarding in the kernel) work on it, or why not; `None` if not known yet.
 pub type Link = (String, Option<Result<(), String>>);
 
-/// The newest shim with the port has this one served.
+/// Path of the network shim's socket. The newest shim that owns the node port binds it, and starts the network shim on demand.
 pub fn socket(state_dir: &Path) -> PathBuf {
     sessions_dir(state_dir).join("network.sock")
 }
 
-/// Serves deputies that connect from now on, until the task is aborted. Who connects later is for the next shim.
+/// Accepts and serves deputies until the task is aborted. Later connections are left to the next network shim.
 pub fn serve_all(home: &Rc<Home>, listener: UnixListener) -> JoinHandle<()> {
     let home = home.clone();
     spawn_local(async move {
@@ -87,14 +88,14 @@ pub fn serve_all(home: &Rc<Home>, listener: UnixListener) -> JoinHandle<()> {
     })
 }
 
-/// Serves the deputy of one group, as long as that needs it.
+/// Serves the deputy of one group until it disconnects.
 async fn serve(home: Rc<Home>, needed: Rc<()>, stream: UnixStream) {
-    if let Err(error) = obey(&home, needed, stream).await {
+    if let Err(error) = execute_orders(&home, needed, stream).await {
         tracing::debug!("the network of a group: {error:#}");
     }
 }
 
-async fn obey(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> Result<()> {
+async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut orders = Receiver::new(reader);
     let mut order = match orders.next().await? {
@@ -126,8 +127,8 @@ async fn obey(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> Result<()>
                 tunnels.stayed();
                 Reply::Done
             }
-            Order::Close { pids } => guard(tunnels.doors(), move |doors| doors.close(&pids)).await,
-            Order::Shut { pids } => guard(tunnels.doors(), move |doors| doors.shut(&pids)).await,
+            Order::Close { pids } => run_on_gate(tunnels.gate(), move |gate| gate.close(&pids)).await,
+            Order::Shut { pids } => run_on_gate(tunnels.gate(), move |gate| gate.shut(&pids)).await,
             Order::Finish => {
                 tunnels.finish(needed);
                 return Ok(send(&mut writer, &Reply::Done).await?);
@@ -139,14 +140,14 @@ async fn obey(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> Result<()>
     }
 }
 
-/// What this shim knows of trusted links.
+/// Fast-lane state of the trusted links, as known to this shim.
 pub(super) fn lanes(node: &Node) -> Vec<Link> {
     node.links.all().into_iter().map(|(member, trust)| (member, trust.lanes())).collect()
 }
 
-/// Looking at sockets blocks.
-async fn guard(doors: Doors, act: impl FnOnce(&Doors) -> Result<()> + Send + 'static) -> Reply {
-    match spawn_blocking(move || act(&doors)).await.map_err(anyhow::Error::from).flatten() {
+/// Runs a gate operation in a blocking thread, because inspecting sockets blocks.
+async fn run_on_gate(gate: PacketGate, act: impl FnOnce(&PacketGate) -> Result<()> + Send + 'static) -> Reply {
+    match spawn_blocking(move || act(&gate)).await.map_err(anyhow::Error::from).flatten() {
         Ok(()) => Reply::Done,
         Err(error) => Reply::Failed { why: format!("{error:#}") },
     }

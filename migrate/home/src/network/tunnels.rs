@@ -1,4 +1,4 @@
-//! Home's end of the network of a group that is, or is about to be, remote. It is in the shim that steers packets.
+//! Home's end of the network of a group that is, or is about to be, remote. Runs in the network shim, which steers packets.
 //!
 //! The group's kernel sockets move with it, but its packets still arrive at home and are sent from home. `mosix_network` diverts them into
 //! a device. Their frames travel to the holder through a *tunnel*, a separate TLS connection. During a move nobody reads the device, so
@@ -8,7 +8,7 @@
 //!
 //! 1. [`Tunnels::open`] before the offer;
 //! 2. [`Tunnels::connect`] when the target is ready;
-//! 3. for the first move, [`Doors`] in the thread that dumps the body; for later moves, [`Tunnels::keep_new`] and [`Tunnels::hold`] when
+//! 3. for the first move, [`PacketGate`] in the thread that dumps the body; for later moves, [`Tunnels::keep_new`] and [`Tunnels::hold`] when
 //!    the holder announces its dump;
 //! 4. [`Tunnels::arrived`] or [`Tunnels::stayed`].
 //!
@@ -38,33 +38,33 @@ use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 use super::service::{Order, Reply};
 
 /// Time for the group to accept connections that have begun; a running group needs almost none.
-const SETTLING: Duration = Duration::from_millis(500);
+const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between checks for such connections.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Pause before a broken tunnel is opened again. If the holder is gone, the group's link reports that.
 const RETRY: Duration = Duration::from_millis(200);
 /// Time for a group that has ended to finish the TCP close of its connections; the holder's limit is shorter.
-const LAST_WORDS: Duration = Duration::from_secs(40);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Maximum number of other nodes with direct connections to one group.
-const MOST_WITNESSES: usize = 256;
+const MAX_DIRECT_PEERS: usize = 256;
 
 /// Network state of one group.
 pub(super) struct Tunnels {
-    way: Shared<Way>,
-    /// To the present holder, and to the next one.
+    diversion: Shared<SteeredDiversion>,
+    /// Tunnels to the present holder and to the next one.
     present: Option<Tunnel>,
     next: Option<Tunnel>,
 }
 
 /// Diversion of the group's packets.
-struct Way {
+struct SteeredDiversion {
     diversion: Diversion,
     /// Dropped after the diversion. The last reference unloads the steering programs.
     _steering: Arc<Steering>,
 }
 
-impl Deref for Way {
+impl Deref for SteeredDiversion {
     type Target = Diversion;
 
     fn deref(&self) -> &Diversion {
@@ -78,17 +78,17 @@ impl Tunnels {
         let steering = steering(node).await?;
         let shared = steering.clone();
         let diversion = spawn_blocking(move || shared.divert()).await??;
-        Ok(Self { way: Shared::new(Way { diversion, _steering: steering }), present: None, next: None })
+        Ok(Self { diversion: Shared::new(SteeredDiversion { diversion, _steering: steering }), present: None, next: None })
     }
 
     /// Home's network identity, for the next holder.
     pub(super) fn identity(&self) -> IdentitySpec {
-        self.way.identity()
+        self.diversion.identity()
     }
 
     /// Access for the thread that dumps the body.
-    pub(super) fn doors(&self) -> Doors {
-        Doors(self.way.downgrade())
+    pub(super) fn gate(&self) -> PacketGate {
+        PacketGate(self.diversion.downgrade())
     }
 
     /// Opens a tunnel to the next holder; it carries nothing yet.
@@ -96,7 +96,7 @@ impl Tunnels {
         let valve = Valve::new(false);
         let is_last = Rc::new(Cell::new(false));
         let held = Rc::new(Held { by: target.clone(), stamp, ends: watch::Sender::new(()) });
-        let task = spawn_local(keep(node.clone(), target, stamp, self.way.clone(), valve.clone(), is_last.clone()));
+        let task = spawn_local(run_tunnel(node.clone(), target, stamp, self.diversion.clone(), valve.clone(), is_last.clone()));
         self.next = Some(Tunnel { held, valve, is_last, task });
     }
 
@@ -117,16 +117,16 @@ impl Tunnels {
     pub(super) fn arrived(&mut self, holders: &Holders) {
         self.present = self.next.take();
         if let Some(Tunnel { held, .. }) = &self.present {
-            self.way.set_place(Place { node: held.by.clone(), group: held.stamp.group, epoch: held.stamp.epoch });
+            self.diversion.set_place(Place { node: held.by.clone(), group: held.stamp.group, epoch: held.stamp.epoch });
             holders.add(held);
         }
-        self.go_on();
+        self.resume();
     }
 
     /// The group continues on its present node.
     pub(super) fn stayed(&mut self) {
         self.next = None;
-        self.go_on();
+        self.resume();
     }
 
     /// The group has ended. Its connections finish the TCP close, then its ports are free.
@@ -137,12 +137,12 @@ impl Tunnels {
             if let Some(tunnel) = &mut self.present {
                 tunnel.is_last.set(true);
                 // The holder has given up before this limit.
-                let _ended = tokio::time::timeout(LAST_WORDS, &mut tunnel.task).await;
+                let _ended = tokio::time::timeout(CLOSE_TIMEOUT, &mut tunnel.task).await;
             }
         });
     }
 
-    fn go_on(&self) {
+    fn resume(&self) {
         if let Some(tunnel) = &self.present {
             tunnel.valve.open();
         }
@@ -158,7 +158,7 @@ struct Tunnel {
     task: JoinHandle<()>,
 }
 
-/// A node has, or is about to have, a group.
+/// Records that a node holds, or is about to hold, a group.
 struct Held {
     by: String,
     stamp: MigrationId,
@@ -166,7 +166,7 @@ struct Held {
     ends: watch::Sender<()>,
 }
 
-/// Who has which group with sockets.
+/// Current holders of the groups with network sockets.
 #[derive(Default)]
 pub struct Holders(RefCell<Vec<Weak<Held>>>);
 
@@ -177,11 +177,11 @@ impl Holders {
         all.push(Rc::downgrade(held));
     }
 
-    /// Confirms that `holder` has a group of this home. The connection closes when that is no longer true. Without an answer it does so at once, and packets go through home.
-    /// That is also the case for groups that an earlier shim still has.
+    /// Confirms that `holder` has a group of this home, and closes the connection when that is no longer true. If it cannot be confirmed, the
+    /// connection closes at once without a reply, and packets go through home. That is also the case for groups that an earlier shim still has.
     pub(super) async fn vouch(&self, stamp: MigrationId, holder: &str, mut caller: Receiver, mut answers: OwnedWriteHalf) -> Result<()> {
         let found = self.0.borrow().iter().filter_map(Weak::upgrade).find(|held| held.stamp == stamp && held.by == holder);
-        let Some(held) = found.filter(|held| held.ends.receiver_count() < MOST_WITNESSES) else { return Ok(()) };
+        let Some(held) = found.filter(|held| held.ends.receiver_count() < MAX_DIRECT_PEERS) else { return Ok(()) };
         let mut ends = held.ends.subscribe();
         drop(held);
         send(&mut answers, &Reply::Done).await?;
@@ -200,6 +200,9 @@ impl Drop for Tunnel {
 }
 
 /// Returns the steering programs, loading them if needed. They stay loaded while there is a reference.
+///
+/// # Errors
+/// The programs cannot be loaded or attached on this node.
 pub async fn steering(node: &Node) -> Result<Arc<Steering>> {
     let mut known = node.steering.lock().await;
     if let Some(steering) = known.upgrade() {
@@ -213,10 +216,17 @@ pub async fn steering(node: &Node) -> Result<Arc<Steering>> {
 }
 
 /// Relays frames until this task is aborted; reconnects after a failure.
-async fn keep(node: Rc<Node>, target: String, stamp: MigrationId, way: Shared<Way>, valve: Valve, is_last: Rc<Cell<bool>>) {
+async fn run_tunnel(
+    node: Rc<Node>,
+    target: String,
+    stamp: MigrationId,
+    diversion: Shared<SteeredDiversion>,
+    valve: Valve,
+    is_last: Rc<Cell<bool>>,
+) {
     while !is_last.get() {
         let why = match open(&node.tls, &target, node.config.connect_timeout(), &Opening::Tunnel { stamp }).await {
-            Ok(stream) => match way.relay(stream, &valve, node.links.to(&target)).await {
+            Ok(stream) => match diversion.relay(stream, &valve, node.links.to(&target)).await {
                 Ok(traffic) => format!("it was closed after {traffic:?}"),
                 Err(error) => error.to_string(),
             },
@@ -231,40 +241,40 @@ async fn keep(node: Rc<Node>, target: String, stamp: MigrationId, way: Shared<Wa
 
 /// Controls which packets reach a body that is about to be dumped.
 #[derive(Clone)]
-pub(crate) struct Doors(std::sync::Weak<Way>);
+pub(crate) struct PacketGate(std::sync::Weak<SteeredDiversion>);
 
-impl Doors {
+impl PacketGate {
     /// Called while the processes still run. From now on new connections wait for the copy. Returns when all connections that had begun are
     /// accepted, because a half-open connection cannot be migrated.
     pub(super) fn close(&self, pids: &[i32]) -> Result<()> {
-        let way = self.way()?;
-        Sockets::listening(pids)?.iter().try_for_each(|flow| way.add(&steered(flow)))?;
-        way.switch(Gate::New)?;
+        let diversion = self.diversion()?;
+        Sockets::listening(pids)?.iter().try_for_each(|flow| diversion.add(&steered(flow)))?;
+        diversion.switch(Gate::New)?;
         let started = Instant::now();
         while Sockets::of(pids)?.unsettled > 0 {
-            if started.elapsed() > SETTLING {
+            if started.elapsed() > ACCEPT_TIMEOUT {
                 bail!("it does not accept the connections that wait for it, and those cannot be carried: try again later");
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Called when all threads are stopped and nothing has been dumped: from now on all packets wait.
     pub(super) fn shut(&self, pids: &[i32]) -> Result<()> {
-        let way = self.way()?;
+        let diversion = self.diversion()?;
         let sockets = Sockets::of(pids)?;
         if sockets.unsettled > 0 {
             bail!("somebody connected to it while it was being frozen: try again");
         }
-        sockets.own.iter().try_for_each(|flow| way.add(&steered(flow)))?;
-        sockets.beside.iter().try_for_each(|flow| way.except(&steered(flow)))?;
-        way.switch(Gate::On)?;
-        way.keep_unread(&unread::sockets(pids));
+        sockets.own.iter().try_for_each(|flow| diversion.add(&steered(flow)))?;
+        sockets.beside.iter().try_for_each(|flow| diversion.except(&steered(flow)))?;
+        diversion.switch(Gate::On)?;
+        diversion.keep_unread(&unread::sockets(pids));
         Ok(())
     }
 
-    fn way(&self) -> Result<Arc<Way>> {
+    fn diversion(&self) -> Result<Arc<SteeredDiversion>> {
         self.0.upgrade().context("the move was given up")
     }
 }
@@ -318,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stub_takes_nothing() {
+    fn silenced_sockets_accept_no_connections_or_datagrams() {
         let (listener, datagrams) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let (to, client) = (listener.local_addr().unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
         for socket in [listener.as_fd(), datagrams.as_fd()] {

@@ -1,4 +1,5 @@
-//! Which ranges the shims of a node use: each has a lock on byte N of a common file as long as it uses range N. The kernel releases the locks of a shim that ends.
+//! Tracks which pid ranges the shims of a node use: a shim holds a lock on byte N of a shared file while it uses range N. The kernel releases the
+//! locks of a shim that ends.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -10,11 +11,11 @@ use rustix::fs::{FlockOperation, flock};
 
 const NAME: &str = "numbers.lock";
 
-/// Those of this process, and a view of the others'.
+/// This shim's claims, and a view of those of other shims.
 #[derive(Debug)]
 pub(super) struct Claims {
     path: PathBuf,
-    /// Once it is needed: the shim of a guest has no claims.
+    /// Opened on first use: a guest's shim has no claims.
     file: OnceCell<File>,
 }
 
@@ -23,7 +24,7 @@ impl Claims {
         Self { path: dir.join(NAME), file: OnceCell::new() }
     }
 
-    /// Without the file, ranges may be shared though others are free.
+    /// Opens the lock file if needed. Without it, shims may share a range although others are free.
     fn file(&self) -> Option<&File> {
         if self.file.get().is_none() {
             let opened = File::options().read(true).write(true).create(true).truncate(false).open(&self.path);
@@ -33,7 +34,7 @@ impl Claims {
         self.file.get()
     }
 
-    /// Uses the range that `choose` returns. Nobody else chooses at the same time.
+    /// Claims the range that `choose` returns. No other shim chooses at the same time.
     pub(super) fn claim(&self, choose: impl FnOnce() -> i32) -> i32 {
         let Some(file) = self.file() else { return choose() };
         let _ = flock(file, FlockOperation::LockExclusive);
@@ -54,11 +55,11 @@ impl Claims {
         }
     }
 
-    /// Those of the first `count` ranges that other shims use.
+    /// The ranges below `count` that other shims use.
     pub(super) fn of_others(&self, count: i32) -> BTreeSet<i32> {
         let (mut found, mut open) = (BTreeSet::new(), vec![(0, count)]);
         while let (Some((start, end)), Some(file)) = (open.pop(), self.file()) {
-            // The kernel names any of the locks that are in the way.
+            // The kernel reports an arbitrary conflicting lock, so both sides of it are searched.
             let mut lock = description(libc::F_WRLCK, start, end - start);
             let is_told = start < end && fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok();
             if is_told && lock.l_type != libc::F_UNLCK as i16 {
@@ -78,7 +79,7 @@ fn description(kind: libc::c_int, start: i32, length: i32) -> libc::flock {
         l_whence: libc::SEEK_SET as i16,
         l_start: start.into(),
         l_len: length.into(),
-        // Must be so for locks of open files.
+        // Required for open file description locks.
         l_pid: 0,
     }
 }

@@ -1,9 +1,10 @@
 //! Pid ranges that home keeps free for remote groups, so that processes started remotely can have the same pid here.
 //!
-//! All pids are divided into ranges of equal length. Each group gets one range for its lifetime, chosen where no other processes are and
-//! where the kernel will not allocate soon. To create a process with a given pid, the kernel only needs the pid to be free. So nothing is
-//! reserved; instead the node's shim moves the kernel's allocation cursor past ranges in use ([`Ranges::leave_room`]). All shims of the node see what the others
-//! use ([`claims`]). When all ranges are in use, groups share them. If a pid is taken nevertheless, the remote process has no stub: see `deputy/remote_fork.rs`.
+//! All pids are divided into ranges of equal length. Each group gets one range for its lifetime, chosen where no other processes are and where the
+//! kernel will not allocate soon. To create a process with a given pid, the kernel only needs the pid to be free. So nothing is reserved; instead the
+//! node's shim moves the kernel's allocation cursor past ranges in use ([`Ranges::leave_room`]). All shims of the node see what the others use
+//! ([`claims`]). When all ranges are in use, groups share them. If a pid is taken nevertheless, the remote process has no stub: see
+//! `deputy/remote_fork.rs`.
 
 mod claims;
 
@@ -38,7 +39,7 @@ struct Machine {
 }
 
 impl Ranges {
-    /// Of all shims with this state folder.
+    /// Creates an allocator that coordinates with all shims that use this state directory.
     pub(crate) fn of_node(state_dir: &Path) -> Self {
         Self { taken: BTreeMap::new(), claims: Claims::in_folder(state_dir) }
     }
@@ -59,7 +60,7 @@ impl Ranges {
         }
     }
 
-    /// Of all groups here, and once for each that other shims use.
+    /// Range indices in use: one entry per group of this shim, and one per range that other shims use.
     fn in_use(&self, largest: i32) -> Vec<i32> {
         self.taken.values().copied().chain(self.claims.of_others(ranges(largest))).collect()
     }
