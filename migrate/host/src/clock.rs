@@ -13,7 +13,7 @@ use mosix_link::clock::read_ns;
 use nix::time::ClockId;
 
 /// Longest wait. Delays do not explain a larger difference from the clocks that home announced.
-const PATIENCE: Duration = Duration::from_secs(1);
+const MAX_WAIT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_micros(200);
 const NS_PER_S: i64 = 1_000_000_000;
 
@@ -21,7 +21,7 @@ const NS_PER_S: i64 = 1_000_000_000;
 /// clocks of a process with these offsets do not go backwards.
 ///
 /// # Errors
-/// They would go back by more than delays explain, or the image cannot be read.
+/// The clocks would go back by more than delays explain, or the image cannot be read.
 pub(crate) fn settle(dir: &Path, offsets: ClockOffsets) -> Result<()> {
     let path = dir.join("timens-0.img");
     let then: Timens = match Image::open(&path, Kind::Timens) {
@@ -30,7 +30,7 @@ pub(crate) fn settle(dir: &Path, offsets: ClockOffsets) -> Result<()> {
         Err(error) => return Err(error.into()),
     };
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + MAX_WAIT;
     while behind_ns(&then, offsets) > 0 {
         if Instant::now() > deadline {
             bail!("its clocks would go back by {} ms: the nodes' clocks are not as home said", behind_ns(&then, offsets) / 1_000_000);

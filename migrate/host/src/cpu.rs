@@ -14,7 +14,7 @@ use mosix_policy::Features;
 /// CPU features that a guest may use.
 #[derive(Debug, Clone)]
 pub(crate) struct Needs {
-    /// Features that it might use on arrival.
+    /// Features that it was allowed to use on arrival.
     before: Features,
     /// Features of this node.
     own: Features,
@@ -30,7 +30,7 @@ impl Needs {
     }
 
     /// Call this when the guest is complete and has not run yet.
-    pub(crate) fn has_come(&mut self) {
+    pub(crate) fn record_programs(&mut self) {
         if !self.before.covers(self.own) {
             self.programs = self.group.members().into_iter().filter_map(program_of).collect();
         }

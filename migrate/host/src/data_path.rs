@@ -1,5 +1,5 @@
-//! Data between a guest and its home that passes the guest task's event queue ([`mosix_node::shortcut`]): the task that reads the agent's socket
-//! writes to home, and the task that reads from home writes into the guest's pipes.
+//! Data between a guest and its home that bypasses the guest task's event queue ([`mosix_node::shortcut`]): the task that reads the agent's
+//! socket writes to home, and the task that reads from home writes into the guest's pipes.
 
 use std::rc::Rc;
 
@@ -11,10 +11,10 @@ use mosix_node::shortcut::Shortcut;
 use super::guest::Event;
 use super::input::Inputs;
 
-/// Open while the guest task is idle.
+/// The bypass; open while the guest task is idle.
 pub(super) type DataPath = Shortcut<Event, Direct>;
 
-/// What is needed to forward data in both directions.
+/// Forwarding state for both directions.
 pub(super) struct Direct {
     /// `None` while other guests read some of the output.
     pub(super) home: Option<Sender<FromHolder>>,
@@ -53,7 +53,7 @@ pub(super) fn from_home(path: &DataPath, message: ToHolder) -> Option<Event> {
     }
 }
 
-/// The same for a message from the agent; `None`: the agent has ended.
+/// Like [`from_home`], for a message from the agent. `news` is `None` if the agent has ended.
 pub(super) fn from_agent(path: &DataPath, news: Option<FromAgent>) -> Option<Event> {
     match (news, path.get()) {
         (Some(news), Some(direct)) => direct.send_output(news).map(|news| Event::Agent(Some(news))),

@@ -1,9 +1,9 @@
 //! Direct connections: they carry packets between a guest and a busy peer without the detour through home. The peer is a process of another
 //! member of the cluster, or another guest of the same home.
 //!
-//! The holder opens them ([`Seeker`]), since it sees the guest's traffic. The other node serves them ([`serve`]) after home has confirmed
+//! The holder opens them ([`Dialer`]), since it sees the guest's traffic. The other node serves them ([`serve`]) after home has confirmed
 //! that the guest runs at that holder. Home withdraws this confirmation as soon as it is no longer true, so a former holder has no direct
-//! connection, whatever it believes. When a direct connection ends, for whatever reason, packets go through home again, and the guest's own
+//! connection, even with stale state. When a direct connection ends, for whatever reason, packets go through home again, and the guest's own
 //! connections continue.
 
 use std::net::IpAddr;
@@ -25,9 +25,9 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking, spawn_local};
 use super::Host;
 
 /// Opens direct connections for a guest as long as this exists.
-pub(crate) struct Seeker(JoinHandle<()>);
+pub(crate) struct Dialer(JoinHandle<()>);
 
-impl Seeker {
+impl Dialer {
     /// Starts when the guest runs here. `None` if its home is this node, or if direct connections are disabled here.
     pub(crate) fn start(node: &Rc<Node>, identity: Shared<Identity>, home: String, stamp: MigrationId) -> Option<Self> {
         if !node.config.moving.direct || home == node.identity.name() {
@@ -36,23 +36,23 @@ impl Seeker {
         let members = node.identity.members();
         let others = members.iter().filter(|member| member.name != home).flat_map(Member::addresses);
         identity.allow_bypasses(members.get(&home)?.addresses(), others);
-        Some(Self(spawn_local(seek(node.clone(), identity, home, stamp))))
+        Some(Self(spawn_local(dial(node.clone(), identity, home, stamp))))
     }
 }
 
-impl Drop for Seeker {
+impl Drop for Dialer {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-async fn seek(node: Rc<Node>, identity: Shared<Identity>, home: String, stamp: MigrationId) {
-    // They all end with this task.
-    let mut ways = JoinSet::new();
+async fn dial(node: Rc<Node>, identity: Shared<Identity>, home: String, stamp: MigrationId) {
+    // All connections end with this task.
+    let mut connections = JoinSet::new();
     loop {
         let peer = tokio::select! {
             peer = identity.next_peer() => peer,
-            Some(_) = ways.join_next() => continue,
+            Some(_) = connections.join_next() => continue,
         };
         let (member, to) = match &peer {
             Peer::Member { home, member } => {
@@ -62,7 +62,7 @@ async fn seek(node: Rc<Node>, identity: Shared<Identity>, home: String, stamp: M
         };
         let Some(member) = member else { continue };
         let (node, identity, opening) = (node.clone(), identity.clone(), Opening::Direct { stamp, home: home.clone(), to });
-        ways.spawn_local(async move {
+        connections.spawn_local(async move {
             let why = match node.ask(&member, &opening).await {
                 Ok(stream) => format!("{:?}", identity.bypass(peer, stream, Role::Caller, node.links.to(&member)).await),
                 Err(error) => format!("{error:#}"),
@@ -80,12 +80,12 @@ pub async fn serve(host: &Rc<Host>, stream: Stream, holder: String, home: String
         if home == node.identity.name() {
             bail!("this is its home");
         }
-        let word = node.ask(&home, &Opening::Vouch { stamp, holder: holder.clone() }).await?;
+        let confirmation = node.ask(&home, &Opening::Vouch { stamp, holder: holder.clone() }).await?;
         let caller = Caller {
             place: Place { node: holder.clone(), group: stamp.group, epoch: stamp.epoch },
             stream,
             trust: node.links.to(&holder),
-            word,
+            confirmation,
         };
         match to {
             Whom::Guest(guest) => introduce(host, &home, guest, caller).await,
@@ -103,7 +103,7 @@ pub struct Caller {
     stream: Stream,
     trust: Arc<Trust>,
     /// Home's confirmation that the guest runs there; valid as long as this stream is open.
-    word: Stream,
+    confirmation: Stream,
 }
 
 impl Caller {
@@ -114,12 +114,12 @@ impl Caller {
         }
         let why = tokio::select! {
             ended = work(self.stream) => format!("{ended:?}"),
-            _ = self.word.read_u8() => "its home says that the guest is not there".to_owned(),
+            _ = self.confirmation.read_u8() => "its home says that the guest is not there".to_owned(),
         };
         tracing::debug!(group = self.place.group, "a direct way from {} has ended: {why}", self.place.node);
     }
 
-    /// Connects it to a guest here of the same home.
+    /// Connects the caller to a local guest of the same home.
     pub(crate) async fn meet(self, identity: Shared<Identity>) {
         let (peer, trust) = (Peer::Guest(self.place.clone()), self.trust.clone());
         self.serve(async |stream| identity.bypass(peer, stream, Role::Called, trust).await).await;

@@ -1,4 +1,4 @@
-//! Relay between a guest's agent and home, for the guest's files that stayed at home. A guest that is there needs none.
+//! Relay between a guest's agent and home, for the guest's files that stayed at home. A guest whose deputy is in this shim is served directly.
 
 use std::io;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 
 use super::Host;
 
-/// Most bytes that are passed on at a time: contents of files come in larger pieces.
+/// Size of the relay buffer; large, because file contents arrive in large messages.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Relays requests and answers until the agent has ended.

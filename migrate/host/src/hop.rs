@@ -1,8 +1,8 @@
 //! A hop: this node sends a guest on to another one. This shim is the source, the guest's agent runs CRIU, and home coordinates.
 //!
-//! A thread of this shim tracks and sends the memory (`transfer::send`); the agent reports CRIU's progress to it. The guest gets all
-//! messages from home until shortly before it is stopped ([`quiet`]). Later ones are queued; they return to home with the result, or go to
-//! the guest if it stays.
+//! A thread of this shim tracks and sends the memory ([`mosix_transfer::send`]); the agent reports CRIU's progress to it. The guest gets all
+//! messages from home until shortly before it is stopped ([`quiet`]). Later ones are queued; they return to home with the result, or go to the
+//! guest if it stays.
 
 mod dumper;
 mod quiet;
@@ -31,10 +31,10 @@ use tracing::Instrument;
 pub(super) use self::dumper::Go;
 use self::dumper::{AgentDumper, News};
 use super::guest::{Event, GuestTask, is_urgent};
-use super::split::{Origin, StillSame};
+use super::split::{MembershipCheck, Origin};
 use crate::cpu::Needs;
 
-/// Most queued orders, not counting input, which is limited by what the guest's agent has asked for.
+/// Maximum number of queued orders, not counting input, which is limited by what the guest's agent has asked for.
 const MAX_LATE: usize = 4096;
 
 /// Home's order for a hop.
@@ -54,7 +54,7 @@ pub(super) struct Hop {
     stamp: MigrationId,
     target: String,
     dir: PathBuf,
-    /// To the sending thread.
+    /// Passes the agent's reports to the sending thread.
     news: Sender<News>,
     /// Closes the sending thread's connection.
     breaker: Breaker,
@@ -75,19 +75,19 @@ pub(super) struct Hop {
     /// The body has been sent: whatever happens to CRIU, the dump is complete and the guest frozen.
     is_complete: bool,
     /// Tracks the memory of the frozen guest; see [`send`].
-    follower: Option<mosix_pages::Source>,
+    tracker: Option<mosix_pages::Source>,
 }
 
 /// Last check before the dump. Descriptors need none: a guest can only open what it could open at home, too, and home judges only processes
 /// that it sends itself. But the guest may have started a program that uses more CPU features than the target has.
-struct AsAsked {
+struct HopCheck {
     needs: Needs,
     asked: Features,
     /// Set if the guest was split off another one.
-    part: Option<StillSame>,
+    part: Option<MembershipCheck>,
 }
 
-impl Check for AsAsked {
+impl Check for HopCheck {
     fn before(&self) -> Result<()> {
         let now = self.needs.now();
         if !self.asked.covers(now) {
@@ -98,7 +98,7 @@ impl Check for AsAsked {
 
     fn held(&self) -> Result<Vec<Placed>> {
         self.before()?;
-        self.part.as_ref().map_or(Ok(()), StillSame::check)?;
+        self.part.as_ref().map_or(Ok(()), MembershipCheck::check)?;
         Ok(Vec::new())
     }
 }
@@ -129,7 +129,7 @@ impl GuestTask {
         room::expect(&config.state_dir, in_images).map_err(anyhow::Error::msg)?;
         // Nothing below can fail, so the folder is always removed at the end.
         files::make_dir(&dir)?;
-        let part = self.origin.as_ref().map(|origin| StillSame::new(origin, dir.clone()));
+        let part = self.origin.as_ref().map(|origin| MembershipCheck::new(origin, dir.clone()));
         let parcel = Parcel { link, dir: dir.clone(), pid, pages, attributes: self.attributes.clone() };
         let (news, from_agent) = channel();
         let mut dumper = AgentDumper {
@@ -138,7 +138,7 @@ impl GuestTask {
             news: from_agent,
             images_dir: dir.clone(),
             deadline: config.move_timeout(),
-            placeholders: self.placeholders.laid_down(),
+            placeholders: self.placeholders.detached(),
         };
         self.hop = Some(Hop {
             begun: self.wished.take().unwrap_or_else(Instant::now),
@@ -156,9 +156,9 @@ impl GuestTask {
             sent: None,
             left: None,
             is_complete: false,
-            follower: None,
+            tracker: None,
         });
-        let check = AsAsked { needs: self.info.borrow().needs.clone(), asked, part };
+        let check = HopCheck { needs: self.info.borrow().needs.clone(), asked, part };
         self.departure = Some(self.node.scheduler.depart(self.key(), pid, None, self.info.borrow().memory_bytes));
         self.node.scheduler.wish_is_answered(self.key());
         if let Some(key) = self.origin.as_ref().and_then(Origin::key) {
@@ -208,7 +208,7 @@ impl GuestTask {
     }
 
     /// An order from home for the guest. It is queued if the guest is about to be stopped.
-    pub(super) async fn daily(&mut self, order: ToAgent) {
+    pub(super) async fn deliver_or_queue(&mut self, order: ToAgent) {
         match &mut self.hop {
             Some(hop) if hop.freezing && !is_urgent(&order) => {
                 if order.is_input() || hop.late.len() < MAX_LATE {
@@ -247,7 +247,7 @@ impl GuestTask {
             self.attributes.stay();
         }
         match result {
-            Ok(follower) => hop.follower = follower,
+            Ok(tracker) => hop.tracker = tracker,
             Err(why) if !thaws && !hop.is_complete => self.tell_home(FromHolder::DumpFailed { why }).await,
             Err(why) => tracing::debug!(group = self.stamp.group, "{why}"),
         }
@@ -273,8 +273,8 @@ impl GuestTask {
             None => self.tell_agent(ToAgent::Thaw).await,
         }
         self.attributes.stay();
-        self.raise_placeholders();
-        self.is_heard();
+        self.reattach_placeholders();
+        self.enable_direct_paths();
         let late = self.hop.as_mut().map(|hop| std::mem::take(&mut hop.late)).unwrap_or_default();
         self.end_hop(false);
         for order in late {
@@ -321,7 +321,7 @@ impl GuestTask {
 
     pub(super) fn end_hop(&mut self, left: bool) {
         if let Some(hop) = self.hop.take() {
-            drop_later(hop.follower);
+            drop_later(hop.tracker);
             files::discard(&hop.dir);
         }
         if let Some(departure) = self.departure.take().filter(|_| left) {

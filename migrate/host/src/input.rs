@@ -30,13 +30,13 @@ struct Input {
     /// Credit of the data that the agent was given and has not requested again. Initially a full window.
     with_agent: usize,
     /// Credit of directly delivered data that the sender has not been given back yet.
-    untold: usize,
+    unreturned_credit: usize,
 }
 
 impl Input {
     fn new(end: File) -> io::Result<Self> {
         let is_socket = end.metadata()?.file_type().is_socket();
-        Ok(Self { end, is_socket, with_agent: INPUT_WINDOW_BYTES, untold: 0 })
+        Ok(Self { end, is_socket, with_agent: INPUT_WINDOW_BYTES, unreturned_credit: 0 })
     }
 
     /// Writes as much as fits, and removes it from `bytes`. Returns whether that was everything.
@@ -48,11 +48,11 @@ impl Input {
         };
         // If the buffer is not just full, the agent reports the error.
         let Ok(count) = written else { return false };
-        self.untold += message_cost(bytes.len());
+        self.unreturned_credit += message_cost(bytes.len());
         bytes.drain(..count);
         // A packet is written as a whole, even an empty one.
         if !bytes.is_empty() {
-            self.untold -= message_cost(bytes.len());
+            self.unreturned_credit -= message_cost(bytes.len());
         }
         bytes.is_empty()
     }
@@ -107,7 +107,7 @@ impl Inputs {
         }
     }
 
-    /// The agent has requested `bytes` more, so it has delivered as much.
+    /// Records that the agent has requested `bytes` more, which implies that it has delivered that many.
     pub(super) fn asked(&self, id: u16, bytes: usize) {
         if let Some(input) = self.0.borrow_mut().get_mut(&id) {
             input.with_agent = input.with_agent.saturating_sub(bytes);
@@ -117,8 +117,8 @@ impl Inputs {
     /// Credit to be requested in addition to the agent's own requests, once it is worth a message.
     pub(super) fn ask(&self, id: u16) -> Option<u32> {
         let mut inputs = self.0.borrow_mut();
-        let input = inputs.get_mut(&id).filter(|input| input.untold >= INPUT_WINDOW_BYTES / 2)?;
-        u32::try_from(std::mem::take(&mut input.untold)).ok()
+        let input = inputs.get_mut(&id).filter(|input| input.unreturned_credit >= INPUT_WINDOW_BYTES / 2)?;
+        u32::try_from(std::mem::take(&mut input.unreturned_credit)).ok()
     }
 
     /// Closes the duplicate of an end that the agent closes or replaces: otherwise the guest would not get end-of-file.
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_overtakes_what_the_agent_has() {
+    fn direct_writes_never_overtake_data_queued_at_the_agent() {
         let (mut reader, writer) = io::pipe().unwrap();
         let end = File::from(OwnedFd::from(writer));
         nix::fcntl::fcntl(&end, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK)).unwrap();

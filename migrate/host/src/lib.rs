@@ -51,26 +51,27 @@ use crate::cpu::Needs;
 
 /// Upper limit of guests on a node, independent of its policy.
 pub const MAX_GUESTS: usize = 4096;
-/// Copies that never ran, and are remembered.
+/// Maximum number of remembered copies that never ran.
 const MAX_NEVER_RAN: usize = 1000;
 
-/// Guests, and what this node keeps of them.
+/// The guests of this shim and their shared state.
 pub struct Host {
+    /// State that all tasks of the shim share.
     pub node: Rc<Node>,
-    /// For those that have come home.
+    /// Home's half of this shim, for processes that have returned home.
     pub home: Rc<Home>,
-    /// Groups that run here, or shall, by number.
+    /// Groups that run here or are arriving, by group number.
     pub guests: Watched<BTreeMap<u64, Guest>>,
-    /// Tasks that take the images of groups that are being saved. The groups run elsewhere, or here as guests.
+    /// Tasks that receive the images of a checkpoint. Their groups run elsewhere, or here as guests.
     copies: RefCell<BTreeMap<u64, Guest>>,
     /// The newest copies that were complete here and never ran.
     pub never_ran: RefCell<VecDeque<MigrationId>>,
-    /// Their homes may ask about them until then.
+    /// Time until which homes may ask about the copies in `never_ran`.
     pub asked_until: Cell<Option<Instant>>,
 }
 
 impl Host {
-    /// Nobody is here yet.
+    /// Creates a host without guests.
     pub fn new(home: Rc<Home>) -> Self {
         let node = home.node.clone();
         let never_ran = predecessors::never_ran(&node.predecessors.borrow());
@@ -84,7 +85,7 @@ impl Host {
         }
     }
 
-    /// A copy was dropped before it ran. Its home notices within its time limit that the link was lost, and asks for as long again.
+    /// Records that a copy was dropped before it ran. Its home needs up to one lease period to notice the lost link, and then asks for another one.
     fn note_never_ran(&self, stamp: MigrationId, lease: Lease) {
         self.asked_until.set(self.asked_until.get().max(Some(Instant::now() + 2 * lease.home())));
         let mut known = self.never_ran.borrow_mut();
@@ -98,6 +99,7 @@ impl Host {
 /// State of a guest that other tasks can read.
 #[derive(Debug, Clone)]
 pub struct Info {
+    /// Name of its home node.
     pub home: String,
     /// Pid in this node's namespace, once the guest runs.
     pub outer_pid: Option<i32>,
@@ -123,7 +125,9 @@ pub struct Guest {
     pub(crate) stamp: MigrationId,
     /// Node that may send its images.
     pub(crate) source: String,
+    /// Event queue of the task.
     pub events: mpsc::Sender<Event>,
+    /// State of the guest.
     pub info: Rc<Watched<Info>>,
     pub(crate) freezer: Freezer,
     pub(crate) attributes: Arc<Group>,
@@ -147,13 +151,13 @@ impl Guest {
         }
     }
 
-    /// It belongs to another home, unlike a process of this home that has returned.
+    /// Whether the guest belongs to another home; false for a process of this home that has returned.
     pub fn is_foreign(&self, host: &Host) -> bool {
         self.info.borrow().home != host.node.identity.name()
     }
 }
 
-/// Accepts an offer of a group from its home, of which it is to see these folders. Returns when the guest has ended here.
+/// Handles home's offer of a group; `trees` are the folders of home that the group is to see. Returns when the guest has ended here.
 ///
 /// # Errors
 /// The limit of guests is reached.
@@ -166,17 +170,26 @@ pub async fn take(host: &Rc<Host>, stream: Stream, home: String, offer: Offer, t
 }
 
 /// Splits a process off a guest, so that it can move alone.
+///
+/// # Errors
+/// The answer cannot be sent to home. A refusal is reported to home and is not an error.
 pub async fn split_off(host: &Rc<Host>, stream: Stream, home: String, order: PartOrder) -> Result<()> {
     split::run(host, stream, home, order).await
 }
 
-/// Connects a guest of `home` on the node `peer` that writes to a channel which a guest here reads.
+/// Accepts a peer channel: a guest of `home` on the node `peer` writes to a channel that a guest here reads.
+///
+/// # Errors
+/// The reading guest is not here.
 pub async fn call(host: &Host, peer: u32, home: &str, to: Inlet, number: u32, stream: Box<dyn Connection>) -> Result<()> {
     let caller = Caller { node: NodeId(peer), id: to.channel, number, stream };
     peer_channel::call(host, home, to.group, caller).await
 }
 
 /// Receives the body of an offered group.
+///
+/// # Errors
+/// The group was not offered, or `peer` is not its source.
 pub async fn receive_body(host: &Host, stamp: MigrationId, peer: &PeerName, stream: Stream) -> Result<()> {
     let events = {
         let (guests, copies) = (host.guests.borrow(), host.copies.borrow());
@@ -192,6 +205,9 @@ pub async fn receive_body(host: &Host, stamp: MigrationId, peer: &PeerName, stre
 }
 
 /// Connects home's network tunnel to a guest.
+///
+/// # Errors
+/// The guest is not here, or `peer` is not its home.
 pub async fn connect_tunnel(host: &Host, stamp: MigrationId, peer: &PeerName, stream: Stream) -> Result<()> {
     let events = {
         let guests = host.guests.borrow();
@@ -205,7 +221,7 @@ pub async fn connect_tunnel(host: &Host, stamp: MigrationId, peer: &PeerName, st
     Ok(())
 }
 
-/// A guest is on its way here.
+/// Whether a guest is being moved here.
 pub fn is_coming(host: &Host) -> bool {
     host.guests.borrow().values().any(|guest| !guest.info.borrow().has_arrived)
 }

@@ -1,8 +1,8 @@
 //! Outputs of a guest that this shim reads in place of the agent, which need not be woken for each message.
 //!
-//! The agent lends outputs while the guest starts no processes ([`FromAgent::Lends`]): otherwise home would have to be told of these first. So
-//! after each read the list of the guest's processes is compared with the one that home knows. If they differ, and whenever the output cannot
-//! be passed on at once, the agent gets it back with what was read. It can recall all outputs at any time.
+//! The agent hands outputs over only while the guest starts no processes ([`FromAgent::Lends`]), because home must learn of new processes before
+//! their output. After each read, the guest's process list is therefore compared with the one that home knows. If they differ, or if the data
+//! cannot be forwarded at once, the output returns to the agent with the data already read. The agent can recall all outputs at any time.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use super::data_path::DataPath;
 
-/// Enough for the list of processes of a group that lends. A longer list differs in any case.
+/// Enough for the process list of a group whose agent lends outputs. A longer list differs in any case.
 const LIST_BYTES: usize = 256;
 
 /// The outputs that a guest's agent has lent, by channel.
@@ -35,11 +35,11 @@ pub(super) struct Loans {
 
 #[derive(Clone)]
 pub(super) struct Lender {
-    /// To the agent, which lives as long as this exists.
+    /// Sender to the agent; keeps the agent alive.
     pub(super) orders: Sender<ToAgent>,
     /// The agent's process that has the outputs.
     pub(super) init: i32,
-    /// List of the guest's processes.
+    /// Path of the guest's `cgroup.procs`.
     pub(super) list: PathBuf,
 }
 
@@ -49,7 +49,7 @@ struct Borrowed {
     /// Credit that is left, and its change during the loan.
     credit: i64,
     change: i64,
-    /// Room for the answer in the agent's queue.
+    /// Slot in the agent's queue, reserved for returning the output.
     answer: OwnedPermit<ToAgent>,
     reader: Option<JoinHandle<()>>,
 }
@@ -61,7 +61,7 @@ struct Members {
 }
 
 impl Members {
-    /// An error if the group has other processes than those that home knows.
+    /// Opens the process list. Fails if it differs from `known`, the processes that home knows.
     fn open(lender: &Lender, known: &[i32]) -> io::Result<Self> {
         let list = File::open(&lender.list)?;
         let text = read(&list)?;
@@ -98,12 +98,12 @@ impl Borrowed {
 }
 
 impl Loans {
-    /// Accepts outputs from now on, if the agent is told so.
+    /// Accepts outputs from now on. The agent offers them after [`ToAgent::Borrow`].
     pub(super) fn allow(&self, lender: Lender) {
         *self.lender.borrow_mut() = Some(lender);
     }
 
-    /// The agent ends.
+    /// Drops all outputs without returning them, because the agent is ending.
     pub(super) fn forget(&self) {
         *self.lender.borrow_mut() = None;
         for loan in std::mem::take(&mut *self.loans.borrow_mut()).into_values() {
@@ -138,13 +138,13 @@ impl Loans {
         }
     }
 
-    /// Home grants credit for an output. False if the agent needs it.
+    /// Adds home's credit to a borrowed output. False if the agent has the output and must get the credit.
     pub(super) fn grant(&self, id: u16, bytes: u32) -> bool {
         let mut loans = self.loans.borrow_mut();
         loans.get_mut(&id).map(|loan| loan.spend(-i64::from(bytes))).is_some()
     }
 
-    /// Reads an output and sends it to home. False if the agent has it again.
+    /// Reads an output and sends the data to home. False if the output has returned to the agent.
     fn pass(&self, id: u16, path: &DataPath) -> bool {
         let mut loans = self.loans.borrow_mut();
         let Some(loan) = loans.get_mut(&id) else { return false };
@@ -164,7 +164,7 @@ impl Loans {
                 clear_readiness(&loan.end);
                 return true;
             }
-            // The agent meets the same error.
+            // The agent will get the same error.
             Some((_, Err(_))) | None => Vec::new(),
         };
         if let Some(loan) = loans.remove(&id) {
@@ -174,7 +174,7 @@ impl Loans {
     }
 }
 
-/// Has tokio wait for the next event: the pipe is empty.
+/// Makes tokio wait for the next readiness event: the pipe is empty.
 fn clear_readiness(end: &AsyncFd<File>) {
     let _ = end.try_io(Interest::READABLE, |_| Err::<(), _>(ErrorKind::WouldBlock.into()));
 }

@@ -17,19 +17,19 @@ use mosix_wire::tls::Stream;
 use nix::sched::{CloneFlags, setns};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking, spawn_local};
 
-use super::direct::{Caller, Seeker};
+use super::direct::{Caller, Dialer};
 
 /// Limit for packets in flight to arrive after home has shut its valve or direct connections were closed; normally they need far less.
-const ARRIVAL: Duration = Duration::from_millis(500);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limit for the guest to accept connections that have been established.
-const SETTLING: Duration = Duration::from_millis(500);
+const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limit for the TCP close of connections that the guest closed just before it was stopped.
-const PARTING: Duration = Duration::from_millis(50);
-/// Polling interval for both.
-const LOOK: Duration = Duration::from_millis(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
+/// Polling interval of both waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Most direct connections from other guests to one guest.
-const MOST_CALLERS: usize = 256;
+/// Maximum number of direct connections from other guests to one guest.
+const MAX_CALLERS: usize = 256;
 
 /// The network of one guest.
 pub(super) struct Network {
@@ -37,16 +37,16 @@ pub(super) struct Network {
     valve: Valve,
     relay: Option<JoinHandle<()>>,
     /// Opens direct connections to other nodes while the guest runs here.
-    seeker: Option<Seeker>,
+    dialer: Option<Dialer>,
     /// Direct connections from other guests.
     callers: JoinSet<()>,
 }
 
 impl Network {
-    /// `cgroup`: the guest's own. `has_lanes`: this node has trusted links.
+    /// Creates the network namespace. `cgroup` is the guest's cgroup; `has_lanes`: this node has trusted links.
     pub(super) async fn make(spec: IdentitySpec, cgroup: PathBuf, has_lanes: bool) -> Result<Self> {
         let identity = spawn_blocking(move || Identity::make(&spec, &cgroup, has_lanes)).await??;
-        Ok(Self { identity: Shared::new(identity), valve: Valve::new(true), relay: None, seeker: None, callers: JoinSet::new() })
+        Ok(Self { identity: Shared::new(identity), valve: Valve::new(true), relay: None, dialer: None, callers: JoinSet::new() })
     }
 
     /// Path of the network namespace, for the agent.
@@ -68,14 +68,14 @@ impl Network {
     pub(super) fn begin(&mut self, node: &Rc<Node>, home: &str, stamp: MigrationId) {
         // After a hop that failed early the direct connections still exist.
         if !self.identity.allows_bypasses() {
-            self.seeker = Seeker::start(node, self.identity.clone(), home.to_owned(), stamp);
+            self.dialer = Dialer::start(node, self.identity.clone(), home.to_owned(), stamp);
         }
     }
 
     /// Accepts a direct connection from another guest of the same home.
     pub(super) fn admit(&mut self, caller: Caller) {
         while self.callers.try_join_next().is_some() {}
-        if self.callers.len() < MOST_CALLERS {
+        if self.callers.len() < MAX_CALLERS {
             self.callers.spawn_local(caller.meet(self.identity.clone()));
         }
     }
@@ -84,19 +84,19 @@ impl Network {
     /// has accepted all established connections, and those that it has closed have finished the TCP close.
     ///
     /// # Errors
-    /// The guest does not get there in time. CRIU cannot dump connections that have not been accepted, and peers of unfinished ones would
+    /// The connections do not settle in time. CRIU cannot dump connections that have not been accepted, and peers of unfinished ones would
     /// miss the end of the data.
     pub(super) fn settled(&self, pids: Vec<i32>) -> impl Future<Output = Result<(), String>> + 'static {
         let identity = self.identity.clone();
         async move {
-            leave_direct_ways(&identity).await;
-            calm(identity, pids, SETTLING).await
+            close_direct_connections(&identity).await;
+            wait_until_settled(identity, pids, ACCEPT_TIMEOUT).await
         }
     }
 
     /// Waits again, for what the guest did between [`Self::settled`] and the stop.
-    pub(super) fn parted(&self, pids: Vec<i32>) -> impl Future<Output = Result<(), String>> + 'static {
-        calm(self.identity.clone(), pids, PARTING)
+    pub(super) fn drained(&self, pids: Vec<i32>) -> impl Future<Output = Result<(), String>> + 'static {
+        wait_until_settled(self.identity.clone(), pids, CLOSE_TIMEOUT)
     }
 
     /// Call this when the guest is stopped. Resolves when all packets that home sent before `mark` have arrived, and unread datagrams are
@@ -105,14 +105,14 @@ impl Network {
         let (identity, valve) = (self.identity.clone(), self.valve.clone());
         async move {
             // On a link this slow, peers retransmit what did not arrive.
-            let _late = tokio::time::timeout(ARRIVAL, valve.peer_shut(mark)).await;
+            let _late = tokio::time::timeout(IN_FLIGHT_TIMEOUT, valve.peer_shut(mark)).await;
             identity.return_unread(&unread::sockets(&pids), &valve);
         }
     }
 
     /// The guest has ended: keeps the namespace until its last output has reached the peers.
     pub(super) async fn finish(self) {
-        leave_direct_ways(&self.identity).await;
+        close_direct_connections(&self.identity).await;
         if let Err(error) = self.identity.finish(&self.valve).await {
             tracing::warn!("the connections of a guest that has ended are cut off: {error}");
         }
@@ -132,13 +132,13 @@ impl Drop for Network {
 }
 
 /// Routes all packets through home again. Those in flight on direct connections arrive, or are retransmitted.
-async fn leave_direct_ways(identity: &Identity) {
-    let _late = tokio::time::timeout(ARRIVAL, identity.leave_bypasses()).await;
+async fn close_direct_connections(identity: &Identity) {
+    let _late = tokio::time::timeout(IN_FLIGHT_TIMEOUT, identity.leave_bypasses()).await;
 }
 
 /// Waits until no connection is in a state that CRIU cannot dump.
-async fn calm(identity: Shared<Identity>, pids: Vec<i32>, limit: Duration) -> Result<(), String> {
-    let look = move || {
+async fn wait_until_settled(identity: Shared<Identity>, pids: Vec<i32>, limit: Duration) -> Result<(), String> {
+    let poll = move || {
         let started = Instant::now();
         loop {
             let (unaccepted, leaving) = unsettled(&identity, &pids);
@@ -152,19 +152,19 @@ async fn calm(identity: Shared<Identity>, pids: Vec<i32>, limit: Duration) -> Re
                     "a connection that it has closed is still sending its last words, which would be cut off: try again".to_owned()
                 });
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     };
-    spawn_blocking(look).await.unwrap_or_else(|error| Err(error.to_string()))
+    spawn_blocking(poll).await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 /// Counts connections that are half open or not accepted yet, and connections that their process has closed but that still have data to
 /// send. Enters the network namespace, so it needs its own thread.
 fn unsettled(identity: &Identity, pids: &[i32]) -> (usize, usize) {
-    let look = || {
+    let poll = || {
         setns(identity.namespace(), CloneFlags::CLONE_NEWNET).ok()?;
         let sockets = Sockets::of(pids).ok()?;
         Some((sockets.unsettled, sockets.leaving))
     };
-    thread::scope(|scope| scope.spawn(look).join().ok().flatten().unwrap_or_default())
+    thread::scope(|scope| scope.spawn(poll).join().ok().flatten().unwrap_or_default())
 }

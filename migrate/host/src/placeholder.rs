@@ -24,7 +24,7 @@ use super::guest::{Event, GuestTask};
 /// The agent's pid in the guest's pid namespace.
 const INIT: i32 = 1;
 
-/// What remains here of a process that was split off, and of its descendants.
+/// Placeholders and channels that remain here of a split-off process and its descendants.
 pub struct Left {
     pub(super) pid: i32,
     /// (Pid at home, pid on this node).
@@ -43,12 +43,12 @@ pub struct Left {
 /// The placeholders of a guest, by pid at home.
 #[derive(Default)]
 pub(super) struct Placeholders {
-    /// Watched ones, with their pids on this node.
+    /// Watched placeholders, with their pids on this node.
     watched: BTreeMap<i32, i32>,
-    /// Not watched at present, because of a hop. The sending thread reads this and reports them to the next node.
-    laid_down: Arc<Mutex<BTreeSet<i32>>>,
-    /// About to be watched.
-    rising: BTreeSet<i32>,
+    /// Placeholders that are detached for a hop. The sending thread reads this and reports them to the next node.
+    detached: Arc<Mutex<BTreeSet<i32>>>,
+    /// Placeholders that are being adopted again.
+    reattaching: BTreeSet<i32>,
     /// Split-off processes whose pipes and sockets the agent is taking over.
     taken: BTreeMap<i32, Left>,
     /// Exit statuses of processes whose placeholders are not watched yet.
@@ -67,21 +67,21 @@ fn kill(pid: i32) -> FromHolder {
 }
 
 impl Placeholders {
-    /// Placeholders among the processes of a guest that has arrived.
-    pub(super) fn have_come(&self, pids: &[i32]) {
-        lock(&self.laid_down).extend(pids);
+    /// Registers the placeholders of a guest that has arrived; they are still detached.
+    pub(super) fn register_detached(&self, pids: &[i32]) {
+        lock(&self.detached).extend(pids);
     }
 
-    pub(super) fn laid_down(&self) -> Arc<Mutex<BTreeSet<i32>>> {
-        self.laid_down.clone()
+    pub(super) fn detached(&self) -> Arc<Mutex<BTreeSet<i32>>> {
+        self.detached.clone()
     }
 
-    /// Some are not watched yet.
-    pub(super) fn are_rising(&self) -> bool {
-        !self.rising.is_empty() || !self.taken.is_empty()
+    /// Whether some placeholders are still being adopted or set up.
+    pub(super) fn has_pending(&self) -> bool {
+        !self.reattaching.is_empty() || !self.taken.is_empty()
     }
 
-    /// Returns the pid on this node if it was watched.
+    /// Stops watching a placeholder. Returns its pid on this node if it was watched.
     fn unwatch(&mut self, pid: i32) -> Option<i32> {
         let outer = self.watched.remove(&pid)?;
         self.tasks.retain_mut(|(pids, task)| {
@@ -94,8 +94,8 @@ impl Placeholders {
         Some(outer)
     }
 
-    /// All placeholders are watched. Messages kept for others have no receiver, and must not apply to a later process with the same pid.
-    pub(super) fn forget_the_missing(&mut self) {
+    /// Call this when all placeholders are watched. The remaining messages have no receiver, and must not apply to a later process with the same pid.
+    pub(super) fn drop_stale_messages(&mut self) {
         self.ended.clear();
         self.stops.clear();
     }
@@ -105,7 +105,7 @@ impl GuestTask {
     /// A process has left the guest.
     pub(super) async fn has_left(&mut self, left: Left) {
         // Home must order this output with what the process writes from its new node, so it goes through home.
-        self.end_bridges_from(&left.outputs).await;
+        self.end_peer_channels_from(&left.outputs).await;
         let (pid, members) = (left.pid, left.pids.iter().map(|(pid, _)| *pid).collect());
         let order = ToAgent::Take { pid, members, ends: left.ends.clone(), outputs: left.outputs.clone() };
         self.placeholders.taken.insert(pid, left);
@@ -162,7 +162,7 @@ impl GuestTask {
     /// This shim watches these placeholders from now on.
     pub(super) async fn watch(&mut self, pids: Vec<(i32, i32)>, signal_queue: Arc<SignalQueue>) {
         for (pid, outer) in &pids {
-            self.placeholders.rising.remove(pid);
+            self.placeholders.reattaching.remove(pid);
             match self.placeholders.ended.remove(pid) {
                 Some(end) => self.end_placeholder(*outer, end).await,
                 None => drop(self.placeholders.watched.insert(*pid, *outer)),
@@ -203,7 +203,7 @@ impl GuestTask {
                 PartSignal { pid, signo, value: (code == libc::SI_QUEUE).then_some(value), of_key: sender_pid == INIT }
             }
             StubEvent::Gone { .. } => {
-                let was_there = self.placeholders.unwatch(pid).is_some() || self.placeholders.rising.remove(&pid);
+                let was_there = self.placeholders.unwatch(pid).is_some() || self.placeholders.reattaching.remove(&pid);
                 // At the end of the guest's pid namespace the kernel kills all placeholders; their processes must survive that.
                 if was_there && !self.init().is_none_or(has_ended) {
                     self.tell_home(kill(pid)).await;
@@ -250,7 +250,7 @@ impl GuestTask {
     }
 
     /// Detaches from all placeholders, before the guest is dumped.
-    pub(super) async fn lay_down_placeholders(&mut self) -> Result<(), String> {
+    pub(super) async fn detach_placeholders(&mut self) -> Result<(), String> {
         while let Some((pid, outer)) = self.placeholders.watched.first_key_value().map(|(pid, outer)| (*pid, *outer)) {
             if parent_of(outer) == self.init() {
                 // Its parent has exited. It is no longer in the tree that CRIU dumps.
@@ -263,7 +263,7 @@ impl GuestTask {
             match tokio::task::spawn_blocking(move || watcher.lay_down(outer)).await {
                 Ok(Ok(())) => {
                     self.placeholders.unwatch(pid);
-                    lock(&self.placeholders.laid_down).insert(pid);
+                    lock(&self.placeholders.detached).insert(pid);
                 }
                 gone @ Ok(Err(StubError::Gone { .. })) => self.killed_if_gone(pid, gone).await,
                 other => return Err(format!("what stands for process {pid} cannot go along: {other:?}")),
@@ -273,14 +273,14 @@ impl GuestTask {
     }
 
     /// Adopts the placeholders again: the guest has arrived, or stays after all.
-    pub(super) fn raise_placeholders(&mut self) {
-        let laid_down = std::mem::take(&mut *lock(&self.placeholders.laid_down));
-        for pid in laid_down {
-            self.placeholders.rising.insert(pid);
+    pub(super) fn reattach_placeholders(&mut self) {
+        let detached = std::mem::take(&mut *lock(&self.placeholders.detached));
+        for pid in detached {
+            self.placeholders.reattaching.insert(pid);
             let (events, watcher, freezer) = (self.events.clone(), self.node.watcher.clone(), self.freezer().clone());
             tokio::task::spawn_local(async move {
                 // The temporary cgroup is below the guest's, so the guest's cgroup is not empty meanwhile.
-                if let Some(outer) = find_laid_down(&freezer, pid).await.filter(|_| !events.is_closed()) {
+                if let Some(outer) = find_detached(&freezer, pid).await.filter(|_| !events.is_closed()) {
                     let signal_queue = Arc::new(SignalQueue::default());
                     let (dir, back) = (freezer.dir().join(outer.to_string()), stubs::place_of(outer, &freezer.dir().to_owned()));
                     if stubs::raise(&watcher, outer, dir, &signal_queue, &back).await {
@@ -296,8 +296,8 @@ impl GuestTask {
 
 /// Finds the placeholder for `pid` in the cgroup. `None` counts as killed and has the real process killed, so failed reads (e.g. without a
 /// free file descriptor) are repeated.
-async fn find_laid_down(freezer: &Freezer, pid: i32) -> Option<i32> {
-    const AGAIN: Duration = Duration::from_millis(100);
+async fn find_detached(freezer: &Freezer, pid: i32) -> Option<i32> {
+    const RETRY_DELAY: Duration = Duration::from_millis(100);
     loop {
         if let Ok(members) = freezer.read_members() {
             let found = members.iter().copied().find(|outer| innermost_pid(*outer) == Some(pid));
@@ -305,10 +305,10 @@ async fn find_laid_down(freezer: &Freezer, pid: i32) -> Option<i32> {
                 return found;
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-fn lock(laid_down: &Mutex<BTreeSet<i32>>) -> MutexGuard<'_, BTreeSet<i32>> {
-    laid_down.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(detached: &Mutex<BTreeSet<i32>>) -> MutexGuard<'_, BTreeSet<i32>> {
+    detached.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! The holder's end of a process stream: a guest is shown other processes of its home, and what it sends to them goes there.
+//! The holder's end of a process stream: a guest sees proxies of its home's other processes, and its signals to them are forwarded home.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -17,20 +17,23 @@ use tokio::task::JoinSet;
 use super::guest::Event;
 use crate::Host;
 
-/// Signals that wait for a slow link. Further ones are lost, as if they had merged.
-const MOST_SIGNALS: usize = 256;
+/// Maximum number of signals queued for a slow link. Further ones are dropped, as if they had merged.
+const MAX_SIGNALS: usize = 256;
 
-/// Proxies on this node, shared among its guests. Each guest is shown one more, its parent.
+/// Maximum number of proxies on this node, divided among its guests. Each guest also sees its parent.
 const MAX_PROXIES: usize = 1024;
 
-/// Leaves out processes for which one of `guests` has no room, beside those that it is `shown`. Home tells of the most important ones first.
+/// Drops new processes that exceed the quota of one of `guests` guests, counting those already `shown`. Home lists the most important ones first.
 fn limit(shown: &mut BTreeSet<i32>, news: &mut ProcessNews, guests: usize) {
     shown.retain(|pid| !news.ended.contains(pid));
     news.begun.truncate((MAX_PROXIES / guests.max(1)).saturating_sub(shown.len()).max(1));
     shown.extend(news.begun.iter().map(|process| process.pid));
 }
 
-/// Serves the home of a guest until the guest ends here. Closes the stream if there is no such guest.
+/// Serves a guest's process stream until the guest ends here. Closes the stream if there is no such guest.
+///
+/// # Errors
+/// Writing to the stream fails.
 pub async fn serve(host: &Rc<Host>, mut stream: Stream, home: &str, stamp: MigrationId) -> Result<()> {
     let events = {
         let guests = host.guests.borrow();
@@ -40,15 +43,15 @@ pub async fn serve(host: &Rc<Host>, mut stream: Stream, home: &str, stamp: Migra
     };
     frame::write_frame(&mut stream, &true).await?;
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let (replies, mut queue) = mpsc::channel(MOST_SIGNALS);
+    let (replies, mut queue) = mpsc::channel(MAX_SIGNALS);
     let guest = events.clone();
-    // Reading must not be broken off in the middle. Ends with this function.
+    // A separate task, because reading a frame is not cancellation-safe. It ends with this function.
     let mut reading = JoinSet::new();
     let (host, mut shown) = (host.clone(), BTreeSet::new());
     reading.spawn_local(async move {
         while let Ok(mut news) = frame::read_frame::<ProcessNews>(&mut reader, MAX_MESSAGE_BYTES).await {
             limit(&mut shown, &mut news, host.guests.borrow().len().max(routes::shims(&guests_dir(&host.node.config.state_dir)).len()));
-            // What home orders after the answer comes behind it in the guest's queue.
+            // Queue before acknowledging, so that home's later orders follow this event in the guest's queue.
             let taken = guest.send(Event::Processes(news, Replies(replies.clone()))).await.is_ok();
             if !taken || replies.send(ProcessReply::Taken).await.is_err() {
                 return;
@@ -67,7 +70,7 @@ pub async fn serve(host: &Rc<Host>, mut stream: Stream, home: &str, stamp: Migra
     }
 }
 
-/// The way back to home.
+/// Sender for a guest's signals to other processes at home.
 #[derive(Clone)]
 pub struct Replies(mpsc::Sender<ProcessReply>);
 
@@ -86,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guests_share_the_room_for_other_processes() {
+    fn the_proxy_limit_is_divided_among_guests() {
         let process = |pid| HomeProcess { pid, ..HomeProcess::default() };
         let mut shown = BTreeSet::new();
         for (guests, more, allowed) in [(8, 0..100, 100), (8, 100..200, 128), (16, 200..210, 129), (100_000, 300..400, 130)] {

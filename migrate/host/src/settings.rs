@@ -1,4 +1,4 @@
-//! The holder's end of a settings stream: reports what the processes of a guest have, and applies what somebody has changed at home.
+//! The holder's end of a settings stream: reports the attributes of a guest's processes, and applies changes made at home.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,12 +17,15 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::Host;
 
-/// Time between two looks at the processes.
+/// Polling interval for the attributes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A look at so many processes takes less than 0.1 ms.
-const FEW: usize = 4;
+/// Polling up to this many processes takes less than 0.1 ms.
+const MAX_INLINE_PROCESSES: usize = 4;
 
-/// Serves the home of a guest until the guest ends here. Closes the stream if the guest is not here, or is another shim's.
+/// Serves a guest's settings stream until the guest ends here. Closes the stream if the guest is not in this shim.
+///
+/// # Errors
+/// Writing to the stream fails, or the polling thread panics.
 pub async fn serve(host: &Host, mut stream: Stream, home: &str, group: u64) -> Result<()> {
     let (mut guest, events) = {
         let guests = host.guests.borrow();
@@ -33,7 +36,7 @@ pub async fn serve(host: &Host, mut stream: Stream, home: &str, group: u64) -> R
     frame::write_frame(&mut stream, &true).await?;
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (pass, mut orders) = mpsc::channel(1);
-    // Reading must not be broken off in the middle. Ends with this function.
+    // A separate task, because reading a frame is not cancellation-safe. It ends with this function.
     let mut reading = JoinSet::new();
     reading.spawn_local(async move {
         while let Ok(order) = frame::read_frame::<Settings>(&mut reader, MAX_MESSAGE_BYTES).await {
@@ -45,12 +48,12 @@ pub async fn serve(host: &Host, mut stream: Stream, home: &str, group: u64) -> R
     let mut order = None;
     loop {
         let news;
-        // Another thread costs more than a short look. Only an order may have to wait for a process.
-        if order.is_none() && (1..=FEW).contains(&guest.known.len()) {
-            news = guest.look(None);
+        // A helper thread costs more than a short poll. Only applying an order may block on a process.
+        if order.is_none() && (1..=MAX_INLINE_PROCESSES).contains(&guest.known.len()) {
+            news = guest.poll(None);
         } else {
             (guest, news) = spawn_blocking(move || {
-                let news = guest.look(order);
+                let news = guest.poll(order);
                 (guest, news)
             })
             .await?;
@@ -73,13 +76,13 @@ pub async fn serve(host: &Host, mut stream: Stream, home: &str, group: u64) -> R
 struct Processes {
     attributes: Arc<Group>,
     freezer: Freezer,
-    /// By pid on this node: the number at home, and what home was told.
+    /// By pid on this node: the pid at home, and the attributes last reported to home.
     known: BTreeMap<i32, (i32, Vec<Attribute>)>,
 }
 
 impl Processes {
     /// Applies home's changes, and returns what home does not know yet.
-    fn look(&mut self, order: Option<Settings>) -> Option<SettingsNews> {
+    fn poll(&mut self, order: Option<Settings>) -> Option<SettingsNews> {
         let members: BTreeSet<i32> = self.freezer.members().into_iter().collect();
         self.known.retain(|pid, _| members.contains(pid));
         for pid in members {
@@ -89,23 +92,23 @@ impl Processes {
                 self.known.insert(pid, (number, Vec::new()));
             }
         }
-        // Each is made, whatever becomes of the others.
+        // Every change is attempted, even if others fail.
         let has_taken = order.map(|order| {
             let failed = order.iter().filter(|(number, changes)| !self.change(*number, changes)).count();
             failed == 0
         });
         let mut now = Vec::new();
-        for (pid, (number, told)) in &mut self.known {
+        for (pid, (number, reported)) in &mut self.known {
             let Ok(found) = self.attributes.settings(*pid, *number) else { continue };
-            if found != *told {
+            if found != *reported {
                 now.push((*number, found.clone()));
-                *told = found;
+                *reported = found;
             }
         }
         (has_taken.is_some() || !now.is_empty()).then_some(SettingsNews { has_taken, now })
     }
 
-    /// False if the change may be lost. Who has ended needs none.
+    /// Applies changes to one process. False if they may be lost; true if the process has exited.
     fn change(&self, number: i32, changes: &[Attribute]) -> bool {
         let process = self.known.iter().find(|(_, (known, _))| *known == number);
         process.is_none_or(|(pid, _)| self.attributes.change(*pid, number, changes))

@@ -29,7 +29,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::{Freezer, enter_or_gone};
 use mosix_criu::images::signals::{Signals, signals};
-use mosix_deputy::{AdoptError, AdoptReason, Watcher};
+use mosix_deputy::{AdoptError, AdoptReason, StubError, Watcher};
 use mosix_engine::eligible::{Channel, ChannelKind, Member, Plan};
 use mosix_engine::facts::descendants;
 use mosix_engine::judging::{JudgeError, judge_guest};
@@ -56,8 +56,8 @@ use crate::Host;
 const GONE: &str = "those with whom it runs have just moved, or have ended: try again in a moment";
 /// Pause before the next attempt to turn a body into a placeholder.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The same, if the attempt failed only because one of several processes was killed.
-const SOON: Duration = Duration::from_millis(5);
+/// Shorter pause, used if the attempt failed only because one of several processes was killed.
+const SHORT_PAUSE: Duration = Duration::from_millis(5);
 /// Channel number of the terminal.
 const TERMINAL: u16 = mosix_home::TERMINAL;
 
@@ -83,7 +83,7 @@ pub struct Whole {
 /// Signal state from the images, by pid at home.
 type AllSignals = Arc<Mutex<BTreeMap<i32, Signals>>>;
 
-/// What a split-off group knows of the guest from which it comes.
+/// State of a split-off group that ties it to its original guest.
 pub(crate) struct Origin {
     pub(super) whole: Whole,
     /// All its processes, by pid on this node.
@@ -109,7 +109,7 @@ impl Origin {
     }
 }
 
-/// Home wants to split a process off. Serves the new group until it has left, or has returned to the guest.
+/// Handles home's order to split a process off. Serves the new group until it has left, or has returned to the guest.
 pub(super) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order: PartOrder) -> Result<()> {
     let whole = {
         let guests = host.guests.borrow();
@@ -129,7 +129,7 @@ pub(super) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order
         Err(error) => fail(&mut stream, &format!("{error:#}")).await,
     };
     // A hop of the whole guest may have waited for this.
-    let _ = whole.send(Event::PartIsOver).await;
+    let _ = whole.send(Event::SplitEnded).await;
     result
 }
 
@@ -147,18 +147,16 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder) -> Re
     let judging = tokio::task::spawn_blocking(move || {
         let plan = judge_guest(outer, init)?;
         let (keys, crossing) = channels(&plan, &known)?;
-        let members = plan.members().map(numbered_by_home).collect::<Result<Vec<_>>>()?;
-        Ok::<_, anyhow::Error>((plan, keys, crossing, members))
+        let members = plan.members().map(with_home_pids).collect::<Result<Vec<_>>>()?;
+        Ok::<_, SplitError>((plan, keys, crossing, members))
     });
     let judged = judging.await?;
-    if let Err(error) = &judged {
-        let program = match error.downcast_ref::<JudgeError>() {
-            Some(JudgeError::Stays { is_bound: true, program, .. }) => Some(Some(program.clone())),
-            _ => error.is::<Attached>().then_some(None),
-        };
-        if let Some(program) = program {
-            host.node.scheduler.tell(FromShim::Bound { pid: outer, program });
+    match &judged {
+        Err(SplitError::Judge(JudgeError::Stays { is_bound: true, program, .. })) => {
+            host.node.scheduler.tell(FromShim::Bound { pid: outer, program: Some(program.clone()) });
         }
+        Err(SplitError::SharedDescriptor(_)) => host.node.scheduler.tell(FromShim::Bound { pid: outer, program: None }),
+        _ => {}
     }
     let (plan, keys, crossing, mut members) = judged?;
     let pids: Vec<i32> = plan.members().map(|member| member.pid).collect();
@@ -180,10 +178,23 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder) -> Re
     Ok((part, Origin { whole, pids, others, external, sockets, ends, outputs, signals, release_waits: false }))
 }
 
-/// A descriptor that the process shares with the rest of the guest, and that no channel can replace.
+/// Why a process cannot be split off.
 #[derive(Debug, thiserror::Error)]
-#[error("it has {0} open together with the processes with which it runs away from home: it can move with them, or when it has closed it")]
-struct Attached(String);
+enum SplitError {
+    /// The process cannot be examined, or is not eligible for a move.
+    #[error(transparent)]
+    Judge(#[from] JudgeError),
+    /// It shares a descriptor with the rest of the guest that no channel can replace.
+    #[error(
+        "it has {0} open together with the processes with which it runs away from home: it can move with them, or when it has closed it"
+    )]
+    SharedDescriptor(String),
+    /// It shares input from home with the rest of the guest.
+    #[error("it shares input from home with the processes with which it runs away: it can move when it has closed it, or with them")]
+    SharedInput,
+    #[error(transparent)]
+    Other(#[from] anyhow::Error),
+}
 
 /// Channels with CRIU's names.
 type Keys = Vec<(u16, String)>;
@@ -191,7 +202,7 @@ type Keys = Vec<(u16, String)>;
 /// The group's channels as they were on arrival.
 struct Known {
     keys: Keys,
-    /// Pipes that it writes, and files.
+    /// Output pipes, and served files with write-behind.
     outputs: BTreeSet<u16>,
 }
 
@@ -205,29 +216,26 @@ impl Known {
 
 /// Returns the group's channels that the process uses, and the pipes and sockets that connect it with the rest of the guest. Pipes without
 /// data and writers move with the process as they are.
-fn channels(plan: &Plan, Known { keys: known, outputs }: &Known) -> Result<(Keys, Vec<Crossing>)> {
+fn channels(plan: &Plan, Known { keys: known, outputs }: &Known) -> Result<(Keys, Vec<Crossing>), SplitError> {
     if plan.has_network {
-        return Err(Attached("a network socket".to_owned()).into());
+        return Err(SplitError::SharedDescriptor("a network socket".to_owned()));
     }
     let (mut keys, mut crossing) = (Vec::new(), Vec::new());
     let mut numbers = (0..TERMINAL).filter(|id| known.iter().all(|(other, _)| other != id));
     for channel in &plan.channels {
-        // Several channels may have this key: through one of them home may write into the same pipe what processes send that were split off
-        // before.
+        // Several channels may have this key: home may use one of them to write the output of earlier split-off processes into the same pipe.
         let mut found = known.iter().filter(|(_, key)| *key == channel.key);
         let writes = matches!(channel.kind, ChannelKind::PipeOut { .. } | ChannelKind::Served { write_behind: true, .. });
         let common = if writes { found.find(|(id, _)| outputs.contains(id)) } else { found.next() };
         match (common, channel.kind) {
             (Some(common), _) if writes => keys.push(common.clone()),
-            _ if has_run_dry(channel) => {}
+            _ if is_drained_pipe(channel) => {}
             // `make` gives its stdin only to the first of its parallel jobs; the others can move.
-            (Some(_), kind) if kind != ChannelKind::PipeIn => bail!(
-                "it shares input from home with the processes with which it runs away: it can move when it has closed it, or with them"
-            ),
+            (Some(_), kind) if kind != ChannelKind::PipeIn => return Err(SplitError::SharedInput),
             (_, kind @ (ChannelKind::PipeIn | ChannelKind::PipeOut { .. } | ChannelKind::Socket(_))) => {
                 crossing.push(Crossing { id: numbers.next().context("too many channels")?, kind, key: channel.key.clone() });
             }
-            _ => return Err(Attached(channel.external.clone().unwrap_or_else(|| channel.key.clone())).into()),
+            _ => return Err(SplitError::SharedDescriptor(channel.external.clone().unwrap_or_else(|| channel.key.clone()))),
         }
     }
     if plan.tty.is_some() {
@@ -243,7 +251,7 @@ fn served<'a>(keys: &'a [(u16, String)], process: &'a Process) -> impl Iterator<
 }
 
 /// Whether this is the read end of an empty pipe without writers.
-fn has_run_dry(channel: &Channel) -> bool {
+fn is_drained_pipe(channel: &Channel) -> bool {
     let reads = matches!(channel.kind, ChannelKind::PipeIn | ChannelKind::Served { stream: true, access: libc::O_RDONLY, .. });
     let Some(end) = channel.fds.first().filter(|_| reads && channel.key.starts_with("pipe:")) else { return false };
     let Ok(pipe) = sys::take_descriptor(end.pid, end.fd) else { return false };
@@ -252,7 +260,7 @@ fn has_run_dry(channel: &Channel) -> bool {
 }
 
 /// Replaces the pids by those at home, which are the same as in the guest's namespaces.
-fn numbered_by_home(member: &Member) -> Result<Member> {
+fn with_home_pids(member: &Member) -> Result<Member> {
     let status = mosix_ptrace::procfs::text(member.pid, "status").context("it has just ended")?;
     let number = |name: &str| {
         let numbers = status.lines().find_map(|line| line.strip_prefix(name))?;
@@ -265,7 +273,7 @@ fn numbered_by_home(member: &Member) -> Result<Member> {
     all().ok_or_else(|| anyhow!("process {} has just ended", member.pid))
 }
 
-/// An offer like one from home.
+/// Builds the offer that home would send for the split-off group.
 fn offer(host: &Host, order: &PartOrder, part: &Part, whole: &Whole) -> Offer {
     let (root, whole_process) = (&part.root, &whole.process);
     let process = Process {
@@ -300,7 +308,7 @@ impl GuestTask {
         if pids.iter().any(|pid| !there.contains(pid) && !has_ended(*pid)) {
             bail!("one of its processes is just leaving by itself");
         }
-        // Processes that are forked or exit meanwhile are detected when all are frozen ([`StillSame`]).
+        // Processes that are forked or exit meanwhile are detected when all are frozen ([`MembershipCheck`]).
         pids.iter().try_for_each(|pid| enter_or_gone(self.freezer().dir(), *pid)).context("it cannot be held")?;
         self.join_guest(spec)?;
         let mut info = self.info.borrow_mut();
@@ -316,16 +324,20 @@ impl GuestTask {
         let pids = loop {
             let (watcher, freezer, back) = (self.node.watcher.clone(), self.freezer().clone(), origin.whole.freezer.clone());
             let (pids, signals, signal_queue) = (origin.pids.clone(), signals.clone(), signal_queue.clone());
-            let work = move || stand_in(&watcher, &pids, &signals, &signal_queue, &freezer, &back);
-            match tokio::task::spawn_blocking(work).await.map_err(anyhow::Error::from).and_then(|result| result) {
+            let work = move || make_placeholders(&watcher, &pids, &signals, &signal_queue, &freezer, &back);
+            match tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(PlaceholderError::Other(error.into()))) {
                 Ok(pids) => break pids,
                 Err(_) if origin.whole.events.is_closed() => return,
                 // The other processes still need a placeholder.
-                Err(error) if is_of_a_death(&error) => {
-                    tokio::time::sleep(SOON).await;
+                Err(error) if error.is_process_death() => {
+                    tokio::time::sleep(SHORT_PAUSE).await;
                     continue;
                 }
-                Err(error) => tracing::error!(group = self.stamp.group, "what a part has left cannot stand in for it yet: {error:#}"),
+                Err(error) => {
+                    // As an `anyhow::Error` it is printed with its causes.
+                    let error = anyhow::Error::from(error);
+                    tracing::error!(group = self.stamp.group, "what a part has left cannot stand in for it yet: {error:#}");
+                }
             }
             tokio::time::sleep(PAUSE).await;
         };
@@ -339,11 +351,11 @@ impl GuestTask {
     /// The group has not left: returns its processes to the old guest's cgroups.
     pub(super) fn rejoin(&self, origin: &Origin) {
         /// Each round finds only processes that were forked during the one before.
-        const MOST_ROUNDS: usize = 16;
+        const MAX_ROUNDS: usize = 16;
         let groups = self.node.config.node.guest_cgroups.iter().map(PathBuf::as_path).chain([origin.whole.freezer.dir()]);
         let groups: Vec<&Path> = groups.collect();
         let _ = self.freezer().thaw();
-        for _ in 0..MOST_ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let pids = self.freezer().members();
             if pids.is_empty() {
                 return;
@@ -357,23 +369,39 @@ impl GuestTask {
     }
 }
 
-/// A process was killed during the attempt.
-fn is_of_a_death(error: &anyhow::Error) -> bool {
-    error
-        .downcast_ref::<AdoptError>()
-        .is_some_and(|error| matches!(error.reason, AdoptReason::Died { .. } | AdoptReason::LeaderGone { .. }))
+/// Why the frozen bodies could not be turned into placeholders.
+#[derive(Debug, thiserror::Error)]
+enum PlaceholderError {
+    /// A body cannot become a stub.
+    #[error(transparent)]
+    Adopt(#[from] AdoptError),
+    /// The watcher cannot list its stubs.
+    #[error(transparent)]
+    Watcher(#[from] StubError),
+    /// The members of the cgroup cannot be read.
+    #[error(transparent)]
+    Cgroup(#[from] std::io::Error),
+    #[error(transparent)]
+    Other(#[from] anyhow::Error),
+}
+
+impl PlaceholderError {
+    /// Whether a process was killed during the attempt.
+    fn is_process_death(&self) -> bool {
+        matches!(self, Self::Adopt(AdoptError { reason: AdoptReason::Died { .. } | AdoptReason::LeaderGone { .. }, .. }))
+    }
 }
 
 /// Turns the frozen bodies of `pids` into stubs. Returns the existing ones as (pid at home, pid on this node). Can be repeated after an
 /// error.
-fn stand_in(
+fn make_placeholders(
     watcher: &Watcher,
     pids: &[i32],
     signals: &BTreeMap<i32, Signals>,
     signal_queue: &Arc<SignalQueue>,
     freezer: &Freezer,
     back: &Freezer,
-) -> Result<Vec<(i32, i32)>> {
+) -> Result<Vec<(i32, i32)>, PlaceholderError> {
     let known = watcher.stubs()?;
     let body = |pid: i32| {
         let signals = innermost_pid(pid).and_then(|own| signals.get(&own).cloned()).unwrap_or_default();
@@ -394,13 +422,13 @@ fn stand_in(
 
 /// Checks that the group still has the processes that home knows, once it is frozen and its images are complete. Also reads the pending
 /// signals from the images.
-pub(super) struct StillSame {
+pub(super) struct MembershipCheck {
     pids: Vec<i32>,
     images_dir: PathBuf,
     signals: AllSignals,
 }
 
-impl StillSame {
+impl MembershipCheck {
     pub(super) fn new(origin: &Origin, images_dir: PathBuf) -> Self {
         Self { pids: origin.pids.clone(), images_dir, signals: origin.signals.clone() }
     }

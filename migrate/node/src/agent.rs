@@ -19,15 +19,15 @@ use tokio::sync::mpsc;
 
 use crate::deferred_drop::Shared;
 
-/// Files that a process of this home uses directly when it is back, by their numbers in the group.
+/// Files that a process uses directly after its return home, by their numbers in the group.
 pub type OwnFiles = Vec<(u16, Shared<File>)>;
 
 /// Maximum number of orders queued for a busy agent. Data is limited by credit; other orders are rare.
 const QUEUE: usize = 256;
 
 /// Time limit for an agent's exit, which takes some milliseconds, or seconds on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Sending half of an agent's socket. Dropping it closes the socket, which ends the agent and everything in its namespaces.
 #[derive(Debug)]
@@ -47,8 +47,8 @@ impl Ending {
     /// Blocks until the agent's namespaces are empty, so that CRIU writes no more files. Kills an agent that hangs.
     pub fn join(self) {
         let started = Instant::now();
-        while !self.waiting.is_finished() && started.elapsed() < PATIENCE {
-            std::thread::sleep(LOOK);
+        while !self.waiting.is_finished() && started.elapsed() < EXIT_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
         }
         if !self.waiting.is_finished() {
             tracing::warn!(pid = self.pid, "an agent does not end and is killed");
@@ -59,8 +59,12 @@ impl Ending {
 }
 
 impl Agent {
-    /// Starts an agent. `on_news` gets its messages, and `None` at the end. If files or folders of the guest stay at home, the returned second
-    /// socket must be connected to home. `own` are such files, if the guest is at home; they must be kept until the agent has answered.
+    /// Starts an agent. `on_news` receives its messages, and `None` at the end. If files or folders of the guest stay at home, the returned
+    /// second socket must be connected to home. If the guest is at home, `own` holds these files; they must stay open until the agent has
+    /// answered.
+    ///
+    /// # Errors
+    /// The sockets, the agent's process or the thread that waits for it cannot be created.
     pub fn start<F>(program: &Path, setup: Setup, trees: Trees, own: &OwnFiles, on_news: F) -> Result<(Self, Option<UnixStream>)>
     where
         F: AsyncFn(Option<FromAgent>) + 'static,
@@ -117,7 +121,7 @@ impl Agent {
         self.ending
     }
 
-    /// For orders from blocking threads. The agent does not end before all senders are dropped.
+    /// A sender for orders from other tasks and threads. The agent does not end before all senders are dropped.
     pub fn sender(&self) -> mpsc::Sender<ToAgent> {
         self.orders.clone()
     }

@@ -1,8 +1,8 @@
-//! Attributes of processes that a move must not lose, and that users change by the process's number at home (`renice`, `prlimit`, `taskset`).
+//! Process attributes that a move must preserve, and that users change by pid at home (`renice`, `prlimit`, `taskset`).
 //! [`mosix_attributes`] has the list of them.
 //!
-//! What CRIU does not carry goes along in a file beside the images (`transfer::send`, `host::guest`). While a process is away, [`home::settings`](mosix_home::settings) compares
-//! its stub with what [`host::settings`](mosix_host::settings) reports of the process, and each change reaches the other side.
+//! Attributes that CRIU does not dump are sent in a file next to the images (`mosix_transfer::send`, `mosix_host::guest`). While a process is
+//! away, `mosix_home::settings` compares its stub with the reports of `mosix_host::settings`, and each change is applied on the other side.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use mosix_attributes::carried::Group;
 
 use crate::Node;
 
-/// CPUs of who is not bound to any: those of this shim.
+/// CPUs available to processes without explicit affinity: the affinity of this shim.
 pub fn free_cpus() -> Cpus {
     Cpus::of(0).unwrap_or_default()
 }
 
-/// For processes that have not left home.
+/// Attribute state for processes that have not left home.
 pub fn of_home() -> Arc<Group> {
     Arc::new(Group::new(free_cpus()))
 }
 
-/// For processes of `home` on this node. Those that have come back are no guests.
+/// Attribute state for processes of `home` on this node. `guest_cpus` does not apply to processes that have returned home.
 pub fn of_guest(node: &Node, home: &str) -> Arc<Group> {
     let of_guests = &node.config.node.guest_cpus;
     if home == node.identity.name() {

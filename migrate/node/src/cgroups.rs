@@ -26,7 +26,7 @@ use crate::sys;
 pub struct Membership(Vec<PathBuf>);
 
 impl Membership {
-    /// Reads them; omits hierarchies that are not mounted here.
+    /// Reads the cgroups of `pid`; omits hierarchies that are not mounted here.
     pub fn of(pid: i32) -> Self {
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -44,7 +44,7 @@ impl Membership {
         }
     }
 
-    /// One of them is `dir`, or below it.
+    /// Whether one of the cgroups is `dir` or below it.
     pub fn is_within(&self, dir: &Path) -> bool {
         self.0.iter().any(|own| own.starts_with(dir))
     }
@@ -61,26 +61,26 @@ impl Membership {
     }
 }
 
-/// An idle process that keeps a cgroup populated. It ends when this is dropped, and with this shim.
+/// An idle process that keeps a cgroup populated. It is killed when this is dropped or the shim exits.
 #[derive(Debug)]
 pub struct Occupant(OwnedFd);
 
 impl Occupant {
-    /// Starts one in the cgroup.
+    /// Starts an occupant in the cgroup `dir`.
     ///
     /// # Errors
     /// The process cannot be started, or the cgroup is gone.
     pub fn of(dir: &Path) -> io::Result<Self> {
-        let (tell, told) = sync_channel(1);
+        let (sender, receiver) = sync_channel(1);
         // The kernel kills the process when the thread that started it ends, so this thread does nothing else.
         Builder::new().name("occupant".into()).spawn(move || match start_stub() {
             Ok((mut child, handle)) => {
-                let _ = tell.send(Ok((child.id().cast_signed(), handle)));
+                let _ = sender.send(Ok((child.id().cast_signed(), handle)));
                 let _ = child.wait();
             }
-            Err(error) => drop(tell.send(Err(error))),
+            Err(error) => drop(sender.send(Err(error))),
         })?;
-        let (pid, handle) = told.recv().map_err(io::Error::other)??;
+        let (pid, handle) = receiver.recv().map_err(io::Error::other)??;
         let occupant = Self(handle);
         enter_cgroup(dir, pid)?;
         Ok(occupant)
@@ -114,6 +114,7 @@ fn start_stub() -> io::Result<(Child, OwnedFd)> {
 pub struct Mounts(Vec<PathBuf>);
 
 impl Mounts {
+    /// Reads the mount points from `/proc/self/mountinfo`.
     pub fn read() -> Self {
         let text = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         Self(text.lines().filter_map(|line| hierarchy(line).map(|(mount, ..)| mount)).collect())
@@ -157,11 +158,11 @@ fn parse(groups: &str, mountinfo: &str) -> Vec<PathBuf> {
 }
 
 /// Limit for the kernel to empty a freezer. With the memory of a large process, or on an overloaded machine, it needs seconds.
-const EMPTYING: Duration = Duration::from_secs(60);
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Removes a freezer whose processes were killed. Blocks until it is empty.
 pub fn remove_when_empty(freezer: &Freezer) {
-    if !freezer.remove_within(EMPTYING) {
+    if !freezer.remove_within(EMPTY_TIMEOUT) {
         tracing::warn!("{} cannot be removed; in it: {:?}", freezer.dir().display(), freezer.members());
     }
 }
@@ -181,14 +182,14 @@ mod tests {
     }
 
     #[test]
-    fn who_keeps_a_group_goes_when_it_is_not_needed() {
+    fn an_occupant_exits_when_it_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
-        let (kept, other) = (dir.path().join("kept"), dir.path().join("other"));
-        [&kept, &other].into_iter().for_each(|group| std::fs::create_dir(group).unwrap());
-        std::fs::write(kept.join("cgroup.events"), "populated 1\n").unwrap();
-        assert_eq!(Membership(vec![other, kept.clone()]).watched().collect::<Vec<_>>(), [&kept]);
-        let occupant = Occupant::of(&kept).unwrap();
-        let pid = std::fs::read_to_string(kept.join("cgroup.procs")).unwrap();
+        let (occupied, other) = (dir.path().join("kept"), dir.path().join("other"));
+        [&occupied, &other].into_iter().for_each(|group| std::fs::create_dir(group).unwrap());
+        std::fs::write(occupied.join("cgroup.events"), "populated 1\n").unwrap();
+        assert_eq!(Membership(vec![other, occupied.clone()]).watched().collect::<Vec<_>>(), [&occupied]);
+        let occupant = Occupant::of(&occupied).unwrap();
+        let pid = std::fs::read_to_string(occupied.join("cgroup.procs")).unwrap();
         let process = PathBuf::from(format!("/proc/{pid}"));
         assert!(process.exists());
         drop(occupant);

@@ -11,24 +11,25 @@ pub const CLOSING: Duration = Duration::from_millis(5);
 /// Like an [`Arc`], but the last owner does not wait for the value to be dropped: a separate thread does that.
 pub struct Shared<T: Send + Sync + 'static> {
     value: Arc<T>,
-    /// Dropped after `value`, so the last `End` has the last reference to the value.
-    end: Arc<End<T>>,
+    /// Dropped after `value`, so the guard holds the last reference to the value.
+    guard: Arc<DropGuard<T>>,
 }
 
-struct End<T: Send + Sync + 'static>(Option<Arc<T>>, Duration);
+struct DropGuard<T: Send + Sync + 'static>(Option<Arc<T>>, Duration);
 
 impl<T: Send + Sync + 'static> Shared<T> {
+    /// Wraps a value whose last owner does not wait for the drop.
     pub fn new(value: T) -> Self {
         Self::awaited(value, Duration::ZERO)
     }
 
-    /// For a value whose end others observe, e.g. a file that has locks: the last owner waits up to `patience` for the drop to finish.
+    /// Wraps a value whose drop others observe, e.g. a file with locks: the last owner waits up to `patience` for the drop to finish.
     pub fn awaited(value: T, patience: Duration) -> Self {
         let value = Arc::new(value);
-        Self { end: Arc::new(End(Some(value.clone()), patience)), value }
+        Self { guard: Arc::new(DropGuard(Some(value.clone()), patience)), value }
     }
 
-    /// For work that is pointless once all owners are gone.
+    /// A weak reference, for work that is pointless once all owners are gone.
     pub fn downgrade(&self) -> Weak<T> {
         Arc::downgrade(&self.value)
     }
@@ -36,7 +37,7 @@ impl<T: Send + Sync + 'static> Shared<T> {
 
 impl<T: Send + Sync + 'static> Clone for Shared<T> {
     fn clone(&self) -> Self {
-        Self { value: self.value.clone(), end: self.end.clone() }
+        Self { value: self.value.clone(), guard: self.guard.clone() }
     }
 }
 
@@ -48,17 +49,17 @@ impl<T: Send + Sync + 'static> Deref for Shared<T> {
     }
 }
 
-impl<T: Send + Sync + 'static> Drop for End<T> {
+impl<T: Send + Sync + 'static> Drop for DropGuard<T> {
     fn drop(&mut self) {
         let last = self.0.take();
         // If no thread can be started, the value is dropped here.
-        let (ending, ended) = mpsc::channel::<()>();
+        let (done_sender, done) = mpsc::channel::<()>();
         let work = move || {
             drop(last);
-            drop(ending);
+            drop(done_sender);
         };
         if thread::Builder::new().name("ending".to_owned()).spawn(work).is_ok() {
-            let _ = ended.recv_timeout(self.1);
+            let _ = done.recv_timeout(self.1);
         }
     }
 }
@@ -77,22 +78,22 @@ mod tests {
 
     use super::*;
 
-    struct Tells(mpsc::Sender<ThreadId>);
+    struct ReportsDrop(mpsc::Sender<ThreadId>);
 
-    impl Drop for Tells {
+    impl Drop for ReportsDrop {
         fn drop(&mut self) {
             self.0.send(thread::current().id()).unwrap();
         }
     }
 
     #[test]
-    fn the_end_is_in_another_thread() {
-        let (tell, told) = mpsc::channel();
-        let one = Shared::new(Tells(tell));
+    fn the_value_is_dropped_on_another_thread() {
+        let (sender, receiver) = mpsc::channel();
+        let one = Shared::new(ReportsDrop(sender));
         let other = one.clone();
         drop(one);
-        assert!(told.try_recv().is_err(), "there is still another one");
+        assert!(receiver.try_recv().is_err(), "there is still another one");
         drop(other);
-        assert_ne!(told.recv().unwrap(), thread::current().id());
+        assert_ne!(receiver.recv().unwrap(), thread::current().id());
     }
 }

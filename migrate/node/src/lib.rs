@@ -62,30 +62,38 @@ use crate::trust::Links;
 
 /// Node numbers are the top 16 bits of group numbers.
 const MAX_NODE: u32 = 0xffff;
-/// Process numbers have this length at most (the kernel's `PID_MAX_LIMIT`).
+/// Maximum width of a pid (the kernel's `PID_MAX_LIMIT`).
 const PID_BITS: u32 = 22;
-/// So many groups a second can be numbered before another shim with the same process number might number them alike.
+/// Groups per second that a shim can number without colliding with a later shim that has the same pid.
 const GROUPS_PER_S: u64 = 1 << 10;
 
-/// The shim.
+/// State that all tasks of a shim share.
 pub struct Node {
+    /// Configuration with which this shim was started.
     pub config: Config,
-    /// The program, with the configuration's text.
+    /// Identifies the program file and the configuration text of this shim.
     pub edition: Edition,
+    /// This node's credentials and the list of members.
     pub identity: Identity,
+    /// TLS settings for connections to and from members.
     pub tls: Tls,
     /// Links on which guest traffic may be unencrypted.
     pub links: Links,
+    /// The CRIU executable.
     pub criu: Criu,
-    /// How memory is copied before the freeze; else why all of it has to be in the images.
+    /// Precopy mode, or the reason why all memory has to be in the images.
     precopy: RefCell<Result<Precopy, String>>,
+    /// Path of `mosix-agent`.
     pub agent_program: PathBuf,
+    /// Cgroup below which freezers are created.
     pub freezer_root: PathBuf,
+    /// The thread that traces stubs and placeholders.
     pub watcher: Arc<Watcher>,
     /// Diverts packets to groups that are away, while there are any with sockets.
     pub steering: tokio::sync::Mutex<Weak<Steering>>,
-    /// No other process of this node diverts packets to groups of this home: what was reserved for some is left by a crash.
+    /// No other process of this node steers packets to groups of this home, so existing reservations are leftovers of a crash.
     pub steers_alone: bool,
+    /// Parameters of the balancing policy.
     pub params: Params,
     /// Features common to all CPUs.
     pub features: Features,
@@ -93,28 +101,31 @@ pub struct Node {
     next_group: Cell<u64>,
     /// Notified of each change that `mosixd` mirrors.
     pub changed: Rc<Notify>,
-    /// Set if this shim is for one guest: how connections of other nodes reach it.
+    /// Routes by which connections of other nodes reach this shim; `None` if it is the node's shim, which has the port.
     pub routes: Option<Routes>,
-    /// Cloned for each shim of a guest that this one looks after.
+    /// Reference count of the guest shims that this shim supervises.
     pub guest_shims: Rc<()>,
     /// A newer shim has the port.
     pub is_retired: Cell<bool>,
-    /// No new process leaves, and no guest comes.
+    /// The shim is closing: no further process leaves, and no guest is accepted.
     pub closing: Cell<bool>,
     /// Held by each task that must end before the shim does.
     pub needed: Rc<()>,
     /// Shims and daemons that this one has replaced, and that still have processes.
     pub predecessors: RefCell<Vec<Predecessor>>,
-    /// `mosixd`.
+    /// Connection to `mosixd`.
     pub scheduler: Scheduler,
     /// Answers nodes that want to join.
     pub door: Door,
-    /// `mosixd` has seen a new list of members.
+    /// Notified when `mosixd` has seen a new list of members.
     pub list_changed: Notify,
 }
 
 impl Node {
-    /// Puts the state together. Nothing runs yet.
+    /// Builds the state and starts the stub watcher. No task runs yet.
+    ///
+    /// # Errors
+    /// The configuration or the identity is unusable, the clock is before 1970, or the watcher cannot be started.
     pub fn new(
         (config, edition): (Config, Edition),
         identity: Identity,
@@ -122,7 +133,7 @@ impl Node {
         precopy: Result<Precopy, String>,
     ) -> Result<Self> {
         let lease = config.lease();
-        // Each group that is away has connections of ours, which need ports that no guest has. On an older kernel there is room for fewer of them.
+        // Each group that is away needs connections of this shim, on local ports that no guest uses. An older kernel has room for fewer of them.
         let tls = Tls::new(&identity)?.preparing(move |socket| {
             let _ = sys::choose_port_from(socket.as_fd(), &mosix_network::NO_GUESTS_PORTS);
             let _ = keepalive::enable(socket, lease);
@@ -161,13 +172,16 @@ impl Node {
         })
     }
 
-    /// How pages are sent beforehand to a node that `takes` them so; `None`: not at all.
+    /// Precopy options for a target with the memory mode `takes`; `None` if either node has no precopy.
     pub fn pages_for(&self, takes: MemoryMode) -> Option<Pages> {
         let precopy = self.precopy().ok().filter(|_| takes != MemoryMode::Images)?;
         Some(Pages::new(&self.config.moving, precopy, takes))
     }
 
-    /// How memory is copied; else why all of it has to be in the images. The second may change ([`find_precopy_later`]).
+    /// This node's precopy mode.
+    ///
+    /// # Errors
+    /// Precopy is unavailable, so all memory has to be in the images. It may become available later ([`find_precopy_later`]).
     pub fn precopy(&self) -> Result<Precopy, String> {
         self.precopy.borrow().clone()
     }
@@ -177,10 +191,12 @@ impl Node {
         NodeId(self.identity.id())
     }
 
+    /// Name of a member, or its number as text if it is unknown.
     pub fn name_of(&self, id: NodeId) -> String {
         self.identity.members().by_id(id.0).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
+    /// Number of the member with this name.
     pub fn id_of(&self, name: &str) -> Option<NodeId> {
         self.identity.members().get(name).map(|member| NodeId(member.id))
     }
@@ -188,7 +204,7 @@ impl Node {
     /// Opens a stream to a member and waits for its answer `true`.
     ///
     /// # Errors
-    /// It cannot be reached, or does not agree.
+    /// The member cannot be reached, or refuses.
     pub async fn ask(&self, member: &str, opening: &Opening) -> Result<Stream> {
         let limit = self.config.connect_timeout();
         let mut stream = open(&self.tls, member, limit, opening).await?;
@@ -196,20 +212,20 @@ impl Node {
         Ok(stream)
     }
 
-    /// How many shims of guests this one looks after.
+    /// Number of guest shims that this shim supervises.
     pub fn guest_shims(&self) -> usize {
         Rc::strong_count(&self.guest_shims) - 1
     }
 
-    /// A number for a new group, unique in the cluster: from the top that of the node, a count that begins with the time, and the number of this process. So no two shims of a
-    /// node number groups alike.
+    /// Allocates a group number that is unique in the cluster. From the top bit down: the node's number, a counter seeded with the time, and this
+    /// shim's pid, which keeps the shims of one node apart.
     pub fn new_group(&self) -> u64 {
         let known = predecessors::groups(&self.predecessors.borrow());
         loop {
             let count = self.next_group.get();
             self.next_group.set(count.wrapping_add(1));
-            let group = number_group(self.identity.id(), count, std::process::id());
-            // Predecessors of version 0.1 have numbered theirs in another way.
+            let group = group_number(self.identity.id(), count, std::process::id());
+            // Predecessors of version 0.1 use another numbering scheme, which may collide.
             if !known.contains(&group) {
                 return group;
             }
@@ -222,12 +238,15 @@ impl Node {
     }
 }
 
-fn number_group(node: u32, count: u64, pid: u32) -> u64 {
+fn group_number(node: u32, count: u64, pid: u32) -> u64 {
     const COUNT_BITS: u32 = 48 - PID_BITS;
     u64::from(node) << 48 | (count & ((1 << COUNT_BITS) - 1)) << PID_BITS | u64::from(pid & ((1 << PID_BITS) - 1))
 }
 
-/// Looks for a way to copy memory beforehand.
+/// Determines the precopy mode, and logs a warning if there is none.
+///
+/// # Errors
+/// Precopy is disabled, or CRIU or the state folder does not support it.
 pub fn find_precopy(config: &Config, criu: &Criu) -> Result<Precopy, String> {
     let found = if config.moving.precopy {
         Precopy::find(criu, &config.state_dir).map_err(|error| format!("{}: {error:#}", criu.path().display()))
@@ -240,16 +259,16 @@ pub fn find_precopy(config: &Config, criu: &Criu) -> Result<Precopy, String> {
     found
 }
 
-/// Tries again after this, and each time after twice as long.
-const NEXT_TRY: Duration = Duration::from_secs(10);
-const LAST_PAUSE: Duration = Duration::from_secs(3600);
+/// Delay before the first retry. It doubles with each retry, up to [`MAX_RETRY_DELAY`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
-/// Looks again for a way to copy memory beforehand: the state folder may have been full at the start, or the machine too busy for CRIU's checks.
+/// Retries until precopy is available: the state folder may have been full at the start, or the machine too busy for CRIU's checks.
 pub async fn find_precopy_later(node: Rc<Node>) {
-    let mut pause = NEXT_TRY;
+    let mut pause = FIRST_RETRY_DELAY;
     while node.config.moving.precopy && node.precopy().is_err() {
         tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(LAST_PAUSE);
+        pause = (2 * pause).min(MAX_RETRY_DELAY);
         let (criu, state_dir) = (node.criu.clone(), node.config.state_dir.clone());
         match spawn_blocking(move || Precopy::find(&criu, &state_dir)).await {
             Ok(Ok(precopy)) => {
@@ -272,10 +291,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_shims_number_their_groups_alike() {
+    fn group_numbers_are_unique_across_shims() {
         let now = 1_800_000_000 * GROUPS_PER_S;
         let numbers = [(7, now, 1), (7, now + 1, 1), (7, now, 2), (7, now + GROUPS_PER_S, (1 << PID_BITS) - 1), (8, now, 1)];
-        let groups: std::collections::BTreeSet<u64> = numbers.iter().map(|(node, count, pid)| number_group(*node, *count, *pid)).collect();
+        let groups: std::collections::BTreeSet<u64> = numbers.iter().map(|(node, count, pid)| group_number(*node, *count, *pid)).collect();
         assert_eq!(groups.len(), numbers.len());
         assert!(groups.iter().all(|group| [7, 8].contains(&(group >> 48))));
     }

@@ -1,7 +1,8 @@
-//! Shims of this node that a newer one has replaced. Each carries its groups until the last of them has ended; its guests go home.
+//! Shims of this node that a newer one has replaced. Each serves its groups until the last of them has ended; its guests go home.
 //!
-//! A file for each in `state_dir/predecessors` says how it is reached. Other nodes know only the node's port, so what they want of a predecessor's groups arrives at the newest shim,
-//! which passes it on. Daemons of version 0.1.0 without shims write the same files when they are replaced.
+//! A file per predecessor in `state_dir/predecessors` says how to reach it. Other nodes know only the node's port, so requests for a
+//! predecessor's groups arrive at the newest shim, which forwards them. Daemons of version 0.1.0, which have no shims, write the same files when
+//! replaced.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -9,40 +10,41 @@ use std::path::{Path, PathBuf};
 use mosix_engine::commit::MigrationId;
 use serde::{Deserialize, Serialize};
 
-/// How a predecessor is reached.
+/// Record of a predecessor: its sockets and its groups.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Predecessor {
+    /// Its process ID.
     pub pid: i32,
-    /// Accepts connections as long as the process lives.
+    /// Control socket; accepts connections as long as the process runs.
     pub control: PathBuf,
-    /// Takes connections for the files of its groups, each after a [`Wanted`].
+    /// Socket for the file connections of its groups. Each starts with a message that names the group and the peer.
     pub files: PathBuf,
-    /// What it had when it was replaced; it gets no more.
+    /// Its groups at the time of its replacement; it gets no new ones.
     pub groups: BTreeSet<u64>,
-    /// Copies that were complete here and never ran, as far as it knew: their homes may ask.
+    /// Copies that it knew to have been complete here without ever running; their homes may ask about them.
     #[serde(default)]
     pub never_ran: Vec<MigrationId>,
-    /// It speaks the shims' protocol at `control`.
+    /// Whether `control` uses the shim protocol.
     #[serde(default)]
     pub is_shim: bool,
 }
 
-/// Where they are described.
+/// Folder of the predecessors' records.
 pub fn folder(state_dir: &Path) -> PathBuf {
     state_dir.join("predecessors")
 }
 
-/// All that still live. What the others left is removed.
+/// Returns the running predecessors, and removes the records and sockets of the others.
 pub fn find(state_dir: &Path) -> Vec<Predecessor> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder(state_dir)).into_iter().flatten().flatten() {
         let record = std::fs::read(entry.path()).ok().and_then(|text| serde_json::from_slice::<Predecessor>(&text).ok());
         match record {
-            Some(record) if record.lives() => found.push(record),
-            // Its own sockets have no record in them, and go with it.
+            Some(record) if record.is_running() => found.push(record),
+            // The predecessor has exited. Its sockets do not parse as records, so they are removed here.
             Some(record) => {
                 for path in [&entry.path(), &record.control, &record.files] {
-                    // It may have removed them itself.
+                    // The predecessor may have removed them itself.
                     let _ = std::fs::remove_file(path);
                 }
             }
@@ -53,18 +55,18 @@ pub fn find(state_dir: &Path) -> Vec<Predecessor> {
 }
 
 impl Predecessor {
-    /// It still listens, however long it may take to answer.
-    fn lives(&self) -> bool {
+    /// Whether it still listens, however long it may take to answer.
+    fn is_running(&self) -> bool {
         std::os::unix::net::UnixStream::connect(&self.control).is_ok()
     }
 }
 
-/// Groups that are none of this shim's business.
+/// Groups that belong to predecessors, not to this shim.
 pub fn groups(predecessors: &[Predecessor]) -> BTreeSet<u64> {
     predecessors.iter().flat_map(|predecessor| predecessor.groups.iter().copied()).collect()
 }
 
-/// Copies that never ran, by what they knew.
+/// Copies that never ran, according to the predecessors' records.
 pub fn never_ran(predecessors: &[Predecessor]) -> VecDeque<MigrationId> {
     predecessors.iter().flat_map(|predecessor| predecessor.never_ran.iter().copied()).collect()
 }

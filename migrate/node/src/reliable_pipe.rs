@@ -16,32 +16,32 @@ use std::collections::VecDeque;
 
 use mosix_guest::{INPUT_WINDOW_BYTES, MAX_PACKET_BYTES, OUTPUT_WINDOW_BYTES, message_cost};
 
-/// Most waiting parts. The writer's credit allows fewer: even an empty part has a minimum cost ([`message_cost`]).
+/// Maximum number of waiting parts. The writer's credit allows fewer: even an empty part has a minimum cost ([`message_cost`]).
 const MAX_PARTS: usize = 32 << 10;
-/// Most waiting bytes that the writer's credit allows.
+/// Maximum number of waiting bytes that the writer's credit allows.
 const MAX_WAITING_BYTES: usize = OUTPUT_WINDOW_BYTES + MAX_PACKET_BYTES;
 
 /// State at the writer's holder.
 #[derive(Debug, Default)]
 pub struct Writer {
     /// Parts that the reader may not have been given. The writer's credit limits them.
-    kept: VecDeque<Vec<u8>>,
-    /// How many of these have been sent.
+    pending_messages: VecDeque<Vec<u8>>,
+    /// Number of pending parts that have been sent.
     sent: usize,
-    /// Number of acknowledged parts before them.
+    /// Number of acknowledged parts, which precede the pending ones.
     given: u64,
 }
 
 impl Writer {
     /// Adds output of the guest. False if too much is waiting.
     pub fn put(&mut self, bytes: Vec<u8>) -> bool {
-        self.kept.push_back(bytes);
-        self.kept.len() < MAX_PARTS
+        self.pending_messages.push_back(bytes);
+        self.pending_messages.len() < MAX_PARTS
     }
 
     /// The next part to send.
     pub fn send(&mut self) -> Option<Vec<u8>> {
-        let bytes = self.kept.get(self.sent)?.clone();
+        let bytes = self.pending_messages.get(self.sent)?.clone();
         self.sent += 1;
         Some(bytes)
     }
@@ -51,13 +51,13 @@ impl Writer {
     pub fn were_given(&mut self, total: u64) -> Option<usize> {
         let more = usize::try_from(total.checked_sub(self.given)?).ok().filter(|more| *more <= self.sent)?;
         (self.given, self.sent) = (total, self.sent - more);
-        Some(self.kept.drain(..more).map(|bytes| message_cost(bytes.len())).sum())
+        Some(self.pending_messages.drain(..more).map(|bytes| message_cost(bytes.len())).sum())
     }
 
     /// Ends the transfer: returns the number of acknowledged parts, and all later parts.
     pub fn end(&mut self) -> (u64, VecDeque<Vec<u8>>) {
         self.sent = 0;
-        (self.given, std::mem::take(&mut self.kept))
+        (self.given, std::mem::take(&mut self.pending_messages))
     }
 }
 
@@ -72,7 +72,7 @@ pub struct Reader {
     room: usize,
     given: u64,
     /// Credit of the given parts that have not been acknowledged yet.
-    untold: usize,
+    unacknowledged: usize,
 }
 
 impl Reader {
@@ -89,6 +89,7 @@ impl Reader {
         self.room = self.room.saturating_add(room).min(INPUT_WINDOW_BYTES);
     }
 
+    /// Whether [`Self::open`] has been called.
     pub fn is_open(&self) -> bool {
         self.is_open
     }
@@ -102,16 +103,16 @@ impl Reader {
         let cost = message_cost(bytes.len());
         self.waiting_bytes -= bytes.len();
         self.room = self.room.saturating_sub(cost);
-        self.untold += cost;
+        self.unacknowledged += cost;
         self.given += 1;
         Some(bytes)
     }
 
     /// The number of given parts, when enough have accumulated for an acknowledgement.
     pub fn tell(&mut self) -> Option<u64> {
-        let is_worth_it = self.untold >= OUTPUT_WINDOW_BYTES / 4;
+        let is_worth_it = self.unacknowledged >= OUTPUT_WINDOW_BYTES / 4;
         is_worth_it.then(|| {
-            self.untold = 0;
+            self.unacknowledged = 0;
             self.given
         })
     }
@@ -128,14 +129,14 @@ impl Reader {
 pub struct Outlet {
     /// Number of the last attempt.
     number: u32,
-    /// The guest's output goes through the bridge of that attempt, and the reader's side has not been told yet.
+    /// The guest's output goes through the peer channel of that attempt, and the reader's side has not been told yet.
     is_joined: bool,
-    seam: Option<Seam>,
+    switchback: Option<Switchback>,
 }
 
-/// The point where the output returns from a bridge to home. The bridge has been opened, or may have been.
+/// The point where the output switches from a peer channel back to home. The channel has been opened, or may have been.
 #[derive(Debug)]
-struct Seam {
+struct Switchback {
     number: u32,
     /// Number of acknowledged parts that precede the returned ones.
     returned: Option<u64>,
@@ -151,46 +152,46 @@ impl Outlet {
         self.number
     }
 
-    /// This is the most recent attempt.
+    /// Whether `number` is the most recent attempt.
     pub fn is_last(&self, number: u32) -> bool {
         self.number == number
     }
 
-    /// No more output comes through home.
+    /// The writer's holder has switched to the peer channel: no more output comes through home.
     pub fn joined(&mut self, number: u32) {
         self.is_joined = self.is_last(number);
     }
 
     /// Call this when everything that came through home has been written. Returns the attempt's number if the reader can now use the
-    /// bridge.
+    /// peer channel.
     pub fn follow(&mut self) -> Option<u32> {
-        if !self.is_joined || self.seam.is_some() {
+        if !self.is_joined || self.switchback.is_some() {
             return None;
         }
         self.is_joined = false;
-        self.seam = Some(Seam { number: self.number, returned: None, given: None });
+        self.switchback = Some(Switchback { number: self.number, returned: None, given: None });
         Some(self.number)
     }
 
-    /// The writer's holder has ended the bridge; its next output follows `given` parts. True if the reader may have been given some of it.
+    /// The writer's holder has ended the peer channel; its next output follows `given` parts. True if the reader may have been given some of it.
     pub fn returned(&mut self, number: u32, given: u64) -> bool {
         self.is_joined &= !self.is_last(number);
-        let seam = self.seam.as_mut().filter(|seam| seam.number == number);
-        seam.map(|seam| seam.returned = Some(given)).is_some()
+        let switchback = self.switchback.as_mut().filter(|switchback| switchback.number == number);
+        switchback.map(|switchback| switchback.returned = Some(given)).is_some()
     }
 
-    /// The reader's holder has ended the bridge after `given` parts.
+    /// The reader's holder has ended the peer channel after `given` parts.
     pub fn given(&mut self, number: u32, given: u64) {
-        if let Some(seam) = self.seam.as_mut().filter(|seam| seam.number == number) {
-            seam.given = Some(given);
+        if let Some(switchback) = self.switchback.as_mut().filter(|switchback| switchback.number == number) {
+            switchback.given = Some(given);
         }
     }
 
     /// Number of returned parts that the reader already has, once both holders have reported.
     pub fn overlap(&mut self) -> Option<usize> {
-        let seam = self.seam.as_ref()?;
-        let overlap = seam.given?.saturating_sub(seam.returned?);
-        self.seam = None;
+        let switchback = self.switchback.as_ref()?;
+        let overlap = switchback.given?.saturating_sub(switchback.returned?);
+        self.switchback = None;
         Some(usize::try_from(overlap).unwrap_or(usize::MAX))
     }
 }

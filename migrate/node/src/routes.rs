@@ -1,5 +1,5 @@
-//! How connections of other nodes reach the shim that has a group: `PID.sock` in [`guests_dir`] or [`sessions_dir`] takes them, and a link to it is named after each
-//! group. So whoever has the node's port need not know who came before.
+//! Routes connections of other nodes to the shim that has a group. Each shim listens on `PID.sock` in [`guests_dir`] or [`sessions_dir`], with a
+//! symbolic link to it named after each of its groups. The shim that has the node's port therefore needs no state from its predecessors.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,7 +18,7 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
 
-/// The names of this shim.
+/// This shim's socket and the links to it.
 #[derive(Debug)]
 pub struct Routes {
     dir: PathBuf,
@@ -26,7 +26,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Makes the socket of this process in one of the two folders.
+    /// Creates this shim's socket in `dir`, the folder of guest shims or of session shims.
     ///
     /// # Errors
     /// The folder cannot be written.
@@ -34,13 +34,13 @@ impl Routes {
         let socket = format!("{}.sock", std::process::id());
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
         let path = dir.join(&socket);
-        // Of a process that had the same number.
+        // An earlier process with the same pid may have left its socket.
         let _ = fs::remove_file(&path);
         let listener = UnixListener::bind(&path).with_context(|| format!("cannot make the socket {}", path.display()))?;
         Ok((Self { dir, socket }, listener))
     }
 
-    /// This shim has a group from now on. An earlier one may have had it before.
+    /// Routes a group to this shim, replacing any earlier route.
     ///
     /// # Errors
     /// The state folder cannot be written.
@@ -51,7 +51,7 @@ impl Routes {
         fs::rename(&new, link)
     }
 
-    /// The group has ended.
+    /// Removes the route of a group that has ended, unless another shim has replaced it.
     pub fn drop_group(&self, group: u64) {
         let link = link_of(&self.dir, group);
         if fs::read_link(&link).is_ok_and(|socket| socket == Path::new(&self.socket)) {
@@ -72,7 +72,7 @@ fn find(state_dir: &Path, group: u64) -> Option<PathBuf> {
     dirs(state_dir).iter().map(|dir| link_of(dir, group)).find(|link| link.is_symlink())
 }
 
-/// The groups of shims that live.
+/// The groups of all running shims.
 pub fn groups(state_dir: &Path) -> BTreeSet<u64> {
     let of_dir = |dir: &PathBuf| {
         let live: BTreeSet<PathBuf> =
@@ -82,12 +82,12 @@ pub fn groups(state_dir: &Path) -> BTreeSet<u64> {
     dirs(state_dir).iter().flat_map(of_dir).collect()
 }
 
-/// Process numbers of the shims of one of the two folders, also of those that were killed and have left their sockets.
+/// Pids of the shims with a socket in `dir`, including killed shims that have left theirs behind.
 pub fn shims(dir: &Path) -> Vec<i32> {
     names(dir).iter().filter_map(|name| pid_of_socket(name)).collect()
 }
 
-/// One of these still listens, however busy it is.
+/// Whether the shim `pid` still listens on its socket in `dir`, however busy it is.
 pub fn lives(dir: &Path, pid: i32) -> bool {
     let calling = || {
         let caller = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC, None)?;
@@ -96,30 +96,30 @@ pub fn lives(dir: &Path, pid: i32) -> bool {
     matches!(calling(), Ok(()) | Err(rustix::io::Errno::AGAIN))
 }
 
-/// Shims of login sessions live.
+/// Whether any session shim is running.
 pub fn has_sessions(state_dir: &Path) -> bool {
     let dir = sessions_dir(state_dir);
     shims(&dir).into_iter().any(|pid| lives(&dir, pid))
 }
 
-/// Some shim has, or had, this group.
+/// Whether the group has a route; its shim may have exited.
 pub fn has(state_dir: &Path, group: u64) -> bool {
     find(state_dir, group).is_some()
 }
 
-/// Forgets a shim that ends. Returns the groups that it still had names for.
+/// Removes the sockets and routes of an exiting shim. Returns the groups that were still routed to it.
 pub fn remove(state_dir: &Path, pid: i32) -> BTreeSet<u64> {
     let groups = groups_of(state_dir, pid);
     for dir in dirs(state_dir) {
         groups_in(&dir, pid).iter().for_each(|group| drop(fs::remove_file(link_of(&dir, *group))));
         let _ = fs::remove_file(dir.join(format!("{pid}.sock")));
     }
-    // It may have removed it itself.
+    // The shim may have removed its control socket itself.
     let _ = fs::remove_file(shim_dir(state_dir).join(format!("{pid}.sock")));
     groups
 }
 
-/// The groups of a shim; if it has a guest, also those that have moved on.
+/// The groups routed to a shim; for a guest shim, these include groups that have moved on.
 pub fn groups_of(state_dir: &Path, pid: i32) -> BTreeSet<u64> {
     dirs(state_dir).iter().flat_map(|dir| groups_in(dir, pid)).collect()
 }
@@ -133,7 +133,7 @@ fn names(dir: &Path) -> Vec<PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name().into()).collect()
 }
 
-/// Groups, and the socket of the shim that has them.
+/// All routes in `dir`: the group and the socket of its shim.
 fn links(dir: &Path) -> Vec<(u64, PathBuf)> {
     let link = |name: &PathBuf| Some((u64::from_str_radix(name.to_str()?, 16).ok()?, fs::read_link(dir.join(name)).ok()?));
     names(dir).iter().filter_map(link).collect()
@@ -142,7 +142,7 @@ fn links(dir: &Path) -> Vec<(u64, PathBuf)> {
 /// Passes a connection to the shim that has a group.
 ///
 /// # Errors
-/// None has it, or it does not take connections.
+/// The group has no route, or its shim does not accept connections.
 pub async fn pass(state_dir: &Path, group: u64, connection: BorrowedFd<'_>) -> io::Result<()> {
     let shim = UnixStream::connect(find(state_dir, group).ok_or(io::ErrorKind::NotFound)?).await?;
     shim.async_io(Interest::WRITABLE, || {
@@ -156,10 +156,10 @@ pub async fn pass(state_dir: &Path, group: u64, connection: BorrowedFd<'_>) -> i
     .map(drop)
 }
 
-/// Takes a connection that is passed by this one; `None`: somebody has only looked whether this process lives.
+/// Receives a connection that is passed over `from`; `None`: the peer only checked that this shim is running.
 ///
 /// # Errors
-/// It failed.
+/// Reading from the socket fails.
 pub async fn take(from: &UnixStream) -> io::Result<Option<OwnedFd>> {
     from.async_io(Interest::READABLE, || {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -182,11 +182,11 @@ mod tests {
     #[tokio::test]
     async fn a_connection_reaches_the_shim_that_has_the_group() {
         for dir in dirs(Path::new("")) {
-            reaches_it_by(&dir).await;
+            check_routing_in(&dir).await;
         }
     }
 
-    async fn reaches_it_by(folder: &Path) {
+    async fn check_routing_in(folder: &Path) {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join(folder);
         let (routes, listener) = Routes::bind(folder.clone()).unwrap();

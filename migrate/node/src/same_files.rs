@@ -22,12 +22,12 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::Node;
 use crate::agent::init_of;
 
-/// Most files in one answer.
-const MAX_LACKS: usize = 16;
+/// Maximum number of files in one answer.
+const MAX_MISMATCHES: usize = 16;
 
 /// A file that is missing or different.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lack {
+pub(crate) struct Mismatch {
     path: String,
     /// Reason for users, with the file's name.
     why: String,
@@ -58,18 +58,18 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
         Vec::new()
     });
     let Some(id) = node.id_of(target).filter(|id| *id != node.id() && !files.is_empty()) else { return Ok(()) };
-    let lacks = match ask_twice(node, target, stamp, &files).await {
-        Ok(lacks) => lacks,
+    let mismatches = match ask_twice(node, target, stamp, &files).await {
+        Ok(mismatches) => mismatches,
         Err(error) => {
             tracing::debug!("{target} does not say whether it has the files of a process: {error:#}");
             return Ok(());
         }
     };
-    if lacks.is_empty() {
+    if mismatches.is_empty() {
         node.scheduler.tell(FromShim::Files { key, target: id, missing: Vec::new(), present: files });
         return Ok(());
     }
-    let missing = spawn_blocking(move || really_missing(lacks, files)).await?;
+    let missing = spawn_blocking(move || really_missing(mismatches, files)).await?;
     let Some((_, why)) = missing.first() else { return Ok(()) };
     let why = format!("{target} does not have the same files: {why}. Share the folder with that node, or use another one (TMPDIR)");
     let missing = missing.into_iter().map(|(file, _)| file).collect();
@@ -77,43 +77,48 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
     bail!(why)
 }
 
-/// A file that is deleted and made anew all the time, such as a database's journal, may just not have been there.
-async fn ask_twice(node: &Node, target: &str, stamp: MigrationId, files: &[NamedFile]) -> Result<Vec<Lack>> {
-    let lacks = ask(node, target, stamp, files).await?;
-    let lacking: Vec<NamedFile> = files.iter().filter(|file| lacks.iter().any(|lack| lack.path == file.path)).cloned().collect();
-    if lacking.is_empty() { Ok(lacks) } else { ask(node, target, stamp, &lacking).await }
+/// Asks again for the missing files: one that is constantly deleted and recreated, such as a database journal, may have been absent briefly.
+async fn ask_twice(node: &Node, target: &str, stamp: MigrationId, files: &[NamedFile]) -> Result<Vec<Mismatch>> {
+    let mismatches = ask(node, target, stamp, files).await?;
+    let lacking: Vec<NamedFile> =
+        files.iter().filter(|file| mismatches.iter().any(|mismatch| mismatch.path == file.path)).cloned().collect();
+    if lacking.is_empty() { Ok(mismatches) } else { ask(node, target, stamp, &lacking).await }
 }
 
-async fn ask(node: &Node, target: &str, stamp: MigrationId, files: &[NamedFile]) -> Result<Vec<Lack>> {
+async fn ask(node: &Node, target: &str, stamp: MigrationId, files: &[NamedFile]) -> Result<Vec<Mismatch>> {
     let first = ask_by(node, target, Opening::SeesFor { stamp, files: files.to_vec() }).await;
     match first {
-        Ok(lacks) => Ok(lacks),
-        // An older node. It serves no folders of home either.
+        Ok(mismatches) => Ok(mismatches),
+        // Fallback for an older node, which does not support served folders either.
         Err(_) => ask_by(node, target, Opening::Sees(files.to_vec())).await,
     }
 }
 
-async fn ask_by(node: &Node, target: &str, opening: Opening) -> Result<Vec<Lack>> {
+async fn ask_by(node: &Node, target: &str, opening: Opening) -> Result<Vec<Mismatch>> {
     let limit = node.config.connect_timeout();
     let mut stream = open(&node.tls, target, limit, &opening).await?;
     Ok(tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??)
 }
 
-/// Files that are unchanged here. The others were changed or removed meanwhile.
-fn really_missing(lacks: Vec<Lack>, files: Vec<NamedFile>) -> Vec<(NamedFile, String)> {
-    let of = |lack: Lack| Some((files.iter().find(|file| file.path == lack.path)?.clone(), lack.why));
-    lacks.into_iter().filter_map(of).filter(|(file, _)| file.objection().is_none()).collect()
+/// Keeps the missing files that are unchanged here. The others were changed or removed meanwhile.
+fn really_missing(mismatches: Vec<Mismatch>, files: Vec<NamedFile>) -> Vec<(NamedFile, String)> {
+    let of = |mismatch: Mismatch| Some((files.iter().find(|file| file.path == mismatch.path)?.clone(), mismatch.why));
+    mismatches.into_iter().filter_map(of).filter(|(file, _)| file.objection().is_none()).collect()
 }
 
-/// Answers a member that asks for these files. With the agent of a guest they are looked for where the guest will, which also has its kernel learn them.
+/// Tells a member which of these files are missing or different here. If `agent` is given, they are looked up in its guest's mount namespace,
+/// which also fills the kernel's caches for the guest.
+///
+/// # Errors
+/// The lookup thread fails, or the answer cannot be sent.
 pub async fn answer(mut stream: Stream, files: Vec<NamedFile>, agent: Option<i32>) -> Result<()> {
     // An unresponsive file server must not block this node.
-    let lacks = spawn_blocking(move || {
+    let mismatches = spawn_blocking(move || {
         let root = agent.and_then(init_of).map(|init| format!("/proc/{init}/root")).unwrap_or_default();
-        let lack = |file: NamedFile| file.objection_below(&root).map(|why| Lack { path: file.path, why });
-        files.into_iter().filter_map(lack).take(MAX_LACKS).collect::<Vec<_>>()
+        let mismatch = |file: NamedFile| file.objection_below(&root).map(|why| Mismatch { path: file.path, why });
+        files.into_iter().filter_map(mismatch).take(MAX_MISMATCHES).collect::<Vec<_>>()
     });
-    frame::write_frame(&mut stream, &lacks.await?).await?;
+    frame::write_frame(&mut stream, &mismatches.await?).await?;
     Ok(stream.shutdown().await?)
 }
 
@@ -122,11 +127,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_gone_here_too_is_not_missing_there() {
+    fn a_file_that_is_missing_on_both_nodes_is_ignored() {
         let here = tempfile::NamedTempFile::new().unwrap();
         let paths = [here.path().to_str().unwrap(), "/nowhere/a"];
         let files = paths.map(|path| NamedFile { path: path.into(), is_dir: false, bytes: None }).to_vec();
-        let lacks = paths.map(|path| Lack { path: path.into(), why: "no such file".into() }).to_vec();
-        assert_eq!(really_missing(lacks, files.clone()), [(files[0].clone(), "no such file".to_owned())]);
+        let mismatches = paths.map(|path| Mismatch { path: path.into(), why: "no such file".into() }).to_vec();
+        assert_eq!(really_missing(mismatches, files.clone()), [(files[0].clone(), "no such file".to_owned())]);
     }
 }

@@ -1,6 +1,7 @@
-//! `mosixd` as seen from here: admission control, and what it must know for its decisions.
+//! The shim's interface to `mosixd`: admission control, and the reports that `mosixd` needs for its decisions.
 //!
-//! It may be absent at any time. Questions wait for the next one; what counts in its ledger ([`Reservation`], [`Departure`]) is told to each new one.
+//! `mosixd` may be absent at any time. Admission requests then wait for the next instance, and ledger entries ([`Reservation`], [`Departure`])
+//! are replayed to each new instance.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -14,48 +15,49 @@ use mosix_wire::control::MemoryMode;
 use mosix_wire::events::{Event, What};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// Entries for `explain` and events that are kept while no `mosixd` is connected.
+/// Maximum number of `explain` entries and events that are buffered while no `mosixd` is connected.
 const MAX_NOTES: usize = 256;
-/// For `mosixd` to answer a question. The source waits longer.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// Time limit for `mosixd` to answer an admission request. The source of the move waits longer.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Handle for all tasks of the shim.
+/// Handle of the connection to `mosixd`, shared by all tasks of the shim.
 #[derive(Clone)]
 pub struct Scheduler(Rc<State>);
 
 struct State {
-    way: Cell<MemoryMode>,
+    memory_mode: Cell<MemoryMode>,
     link: RefCell<Option<mpsc::UnboundedSender<FromShim>>>,
     /// Notified when a `mosixd` has connected.
     connected: Notify,
-    /// Where it takes connections of other nodes.
+    /// Socket on which `mosixd` accepts connections of other nodes.
     socket: RefCell<PathBuf>,
-    /// It connects to the shims of guests.
+    /// Whether `mosixd` connects to guest shims.
     meets_others: Cell<bool>,
     notes: RefCell<VecDeque<FromShim>>,
-    /// By policy key.
+    /// Open departures, by policy key.
     departing: RefCell<BTreeMap<u64, FromShim>>,
-    /// By the home's number and that of the request, with the end of the reservation.
+    /// Open reservations with their expiry, by home and request ID.
     expected: RefCell<BTreeMap<(u32, u64), (Request, Instant)>>,
     questions: RefCell<BTreeMap<u64, oneshot::Sender<Answer>>>,
     last_id: Cell<u64>,
 }
 
-/// Answer to a question about admission.
+/// Answer to an admission request.
 pub(crate) type Answer = Result<Record, (String, Record)>;
 
 /// Why a guest is not admitted.
 pub struct Refusal {
+    /// Reason for users.
     pub why: String,
-    /// `None`: nobody answered.
+    /// This node's load record; `None` if no `mosixd` answered.
     pub record: Option<Record>,
 }
 
 impl Scheduler {
-    /// Without a connection.
-    pub(crate) fn new(way: MemoryMode) -> Self {
+    /// Creates a handle that is not connected yet.
+    pub(crate) fn new(memory_mode: MemoryMode) -> Self {
         Self(Rc::new(State {
-            way: Cell::new(way),
+            memory_mode: Cell::new(memory_mode),
             link: RefCell::default(),
             connected: Notify::new(),
             socket: RefCell::default(),
@@ -68,11 +70,12 @@ impl Scheduler {
         }))
     }
 
-    /// A `mosixd` has connected, and takes connections of other nodes at `socket`. Returns its messages, which begin with what counts in its ledger.
+    /// Registers a new `mosixd`, which accepts connections of other nodes at `socket`. Returns the queue of messages to it, which begins with the
+    /// open ledger entries.
     pub fn connect(&self, socket: PathBuf, meets_others: bool) -> mpsc::UnboundedReceiver<FromShim> {
         let (link, queue) = mpsc::unbounded_channel();
         let state = &self.0;
-        let mut messages = vec![FromShim::Memory { way: state.way.get() }];
+        let mut messages = vec![FromShim::Memory { way: state.memory_mode.get() }];
         messages.extend(state.departing.borrow().values().cloned());
         messages.extend(state.expected.borrow().values().map(|(request, until)| FromShim::Expected {
             request: request.clone(),
@@ -80,18 +83,18 @@ impl Scheduler {
         }));
         messages.push(FromShim::Ready);
         messages.extend(std::mem::take(&mut *state.notes.borrow_mut()));
-        // The receiver is right here.
+        // Sending cannot fail: `queue` is still open.
         messages.into_iter().for_each(|message| drop(link.send(message)));
         *state.socket.borrow_mut() = socket;
         state.meets_others.set(meets_others);
         *state.link.borrow_mut() = Some(link);
-        // Its predecessor answers no more.
+        // The previous `mosixd` no longer answers; the waiting tasks ask again.
         state.questions.borrow_mut().clear();
         state.connected.notify_waiters();
         queue
     }
 
-    /// The connection that gave out these messages has ended.
+    /// Unregisters the connection that used `queue`, unless a newer one has replaced it.
     pub fn disconnect(&self, queue: mpsc::UnboundedReceiver<FromShim>) {
         drop(queue);
         let is_closed = self.0.link.borrow().as_ref().is_none_or(mpsc::UnboundedSender::is_closed);
@@ -101,21 +104,22 @@ impl Scheduler {
         }
     }
 
+    /// Whether a `mosixd` is connected.
     pub fn is_connected(&self) -> bool {
         self.0.link.borrow().is_some()
     }
 
-    /// The last `mosixd` connects to the shims of guests, as the next one will.
+    /// Whether the most recent `mosixd` connects to guest shims. The next one is assumed to do the same.
     pub fn meets_others(&self) -> bool {
         self.0.meets_others.get()
     }
 
-    /// Where `mosixd` takes connections of other nodes.
+    /// Socket on which `mosixd` accepts connections of other nodes.
     pub fn socket(&self) -> PathBuf {
         self.0.socket.borrow().clone()
     }
 
-    /// Tells `mosixd`, if there is one. Entries for `explain` and events wait for the next.
+    /// Sends a message to `mosixd`. If none is connected, `explain` entries and events are buffered, and other messages are dropped.
     pub fn tell(&self, message: FromShim) {
         let unsent = match &*self.0.link.borrow() {
             Some(link) => link.send(message).err().map(|error| error.0),
@@ -130,36 +134,36 @@ impl Scheduler {
         }
     }
 
-    /// Something waits for the next `mosixd`.
+    /// Whether messages are buffered for the next `mosixd`.
     pub fn has_news(&self) -> bool {
         !self.0.notes.borrow().is_empty()
     }
 
-    /// An entry for `explain`.
+    /// Adds an entry for `explain`.
     pub fn note(&self, rule: &str, key: u64, text: String) {
         self.tell(FromShim::Note { rule: rule.to_owned(), key, text });
     }
 
-    /// For the record of events: a move that began with this admission request.
+    /// Adds to the event log an event of the move that began with the admission request `request`.
     pub fn record(&self, request: u64, what: What) {
         let time_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         self.tell(FromShim::Event { request, event: Box::new(Event { seq: 0, time_ms, what }) });
     }
 
-    /// Another node's record has come with an answer.
+    /// Reports another node's load record that arrived with an answer.
     pub fn heard(&self, record: Record) {
         self.tell(FromShim::Heard { record });
     }
 
-    pub(crate) fn set_memory_mode(&self, way: MemoryMode) {
-        self.0.way.set(way);
-        self.tell(FromShim::Memory { way });
+    pub(crate) fn set_memory_mode(&self, memory_mode: MemoryMode) {
+        self.0.memory_mode.set(memory_mode);
+        self.tell(FromShim::Memory { way: memory_mode });
     }
 
-    /// Asks whether a guest may come within `lease`.
+    /// Requests admission of a guest that is to arrive within `lease`.
     ///
     /// # Errors
-    /// It may not, or no `mosixd` answers in time.
+    /// `mosixd` refuses the guest, or does not answer in time.
     pub async fn admit(&self, request: &Request, what: String, lease: Duration) -> Result<(Reservation, Record), Refusal> {
         let asking = async {
             loop {
@@ -170,7 +174,7 @@ impl Scheduler {
                 connected.await;
             }
         };
-        match tokio::time::timeout(PATIENCE, asking).await {
+        match tokio::time::timeout(ADMISSION_TIMEOUT, asking).await {
             Ok(Ok(record)) => {
                 let key = (request.home.0, request.id);
                 self.0.expected.borrow_mut().insert(key, (request.clone(), Instant::now() + lease));
@@ -181,7 +185,7 @@ impl Scheduler {
         }
     }
 
-    /// `None`: `mosixd` has ended, or there is none.
+    /// Sends one admission request; `None` if no `mosixd` is connected, or if it disconnects before it answers.
     async fn ask(&self, request: &Request, what: String, lease: Duration) -> Option<Answer> {
         if !self.is_connected() {
             return None;
@@ -194,15 +198,15 @@ impl Scheduler {
         answer.await.ok()
     }
 
-    /// `mosixd` has answered a question.
+    /// Delivers the answer of `mosixd` to admission request `id`.
     pub fn answered(&self, id: u64, answer: Answer) {
         if let Some(question) = self.0.questions.borrow_mut().remove(&id) {
-            // Whoever asked may have given up. A reservation then ends with its lease.
+            // The requester may have timed out. The reservation then expires with its lease.
             let _ = question.send(answer);
         }
     }
 
-    /// The target has accepted a process of this node, which counts there from now on.
+    /// Reports that the target has accepted a process of this node, which counts towards the target's load from now on.
     pub fn depart(&self, key: u64, pid: i32, cpus: Option<u16>, memory_bytes: u64) -> Departure {
         let message = FromShim::Departing { key, pid, cpus, memory_bytes };
         self.0.departing.borrow_mut().insert(key, message.clone());
@@ -210,23 +214,23 @@ impl Scheduler {
         Departure { scheduler: self.clone(), key, is_open: true }
     }
 
-    /// A wish of this node has been dealt with.
+    /// Reports that this node's request to move a guest, or one of its processes, has been handled.
     pub fn wish_is_answered(&self, key: u64) {
         self.tell(FromShim::Answered { key });
     }
 
-    /// A wish of this node came to nothing.
+    /// Reports that this node's request to move a guest, or one of its processes, has failed.
     pub fn wish_is_declined(&self, key: u64, target: NodeId, is_part: bool, error: MoveError) {
         self.tell(FromShim::Declined { key, target, is_part, error });
     }
 
-    /// A process of this node runs elsewhere, and the move took so much.
+    /// Reports a completed move from this node, with its cost.
     pub fn sent(&self, memory_bytes: u64, target: NodeId, took: Took) {
         self.tell(FromShim::Sent { memory_bytes, target, took });
     }
 }
 
-/// Room for a guest that has not come. Given up when it is dropped.
+/// Capacity reserved for a guest that has not arrived yet. Dropping this releases it.
 pub struct Reservation {
     scheduler: Scheduler,
     key: (u32, u64),
@@ -234,7 +238,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// The guest runs.
+    /// Reports that the guest runs here; `whole_s` is the duration of its move.
     pub fn arrived(mut self, memory_bytes: u64, whole_s: f64) {
         self.is_open = false;
         let (home, id) = self.key;
@@ -253,7 +257,7 @@ impl Drop for Reservation {
     }
 }
 
-/// A process that is leaving this node. It remains if this is dropped.
+/// A process that is leaving this node. Dropping this reports that it stays.
 pub struct Departure {
     scheduler: Scheduler,
     key: u64,
@@ -261,7 +265,7 @@ pub struct Departure {
 }
 
 impl Departure {
-    /// It runs elsewhere.
+    /// Reports that the process runs on the target.
     pub fn left(mut self) {
         self.end(FromShim::Departed { key: self.key });
     }
@@ -280,7 +284,7 @@ impl Drop for Departure {
     }
 }
 
-/// This node's record while no `mosixd` answers: it takes no guests.
+/// This node's load record while no `mosixd` answers: closed to guests.
 pub fn closed_record(node: NodeId, features: Features) -> Record {
     Record {
         node,

@@ -1,7 +1,7 @@
-//! Lets data pass a task's event queue while that task is idle.
+//! Lets data bypass a task's event queue while that task is idle.
 //!
-//! The deputy and the guest task get all that happens through one queue each, which keeps output, births and exits in order. Most of it is
-//! data that the task only forwards. If the queue is empty and no event is being handled, nothing can precede that data: whoever has read it
+//! The deputy and the guest task each receive all events through one queue, which keeps output, forks and exits in order. Most events are data
+//! that the task only forwards. If the queue is empty and no event is being handled, nothing can precede that data, so the task that has read it
 //! may forward it at once. Otherwise it goes through the queue.
 
 use std::cell::RefCell;
@@ -9,32 +9,32 @@ use std::rc::Rc;
 
 use tokio::sync::mpsc;
 
-/// What is needed to forward data, shared by a task and those that send it events.
+/// Forwarding state, shared by a task and the senders of its events.
 pub struct Shortcut<E, T> {
     events: mpsc::Sender<E>,
-    way: RefCell<Option<Rc<T>>>,
+    state: RefCell<Option<Rc<T>>>,
 }
 
 impl<E, T> Shortcut<E, T> {
-    /// For the task that receives `events`. Closed at first.
+    /// Creates a closed shortcut for the task that receives `events`.
     pub fn new(events: mpsc::Sender<E>) -> Rc<Self> {
-        Rc::new(Self { events, way: RefCell::new(None) })
+        Rc::new(Self { events, state: RefCell::new(None) })
     }
 
-    /// The task waits for its next event. `None`: data must go through the queue in its present state.
-    pub fn open(&self, way: Option<T>) {
-        *self.way.borrow_mut() = way.map(Rc::new);
+    /// Call this when the task waits for its next event. `None`: in the task's present state, data must go through the queue.
+    pub fn open(&self, state: Option<T>) {
+        *self.state.borrow_mut() = state.map(Rc::new);
     }
 
-    /// The task handles an event.
+    /// Call this before the task handles an event.
     pub fn close(&self) {
-        *self.way.borrow_mut() = None;
+        *self.state.borrow_mut() = None;
     }
 
-    /// `None` unless the task is idle. Use the result before the next `await`.
+    /// The forwarding state; `None` unless the task is idle. Use the result before the next `await`.
     pub fn get(&self) -> Option<Rc<T>> {
         let is_empty = self.events.capacity() == self.events.max_capacity();
-        self.way.borrow().clone().filter(|_| is_empty)
+        self.state.borrow().clone().filter(|_| is_empty)
     }
 }
 
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nothing_passes_an_event() {
+    async fn data_never_overtakes_an_event() {
         let (events, mut queue) = mpsc::channel(2);
         let shortcut = Shortcut::new(events.clone());
         assert_eq!(shortcut.get(), None, "the task has not begun");

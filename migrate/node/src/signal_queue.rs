@@ -13,9 +13,9 @@ use tokio::sync::Notify;
 /// Limit for queued real-time signals.
 const MAX_EVENTS: usize = 1024;
 /// Time in which the stubs of a process group report a signal that all of them received.
-const GATHERING: Duration = Duration::from_millis(1);
+const GATHER_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of such waits: on a busy machine the stubs report one after another.
-const MOST_GATHERINGS: usize = 20;
+const MAX_GATHER_ROUNDS: usize = 20;
 /// The kernel's first real-time signal.
 pub const FIRST_REAL_TIME: i32 = 32;
 
@@ -37,7 +37,7 @@ impl SignalQueue {
             }
             _ => false,
         };
-        // The last one counts: a stop and SIGCONT undo each other.
+        // Keep the latest occurrence: order matters, because a stop signal and SIGCONT undo each other.
         events.retain(|other| !merges(other));
         if events.len() < MAX_EVENTS || matches!(event, StubEvent::Gone { .. }) {
             events.push((pid, event));
@@ -60,10 +60,10 @@ impl SignalQueue {
     /// one stub after another.
     pub async fn gather(&self, stubs: &BTreeSet<i32>) -> Vec<(i32, StubEvent)> {
         let mut events = self.take();
-        for round in 0..MOST_GATHERINGS {
-            tokio::time::sleep(GATHERING).await;
+        for round in 0..MAX_GATHER_ROUNDS {
+            tokio::time::sleep(GATHER_INTERVAL).await;
             let more = self.take();
-            if more.is_empty() && !is_about_to_tell(stubs, &events, round < 2) {
+            if more.is_empty() && !has_unreported_signal(stubs, &events, round < 2) {
                 break;
             }
             events.extend(more);
@@ -76,19 +76,19 @@ impl SignalQueue {
 /// such a signal to the whole group at once. If the remote processes received it one by one, a shell might continue after the end of a
 /// child although it is to end itself. A stub in a ptrace stop counts as about to report if `at_once`; later it is taken as stopped by job
 /// control.
-fn is_about_to_tell(stubs: &BTreeSet<i32>, events: &[(i32, StubEvent)], at_once: bool) -> bool {
+fn has_unreported_signal(stubs: &BTreeSet<i32>, events: &[(i32, StubEvent)], at_once: bool) -> bool {
     let group_of = |pid: i32| getpgid(Some(Pid::from_raw(pid))).ok();
     let sent = events.iter().filter_map(|(pid, event)| match event {
         StubEvent::Signal { signo, .. } => Some((group_of(*pid)?, 1_u64.checked_shl((signo - 1) as u32)?)),
         _ => None,
     });
     let sent: Vec<_> = sent.collect();
-    let has_it = |pid: &i32| {
+    let has_signal = |pid: &i32| {
         let Some(group) = group_of(*pid).filter(|group| sent.iter().any(|(other, _)| other == group)) else { return false };
         let signals = sent.iter().filter(|(other, _)| *other == group).fold(0, |all, (_, signal)| all | signal);
         status(*pid).is_ok_and(|status| if status.state == 't' { at_once } else { status.pending & signals != 0 })
     };
-    !sent.is_empty() && stubs.iter().filter(|pid| !events.iter().any(|(told, _)| told == *pid)).any(has_it)
+    !sent.is_empty() && stubs.iter().filter(|pid| !events.iter().any(|(reporter, _)| reporter == *pid)).any(has_signal)
 }
 
 #[cfg(test)]

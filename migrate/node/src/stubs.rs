@@ -17,7 +17,7 @@ use crate::sys::has_ended;
 /// Pause before a busy watcher is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Describes a body that is to become a stub. Its events go to `mailbox`; `signals` are those in the images, which its copy already has.
+/// Describes a body that is to become a stub. Its events go to `signal_queue`; `signals` are those in the images, which its copy already has.
 pub fn member(pid: i32, signals: &Signals, signal_queue: Arc<SignalQueue>) -> Member {
     // Stubs discard the signals of POSIX timers (timer_create(2)) themselves.
     let swallow = signals.pending.iter().filter(|pending| pending.code != libc::SI_TIMER).map(|pending| pending.signo).collect();
@@ -25,8 +25,7 @@ pub fn member(pid: i32, signals: &Signals, signal_queue: Arc<SignalQueue>) -> Me
     Member { pid, swallow, was_stopped, has_alarm, on_event: Box::new(move |event| signal_queue.put(pid, event)) }
 }
 
-/// Ends a stub with the exit status of its process. If the watcher is busy, this is retried in the background: else whoever waits for the
-/// process would wait forever.
+/// Ends a stub with the exit status of its process. If the watcher is busy, this is retried in the background; otherwise the parent would wait forever.
 pub async fn finish(watcher: &Arc<Watcher>, pid: i32, end: End) {
     if is_unfinished(watcher, pid, end).await {
         let watcher = watcher.clone();
@@ -52,8 +51,8 @@ pub fn place_of(pid: i32, dir: &PathBuf) -> Membership {
     Membership::of(pid).touched_by([dir].into_iter(), &Mounts::read())
 }
 
-/// Watches a detached stub again, with events to `mailbox`; retries until that succeeds. False if the stub has ended. For this the stub
-/// alone is frozen, in the cgroup `dir`, which exists only meanwhile; then it returns to the cgroup `back`.
+/// Watches a detached stub again, with events to `signal_queue`; retries until that succeeds. False if the stub has ended. The stub is frozen
+/// alone in the temporary cgroup `dir`, and then returns to the cgroups `back`.
 pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> bool {
     while !has_ended(pid) {
         let (watcher, dir, signal_queue, back) = (watcher.clone(), dir.clone(), signal_queue.clone(), back.clone());
@@ -69,7 +68,8 @@ pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue:
 
 fn adopt(watcher: &Watcher, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> Result<()> {
     let alone = Freezer::create(dir)?;
-    let kept = back.watched().map(|dir| Occupant::of(dir)).collect::<Result<Vec<_>, _>>().context("its control group would be empty")?;
+    let occupants =
+        back.watched().map(|dir| Occupant::of(dir)).collect::<Result<Vec<_>, _>>().context("its control group would be empty")?;
     let signal_queue = signal_queue.clone();
     let result = alone.enter(pid).and_then(|()| alone.freeze()).context("it cannot be held").and_then(|()| {
         let adopted = watcher.adopt(pid, alone.dir(), &[], Box::new(move |event| signal_queue.put(pid, event)));
@@ -77,13 +77,13 @@ fn adopt(watcher: &Watcher, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQue
     });
     let _ = alone.thaw();
     back.restore(pid);
-    drop(kept);
+    drop(occupants);
     alone.remove();
     result
 }
 
-/// A stub of this home without a watcher: its shim died while the stub was detached. Stubs of other nodes on the same machine (a lab) are in another
-/// network namespace, those that represent processes in a guest in another pid namespace.
+/// Whether `pid` is a stub of this home without a watcher: its shim died while the stub was detached. Stubs of other nodes on the same machine (a
+/// lab) are in another network namespace, and those that represent processes in a guest are in another pid namespace.
 pub fn is_forsaken(pid: i32) -> bool {
     let is_here = |namespace: &str| {
         let of = |whose: &str| std::fs::read_link(format!("/proc/{whose}/ns/{namespace}")).ok();

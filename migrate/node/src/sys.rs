@@ -26,6 +26,9 @@ pub fn keep_memory_small() {
 pub(crate) fn keep_memory_small() {}
 
 /// Duplicates descriptor `fd` of process `pid`; both refer to the same open file description (pidfd_getfd(2)).
+///
+/// # Errors
+/// The process or the descriptor does not exist, access is denied, or this process has no free descriptor.
 pub fn take_descriptor(pid: i32, fd: i32) -> io::Result<OwnedFd> {
     let pidfd = open_process(pid)?;
     // SAFETY: the call takes only integers and returns a new descriptor that we own, or -1.
@@ -33,6 +36,9 @@ pub fn take_descriptor(pid: i32, fd: i32) -> io::Result<OwnedFd> {
 }
 
 /// A descriptor that becomes readable when the process ends.
+///
+/// # Errors
+/// The process does not exist, or the descriptor cannot be opened or registered with the event loop.
 pub fn process_descriptor(pid: i32) -> io::Result<AsyncFd<File>> {
     watch(File::from(open_process(pid)?))
 }
@@ -59,14 +65,14 @@ pub fn has_input(file: BorrowedFd<'_>) -> bool {
     fds[0].any() != Some(false)
 }
 
-/// The kernel kills the command's process when the thread that started it ends.
+/// Makes the kernel kill the command's process when the thread that started it ends.
 pub(crate) fn end_with_this_thread(command: &mut Command) -> &mut Command {
     let ask = || Ok(rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?);
     // SAFETY: between fork and exec there is one system call, which touches no memory.
     unsafe { command.pre_exec(ask) }
 }
 
-/// Whether it is a zombie or exiting: the kernel no longer moves it to another cgroup.
+/// Whether the process is gone, a zombie or exiting: the kernel then no longer moves it to another cgroup.
 pub fn has_ended(pid: i32) -> bool {
     const PF_EXITING: u64 = 4;
     let stat = match mosix_ptrace::procfs::text(pid, "stat") {
@@ -80,12 +86,18 @@ pub fn has_ended(pid: i32) -> bool {
 }
 
 /// Registers an open file with the event loop.
+///
+/// # Errors
+/// epoll(7) rejects the file, e.g. a regular one.
 pub fn watch(file: File) -> io::Result<AsyncFd<File>> {
     // SAFETY: a `File` keeps the same open descriptor for its lifetime, and the `AsyncFd` owns it.
     Ok(unsafe { AsyncFd::register(file) }?)
 }
 
-/// The socket drops all incoming packets from now on, without an answer to their senders.
+/// Makes the socket drop all incoming packets, without an answer to their senders.
+///
+/// # Errors
+/// The kernel rejects the socket filter.
 pub fn deafen(socket: BorrowedFd<'_>) -> io::Result<()> {
     // Keep no byte of any packet.
     let mut filter = libc::sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k: 0 };
@@ -97,7 +109,7 @@ pub fn deafen(socket: BorrowedFd<'_>) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Has the kernel choose the socket's local port from this range. Requires Linux 6.3.
+/// Makes the kernel choose the socket's local port from this range. Requires Linux 6.3.
 pub(crate) fn choose_port_from(socket: BorrowedFd<'_>, ports: &RangeInclusive<u16>) -> io::Result<()> {
     const IP_LOCAL_PORT_RANGE: libc::c_int = 51;
     let range = u32::from(*ports.start()) | u32::from(*ports.end()) << 16;
@@ -122,6 +134,9 @@ pub fn resident_bytes(pid: i32) -> Option<u64> {
 }
 
 /// Rows and columns of a terminal.
+///
+/// # Errors
+/// The descriptor is not a terminal, or the terminal has been hung up.
 pub fn window_size(terminal: BorrowedFd<'_>) -> io::Result<(u16, u16)> {
     let mut size = libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: TIOCGWINSZ fills one `winsize`, which outlives the call.

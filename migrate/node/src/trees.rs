@@ -1,7 +1,7 @@
-//! Which of home's folder trees another node has itself, and which home must serve to a process that runs there.
+//! Determines which of home's folder trees another node shares, and which home must serve to a process that runs there.
 //!
-//! The nodes find that out before each offer. A tree is used directly only if both certainly have the same one: on the same kernel, or because the other
-//! node sees a file that home has just made there. All others are served, which is always right.
+//! The nodes compare trees before each offer. A tree is used directly only if it is certainly the same on both: they run on one kernel, or the
+//! other node sees a probe file that home has just created in it. All other trees are served, which is always correct.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,23 +22,23 @@ use tokio::task::spawn_blocking;
 
 use crate::Node;
 
-/// Trees that are compared, with what is mounted within them.
+/// Maximum number of compared trees, including the mounts within them.
 const MAX_COMPARED: usize = 64;
-/// Results of comparisons that are remembered.
+/// Maximum number of cached comparison results.
 const MAX_KNOWN: usize = 1000;
 
-/// Whether two nodes share a file system is found out once for each pair of mounts.
+/// Cache of comparisons: each pair of mounts is probed once.
 #[derive(Debug, Default)]
 pub struct Comparisons {
     known: RefCell<BTreeMap<(TreeMark, TreeMark), bool>>,
-    /// Nodes that compare folders.
+    /// Nodes that have answered a comparison before.
     answering: RefCell<BTreeSet<String>>,
-    /// One looks at a time what is mounted here.
-    looks: Arc<Mutex<()>>,
+    /// Allows one scan of the local mounts at a time.
+    scan_lock: Arc<Mutex<()>>,
 }
 
 impl Comparisons {
-    /// `None`: not known yet.
+    /// Whether both marks denote the same tree; `None`: not known yet.
     fn is_same(&self, own: &TreeMark, theirs: &TreeMark) -> Option<bool> {
         match (own, theirs) {
             (TreeMark::Unusable, _) | (_, TreeMark::Unusable) | (TreeMark::Automounted, TreeMark::Automounted) => Some(true),
@@ -64,7 +64,7 @@ impl Comparisons {
     }
 }
 
-/// Folders of this home that `target` may have itself; none if that is this node.
+/// Trees of this home that `target` may share; none if `target` is this node.
 ///
 /// # Errors
 /// A file server does not answer.
@@ -73,22 +73,22 @@ pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<O
         return Ok(Vec::new());
     }
     let silent = "a file server does not say what is mounted from it";
-    // Whoever waits for one has this.
-    let look = tokio::time::timeout(node.config.connect_timeout(), known.looks.clone().lock_owned()).await.context(silent)?;
+    // A scan that is blocked on a file server keeps this lock, so no further threads pile up.
+    let guard = tokio::time::timeout(node.config.connect_timeout(), known.scan_lock.clone().lock_owned()).await.context(silent)?;
     let (trees, shared) = (node.config.files.home_trees.clone(), node.config.files.shared.clone());
-    let looking = spawn_blocking(move || {
+    let scan = spawn_blocking(move || {
         let own = own_trees(&trees, &shared);
-        drop(look);
+        drop(guard);
         own
     });
-    Ok(tokio::time::timeout(node.config.connect_timeout(), looking).await.context(silent)??)
+    Ok(tokio::time::timeout(node.config.connect_timeout(), scan).await.context(silent)??)
 }
 
-/// Finds out, by a stream that has just been opened, which of these `target` has itself. Returns the stream for the offer, and what of home a process will see
-/// there. `None`: nothing was asked, or the node is too old for that.
+/// Asks `target`, over a newly opened stream, which of the trees `own` it shares. Returns the stream for the offer, and the trees that a process
+/// will see there; `None` if nothing was asked, or if the target is too old for the comparison.
 ///
 /// # Errors
-/// The node cannot be reached.
+/// The target cannot be reached, does not answer in time, or fails a comparison although it has answered one before.
 pub async fn compare(
     node: &Node,
     known: &Comparisons,
@@ -105,7 +105,7 @@ pub async fn compare(
             known.answering.borrow_mut().insert(target.to_owned());
             Ok((stream, Some(needed(trees))))
         }
-        // Without an answer it would see the other node's files in their place. But that may have been replaced by an older version.
+        // Without an answer the process would see the target's files in place of home's. Fail only once: the target may have been downgraded.
         Ok(Err(error)) if known.answering.borrow_mut().remove(target) => Err(error.context("the nodes cannot compare their folders")),
         Ok(Err(error)) => {
             tracing::debug!("{target} does not compare folders, so none of them are served: {error:#}");
@@ -127,20 +127,20 @@ async fn ask(known: &Comparisons, stream: &mut Stream, own: Vec<OwnTree>) -> Res
         frame::write_frame(stream, &AfterTrees::Files(files)).await?;
         let seen: Vec<bool> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
         for ((own, theirs), (probe, is_seen)) in open.into_iter().zip(probes.iter().zip(seen)) {
-            // A folder in which root may not make a file cannot be compared, and is better served: with the rights of the user.
+            // A folder in which root cannot create a file cannot be compared. It is served instead, with the user's permissions.
             known.learn(&own.mark, theirs, probe.is_some() && is_seen);
         }
         spawn_blocking(move || drop(probes));
     }
     let tree = |(own, theirs): (OwnTree, TreeMark)| {
         let is_served = !known.is_same(&own.mark, &theirs).unwrap_or(false);
-        // What is mounted there comes with the tree.
+        // A served mount needs no entry: it is served with the enclosing tree.
         (!is_served || !own.is_mounted).then_some(Tree { path: own.path, is_served })
     };
     Ok(pairs.into_iter().filter_map(tree).collect())
 }
 
-/// Those that are served, and what the node has itself within them.
+/// Keeps the served trees, and the shared trees within them.
 fn needed(mut trees: Vec<Tree>) -> Vec<Tree> {
     trees.sort_by(|one, other| one.path.cmp(&other.path));
     let outer = |tree: &Tree| {
@@ -154,7 +154,7 @@ fn needed(mut trees: Vec<Tree>) -> Vec<Tree> {
 pub struct OwnTree {
     path: String,
     mark: TreeMark,
-    /// It is within one that is configured, and comes from another machine.
+    /// The tree is a network mount within a configured tree.
     is_mounted: bool,
 }
 
@@ -193,7 +193,7 @@ fn mark(path: &str, mounts: &[Mount]) -> TreeMark {
 /// Answers a member that compares its folders with ours, until it offers a process.
 ///
 /// # Errors
-/// It does not go on in time.
+/// The stream fails, or the member's next message does not arrive in time.
 pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) -> Result<(Offer, Vec<Tree>)> {
     paths.truncate(MAX_COMPARED);
     // The agent and CRIU must find these in the guest's mount namespace.
@@ -211,14 +211,14 @@ pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) ->
             AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
             AfterTrees::Files(files) => {
                 let is_there = |file: &String| is_probe(file) && fs::symlink_metadata(file).is_ok();
-                let looking = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
-                frame::write_frame(stream, &looking.await?).await?;
+                let scan = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
+                frame::write_frame(stream, &scan.await?).await?;
             }
         }
     }
 }
 
-/// A file by which another node sees that it has the same folder.
+/// A temporary file: a node that sees it shares the folder.
 struct Probe(PathBuf);
 
 const PROBE: &str = ".mosix-tree-";
@@ -240,7 +240,7 @@ impl Drop for Probe {
     }
 }
 
-/// No member may ask for other files in this way.
+/// Whether this is the name of a probe file. Members must not be able to test for the existence of other files.
 fn is_probe(file: &str) -> bool {
     Path::new(file).file_name().and_then(std::ffi::OsStr::to_str).is_some_and(|name| name.starts_with(PROBE))
 }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn own_folders_matter_only_within_served_ones() {
+    fn shared_trees_are_kept_only_within_served_ones() {
         let tree = |path: &str, is_served| Tree { path: path.into(), is_served };
         let all = vec![tree("/tmp", false), tree("/home/anna", false), tree("/home", true), tree("/homes", false), tree("/srv/a", true)];
         assert_eq!(needed(all), [tree("/home", true), tree("/home/anna", false), tree("/srv/a", true)]);

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_those_with_something_unread_are_taken() {
+    fn only_sockets_with_unread_data_are_duplicated() {
         let own = i32::try_from(std::process::id()).unwrap();
         let (one, other) = (UdpSocket::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
         assert_eq!(sockets(&[own]).len(), 0);

@@ -1,4 +1,4 @@
-//! State of which others are told: whoever changes it need not think of that.
+//! State that notifies an observer of each change automatically.
 
 use std::cell::{Ref, RefCell, RefMut};
 use std::ops::{Deref, DerefMut};
@@ -14,20 +14,23 @@ pub struct Watched<T> {
 }
 
 impl<T> Watched<T> {
+    /// Wraps `value`; each change notifies `changed`.
     pub fn new(value: T, changed: &Rc<Notify>) -> Self {
         Self { value: RefCell::new(value), changed: changed.clone() }
     }
 
+    /// Borrows the value without a notification.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.value.borrow()
     }
 
+    /// Borrows the value mutably; the observer is notified when the borrow ends.
     pub fn borrow_mut(&self) -> Change<'_, T> {
         Change { value: self.value.borrow_mut(), changed: &self.changed }
     }
 }
 
-/// A mutable borrow.
+/// A mutable borrow of a [`Watched`] value, which notifies when it is dropped.
 pub struct Change<'a, T> {
     value: RefMut<'a, T>,
     changed: &'a Notify,

@@ -11,9 +11,11 @@ use nix::unistd::{SysconfVar, sysconf};
 
 /// Processes with a CPU time limit. Determined before the freeze, since most processes have none.
 #[derive(Default)]
-pub(super) struct Limited(Vec<i32>);
+pub(super) struct CpuLimited(Vec<i32>);
 
-impl Limited {
+impl CpuLimited {
+    /// Finds the processes among `pids` that have a limit.
+    ///
     /// # Errors
     /// A process is in the last second of its limit: the kernel has no smaller limit to give to the copy.
     pub(super) fn among(pids: &[i32]) -> Result<Self> {
@@ -32,7 +34,7 @@ impl Limited {
     }
 
     /// Subtracts the used CPU time in the images in `dir`. The processes must be frozen.
-    pub(super) fn settle(&self, dir: &Path) -> Result<()> {
+    pub(super) fn update_images(&self, dir: &Path) -> Result<()> {
         if !self.0.is_empty() {
             take_off(dir, &self.0.iter().filter_map(|pid| Some((innermost_pid(*pid)?, Used::of(*pid)?.whole_s()))).collect())?;
         }
@@ -77,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_of_the_kernel() {
+    fn proc_limits_and_stat_are_parsed() {
         let limits = |soft: &str| format!("Limit  Soft Limit  Hard Limit  Units\nMax cpu time     {soft}     unlimited     seconds\n");
         assert_eq!([&limits("3600"), &limits("unlimited"), ""].map(limit_s), [Some(3600), None, None]);
         assert_eq!(used_ticks("7 (a) b) R 1 7 7 0 -1 0 1 2 3 4 250 30 9 9 20"), Some(280));

@@ -1,4 +1,4 @@
-//! Free descriptors for a dump: CRIU opens some in the process for a moment. One that has as many as its limit allows (`ulimit -n`) gets a higher limit meanwhile.
+//! Free descriptors for a dump: CRIU briefly opens some in the process. A process near its limit (`ulimit -n`) gets a higher limit meanwhile.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,12 +9,12 @@ use mosix_criu::images::open_files::{self, give_back};
 use mosix_ptrace::procfs::{numbers, text};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-/// More than is ever needed, and no round number: limits that were raised are recognised by it.
-const NEEDED: u64 = 23;
+/// More descriptors than CRIU needs. Not a round number, because raised limits are recognised in the images by their value.
+const SPARE_DESCRIPTORS: u64 = 23;
 
 /// Limits that were raised, by process.
 #[derive(Default)]
-pub(super) struct Spare(BTreeMap<i32, Raised>);
+pub(super) struct RaisedLimits(BTreeMap<i32, Raised>);
 
 #[derive(Clone, Copy)]
 struct Raised {
@@ -22,25 +22,27 @@ struct Raised {
     now: open_files::Limit,
 }
 
-impl Spare {
+impl RaisedLimits {
+    /// Raises the limit of each process that has too few free descriptors.
+    ///
     /// # Errors
     /// A hard limit cannot be raised.
     pub(super) fn make(pids: &[i32]) -> Result<Self> {
-        let mut spare = Self::default();
+        let mut limits = Self::default();
         for &pid in pids {
-            if let Err(error) = spare.raise(pid) {
-                spare.give_back(true);
+            if let Err(error) = limits.raise(pid) {
+                limits.restore(true);
                 return Err(error);
             }
         }
-        Ok(spare)
+        Ok(limits)
     }
 
     fn raise(&mut self, pid: i32) -> Result<()> {
-        // One that has just ended needs nothing.
+        // A process that has just exited is skipped.
         let read = |name: &str| text(pid, name).unwrap_or_default();
         let Some(before) = limit_of(&read("limits")) else { return Ok(()) };
-        // Most have a table with room for few.
+        // Most descriptor tables are far smaller than the limit, so the descriptors need not be counted.
         if raised(before, table_size(&read("status"))).is_none() {
             return Ok(());
         }
@@ -54,14 +56,15 @@ impl Spare {
         Ok(())
     }
 
-    /// Has the copies begin with the limits from before.
-    pub(super) fn settle(&self, dir: &Path) -> Result<()> {
+    /// Writes the original limits into the images in `dir`.
+    pub(super) fn update_images(&self, dir: &Path) -> Result<()> {
         let raised: Vec<_> = self.0.values().map(|raised| (raised.now, raised.before)).collect();
         if raised.is_empty() { Ok(()) } else { Ok(give_back(dir, &raised)?) }
     }
 
-    /// The dump is over. A process that does not run cannot help with it; then its stub gets the limit of the copy later, as all its settings.
-    pub(super) fn give_back(&self, runs: bool) {
+    /// Restores the original limits after the dump. The fallback for a failed prlimit(2) works only if the process `runs`; otherwise its stub
+    /// later gets the copy's limit, like all other settings.
+    pub(super) fn restore(&self, runs: bool) {
         for (pid, Raised { before, .. }) in &self.0 {
             let own = Pid::from_raw(*pid)
                 .map(|pid| prlimit(Some(pid), Resource::Nofile, Rlimit { current: Some(before.soft), maximum: Some(before.hard) }));
@@ -76,10 +79,10 @@ fn set_limit(pid: i32, open_files::Limit { soft, hard }: open_files::Limit) -> s
     set(pid, &Attribute::Limit(Limit { resource: libc::RLIMIT_NOFILE, soft, hard }), &Cpus::default())
 }
 
-/// The limit that leaves enough descriptors beside `open` ones; `None` if it is that already.
+/// The limit that leaves enough free descriptors when `open` are in use; `None` if the current limit does.
 fn raised(limit: open_files::Limit, open: u64) -> Option<open_files::Limit> {
-    let soft = limit.soft.saturating_add(NEEDED);
-    (open.saturating_add(NEEDED) > limit.soft).then(|| open_files::Limit { soft, hard: limit.hard.max(soft) })
+    let soft = limit.soft.saturating_add(SPARE_DESCRIPTORS);
+    (open.saturating_add(SPARE_DESCRIPTORS) > limit.soft).then(|| open_files::Limit { soft, hard: limit.hard.max(soft) })
 }
 
 fn limit_of(limits: &str) -> Option<open_files::Limit> {
@@ -88,7 +91,7 @@ fn limit_of(limits: &str) -> Option<open_files::Limit> {
     Some(open_files::Limit { soft: values.next()?, hard: values.next()? })
 }
 
-/// For how many descriptors it has a table.
+/// Size of the descriptor table, from the text of `/proc/PID/status`.
 fn table_size(status: &str) -> u64 {
     status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok()).unwrap_or(u64::MAX)
 }
@@ -100,19 +103,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_no_descriptor_left_gets_some_for_a_while() {
+    fn the_limit_is_raised_and_restored_if_few_descriptors_are_free() {
         let mut child = Command::new("sh").args(["-c", "ulimit -S -n 12; exec sleep 1000 3</dev/null 4<&3 5<&3"]).spawn().unwrap();
         let pid = child.id().cast_signed();
         let soft = || limit_of(&text(pid, "limits").unwrap()).unwrap().soft;
         while !text(pid, "comm").unwrap().starts_with("sleep") {
             std::thread::yield_now();
         }
-        let spare = Spare::make(&[pid]).unwrap();
-        assert_eq!(soft(), 12 + NEEDED);
-        spare.give_back(true);
+        let limits = RaisedLimits::make(&[pid]).unwrap();
+        assert_eq!(soft(), 12 + SPARE_DESCRIPTORS);
+        limits.restore(true);
         assert_eq!(soft(), 12);
         let plenty = open_files::Limit { soft: 1024, hard: 4096 };
-        assert_eq!((raised(plenty, 1024 - NEEDED), raised(plenty, 1024).unwrap().hard), (None, 4096));
+        assert_eq!((raised(plenty, 1024 - SPARE_DESCRIPTORS), raised(plenty, 1024).unwrap().hard), (None, 4096));
         child.kill().unwrap();
         child.wait().unwrap();
     }

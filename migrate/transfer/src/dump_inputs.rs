@@ -18,12 +18,12 @@ const FOLDER: &str = "aside";
 /// Parent images that claim all memory; path relative to the image folder.
 const CLAIMED: &str = "aside/claimed";
 
-/// CRIU forgets the keys: the program could not change the protection of its memory any more.
+/// CRIU does not dump protection keys, so the restored program could no longer change the protection of its memory.
 const PROTECTED: &str =
     "it has memory with protection keys (pkey_mprotect), which CRIU cannot carry: it can move when it has given them up";
 
 /// The input files, by kind of CRIU.
-pub(super) enum Aside {
+pub(super) enum DumpInputs {
     Patched {
         trust: PathBuf,
         smaps: PathBuf,
@@ -37,7 +37,7 @@ pub(super) enum Aside {
     },
 }
 
-impl Aside {
+impl DumpInputs {
     /// Prepares the image folder `dir`. `track` is the method of change tracking.
     pub(super) fn make(dir: &Path, precopy: &Precopy, track: Option<TrackKind>) -> Result<Self> {
         let make = |path: PathBuf| fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display())).map(|()| path);
@@ -72,9 +72,9 @@ impl Aside {
     /// round. Returns the private memory that CRIU will not scan.
     ///
     /// # Errors
-    /// A file cannot be written, or a process has memory that its copy could not have.
+    /// A file cannot be written, or a process uses memory protection keys.
     pub(super) fn complete(&self, source: &Source) -> Result<Vec<Trusted>> {
-        // A process that has just ended has none.
+        // A process that has just exited has no mappings.
         let mappings = |pid: i32| fs::read(format!("/proc/{pid}/smaps")).unwrap_or_default();
         match self {
             Self::Patched { trust, smaps, .. } => {
@@ -103,7 +103,7 @@ impl Aside {
     }
 }
 
-/// Whether some memory has a protection key (pkeys(7)) that the program has chosen. Memory that can only be executed has one of the kernel's.
+/// Whether the program has assigned a protection key (pkeys(7)) to a mapping. The kernel's own key for execute-only memory does not count.
 fn has_protection_keys(smaps: &[u8]) -> bool {
     let mut is_the_kernels = false;
     smaps.split(|byte| *byte == b'\n').any(|line| {
@@ -118,7 +118,7 @@ fn begins_mapping(line: &[u8]) -> bool {
     line.first().is_some_and(|first| first.is_ascii_digit() || first.is_ascii_lowercase())
 }
 
-/// Of each mapping only the two lines that CRIU compares during the blackout; there are twenty others. Names of files may hold any byte.
+/// Reduces smaps to the two lines per mapping that CRIU compares during the blackout, dropping about twenty. File names may contain any byte.
 fn ranges_and_flags(smaps: &[u8]) -> Vec<u8> {
     let lines = smaps.split_inclusive(|byte| *byte == b'\n');
     lines.filter(|line| begins_mapping(line) || line.starts_with(b"VmFlags:")).flatten().copied().collect()
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_flags_are_left_of_smaps() {
+    fn smaps_is_reduced_to_ranges_and_flags() {
         let text =
             b"7f00-7f10 rw-p 0 00:00 0 \nSize: 4 kB\nAnonymous: 4 kB\nVmFlags: rd wr\na000-b000 r--p 0 08:01 7 /a \xff\nVmFlags: rd\n";
         assert_eq!(ranges_and_flags(text), b"7f00-7f10 rw-p 0 00:00 0 \nVmFlags: rd wr\na000-b000 r--p 0 08:01 7 /a \xff\nVmFlags: rd\n");

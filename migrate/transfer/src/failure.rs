@@ -1,12 +1,12 @@
-//! What follows from the failure of a move.
+//! Classification of failed moves, and explanations of CRIU's errors.
 
 use mosix_criu::misses_file;
 use mosix_link::local::{Cause, MoveError};
 
-use super::room::was_short;
+use super::room::is_out_of_space;
 
-/// What CRIU says of states that nobody can see beforehand, and what that means for users.
-const MEANINGS: [(&str, &str); 5] = [
+/// CRIU's messages for conditions that cannot be detected in advance, each with an explanation for users.
+const EXPLANATIONS: [(&str, &str); 5] = [
     (
         "Some file locks are hold",
         "it has just locked a file that was not locked when it was looked at: try again when it has given the lock back",
@@ -26,22 +26,22 @@ const MEANINGS: [(&str, &str); 5] = [
     ),
 ];
 
-/// The reason in our words, if it is a known one of CRIU's. The log has both.
-fn in_plain_words(why: String) -> String {
-    let Some((_, meaning)) = MEANINGS.iter().find(|(words, _)| why.contains(words)) else { return why };
+/// Replaces a known CRIU message by its explanation, and logs the original.
+fn explain(why: String) -> String {
+    let Some((_, explanation)) = EXPLANATIONS.iter().find(|(pattern, _)| why.contains(pattern)) else { return why };
     tracing::debug!("{why}");
-    (*meaning).to_owned()
+    (*explanation).to_owned()
 }
 
-/// The error of a move to `target`. The reason may be the target's, in its own words.
+/// Classifies the failure of a move to `target`. `why` may contain the target's own error message.
 pub fn failure(target: &str, why: String, refused: bool) -> MoveError {
-    let why = in_plain_words(why);
-    let told_by_target = why.split_once(&format!("{target}: ")).map(|(_, reason)| reason);
-    let cause = if was_short(&why) {
+    let why = explain(why);
+    let target_reason = why.split_once(&format!("{target}: ")).map(|(_, reason)| reason);
+    let cause = if is_out_of_space(&why) {
         Cause::NoRoom
     } else if refused {
         Cause::Refused
-    } else if told_by_target.is_some_and(misses_file) {
+    } else if target_reason.is_some_and(misses_file) {
         Cause::MissesFile
     } else {
         Cause::Failed
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_criu_says_is_told_in_plain_words() {
+    fn known_criu_errors_are_explained() {
         let said = "CRIU could not dump: (criu/sk-unix.c:479): unix: Dangling connection 6278639";
         let error = failure("node2", said.to_owned(), false);
         assert!(!error.why.contains("CRIU") && mosix_link::local::is_passing(&error.why), "{}", error.why);

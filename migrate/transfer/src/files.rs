@@ -14,6 +14,9 @@ use mosix_link::peer::{ImageFrame, Trusted};
 const MAX_FILES: usize = 4096;
 
 /// Makes a new, empty image folder, accessible to root only.
+///
+/// # Errors
+/// An existing folder cannot be removed, or the new one cannot be created.
 pub fn make_dir(dir: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     if dir.exists() {
@@ -22,7 +25,7 @@ pub fn make_dir(dir: &Path) -> Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("cannot make {}", dir.display()))
 }
 
-/// Removes an unused folder on a separate thread, since it may be large. If that fails, e.g. for want of a free descriptor, it is retried
+/// Removes an unused folder on a separate thread, since it may be large. If that fails, e.g. because no descriptor is free, it is retried
 /// for a minute.
 pub fn discard(dir: &Path) {
     const TRIES: u32 = 60;
@@ -98,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_lead_elsewhere_are_refused() {
+    fn only_plain_file_names_are_accepted() {
         assert!(is_plain_name("pages-1.img") && is_plain_name("core-42.img"));
         for bad in ["", "..", "../x", "a/b", ".hidden", "a\0b", "a b"] {
             assert!(!is_plain_name(bad), "{bad:?}");
@@ -122,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn too_much_and_too_little_are_errors() {
+    fn oversized_and_truncated_images_are_errors() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(from.path().join("a.img"), vec![7; 5000]).unwrap();
         let mut wire = Vec::new();

@@ -2,8 +2,8 @@
 //!
 //! To get a userfaultfd, the tracked process is made to run injected system calls for about 100 us
 //! (`mosix_pages::track::take_userfaultfd`). If the injecting process is killed in that time, the tracked process continues with wrong
-//! registers. A killed shim must not cost a process that has not moved yet. So the shim starts itself once more for this step ([`helper`]):
-//! the helper ends within milliseconds, and nobody has a reason to kill it.
+//! registers. Killing a shim must not harm a process that has not moved yet, so the shim re-executes itself for this step ([`helper`]). The
+//! helper ends within milliseconds and is unlikely to be killed.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
@@ -23,17 +23,17 @@ pub const OWN_PROGRAM: &str = "/proc/self/exe";
 pub(crate) const ARGUMENT: &str = "--take-userfaultfd";
 
 /// Time limit for the helper, its start included.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest error message of the helper.
-const MAX_WORDS: u64 = 1024;
+const MAX_ERROR_BYTES: u64 = 1024;
 
-/// Has the helper get a userfaultfd of `pid`.
+/// Obtains a userfaultfd of `pid` through the helper.
 ///
 /// # Errors
 /// The helper's error message. The process is unchanged.
 pub(crate) fn take(pid: i32) -> io::Result<OwnedFd> {
     let (mut ours, theirs) = UnixStream::pair()?;
-    ours.set_read_timeout(Some(PATIENCE))?;
+    ours.set_read_timeout(Some(TIMEOUT))?;
     let mut command = Command::new(OWN_PROGRAM);
     command.args([ARGUMENT, &pid.to_string()]).stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null());
     let mut child = command.spawn()?;
@@ -61,9 +61,9 @@ fn receive(from: &mut UnixStream) -> io::Result<OwnedFd> {
     });
     fd.map_or_else(
         || {
-            let mut words = String::new();
-            from.take(MAX_WORDS).read_to_string(&mut words)?;
-            Err(io::Error::other(if words.is_empty() { "the helper ended without a word".to_owned() } else { words }))
+            let mut message = String::new();
+            from.take(MAX_ERROR_BYTES).read_to_string(&mut message)?;
+            Err(io::Error::other(if message.is_empty() { "the helper ended without a word".to_owned() } else { message }))
         },
         Ok,
     )
@@ -71,8 +71,8 @@ fn receive(from: &mut UnixStream) -> io::Result<OwnedFd> {
 
 /// Main function of the helper. Standard input is the socket for the answer.
 pub fn helper(pid: i32) -> ExitCode {
-    // Started by way of `/proc/self/exe`, the helper has the name `exe` and would count as a foreign program. A failure does not matter: it
-    // lives for milliseconds only.
+    // Started through `/proc/self/exe`, the helper is named `exe` and would count as a foreign program. A failure is harmless: the helper lives
+    // for milliseconds only.
     let _ = std::fs::write("/proc/self/comm", "mosixd");
     let Ok(socket) = nix::unistd::dup(io::stdin()) else { return ExitCode::FAILURE };
     let mut socket = UnixStream::from(socket);

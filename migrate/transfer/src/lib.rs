@@ -44,6 +44,9 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::Span;
 
 /// Connects to the target. This is the first step of a transfer, so that the TLS handshake is not part of the blackout.
+///
+/// # Errors
+/// The target cannot be reached within `timeout`.
 pub async fn open(tls: &Tls, target: &str, stamp: MigrationId, timeout: Duration) -> Result<Stream> {
     streams::open(tls, target, timeout, &Opening::Body { stamp }).await
 }
@@ -53,7 +56,7 @@ pub fn span(stamp: MigrationId) -> Span {
     tracing::info_span!("move", id = %stamp)
 }
 
-/// Has a thread do blocking work of a move. What it logs belongs to the same span.
+/// Runs blocking work of a move on a helper thread, within the current log span.
 pub fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let span = Span::current();
     spawn_blocking(move || span.in_scope(work))

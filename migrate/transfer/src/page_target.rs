@@ -24,7 +24,7 @@ use mosix_pages::{Place, Room};
 use super::{PARENT_LINK, STORE_DIR};
 
 /// Time limit for an answer of the waiting CRIU.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends an order to the waiting CRIU by way of the guest's task; the sender receives the answer. False if the guest is gone.
 type Order = Box<dyn Fn(MemoryOrder, SyncSender<Result<u64, String>>) -> bool + Send + Sync>;
@@ -37,10 +37,14 @@ pub enum Windows {
         waiting_pid: i32,
         /// CRIU also takes shared memory.
         shared: bool,
+        /// Sends orders to the waiting CRIU.
         order: Order,
     },
-    /// No windows: all pages go to the stores. With `lazy`, large mappings are filled from there after the start.
-    Refused { lazy: bool },
+    /// No windows: all pages go to the stores.
+    Refused {
+        /// Large mappings are filled from the stores after the start.
+        lazy: bool,
+    },
 }
 
 /// Destination of one transfer, with all that has been created for it. Clones share their state.
@@ -63,6 +67,9 @@ pub(super) struct Made {
 }
 
 /// Makes the store folder in the image folder `dir`, and links it as the parent images.
+///
+/// # Errors
+/// The folder, its initial images or the link cannot be created.
 pub fn make_stores(dir: &Path) -> Result<PathBuf> {
     let stores = dir.join(STORE_DIR);
     std::fs::create_dir(&stores).with_context(|| format!("cannot make {}", stores.display()))?;
@@ -72,7 +79,7 @@ pub fn make_stores(dir: &Path) -> Result<PathBuf> {
 }
 
 impl PageTarget {
-    /// For images in `dir`, prepared with [`make_stores`].
+    /// Creates the destination for the image folder `dir`, which [`make_stores`] has prepared.
     pub fn new(dir: &Path, windows: Windows) -> Self {
         Self { dir: dir.join(STORE_DIR), windows: Arc::new(windows), made: Arc::default() }
     }
@@ -92,7 +99,7 @@ impl PageTarget {
         if !order(what, answer) {
             return Err(io::Error::other("the guest's agent has gone"));
         }
-        answered.recv_timeout(PATIENCE).map_err(|_| io::Error::other("the waiting CRIU does not answer"))
+        answered.recv_timeout(TIMEOUT).map_err(|_| io::Error::other("the waiting CRIU does not answer"))
     }
 
     fn add_file(&self, owner: Owner) -> io::Result<File> {

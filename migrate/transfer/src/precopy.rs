@@ -8,7 +8,7 @@
 //!
 //! An unpatched CRIU leaves out memory because it is given parent images that claim all of it (`mosix_criu::images::parent`).
 //!
-//! The two ends of a move may differ. But if one of them has none, none is used at both ends.
+//! The two ends of a move may use different modes. If either end has no precopy, neither uses it.
 
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
@@ -22,7 +22,7 @@ use mosix_wire::control::MemoryMode;
 use serde::{Deserialize, Serialize};
 
 /// Time limit for querying CRIU's features.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How this node transfers memory.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -44,9 +44,12 @@ pub enum Precopy {
 }
 
 impl Precopy {
-    /// Selects the best mode and prepares its files in `state_dir`. The error says why all memory has to be in the images.
+    /// Selects the best mode and prepares its files in `state_dir`.
+    ///
+    /// # Errors
+    /// The file system of `state_dir` or this CRIU does not support precopy. All memory then has to be in the images.
     pub fn find(criu: &Criu, state_dir: &Path) -> Result<Self> {
-        holds_a_store(state_dir)
+        supports_sparse_store(state_dir)
             .with_context(|| format!("{} cannot hold a process's memory beforehand: put state_dir on a tmpfs", state_dir.display()))?;
         let features = criu.features()?;
         if features.complete() {
@@ -58,7 +61,7 @@ impl Precopy {
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&kerndat_dir);
         made.with_context(|| format!("cannot make {}", kerndat_dir.display()))?;
         kerndat::prepare_plain(criu, &kerndat_dir).context("it has none of our patches, and cannot do without")?;
-        let lazy = criu.kernel_features(PATIENCE)?.lazy_pages == Some(true);
+        let lazy = criu.kernel_features(TIMEOUT)?.lazy_pages == Some(true);
         Ok(Self::Plain { kerndat_dir, lazy })
     }
 
@@ -72,7 +75,7 @@ impl Precopy {
 }
 
 /// Whether the file system supports a sparse file of the size of an address space.
-fn holds_a_store(dir: &Path) -> std::io::Result<()> {
+fn supports_sparse_store(dir: &Path) -> std::io::Result<()> {
     let path = dir.join("probe");
     let result = File::create(&path).and_then(|file| file.set_len(ADDRESS_SPACE_BYTES));
     let _ = std::fs::remove_file(&path);

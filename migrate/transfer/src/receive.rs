@@ -23,7 +23,7 @@ use mosix_wire::blocking::BlockingStream;
 use super::page_target::PageTarget;
 use super::{Form, files};
 
-/// Receives a complete body. `landing` is `None` if images with memory were agreed on.
+/// Receives a complete body. `page_target` is `None` if images with memory were agreed on.
 ///
 /// # Errors
 /// The copy cannot be completed, with the reason; the original can continue.

@@ -15,13 +15,13 @@ use mosix_files::TREES;
 use mosix_ptrace::procfs::text;
 
 /// A process must not stay frozen because a server does not answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flushes all files on network file systems to which these processes write. Files that are only read are not touched.
 ///
 /// # Errors
 /// The data could not be written, or not in time.
-pub(super) fn store(pids: &[i32]) -> Result<()> {
+pub(super) fn flush(pids: &[i32]) -> Result<()> {
     let Some(first) = pids.first() else { return Ok(()) };
     // All processes of a tree have the same mounts.
     let mounts = Mounts::served(&text(first, "mountinfo").unwrap_or_default());
@@ -30,8 +30,8 @@ pub(super) fn store(pids: &[i32]) -> Result<()> {
     }
     let mut files = Vec::new();
     for pid in pids {
-        match mounts.written(*pid, &mut files) {
-            // It has ended, which has closed them.
+        match mounts.open_written_files(*pid, &mut files) {
+            // The process has exited, which has closed its files.
             Err(error) if error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH) => {}
             result => result.with_context(|| format!("cannot find out to which files process {pid} writes"))?,
         }
@@ -39,11 +39,11 @@ pub(super) fn store(pids: &[i32]) -> Result<()> {
     if files.is_empty() {
         return Ok(());
     }
-    let (tell, told) = mpsc::sync_channel(1);
-    let store = move || drop(tell.send(files.iter().try_for_each(File::sync_all)));
-    std::thread::Builder::new().name("written".into()).spawn(store).context("cannot start a thread")?;
-    let stored = told.recv_timeout(PATIENCE).context("the server of its files does not answer")?;
-    stored.context("what it has written to its files cannot be stored")
+    let (sender, receiver) = mpsc::sync_channel(1);
+    let flush = move || drop(sender.send(files.iter().try_for_each(File::sync_all)));
+    std::thread::Builder::new().name("written".into()).spawn(flush).context("cannot start a thread")?;
+    let flushed = receiver.recv_timeout(TIMEOUT).context("the server of its files does not answer")?;
+    flushed.context("what it has written to its files cannot be stored")
 }
 
 /// Mounts, by mount ID and by device.
@@ -54,7 +54,7 @@ struct Mounts {
 }
 
 impl Mounts {
-    /// Mounts of network file systems. Of home's folders in a guest only what is written through mappings is not at home yet.
+    /// Mounts of network file systems. Folders that home serves to a guest are listed by device only: just writes through mappings need a flush.
     fn served(mountinfo: &str) -> Self {
         let home = Self::of(mountinfo, |kind| kind == TREES);
         let all = Self::of(mountinfo, is_network_file_system);
@@ -75,7 +75,7 @@ impl Mounts {
     }
 
     /// Opens the files on these mounts that a process has open for writing or mapped shared.
-    fn written(&self, pid: i32, files: &mut Vec<File>) -> io::Result<()> {
+    fn open_written_files(&self, pid: i32, files: &mut Vec<File>) -> io::Result<()> {
         for entry in fs::read_dir(format!("/proc/{pid}/fdinfo"))? {
             let entry = entry?;
             // The file was closed meanwhile, which has flushed it.
@@ -108,7 +108,7 @@ impl Mounts {
     }
 }
 
-/// Opens the file anew, so that a write error is also reported to the program when it asks, e.g. by fsync(2).
+/// Reopens the file instead of sharing the program's open file, so that a write error is still reported to the program, e.g. by fsync(2).
 fn open(path: &str, files: &mut Vec<File>) -> io::Result<()> {
     let opened = fs::metadata(path).and_then(|found| if found.is_file() { File::open(path).map(Some) } else { Ok(None) });
     match opened {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mounts_of_servers_are_told_from_others() {
+    fn only_network_mounts_are_selected() {
         let text = "36 35 0:47 / /mnt rw master:1 - nfs4 server:/ rw\n37 35 8:1 / / rw - ext4 /dev/sda1 rw\n39 35 0:51 /0 /home rw - fuse.mosix mosix-home rw\n38 35 0:50 / /s rw - fuse.sshfs s: rw\n\n";
         let wanted = Mounts { ids: [36, 38].into(), devices: [(0, 47), (0, 50), (0, 51)].into() };
         assert_eq!(Mounts::served(text), wanted);
@@ -145,9 +145,9 @@ mod tests {
         // Treats all mounts as network file systems.
         let all = Mounts::of(&fs::read_to_string("/proc/self/mountinfo").unwrap(), |_| true);
         let mut files = Vec::new();
-        all.written(own, &mut files).unwrap();
+        all.open_written_files(own, &mut files).unwrap();
         let has = |path: &std::path::Path| files.iter().any(|file| file.metadata().unwrap().ino() == fs::metadata(path).unwrap().ino());
         assert!(has(&written) && !has(&read));
-        store(&[own]).unwrap();
+        flush(&[own]).unwrap();
     }
 }

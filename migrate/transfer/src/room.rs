@@ -9,7 +9,7 @@ use mosix_wire::control::MemoryMode;
 use nix::sys::statvfs::statvfs;
 
 /// Images of a small process: about twenty files of at least one page each.
-const LEAST_BYTES: u64 = 80 << 10;
+const MIN_IMAGE_BYTES: u64 = 80 << 10;
 /// Remedy in the error message.
 pub const HINT: &str = "set state_dir to a folder on a larger tmpfs";
 
@@ -35,7 +35,7 @@ pub fn usable_bytes(dir: &Path) -> u64 {
 }
 
 fn shortage(state_dir: &Path, usable_bytes: u64, memory_bytes: u64) -> Option<String> {
-    let needed_bytes = memory_bytes.saturating_add(LEAST_BYTES);
+    let needed_bytes = memory_bytes.saturating_add(MIN_IMAGE_BYTES);
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     (usable_bytes < needed_bytes).then(|| {
         let (usable, needed) = (mib(usable_bytes), mib(needed_bytes));
@@ -43,8 +43,8 @@ fn shortage(state_dir: &Path, usable_bytes: u64, memory_bytes: u64) -> Option<St
     })
 }
 
-/// Whether a move failed for lack of space. Other processes may need less.
-pub(crate) fn was_short(why: &str) -> bool {
+/// Whether a move failed for lack of space. A smaller process may still fit.
+pub(crate) fn is_out_of_space(why: &str) -> bool {
     why.contains(HINT)
 }
 
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortage_is_told_with_folder_and_key() {
+    fn a_shortage_names_the_folder_and_the_setting() {
         let short = |usable_bytes, memory_bytes| shortage(Path::new("/run/mosix"), usable_bytes, memory_bytes);
         assert_eq!(short(1 << 20, 0), None);
         assert_eq!(short(u64::MAX, u64::MAX), None);
@@ -62,12 +62,12 @@ mod tests {
             why.starts_with("/run/mosix has room for 90.0 MiB, and this move needs 300.1 MiB there") && why.contains("state_dir"),
             "{why}"
         );
-        assert!(was_short(&format!("node2: {why}")) && !was_short("No space left on device"));
+        assert!(is_out_of_space(&format!("node2: {why}")) && !is_out_of_space("No space left on device"));
         assert!(short(0, 0).is_some());
     }
 
     #[test]
-    fn only_the_patched_criu_takes_memory_past_the_folder() {
-        assert_eq!([MemoryMode::Patched, MemoryMode::Plain, MemoryMode::Images].map(|way| of_memory(way, 5)), [0, 5, 5]);
+    fn only_patched_criu_needs_no_space_for_memory() {
+        assert_eq!([MemoryMode::Patched, MemoryMode::Plain, MemoryMode::Images].map(|mode| of_memory(mode, 5)), [0, 5, 5]);
     }
 }

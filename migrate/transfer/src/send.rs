@@ -1,8 +1,8 @@
 //! Sending end of a transfer: page rounds while the process runs, then the dump with the last round in parallel, then the images.
 //!
-//! Runs on a separate thread. The time that counts is the one from *stopped* to the last byte. So all that is possible is done before it
-//! (connecting, starting to track memory, copying what CRIU would ask the kernel for) or in parallel with CRIU (the last scan, judging the
-//! process once more), and the rest is left for later (removing the write protection).
+//! Runs on a separate thread. The critical time is from the stop of the process to the last byte. Work is therefore done before the stop
+//! (connecting, starting to track memory, copying what CRIU would ask the kernel for), in parallel with CRIU (the last scan, the final
+//! eligibility check), or afterwards (removing the write protection).
 
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
@@ -26,9 +26,9 @@ use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::control::{Downtime, MemoryMode, Round};
 
-use super::cpu_time::Limited;
-use super::descriptors::Spare;
-use super::dump_inputs::Aside;
+use super::cpu_time::CpuLimited;
+use super::descriptors::RaisedLimits;
+use super::dump_inputs::DumpInputs;
 use super::{Form, Precopy, files, follow, remote_flush};
 
 /// Size of the send buffer: one TLS record and one system call carry many small frames.
@@ -36,11 +36,14 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// Runs CRIU on the process.
 pub trait Dumper {
-    /// Dumps into the image folder of the [`Parcel`] and leaves the process frozen. After an error the process runs.
+    /// Dumps into the image folder of the [`Parcel`] and leaves the process frozen.
     ///
-    /// Once `beside` has returned `Ok` for [`DumpStage::Held`], the process stays frozen even if CRIU then fails. It must not be touched
-    /// before this function returns.
-    fn dump(&mut self, options: &DumpOptions<'_>, beside: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()>;
+    /// Once `on_stage` has returned `Ok` for [`DumpStage::Held`], the process stays frozen even if CRIU then fails. It must not be touched before
+    /// this function returns.
+    ///
+    /// # Errors
+    /// CRIU fails, or `on_stage` cancels the dump. Except in the case above, the process continues to run.
+    fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()>;
 }
 
 /// Progress of a dump.
@@ -55,25 +58,36 @@ pub enum DumpStage {
     Held {
         /// Start of the freeze.
         since: Instant,
+        /// State of the guest that is sent in addition to the images.
         carried: Carried,
     },
 }
 
 /// Checks that the plan for the process still holds.
 pub trait Check: Sync {
-    /// Early check, while the process runs and nobody waits for it.
+    /// Early check, while the process runs and its peers still get answers.
+    ///
+    /// # Errors
+    /// The process cannot move; the transfer is cancelled.
     fn beforehand(&self) -> Result<()> {
         Ok(())
     }
     /// Check just before the stop. Peers that begin to communicate with the process have to wait from now on.
+    ///
+    /// # Errors
+    /// The process cannot move; the transfer is cancelled.
     fn before(&self) -> Result<()>;
     /// Final check of the frozen process, which can no longer change. If home is the source, returns the descriptors of files that stay at
     /// home.
+    ///
+    /// # Errors
+    /// The process cannot move; the transfer is cancelled.
     fn held(&self) -> Result<Vec<Placed>>;
 }
 
 /// A body to be sent, and how to send it.
 pub struct Parcel {
+    /// Connection to the target, from [`crate::open`].
     pub link: BlockingStream,
     /// Image folder; exists and is empty.
     pub dir: PathBuf,
@@ -81,6 +95,7 @@ pub struct Parcel {
     pub pid: i32,
     /// `None`: images with memory.
     pub pages: Option<Pages>,
+    /// Process attributes that CRIU does not dump.
     pub attributes: Arc<Group>,
 }
 
@@ -89,7 +104,7 @@ pub struct Pages {
     pub(crate) goal: Goal,
     /// `None`: the best method available.
     pub(crate) track: Option<TrackKind>,
-    /// Part of the time that the first round may use while the process waits for a CPU.
+    /// Fraction of the time that the first round may use while the process waits for a CPU.
     pub(crate) share: f64,
     pub(crate) limit_bytes_per_s: Option<u64>,
     /// How memory contents are left out of the images.
@@ -99,6 +114,7 @@ pub struct Pages {
 }
 
 impl Pages {
+    /// Options for a source that uses `precopy` and a target with the memory mode `takes`.
     pub fn new(config: &Moving, precopy: Precopy, takes: MemoryMode) -> Self {
         let rest = Duration::from_millis(config.rest_ms);
         Self {
@@ -114,7 +130,9 @@ impl Pages {
 
 /// A body that has been sent; the original is frozen.
 pub struct Sent {
+    /// Start of the freeze.
     pub since: Instant,
+    /// Durations and sizes of the transfer.
     pub record: Downtime,
 }
 
@@ -133,15 +151,15 @@ struct Copying {
 /// # Errors
 /// The process continues here, and the receiver has nothing that it could start. No error occurs after `announce`.
 pub fn send(parcel: Parcel, dumper: &mut dyn Dumper, check: &dyn Check, announce: &mut dyn FnMut(Sent)) -> Result<Option<Source>> {
-    let spare = Spare::make(&descendants(parcel.pid)?)?;
-    let result = send_with(parcel, &spare, dumper, check, announce);
-    spare.give_back(result.is_err());
+    let raised_limits = RaisedLimits::make(&descendants(parcel.pid)?)?;
+    let result = send_with(parcel, &raised_limits, dumper, check, announce);
+    raised_limits.restore(result.is_err());
     result
 }
 
 fn send_with(
     parcel: Parcel,
-    spare: &Spare,
+    raised_limits: &RaisedLimits,
     dumper: &mut dyn Dumper,
     check: &dyn Check,
     announce: &mut dyn FnMut(Sent),
@@ -150,24 +168,25 @@ fn send_with(
     let mut link = BufWriter::with_capacity(BUFFER_BYTES, link);
     mosix_guest::send(&mut link, &Form { pages: pages.is_some() })?;
     let Some(pages) = pages else {
-        send_images(link, (&dir, pid, &attributes, spare), dumper, check, announce)?;
+        send_images(link, (&dir, pid, &attributes, raised_limits), dumper, check, announce)?;
         return Ok(None);
     };
     let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
     let mut copying = Copying {
-        source: Source::start(&descendants(pid)?, how_to_follow(&pages))?,
+        source: Source::start(&descendants(pid)?, tracking_options(&pages))?,
         outlet: Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?,
     };
     let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
-    copy_beforehand(&mut copying, pid, &pages.goal, &mut record)?;
+    precopy_rounds(&mut copying, pid, &pages.goal, &mut record)?;
     let kind = copying.source.kinds().get(&pid).copied();
-    let aside = Aside::make(&dir, &pages.precopy, kind)?;
+    let inputs = DumpInputs::make(&dir, &pages.precopy, kind)?;
     std::thread::scope(|scope| {
         let state = State::Copying(copying);
-        let (trusted, seen) = (Vec::new(), Seen::default());
-        let mut stages = Stages { state, aside: &aside, dir: &dir, pid, attributes: &attributes, spare, record, trusted, seen };
-        dumper.dump(&aside.options(options()), &mut |beside| {
-            stages.at(beside, scope, check, announce).map_err(|error| format!("{error:#}"))
+        let (trusted, live_state) = (Vec::new(), LiveState::default());
+        let mut stages =
+            Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, raised_limits, record, trusted, live_state };
+        dumper.dump(&inputs.options(options()), &mut |stage| {
+            stages.at(stage, scope, check, announce).map_err(|error| format!("{error:#}"))
         })?;
         stages.source().map(Some)
     })
@@ -176,18 +195,18 @@ fn send_with(
 /// Transfer without precopy: the images contain all memory, which is sent in the blackout.
 fn send_images(
     mut link: Link,
-    (dir, pid, attributes, spare): (&Path, i32, &Group, &Spare),
+    (dir, pid, attributes, raised_limits): (&Path, i32, &Group, &RaisedLimits),
     dumper: &mut dyn Dumper,
     check: &dyn Check,
     announce: &mut dyn FnMut(Sent),
 ) -> Result<()> {
-    let mut seen = Seen::default();
-    let mut send = |since: Instant, mut carried: Carried, seen: &Seen| -> Result<()> {
+    let mut live_state = LiveState::default();
+    let mut send = |since: Instant, mut carried: Carried, live_state: &LiveState| -> Result<()> {
         let pids = descendants(pid)?;
-        remote_flush::store(&pids)?;
+        remote_flush::flush(&pids)?;
         attributes.store(&pids, dir)?;
-        seen.settle(dir)?;
-        spare.settle(dir)?;
+        live_state.update_images(dir)?;
+        raised_limits.update_images(dir)?;
         let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
         record.image_bytes = files::send(&mut link, dir)?;
         carried.served.extend(check.held()?);
@@ -196,52 +215,52 @@ fn send_images(
         announce(Sent { since, record });
         Ok(())
     };
-    dumper.dump(&options(), &mut |beside| {
-        let done = match beside {
-            DumpStage::Ready => check.beforehand().and_then(|()| look_beforehand(pid, attributes)).map(|found| seen = found.1),
+    dumper.dump(&options(), &mut |stage| {
+        let done = match stage {
+            DumpStage::Ready => check.beforehand().and_then(|()| inspect_running(pid, attributes)).map(|found| live_state = found.1),
             DumpStage::Quiet => check.before().and_then(|()| descendants(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
             DumpStage::Stopped => Ok(()),
-            DumpStage::Held { since, carried } => send(since, carried, &seen),
+            DumpStage::Held { since, carried } => send(since, carried, &live_state),
         };
         done.map_err(|error| format!("{error:#}"))
     })
 }
 
 /// Flushes written files while the process still runs, which leaves little of this for the blackout. Returns the process with all its
-/// descendants, and what is seen of them.
+/// descendants, and their state that can only be read while they run.
 ///
 /// # Errors
-/// One of them has restricted itself since it was judged, in a way that a copy cannot have.
-fn look_beforehand(pid: i32, attributes: &Group) -> Result<(Vec<i32>, Seen)> {
+/// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
+fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)> {
     let pids = descendants(pid)?;
-    remote_flush::store(&pids)?;
-    let seen = Seen { limited: Limited::among(&pids)?, restarts: Restarts::among(&pids) };
-    // Comes last: who is asked does not wait for that moment.
+    remote_flush::flush(&pids)?;
+    let live_state = LiveState { limited: CpuLimited::among(&pids)?, restarts: Restarts::among(&pids) };
+    // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
     let inside = inside::ask(&pids);
     if let Some(why) = inside.values().flat_map(restraints).next() {
         bail!("{why}");
     }
     attributes.know(inside);
-    Ok((pids, seen))
+    Ok((pids, live_state))
 }
 
-/// What only processes that run show, and their copies need.
+/// State that the copies need and that can only be read while the processes run.
 #[derive(Default)]
-struct Seen {
-    limited: Limited,
+struct LiveState {
+    limited: CpuLimited,
     restarts: Restarts,
 }
 
-impl Seen {
-    /// Puts it into the images in `dir`, or beside them. The processes must be frozen.
-    fn settle(&self, dir: &Path) -> Result<()> {
-        self.limited.settle(dir)?;
+impl LiveState {
+    /// Stores the state in the image folder `dir`. The processes must be frozen.
+    fn update_images(&self, dir: &Path) -> Result<()> {
+        self.limited.update_images(dir)?;
         Ok(self.restarts.store(dir)?)
     }
 }
 
 /// Tracking options. If CRIU cannot leave out shared memory, this stays in the images, and all of it is copied in the blackout.
-fn how_to_follow(pages: &Pages) -> Options {
+fn tracking_options(pages: &Pages) -> Options {
     let (is_patched, shared) = match pages.precopy {
         Precopy::Patched { shared, .. } => (true, shared),
         Precopy::Plain { .. } => (false, false),
@@ -263,7 +282,7 @@ fn options() -> DumpOptions<'static> {
 }
 
 /// Page rounds while the process runs, until a further round does not pay off.
-fn copy_beforehand(copying: &mut Copying, pid: i32, goal: &Goal, record: &mut Downtime) -> Result<()> {
+fn precopy_rounds(copying: &mut Copying, pid: i32, goal: &Goal, record: &mut Downtime) -> Result<()> {
     let started = Instant::now();
     let mut rounds = Vec::new();
     record.frozen_because = loop {
@@ -283,15 +302,15 @@ fn copy_beforehand(copying: &mut Copying, pid: i32, goal: &Goal, record: &mut Do
 /// Work done in parallel with CRIU.
 struct Stages<'scope, 'a> {
     state: State<'scope>,
-    aside: &'a Aside,
+    inputs: &'a DumpInputs,
     dir: &'a Path,
     pid: i32,
     attributes: &'a Arc<Group>,
-    spare: &'a Spare,
+    raised_limits: &'a RaisedLimits,
     record: Downtime,
     /// Memory that CRIU does not scan.
     trusted: Vec<Trusted>,
-    seen: Seen,
+    live_state: LiveState,
 }
 
 enum State<'scope> {
@@ -306,13 +325,13 @@ enum State<'scope> {
 impl<'scope> Stages<'scope, '_> {
     fn at<'env>(
         &mut self,
-        beside: DumpStage,
+        stage: DumpStage,
         scope: &'scope Scope<'scope, 'env>,
         check: &'env dyn Check,
         announce: &mut dyn FnMut(Sent),
     ) -> Result<()> {
         let state = std::mem::replace(&mut self.state, State::Lost);
-        self.state = match (beside, state) {
+        self.state = match (stage, state) {
             // Peers still get answers at this stage.
             (DumpStage::Ready, State::Copying(copying)) => {
                 check.beforehand()?;
@@ -327,7 +346,7 @@ impl<'scope> Stages<'scope, '_> {
                 let (pid, attributes, dir) = (self.pid, self.attributes.clone(), self.dir.to_owned());
                 State::Scanning(Builder::new().spawn_scoped(scope, move || {
                     let pids = descendants(pid)?;
-                    remote_flush::store(&pids)?;
+                    remote_flush::flush(&pids)?;
                     attributes.store(&pids, &dir)?;
                     copying.source.follow_still(&pids)?;
                     copying.source.freeze_round(&mut copying.outlet)?;
@@ -362,12 +381,12 @@ impl<'scope> Stages<'scope, '_> {
 
     /// The last round before the freeze. CRIU has been started and has not touched the process.
     fn last_round(&mut self, mut copying: Copying) -> Result<Copying> {
-        let (pids, seen) = look_beforehand(self.pid, self.attributes)?;
-        self.seen = seen;
+        let (pids, live_state) = inspect_running(self.pid, self.attributes)?;
+        self.live_state = live_state;
         copying.source.follow(&pids)?;
         let figures = copying.source.round(&mut copying.outlet)?;
         self.record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
-        self.trusted = self.aside.complete(&copying.source)?;
+        self.trusted = self.inputs.complete(&copying.source)?;
         Ok(copying)
     }
 
@@ -380,8 +399,8 @@ impl<'scope> Stages<'scope, '_> {
         copying.source.after_dump(&mut copying.outlet)?;
         copying.source.end(&mut copying.outlet)?;
         self.record.page_bytes = copying.outlet.counters().wire_bytes;
-        self.seen.settle(self.dir)?;
-        self.spare.settle(self.dir)?;
+        self.live_state.update_images(self.dir)?;
+        self.raised_limits.update_images(self.dir)?;
         let mut link = copying.outlet.into_links().pop().context("the connection has gone")?;
         self.record.image_bytes = files::send(&mut link, self.dir)?;
         Ok((link, copying.source))

@@ -31,7 +31,7 @@ use crate::network::Network;
 const LEASE_SLACK: Duration = Duration::from_secs(5);
 
 /// The original socket may still send for this long after the dump. The TCP timestamps of the copy are advanced by it.
-const LAST_WORDS_MS: u32 = 200;
+const TCP_TIMESTAMP_ADVANCE_MS: u32 = 200;
 
 impl GuestTask {
     pub(super) async fn step(&mut self, event: On) {
@@ -171,7 +171,7 @@ impl GuestTask {
                 }
             });
         }
-        tokio::task::spawn_local(pass_beats(agent.sender().downgrade(), self.lease, self.heard.clone()));
+        tokio::task::spawn_local(forward_heartbeats(agent.sender().downgrade(), self.lease, self.heard.clone()));
         self.info.borrow_mut().agent_pid = Some(agent.pid());
         self.agent = Some(agent);
         Ok(())
@@ -206,7 +206,7 @@ impl GuestTask {
             cgroups: text(&node.config.node.guest_cgroups),
             freezer: self.freezer.dir().to_string_lossy().into_owned(),
             dump_cgroups: text(&node.config.node.dump_cgroups),
-            // At home it is no guest.
+            // `guest_cpus` does not apply to a process that has returned home.
             cpus: if self.home == node.identity.name() { Vec::new() } else { node.config.node.guest_cpus.clone() },
             criu_deadline_ms: node.config.timing.move_ms,
             silence_ms: u64::try_from(self.lease.agent().as_millis()).unwrap_or(u64::MAX),
@@ -232,7 +232,7 @@ impl GuestTask {
             limit_bytes = limit_bytes.min(room::usable_bytes(&self.node.config.state_dir));
         }
         let patience = self.node.config.move_timeout();
-        let (has_init, keeps) = (self.process.ppid <= 1, self.keeps.clone());
+        let (has_init, checkpoint_dir) = (self.process.ppid <= 1, self.checkpoint_dir.clone());
         let page_target = self.page_target();
         let stream = BlockingStream::new(stream, patience)?;
         let (alive, end) = std::sync::mpsc::channel();
@@ -240,11 +240,11 @@ impl GuestTask {
         let receiving = in_thread(move || {
             let _alive = alive;
             let carried = receive(stream, &dir, page_target, limit_bytes)?;
-            if let Some(kept) = keeps {
-                return Err(checkpoint::keep(&dir, &kept, &carried));
+            if let Some(saved) = checkpoint_dir {
+                return Err(checkpoint::keep(&dir, &saved, &carried));
             }
             clock::settle(&dir, clocks)?;
-            mosix_criu::images::tcp::put_forward(&dir, LAST_WORDS_MS)?;
+            mosix_criu::images::tcp::put_forward(&dir, TCP_TIMESTAMP_ADVANCE_MS)?;
             mosix_criu::images::calls::repeat_waits(&dir)?;
             mosix_criu::images::stubs::prepare(&dir, &carried.placeholders)?;
             if has_init {
@@ -274,8 +274,8 @@ impl GuestTask {
     }
 }
 
-/// Sends heartbeats to the agent while home is heard, even if the guest task is blocked.
-async fn pass_beats(agent: mpsc::WeakSender<ToAgent>, lease: Lease, heard: Rc<Cell<Instant>>) {
+/// Sends heartbeats to the agent while home's lease is valid, even if the guest task is blocked.
+async fn forward_heartbeats(agent: mpsc::WeakSender<ToAgent>, lease: Lease, heard: Rc<Cell<Instant>>) {
     // The sender is dropped before the sleep: an agent lives as long as a sender to it exists.
     while let Some(agent) = agent.upgrade() {
         if heard.get().elapsed() < lease.guest() {

@@ -1,4 +1,4 @@
-//! What came with a guest beside its images: attributes that CRIU does not carry.
+//! Restores the attributes that CRIU does not dump, which arrive in a file next to the images.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use super::GuestTask;
 
 impl GuestTask {
-    /// The guest is complete and does not run yet: it gets all that can be set from outside.
+    /// Sets all attributes that can be set from outside. Call this when the guest is restored and does not run yet.
     pub(super) async fn restore_attributes(&mut self) {
         let (attributes, pids, dir) = (self.attributes.clone(), self.freezer.members(), self.images_dir.clone());
         let restored = spawn_blocking(move || attributes.restore(&pids, &dir)).await;
@@ -22,8 +22,8 @@ impl GuestTask {
         }
     }
 
-    /// The guest has begun to run: its threads set the rest themselves. CRIU traces them until then, and lets nobody else do so; for this moment (a
-    /// millisecond) the guest runs without. Only a program that it starts just then would notice.
+    /// Makes the guest's threads set the remaining attributes themselves. This needs ptrace, which CRIU holds until the guest runs, so the guest
+    /// lacks these attributes for about a millisecond. Only a program that it starts in that time is affected.
     pub(super) fn set_own_attributes(&mut self) {
         for (thread, attributes) in std::mem::take(&mut self.own_attributes) {
             let group = self.stamp.group;
@@ -34,7 +34,7 @@ impl GuestTask {
         }
     }
 
-    /// It was a part of another guest.
+    /// Sets the attribute state of a group that was split off another guest.
     pub(super) fn take_attributes(&mut self, attributes: Group) {
         self.attributes = Arc::new(attributes);
         if let Some(guest) = self.host.guests.borrow_mut().get_mut(&self.stamp.group) {

@@ -12,7 +12,7 @@ use crate::hop::HopOrder;
 
 impl GuestTask {
     /// Removes the guest from the node's list, unless a later epoch has replaced it.
-    pub(super) fn strike_off(&self) {
+    pub(super) fn unregister(&self) {
         let mut guests = self.host.guests.borrow_mut();
         if guests.get(&self.stamp.group).is_some_and(|guest| guest.stamp == self.stamp) {
             guests.remove(&self.stamp.group);
@@ -34,7 +34,7 @@ impl GuestTask {
         if self.is_incomplete() {
             return;
         }
-        self.placeholders.forget_the_missing();
+        self.placeholders.drop_stale_messages();
         if let Some(order) = self.hop_waits.take() {
             self.start_hop(order).await;
         }
@@ -42,7 +42,7 @@ impl GuestTask {
 
     /// Memory is still missing, a process is being split off, or a placeholder is not watched yet.
     pub(crate) fn is_incomplete(&self) -> bool {
-        !self.filled || self.placeholders.are_rising() || Arc::strong_count(&self.hold) > 1
+        !self.filled || self.placeholders.has_pending() || Arc::strong_count(&self.hold) > 1
     }
 
     /// Pids of its processes on this node.
@@ -54,15 +54,15 @@ impl GuestTask {
     pub(super) fn dismiss_agent(&mut self) {
         self.inputs.close_all();
         self.loans.forget();
-        self.bridges.forbid();
+        self.peer_channels.forbid();
         if let Some(agent) = self.agent.take() {
             self.ending = Some(agent.end());
         }
     }
 
-    pub(super) async fn clean_up(mut self, speaking: tokio::task::JoinHandle<()>) {
+    pub(super) async fn clean_up(mut self, writer_task: tokio::task::JoinHandle<()>) {
         self.dismiss_agent();
-        self.settle_bridges().await;
+        self.reap_peer_channels().await;
         let hop_dir = self.hop_dir();
         if let Some(origin) = self.origin.take().filter(|_| !self.has_been_sent()) {
             // CRIU detaches when the agent has exited.
@@ -76,15 +76,15 @@ impl GuestTask {
         }
         self.end_hop(true);
         self.reservation = None;
-        self.strike_off();
+        self.unregister();
         let freezer = self.freezer.clone();
         let images_dir = self.images_dir.clone();
         // The agent takes a moment to exit, and after a hop the frozen body here is a duplicate that must not run even for that long. So
         // its processes are killed before the thaw: killed tasks never return to user space. If the kernel refuses, the cgroup stays frozen.
         let is_killed = freezer.kill().inspect_err(|error| tracing::warn!("cannot kill what is left of a guest: {error}")).is_ok();
         let (ending, receiving, network) = (self.ending.take(), self.receiving.take(), self.network.take());
-        let has_last_words = self.machine.state() == DestinationState::Ended;
-        if self.machine.state() == DestinationState::Dropped && !self.is_given_up {
+        let must_drain_network = self.machine.state() == DestinationState::Ended;
+        if self.machine.state() == DestinationState::Dropped && !self.is_aborted {
             self.host.note_never_ran(self.stamp, self.lease);
         }
         tokio::task::spawn_blocking(move || {
@@ -102,7 +102,7 @@ impl GuestTask {
             }
             remove_when_empty(&freezer);
         });
-        if let Some(network) = network.filter(|_| has_last_words) {
+        if let Some(network) = network.filter(|_| must_drain_network) {
             // This shim may exit as soon as the guest has ended.
             let needed = self.node.needed.clone();
             tokio::task::spawn_local(async move {
@@ -111,6 +111,6 @@ impl GuestTask {
             });
         }
         drop(self.to_home);
-        let _ = speaking.await;
+        let _ = writer_task.await;
     }
 }

@@ -1,4 +1,4 @@
-//! What a guest task hears, from home, from the agent and from this node, and what it does about it.
+//! Events of a guest task, from home, from the agent and from this node, and their handlers.
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -26,13 +26,17 @@ use crate::split::Whole;
 
 /// Events of a guest task.
 pub enum Event {
+    /// Message from home.
     Home(ToHolder),
+    /// The connection to home is lost, with the reason.
     LinkLost(String),
     /// Message from the agent; `None`: it has ended.
     Agent(Option<FromAgent>),
     /// The guest accepts more input on this channel, in addition to what its agent asks for.
     HasRoom {
+        /// The channel.
         id: u16,
+        /// Additional credit.
         bytes: u32,
     },
     /// Connection from the node that holds the body.
@@ -40,73 +44,89 @@ pub enum Event {
     /// Connection for home's packets.
     Tunnel(Box<Stream>),
     /// Event of a peer channel.
-    Bridge(News),
+    PeerChannel(News),
     /// Direct connection from another guest of the same home, for packets.
     Caller(Box<Caller>),
-    /// The body has been received, or has failed to.
+    /// The body has been received, or its transfer has failed.
     Body(Result<Carried, String>),
     /// Request to the waiting CRIU, with the receiver of its answer.
     Memory(MemoryOrder, SyncSender<Result<u64, String>>),
     /// The guest is about to be stopped for a hop.
     HopFreezes(Go),
-    /// Connections that peers had begun are complete, or not.
+    /// Result of waiting for the guest to accept its pending connections.
     HopSettled(Go, Result<(), String>),
     /// The guest's threads are stopped.
     HopStopped(Go),
-    /// Connections that the guest had closed have finished the TCP close, or not.
-    HopParted(Go, Result<(), String>),
+    /// Result of waiting for the TCP close of connections that the guest had closed.
+    HopDrained(Go, Result<(), String>),
     /// The guest is frozen and has been sent to the next node.
     HopSent(Box<Sent>),
     /// CRIU has detached; or the dump has failed, and the guest continues.
     HopDumped(Box<Result<Option<mosix_pages::Source>, String>>),
     /// This node's policy wants the guest on another node.
     Wish {
+        /// Number of the target node.
         target: u32,
+        /// Admission request for the target.
         request: Request,
     },
     /// This node's policy wants one of the guest's processes on another node.
     WishPart {
+        /// Policy key of the process.
         key: u64,
+        /// Its pid at home.
         pid: i32,
+        /// Number of the target node.
         target: u32,
+        /// Admission request for the target.
         request: Request,
     },
     /// This node evicts the guest.
     Evict {
+        /// Reason for users.
         why: String,
     },
     /// One of the guest's processes is to be split off.
     Whole(oneshot::Sender<Whole>),
-    /// It has left, and a placeholder represents it.
+    /// A split-off process has left, and a placeholder represents it.
     Placeholder(Left),
-    /// It has left, or has returned to the guest.
-    PartIsOver,
+    /// A split is over: the process has left, or has returned to the guest.
+    SplitEnded,
     /// This shim watches a placeholder.
     IsWatched {
+        /// Pid at home.
         pid: i32,
+        /// Pid on this node.
         outer: i32,
+        /// Queue of the placeholder's events.
         signal_queue: Arc<SignalQueue>,
     },
     /// Event of a placeholder.
     Left {
+        /// Pid at home.
         pid: i32,
+        /// A signal that the placeholder received, or its end.
         event: StubEvent,
     },
-    /// Home tells of its other processes.
+    /// Home reports changes among its other processes.
     Processes(ProcessNews, Replies),
     /// Statistics for home.
     Figures {
+        /// Total work: CPU seconds times speed.
         work_s: f64,
+        /// Resident memory.
         rss_bytes: u64,
+        /// Lag behind its fair share, in CPU seconds at speed 1.
         lag_s: f64,
     },
+    /// The time limit of this state of the commit protocol has expired.
     Timeout(DestinationState),
 }
 
 impl GuestTask {
     pub(super) async fn take(&mut self, event: Event) {
         match event {
-            Event::Home(message) => self.home_says(message).await,
+            Event::Home(message) => self.on_home_message(message).await,
             // Home has released the group, and closes the link. The body must still become a placeholder.
             Event::LinkLost(_) if self.origin.as_ref().is_some_and(|origin| origin.release_waits) => {}
             Event::LinkLost(why) => {
@@ -115,7 +135,7 @@ impl GuestTask {
                 self.step(On::LeaseExpired).await;
                 self.over = true;
             }
-            Event::Agent(Some(news)) => self.agent_news(news).await,
+            Event::Agent(Some(news)) => self.on_agent_message(news).await,
             Event::Agent(None) => self.agent_gone().await,
             Event::HasRoom { id, bytes } => self.pass_on(FromAgent::Wants { id, bytes }).await,
             Event::BodyStream(stream) => {
@@ -128,7 +148,7 @@ impl GuestTask {
                     network.connect(*stream, self.node.links.to(&self.home));
                 }
             }
-            Event::Bridge(news) => self.bridge_news(news).await,
+            Event::PeerChannel(news) => self.on_peer_channel_event(news).await,
             Event::Caller(caller) => {
                 if let Some(network) = &mut self.network {
                     network.admit(*caller);
@@ -139,7 +159,7 @@ impl GuestTask {
                 self.receiving = None;
                 match result {
                     Ok(carried) => {
-                        self.placeholders.have_come(&carried.placeholders);
+                        self.placeholders.register_detached(&carried.placeholders);
                         self.tell_agent(ToAgent::Restore { carried }).await;
                     }
                     Err(why) => self.step(On::RestoreFailed { why }).await,
@@ -152,7 +172,7 @@ impl GuestTask {
             Event::HopFreezes(go) => self.hop_freezes(go).await,
             Event::HopSettled(go, settled) => self.hop_settled(go, settled).await,
             Event::HopStopped(go) => self.hop_stopped(go),
-            Event::HopParted(go, parted) => self.hop_parted(go, parted).await,
+            Event::HopDrained(go, drained) => self.hop_drained(go, drained).await,
             Event::HopSent(sent) => self.hop_sent(*sent).await,
             Event::HopDumped(result) => self.hop_dumped(*result).await,
             Event::Whole(reply) => {
@@ -161,7 +181,7 @@ impl GuestTask {
                 }
             }
             Event::Placeholder(left) => self.has_left(left).await,
-            Event::PartIsOver => self.hop_if_complete().await,
+            Event::SplitEnded => self.hop_if_complete().await,
             Event::IsWatched { pid, outer, signal_queue } => {
                 self.watch(vec![(pid, outer)], signal_queue).await;
                 self.hop_if_complete().await;
@@ -199,33 +219,33 @@ impl GuestTask {
         }
     }
 
-    async fn home_says(&mut self, message: ToHolder) {
+    async fn on_home_message(&mut self, message: ToHolder) {
         match message {
             ToHolder::Commit => self.step(On::Commit).await,
             ToHolder::Abort { why } => {
                 tracing::info!(group = self.stamp.group, "home gave the move up: {why}");
-                self.is_given_up = true;
+                self.is_aborted = true;
                 self.step(On::Abort).await;
             }
             ToHolder::Dump { stamp, target, takes, needs } => self.hop_ordered(HopOrder { stamp, target, takes, needs }).await,
             ToHolder::KeepsNew => self.hop_settles(),
             ToHolder::Quiet => self.hop_is_quiet().await,
-            ToHolder::KeepsPackets { mark } => self.hop_gets_no_packets(mark),
+            ToHolder::KeepsPackets { mark } => self.hop_packets_held(mark),
             ToHolder::Thaw => self.thaw().await,
             ToHolder::Release => self.release().await,
             ToHolder::WishDone { key, target, why, refused, record } => self.wish_done(key, target, why, refused, record),
             ToHolder::Join { id, number, to } => self.join(id, number, to).await,
-            ToHolder::Open { id, number, node, room } => self.open_bridge(id, number, node, room).await,
+            ToHolder::Open { id, number, node, room } => self.open_peer_channel(id, number, node, room).await,
             ToHolder::Left { ends } => self.origin.iter_mut().for_each(|origin| origin.ends.clone_from(&ends)),
             ToHolder::PartStopped { pid, signal } => self.part_stopped(pid, signal).await,
             ToHolder::PartEnded { pid, end } => self.part_ended(pid, end).await,
             ToHolder::Beat => {}
-            ToHolder::Agent(order) if order.is_daily() => self.daily(order).await,
+            ToHolder::Agent(order) if order.is_daily() => self.deliver_or_queue(order).await,
             ToHolder::Agent(order) => tracing::warn!("home may not order {order:?} directly"),
         }
     }
 
-    async fn agent_news(&mut self, news: FromAgent) {
+    async fn on_agent_message(&mut self, news: FromAgent) {
         match news {
             FromAgent::Ready { keys } => {
                 self.own_files.clear();
@@ -241,7 +261,7 @@ impl GuestTask {
                 }
             }
             FromAgent::Prepared => {
-                self.info.borrow_mut().needs.has_come();
+                self.info.borrow_mut().needs.record_programs();
                 self.restore_attributes().await;
                 self.step(On::Restored).await;
             }
@@ -252,7 +272,7 @@ impl GuestTask {
                 self.arrived();
                 self.tell_agent(ToAgent::Borrow).await;
                 self.set_own_attributes();
-                self.raise_placeholders();
+                self.reattach_placeholders();
                 self.step(On::Started).await;
             }
             FromAgent::Filled => {

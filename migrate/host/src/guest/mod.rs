@@ -1,7 +1,7 @@
 //! One task for each guest, from the offer to its end on this node.
 //!
-//! All events arrive as an [`Event`] in one queue ([`events`]); only data may pass it ([`super::data_path`]). [`arrival`] executes the actions of the commit
-//! protocol's state machine, [`departure`] cleans up at the end.
+//! All events arrive as an [`Event`] in one queue ([`events`]); only data may bypass it ([`super::data_path`]). [`arrival`] executes the actions
+//! of the commit protocol's state machine, [`departure`] cleans up at the end.
 
 mod arrival;
 mod attributes;
@@ -48,7 +48,7 @@ use super::hop::{Hop, HopOrder};
 use super::input::Inputs;
 use super::loans::{Lender, Loans};
 use super::network::Network;
-use super::peer_channel::Bridges;
+use super::peer_channel::PeerChannels;
 use super::placeholder::Placeholders;
 use super::processes::Replies;
 use super::split::{Origin, Whole};
@@ -69,14 +69,14 @@ pub(super) struct GuestTask {
     pub(super) request: Request,
     machine: Destination,
     pub(super) events: mpsc::Sender<Event>,
-    /// For data that need not pass this task.
+    /// Lets data bypass this task.
     shortcut: Rc<DataPath>,
     to_home: Sender<FromHolder>,
     pub(super) info: Rc<Watched<Info>>,
     pub(super) agent: Option<Agent>,
-    /// For the agent, until it has them.
+    /// Files of a process that has returned home; kept open until the agent has taken them.
     own_files: OwnFiles,
-    pub(super) bridges: Bridges,
+    pub(super) peer_channels: PeerChannels,
     pub(super) inputs: Rc<Inputs>,
     pub(super) loans: Rc<Loans>,
     /// Home's addresses, if the guest has sockets.
@@ -93,13 +93,13 @@ pub(super) struct GuestTask {
     clocks: ClockOffsets,
     freezer: Freezer,
     images_dir: PathBuf,
-    /// It is only to be saved there.
-    keeps: Option<PathBuf>,
+    /// Set for a checkpoint: the images are saved in this folder and not restored.
+    checkpoint_dir: Option<PathBuf>,
     /// How memory is received that is not in the images.
     precopy: Option<Precopy>,
     /// Pages arrive before the freeze.
     takes_pages: bool,
-    /// The CRIU that waits for them, by pid on this node.
+    /// Pid on this node of the CRIU that waits for the pages.
     waiting_pid: Option<i32>,
     /// Receivers of the waiting CRIU's answers, in order.
     memory_orders: VecDeque<SyncSender<Result<u64, String>>>,
@@ -123,12 +123,12 @@ pub(super) struct GuestTask {
     /// Set if the group was split off another guest and has not left yet.
     pub(super) origin: Option<Origin>,
     pub(super) placeholders: Placeholders,
-    /// For signals to home's other processes.
+    /// Sender for signals to home's other processes.
     replies: Option<Replies>,
     /// Policy keys of processes that this node wants elsewhere, until home has answered.
     pub(super) wishes: BTreeSet<u64>,
     /// Home has cancelled the move, and will not ask what became of the copy.
-    is_given_up: bool,
+    is_aborted: bool,
     /// Cloned while one of the guest's processes is being split off.
     hold: Arc<()>,
     pub(super) over: bool,
@@ -160,11 +160,11 @@ pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Off
     let (to_home, outgoing) = channel();
     let mut run = GuestTask { trees, ..GuestTask::new(host, home, offer, clocks, freezer, events, to_home) };
     let (reader, writer) = tokio::io::split(stream);
-    let speaking = outgoing.write(writer, FromHolder::Beat, run.lease.beat());
+    let writer_task = outgoing.write(writer, FromHolder::Beat, run.lease.beat());
     // The loss of the stream is noticed when reading.
-    let speaking = tokio::task::spawn_local(async move { drop(speaking.await) });
-    let listening = listen(reader, run.lease, run.heard.clone(), (run.events.clone(), run.shortcut.clone()), speaking.abort_handle());
-    let listening = tokio::task::spawn_local(listening);
+    let writer_task = tokio::task::spawn_local(async move { drop(writer_task.await) });
+    let reader_task = listen(reader, run.lease, run.heard.clone(), (run.events.clone(), run.shortcut.clone()), writer_task.abort_handle());
+    let reader_task = tokio::task::spawn_local(reader_task);
     match origin {
         Some(origin) => run.start_as_part(origin),
         None => run.step(On::Offer).instrument(span.clone()).await,
@@ -177,15 +177,15 @@ pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Off
     }
     queue.close();
     while let Ok(event) = queue.try_recv() {
-        // Otherwise the policy would wait for an answer for ever.
+        // Otherwise the policy would wait for an answer forever.
         if let Event::WishPart { key, .. } = event {
             run.wishes.insert(key);
         }
     }
     drop(queue);
-    run.clean_up(speaking).await;
+    run.clean_up(writer_task).await;
     // Home must close first: closing a connection on which it still sends causes a reset, which discards data that home has not read yet.
-    let _ = listening.await;
+    let _ = reader_task.await;
 }
 
 /// Reads until home closes the stream, is silent, or is lost. Messages that arrive after the guest's end are dropped.
@@ -194,7 +194,7 @@ async fn listen(
     lease: Lease,
     heard: Rc<Cell<Instant>>,
     (events, shortcut): (mpsc::Sender<Event>, Rc<DataPath>),
-    speaking: AbortHandle,
+    writer_task: AbortHandle,
 ) {
     let why = loop {
         let message = tokio::time::timeout(lease.guest(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await;
@@ -211,7 +211,7 @@ async fn listen(
             Ok(Err(error)) => break error.to_string(),
             Err(_) => {
                 // The guest task may be waiting to send to home, and would not receive this event before TCP gives up.
-                speaking.abort();
+                writer_task.abort();
                 break format!("home is silent for {} ms", lease.guest().as_millis());
             }
         }
@@ -251,8 +251,9 @@ impl GuestTask {
         let (freezer_copy, attributes_copy) = (freezer.clone(), attributes.clone());
         let handle =
             Guest { stamp, source, events: events.clone(), info: info.clone(), freezer: freezer_copy, attributes: attributes_copy };
-        let keeps = host.home.saving.borrow().get(&stamp.group).map(|(_, dir)| dir.clone()).filter(|_| home == node.identity.name());
-        if keeps.is_some() {
+        let checkpoint_dir =
+            host.home.saving.borrow().get(&stamp.group).map(|(_, dir)| dir.clone()).filter(|_| home == node.identity.name());
+        if checkpoint_dir.is_some() {
             host.copies.borrow_mut().insert(stamp.group, handle);
         } else {
             host.guests.borrow_mut().insert(stamp.group, handle);
@@ -262,9 +263,9 @@ impl GuestTask {
         }
         Self {
             images_dir: node.images_dir("guest", stamp.group, stamp.epoch),
-            // What is kept must be complete.
-            precopy: node.precopy().ok().filter(|_| keeps.is_none()),
-            keeps,
+            // The images of a checkpoint must contain all memory.
+            precopy: node.precopy().ok().filter(|_| checkpoint_dir.is_none()),
+            checkpoint_dir,
             node,
             host,
             home,
@@ -279,7 +280,7 @@ impl GuestTask {
             info,
             agent: None,
             own_files: OwnFiles::new(),
-            bridges: Bridges::default(),
+            peer_channels: PeerChannels::default(),
             inputs: Rc::default(),
             loans: Rc::default(),
             network: None,
@@ -306,15 +307,15 @@ impl GuestTask {
             placeholders: Placeholders::default(),
             replies: None,
             wishes: BTreeSet::new(),
-            is_given_up: false,
+            is_aborted: false,
             hold: Arc::default(),
             over: false,
         }
     }
 
-    /// Data need not pass this task. Output must while a peer channel takes some of it.
+    /// State for data that bypasses this task. Output cannot bypass it while a peer channel takes some of it.
     fn direct(&self) -> Direct {
-        Direct { home: self.bridges.take_nothing().then(|| self.to_home.clone()), inputs: self.inputs.clone() }
+        Direct { home: self.peer_channels.has_no_outputs().then(|| self.to_home.clone()), inputs: self.inputs.clone() }
     }
 
     fn start_as_part(&mut self, origin: Origin) {
@@ -382,9 +383,9 @@ impl GuestTask {
     }
 
     /// The guest runs here: allows peer channels and network traffic.
-    pub(super) fn is_heard(&mut self) {
+    pub(super) fn enable_direct_paths(&mut self) {
         if let Some(agent) = &self.agent {
-            self.bridges.allow(agent.sender());
+            self.peer_channels.allow(agent.sender());
             if let Some(init) = agent.init() {
                 let list = self.freezer.dir().join("cgroup.procs");
                 self.loans.allow(Lender { orders: agent.sender(), init, list });
@@ -402,7 +403,7 @@ impl GuestTask {
     }
 
     fn arrived(&mut self) {
-        self.is_heard();
+        self.enable_direct_paths();
         let name = self.node.identity.name();
         let from = self.host.guests.borrow().get(&self.stamp.group).map(|guest| guest.source.clone());
         // Home records its own event.
@@ -423,9 +424,9 @@ impl GuestTask {
 
     /// Describes a failure for home, with the location of CRIU's log.
     fn with_restore_log(&self, why: &str) -> String {
-        let (name, kept) = (self.node.identity.name(), self.images_dir.with_file_name("last-failed-restore.log"));
-        match std::fs::copy(self.images_dir.join("restore.log"), &kept) {
-            Ok(_) => format!("{name}: {why} (log there: {})", kept.display()),
+        let (name, saved) = (self.node.identity.name(), self.images_dir.with_file_name("last-failed-restore.log"));
+        match std::fs::copy(self.images_dir.join("restore.log"), &saved) {
+            Ok(_) => format!("{name}: {why} (log there: {})", saved.display()),
             Err(_) => format!("{name}: {why}"),
         }
     }

@@ -36,7 +36,7 @@ pub(super) struct AgentDumper {
 }
 
 impl Dumper for AgentDumper {
-    fn dump(&mut self, options: &DumpOptions<'_>, beside: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
+    fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
         let skeleton = skeleton(options);
         self.order(ToAgent::Dump { images_dir: text(&self.images_dir), skeleton })?;
         let mut veto = None;
@@ -44,20 +44,20 @@ impl Dumper for AgentDumper {
             match self.news.recv_timeout(self.deadline).context("the guest's agent does not answer")? {
                 News::Step(DumpStep::Before) => {
                     let agreed =
-                        beside(DumpStage::Ready).and_then(|()| self.ask(Event::HopFreezes)).and_then(|()| beside(DumpStage::Quiet));
+                        on_stage(DumpStage::Ready).and_then(|()| self.ask(Event::HopFreezes)).and_then(|()| on_stage(DumpStage::Quiet));
                     self.order(ToAgent::GoOn { veto: agreed.err() })?;
                 }
                 News::Step(DumpStep::Stopped { waits: true }) => {
-                    let agreed = beside(DumpStage::Stopped).and_then(|()| self.ask(Event::HopStopped));
+                    let agreed = on_stage(DumpStage::Stopped).and_then(|()| self.ask(Event::HopStopped));
                     self.order(ToAgent::GoOn { veto: agreed.err() })?;
                 }
                 // CRIU does not wait here, so a veto is reported at the next step.
-                News::Step(DumpStep::Stopped { waits: false }) => veto = beside(DumpStage::Stopped).err(),
+                News::Step(DumpStep::Stopped { waits: false }) => veto = on_stage(DumpStage::Stopped).err(),
                 News::Step(DumpStep::Held { mut carried, frozen_us }) => {
                     carried.placeholders.extend(&*self.placeholders.lock().unwrap_or_else(PoisonError::into_inner));
                     let now = Instant::now();
                     let since = now.checked_sub(Duration::from_micros(frozen_us)).unwrap_or(now);
-                    let veto = veto.take().or_else(|| beside(DumpStage::Held { since, carried }).err());
+                    let veto = veto.take().or_else(|| on_stage(DumpStage::Held { since, carried }).err());
                     self.order(ToAgent::GoOn { veto })?;
                 }
                 News::Dumped => return Ok(()),

@@ -46,9 +46,9 @@ impl GuestTask {
     pub(crate) async fn hop_settled(&mut self, go: Go, mut settled: Result<(), String>) {
         if self.hop.is_some() && settled.is_ok() {
             self.inputs.close_all();
-            self.bridges.forbid();
-            self.settle_bridges().await;
-            settled = self.lay_down_placeholders().await;
+            self.peer_channels.forbid();
+            self.reap_peer_channels().await;
+            settled = self.detach_placeholders().await;
         }
         let Some(hop) = &mut self.hop else { return };
         hop.freezing = settled.is_ok();
@@ -62,23 +62,23 @@ impl GuestTask {
     /// close.
     pub(crate) fn hop_stopped(&self, go: Go) {
         let Some(network) = &self.network else { return };
-        let (parted, events) = (network.parted(self.freezer_members()), self.events.clone());
+        let (drained, events) = (network.drained(self.freezer_members()), self.events.clone());
         tokio::task::spawn_local(async move {
-            let parted = parted.await;
-            let _ = events.send(Event::HopParted(go, parted)).await;
+            let drained = drained.await;
+            let _ = events.send(Event::HopDrained(go, drained)).await;
         });
     }
 
-    /// Has home hold back packets from now on.
-    pub(crate) async fn hop_parted(&mut self, go: Go, parted: Result<(), String>) {
-        match parted {
+    /// The wait for the TCP close is over. If it has succeeded, asks home to hold back packets.
+    pub(crate) async fn hop_drained(&mut self, go: Go, drained: Result<(), String>) {
+        match drained {
             Ok(()) => self.ask_home(FromHolder::Still, go).await,
-            Err(_) => drop(go.try_send(parted)),
+            Err(_) => drop(go.try_send(drained)),
         }
     }
 
-    /// The last packets are on their way.
-    pub(crate) fn hop_gets_no_packets(&mut self, mark: u32) {
+    /// Home holds back packets: waits for those that it sent before `mark`.
+    pub(crate) fn hop_packets_held(&mut self, mark: u32) {
         let (Some(network), Some(go)) = (&self.network, self.hop.as_mut().and_then(|hop| hop.asked.take())) else { return };
         let emptied = network.emptied(mark, self.freezer_members());
         tokio::task::spawn_local(async move {

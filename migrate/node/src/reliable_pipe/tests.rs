@@ -87,7 +87,7 @@ impl World {
     }
 
     /// One step of the transfer between the holders. False if there was nothing to do.
-    fn carry(&mut self) -> bool {
+    fn transfer(&mut self) -> bool {
         let Some((there, back)) = &mut self.connection else { return false };
         let mut moved = false;
         if let Some((_, writer)) = &mut self.writer {
@@ -151,7 +151,7 @@ impl World {
         }
     }
 
-    fn mend(&mut self) {
+    fn drop_overlap(&mut self) {
         if let Some(overlap) = self.outlet.overlap() {
             self.backlog.drain(..overlap);
             self.is_held = false;
@@ -174,7 +174,7 @@ impl World {
             Message::Returned(number, given, rest) => {
                 self.is_held |= self.outlet.returned(number, given);
                 self.backlog.extend(rest);
-                self.mend();
+                self.drop_overlap();
             }
             Message::Written(part) => self.backlog.push_back(part),
             Message::Follow(number) => self.following = Some(number),
@@ -193,7 +193,7 @@ impl World {
             Message::Wants(room) => self.make_room(room),
             Message::Given(number, given) => {
                 self.outlet.given(number, given);
-                self.mend();
+                self.drop_overlap();
             }
         }
         true
@@ -202,7 +202,7 @@ impl World {
     fn act(&mut self, action: u8) {
         match action {
             0..=29 => self.write(),
-            30..=79 => drop(self.carry()),
+            30..=79 => drop(self.transfer()),
             80..=109 => drop(self.pump()),
             110..=114 => self.connection = None,
             115..=119 => self.end_writer(),
@@ -225,7 +225,7 @@ impl World {
                 self.end_reader();
             }
             let has_news = (0..self.queues.len()).any(|queue| self.deliver(queue));
-            if !has_news && !self.pump() && !self.carry() {
+            if !has_news && !self.pump() && !self.transfer() {
                 return;
             }
         }
@@ -244,7 +244,7 @@ proptest! {
 }
 
 #[test]
-fn a_bridge_is_used_and_what_was_under_way_when_it_broke_comes_by_way_of_home() {
+fn data_in_flight_on_a_broken_peer_channel_goes_through_home() {
     let mut world = World { room: 1000, ..World::default() };
     world.write();
     let number = world.outlet.begin();
@@ -261,7 +261,7 @@ fn a_bridge_is_used_and_what_was_under_way_when_it_broke_comes_by_way_of_home() 
 }
 
 #[test]
-fn who_sends_or_confirms_too_much_is_found_out() {
+fn excess_data_and_acknowledgements_are_rejected() {
     let (mut writer, mut reader) = (Writer::default(), Reader::default());
     assert!(writer.put(vec![1; 10]));
     assert_eq!(writer.were_given(1), None, "it was not sent");
