@@ -80,7 +80,8 @@ pub(crate) fn listen(path: &Path) -> Result<UnixListener> {
 }
 
 async fn answer(daemon: Rc<Daemon>, incoming: UnixListener) {
-    while let Ok((stream, _)) = incoming.accept().await {
+    loop {
+        let stream = mosix_link::streams::accept(&incoming).await;
         let daemon = daemon.clone();
         spawn_local(async move {
             if let Err(error) = answer_one(&daemon, stream).await {

@@ -43,12 +43,15 @@ impl RoundTrips {
         known.at = now;
     }
 
+    /// Records a query without an answer, so that other nodes have their turn.
+    fn note_failure(&mut self, node: NodeId, now: Instant) {
+        self.by_node.entry(node).or_insert_with(|| Samples { last_s: VecDeque::new(), at: now }).at = now;
+    }
+
     /// Round-trip time to a node, in seconds. For an unmeasured node this is the median of all nodes; `None` before the first measurement.
     pub(crate) fn to(&self, node: NodeId) -> Option<f64> {
-        match self.by_node.get(&node) {
-            Some(known) => median(known.last_s.iter().copied()),
-            None => median(self.by_node.values().filter_map(|known| median(known.last_s.iter().copied()))),
-        }
+        let of = |known: &Samples| median(known.last_s.iter().copied());
+        self.by_node.get(&node).and_then(of).or_else(|| median(self.by_node.values().filter_map(of)))
     }
 
     /// The next node to query: a `needed` one that is due, or occasionally one of the `others`.
@@ -81,6 +84,7 @@ pub async fn run(scheduler: Rc<Scheduler>) {
         if let Some(next) = next
             && let Err(error) = birth::ask(&scheduler, next).await
         {
+            scheduler.peers.trips.borrow_mut().note_failure(next, Instant::now());
             tracing::debug!("{} does not answer: {error:#}", scheduler.node.name_of(next));
         }
     }
@@ -102,6 +106,16 @@ mod tests {
         assert_eq!([1, 2, 4].map(|id| trips.to(NodeId(id))), [Some(0.001), Some(0.04), Some(0.002)]);
         (0..100).for_each(|_| trips.note(NodeId(1), Duration::from_millis(5), now));
         assert_eq!((trips.to(NodeId(1)), trips.by_node[&NodeId(1)].last_s.len()), (Some(0.005), MAX_SAMPLES));
+    }
+
+    #[test]
+    fn a_silent_node_does_not_take_the_turns_of_others() {
+        let (mut trips, now) = (RoundTrips::default(), Instant::now());
+        let [one, silent] = [1, 2].map(NodeId);
+        trips.note(one, Duration::from_millis(2), now);
+        trips.note_failure(silent, now + NEEDED_INTERVAL);
+        assert_eq!(trips.next(&[one, silent], &[], now + NEEDED_INTERVAL), Some(one));
+        assert_eq!(trips.to(silent), Some(0.002));
     }
 
     #[test]

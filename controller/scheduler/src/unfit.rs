@@ -67,8 +67,9 @@ impl Unfit {
 
     /// Records that these files of a process are missing on `node`.
     pub(crate) fn note_missing<'a>(&mut self, who: ProcessRef, node: NodeId, files: impl IntoIterator<Item = &'a NamedFile>, now: Instant) {
-        for file in files {
-            let key = (file.place().to_owned(), node);
+        // Several files in one place are one finding.
+        for place in files.into_iter().map(NamedFile::place).collect::<BTreeSet<_>>() {
+            let key = (place.to_owned(), node);
             if self.places.len() >= MAX_ENTRIES {
                 self.places.retain(|_, missing| missing.until > now);
             }
@@ -177,7 +178,7 @@ mod tests {
             unfit.processes.clear();
             found
         };
-        unfit.note_missing(ONE, NodeId(3), &files(&["/tmp/a"]), now);
+        unfit.note_missing(ONE, NodeId(3), &files(&["/tmp/a", "/tmp/job/a"]), now);
         assert!(lasts(&mut unfit, now) && !lasts(&mut unfit, now + LIFETIME));
         unfit.note_missing(ONE, NodeId(3), &files(&["/tmp/c"]), now);
         assert!(lasts(&mut unfit, now + LIFETIME) && !lasts(&mut unfit, now + 2 * LIFETIME));

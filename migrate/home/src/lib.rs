@@ -344,7 +344,6 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
     }
     let (events, queue) = mpsc::channel(QUEUE);
     let group = home.node.new_group();
-    home.node.routes.iter().try_for_each(|routes| routes.add(group)).context("the state folder cannot be written")?;
     let info = Info {
         group,
         root: plan.root.pid,
@@ -363,6 +362,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         moving: false,
         stopped: false,
     };
+    home.node.routes.iter().try_for_each(|routes| routes.add(group)).context("the state folder cannot be written")?;
     let info = Rc::new(Watched::new(info, &home.node.changed));
     register(home, &plan, &events, &info);
     tokio::task::spawn_local(deputy::run(home.clone(), plan, info, events.clone(), queue, None));

@@ -137,6 +137,8 @@ impl Stdio {
 
     /// Opens home's end of a channel; `owner` is its process (pid, user, group).
     pub(super) fn connect(&mut self, channel: &Channel, owner: (i32, u32, u32)) -> Result<()> {
+        // The id may have been that of a socket.
+        self.kinds.remove(&channel.id);
         match channel.kind {
             ChannelKind::PipeIn => {
                 let file = sys::watch(any_of(&channel.fds, |end| reopen(end, OpenOptions::new().read(true)))?)?;

@@ -45,7 +45,8 @@ pub async fn serve(host: &Host, mut stream: Stream, home: &str, group: u64, file
 /// Removes the closed descriptors from `open` and returns them. Each entry records the first inode seen; another inode means that the descriptor
 /// number was reused.
 fn take_closed(freezer: &Freezer, open: &mut BTreeMap<(i32, i32), Option<u64>>) -> Vec<(i32, i32)> {
-    let members: BTreeMap<i32, i32> = freezer.members().into_iter().filter_map(|pid| Some((innermost_pid(pid)?, pid))).collect();
+    let Ok(members) = freezer.read_members() else { return Vec::new() };
+    let members: BTreeMap<i32, i32> = members.into_iter().filter_map(|pid| Some((innermost_pid(pid)?, pid))).collect();
     // A process that is gone from here may still run elsewhere, so its files are not reported.
     open.retain(|(number, _), _| members.contains_key(number));
     let is_closed = |(number, fd): &(i32, i32), seen: &mut Option<u64>| {

@@ -348,17 +348,17 @@ impl GuestTask {
         let _ = events.send(Event::Placeholder(left)).await;
     }
 
-    /// The group has not left: returns its processes to the old guest's cgroups.
-    pub(super) fn rejoin(&self, origin: &Origin) {
+    /// The group has not left: returns its processes to the old guest's cgroups. Returns false if some may be left, for example for want of a descriptor.
+    pub(super) fn rejoin(&self, origin: &Origin) -> bool {
         /// Each round finds only processes that were forked during the one before.
         const MAX_ROUNDS: usize = 16;
         let groups = self.node.config.node.guest_cgroups.iter().map(PathBuf::as_path).chain([origin.whole.freezer.dir()]);
         let groups: Vec<&Path> = groups.collect();
         let _ = self.freezer().thaw();
         for _ in 0..MAX_ROUNDS {
-            let pids = self.freezer().members();
+            let Ok(pids) = self.freezer().read_members() else { return false };
             if pids.is_empty() {
-                return;
+                return true;
             }
             for (dir, pid) in groups.iter().flat_map(|dir| pids.iter().map(move |pid| (dir, *pid))) {
                 if let Err(error) = enter_or_gone(dir, pid) {
@@ -366,6 +366,7 @@ impl GuestTask {
                 }
             }
         }
+        false
     }
 }
 

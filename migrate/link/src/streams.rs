@@ -1,4 +1,4 @@
-//! Opens streams to other nodes.
+//! Opens streams to other nodes, and accepts those of other programs on this one.
 
 use std::time::Duration;
 
@@ -8,9 +8,22 @@ use anyhow::{Result, bail};
 use mosix_wire::frame;
 use mosix_wire::tls::{Stream, Tls};
 use tokio::io::AsyncRead;
+use tokio::net::{UnixListener, UnixStream};
 
 /// Length of the answer `true`.
 const ANSWER_BYTES: usize = 1;
+/// Pause after an error of accept(2), such as running out of descriptors.
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Waits for the next connection. Errors are temporary, so it tries again: the connection waits in the kernel meanwhile.
+pub async fn accept(listener: &UnixListener) -> UnixStream {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+        }
+    }
+}
 
 /// Opens a stream to a member. The limit is for the connection.
 ///

@@ -22,8 +22,9 @@ pub fn keep_memory_small() {
     }
 }
 
+/// Other allocators need no tuning.
 #[cfg(not(target_env = "gnu"))]
-pub(crate) fn keep_memory_small() {}
+pub fn keep_memory_small() {}
 
 /// Duplicates descriptor `fd` of process `pid`; both refer to the same open file description (pidfd_getfd(2)).
 ///

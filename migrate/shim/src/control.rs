@@ -52,7 +52,8 @@ impl Control {
     /// Serves successive `mosixd` connections.
     pub(crate) async fn serve(self, host: Rc<Host>) {
         let control = Rc::new(self);
-        while let Ok((stream, _)) = control.listener.accept().await {
+        loop {
+            let stream = mosix_link::streams::accept(&control.listener).await;
             let (host, control) = (host.clone(), control.clone());
             spawn_local(async move {
                 if let Err(error) = control.serve_connection(&host, stream).await {

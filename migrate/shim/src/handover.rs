@@ -65,6 +65,8 @@ pub(crate) fn announce(host: &Rc<Host>, control: &Path) -> Result<()> {
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700))?;
     let files = dir.join(format!("{pid}.sock"));
+    // An earlier attempt may have failed after creating it.
+    let _ = std::fs::remove_file(&files);
     let listener = UnixListener::bind(&files).with_context(|| format!("cannot make the socket {}", files.display()))?;
     let own = host.home.deputies.borrow().values().map(|deputy| deputy.info.borrow().group).collect::<Vec<_>>();
     let groups = own.into_iter().chain(host.guests.borrow().keys().copied()).collect();
@@ -78,7 +80,8 @@ pub(crate) fn announce(host: &Rc<Host>, control: &Path) -> Result<()> {
 
 /// Accepts the connections that the successor forwards.
 async fn receive(host: Rc<Host>, files: UnixListener) {
-    while let Ok((mut stream, _)) = files.accept().await {
+    loop {
+        let mut stream = mosix_link::streams::accept(&files).await;
         let host = host.clone();
         spawn_local(async move {
             let result = match frame::read_frame::<FilesRequest>(&mut stream, MAX_REQUEST_BYTES).await {

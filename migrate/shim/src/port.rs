@@ -13,6 +13,7 @@ use mosix_host::Host;
 use mosix_link::keepalive;
 use mosix_link::local::{FromShim, Introduction};
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
+use mosix_link::streams::{self, ACCEPT_PAUSE};
 use mosix_link::subject::Subject;
 use mosix_node::{Node, routes, same_files, trees};
 use mosix_wire::join::Joining;
@@ -28,8 +29,6 @@ use crate::{handover, launch};
 
 /// Maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// Pause after an error of accept(2), such as running out of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Time to wait for a predecessor to release the port.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -96,10 +95,7 @@ pub(crate) async fn serve_passed(host: Rc<Host>, listener: UnixListener) {
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
-        let Ok((from, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
+        let from = streams::accept(&listener).await;
         let host = host.clone();
         spawn_local(async move {
             let result = match routes::take(&from).await {

@@ -46,14 +46,14 @@ impl Leftovers {
 /// no other shim has stubs, so unwatched stubs can be killed at once.
 ///
 /// # Errors
-/// Images cannot be removed, or a freezer cannot be opened or its commit state read. A failure to thaw is only logged.
+/// Images cannot be removed. A freezer that cannot be released is only logged.
 pub(crate) fn run(freezer_root: &Path, state_dir: &Path, found: Leftovers, held: &BTreeSet<u64>, is_alone: bool) -> Result<()> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let is_held = |path: &PathBuf| group_of(&name(path)).is_some_and(|group| held.contains(&group));
     for dir in found.freezers.iter().filter(|dir| !is_held(dir)) {
         let name = name(dir);
         if name.starts_with(HOME_PREFIX) && group_of(&name).is_some() {
-            release(freezer_root, state_dir, dir)?;
+            release(freezer_root, state_dir, dir);
         } else if name.starts_with(GUEST_PREFIX) {
             // Its agent ended with the old shim, and everything in the agent's pid namespace with it.
             freezers_of(dir).iter().for_each(Freezer::remove);
@@ -78,9 +78,7 @@ pub(crate) fn clean_up(freezer_root: &Path, state_dir: &Path, groups: &BTreeSet<
     // A CRIU or agent that was just starting may still create freezers and images.
     for _ in 0..CLEANUP_SCANS {
         for dir in leftovers_of(groups, freezer_root, HOME_PREFIX) {
-            if let Err(error) = release(freezer_root, state_dir, &dir) {
-                tracing::error!("a process may stay frozen until the next start of mosix-shim: {error:#}");
-            }
+            release(freezer_root, state_dir, &dir);
         }
         leftovers_of(groups, freezer_root, GUEST_PREFIX)
             .iter()
@@ -159,9 +157,12 @@ fn group_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.split('-').nth(1)?, 16).ok()
 }
 
-fn release(root: &Path, state_dir: &Path, dir: &Path) -> Result<()> {
-    let freezer = Freezer::create(dir)?;
-    let committed = is_committed(state_dir, &freezer).with_context(|| format!("cannot tell whether {} was committed", dir.display()))?;
+fn release(root: &Path, state_dir: &Path, dir: &Path) {
+    let freezer = Freezer::known(dir);
+    let committed = match is_committed(state_dir, &freezer) {
+        Ok(committed) => committed,
+        Err(error) => return tracing::error!("the processes in {} stay frozen until the next start of mosix-shim: {error}", dir.display()),
+    };
     for pid in freezer.members() {
         if stubs::is_forsaken(pid) {
             kill_stub(pid);
@@ -180,7 +181,6 @@ fn release(root: &Path, state_dir: &Path, dir: &Path) -> Result<()> {
         let _ = std::fs::write(root.parent().unwrap_or(root).join("cgroup.procs"), pid.to_string());
     }
     freezer.remove();
-    Ok(())
 }
 
 #[cfg(test)]

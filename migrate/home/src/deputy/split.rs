@@ -94,7 +94,7 @@ async fn begin(home: &Rc<Home>, old_group: OldGroup, pid: i32) -> Result<mpsc::S
     let (part, stream) = ask(home, &old_group, stamp, pid).await.inspect_err(forget)?;
     let (mut keys, mut channels, mut files, mut split_channels) = (part.keys.clone(), Vec::new(), Vec::new(), Vec::new());
     for crossing in &part.crossing {
-        let (channel, file, end) = split_channels::make(crossing, (part.root.uid, part.root.gid))?;
+        let (channel, file, end) = split_channels::make(crossing, (part.root.uid, part.root.gid)).inspect_err(forget)?;
         keys.push((crossing.id, crossing.key.clone()));
         channels.push(channel);
         files.push(file);

@@ -10,6 +10,10 @@ use mosix_transfer::files;
 use super::{GuestTask, Receiving};
 use crate::hop::HopOrder;
 
+/// How often, and at what interval, the processes of a cancelled split are moved back to their old group.
+const REJOIN_ATTEMPTS: u32 = 300;
+const REJOIN_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
+
 impl GuestTask {
     /// Removes the guest from the node's list, unless a later epoch has replaced it.
     pub(super) fn unregister(&self) {
@@ -69,7 +73,13 @@ impl GuestTask {
             if let Some(ending) = self.ending.take() {
                 let _ = tokio::task::spawn_blocking(move || ending.join()).await;
             }
-            self.rejoin(&origin);
+            // Whatever is still in this group's cgroup is killed below.
+            for _ in 0..REJOIN_ATTEMPTS {
+                if self.rejoin(&origin) {
+                    break;
+                }
+                tokio::time::sleep(REJOIN_PAUSE).await;
+            }
         }
         for key in std::mem::take(&mut self.wishes) {
             self.node.scheduler.wish_is_answered(key);
