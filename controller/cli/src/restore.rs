@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueHint};
+use mosix_attributes::cpu_time;
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::{Timens, Timespec};
 use mosix_criu::images::{descriptors_of, written};
@@ -95,11 +96,14 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     let signals = Signals::new(run::watched(&run::own_status())).context("cannot watch signals")?;
     let rights = Rights::of(saved.uid);
     let look = || saved.processes.iter().try_for_each(|pid| rights.expect(*pid, &descriptors_of(&dir, *pid)?));
-    let mut judge = |stage| match stage {
-        Stage::PostRestore if !options.force => {
-            look().map_or_else(|error: anyhow::Error| Answer::Veto(format!("{error:#}")), |()| Answer::Continue)
+    let mut judge = |stage| {
+        if stage == Stage::PostRestore {
+            if let Some(error) = (!options.force).then(look).and_then(Result::err) {
+                return Answer::Veto(format!("{error:#}"));
+            }
+            cpu_time::restore(&saved.processes, &dir).iter().for_each(|why| eprintln!("mosixctl: {why}"));
         }
-        _ => Answer::Continue,
+        Answer::Continue
     };
     let pid = Criu::at(&saved.criu)
         .restore(&request, &RestoreOptions::default(), PATIENCE, &mut judge)

@@ -133,6 +133,8 @@ pub struct Moving {
     pub trusted: Vec<Trusted>,
     /// Datagram sockets whose paths lead a guest to home's socket, not to that of its node.
     pub sockets: Vec<PathBuf>,
+    /// CPU clocks continue after a move from this node. For this the C library is patched in the memory of the moved process.
+    pub cpu_clocks: bool,
 }
 
 /// Methods of detecting changed pages, see `mosix_pages::track`.
@@ -179,6 +181,7 @@ impl Default for Moving {
             direct: true,
             trusted: Vec::new(),
             sockets: vec!["/dev/log".into()],
+            cpu_clocks: true,
         }
     }
 }

@@ -13,6 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use mosix_ptrace::procfs::{innermost_pid, text, threads};
 use serde::{Deserialize, Serialize};
 
+use crate::cpu_time::{self, CpuClocks};
 use crate::inside::Inside;
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
@@ -46,6 +47,7 @@ pub struct Group {
     free: Cpus,
     /// Bindings need not be fitted: they were made on this node.
     is_home: bool,
+    carries_cpu_clocks: bool,
     state: Mutex<State>,
 }
 
@@ -57,6 +59,7 @@ struct State {
     leaving: Option<BTreeMap<i32, Vec<Attribute>>>,
     /// What the processes have told of themselves, by pid on this node.
     inside: BTreeMap<i32, Inside>,
+    cpu_clocks: CpuClocks,
 }
 
 /// What came with a group's images.
@@ -72,7 +75,7 @@ impl Group {
     /// A group that has nothing special yet. Who is not bound to any CPUs may run on `free`.
     #[must_use]
     pub fn new(free: Cpus) -> Self {
-        Self { free, is_home: false, state: Mutex::default() }
+        Self { free, is_home: false, carries_cpu_clocks: false, state: Mutex::default() }
     }
 
     /// The same on the home of its processes.
@@ -81,11 +84,17 @@ impl Group {
         Self { is_home: true, ..Self::new(free) }
     }
 
+    /// Sets whether the [CPU clocks](cpu_time) of its processes continue after their next move.
+    #[must_use]
+    pub fn with_cpu_clocks(self, carries_cpu_clocks: bool) -> Self {
+        Self { carries_cpu_clocks, ..self }
+    }
+
     /// For processes that leave this group to move by themselves.
     #[must_use]
     pub fn split(&self) -> Self {
         let state = State { fitted: self.lock().fitted.clone(), ..State::default() };
-        Self { free: self.free.clone(), is_home: self.is_home, state: Mutex::new(state) }
+        Self { free: self.free.clone(), state: Mutex::new(state), ..*self }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -95,6 +104,14 @@ impl Group {
     /// Takes note of what the processes have told: when they are stopped nobody can ask them.
     pub fn know(&self, inside: BTreeMap<i32, Inside>) {
         self.lock().inside = inside;
+    }
+
+    /// Prepares what takes too long for the blackout. The processes still run.
+    pub fn examine(&self, processes: &[i32]) {
+        if self.carries_cpu_clocks {
+            let clocks = CpuClocks::among(processes);
+            self.lock().cpu_clocks = clocks;
+        }
     }
 
     /// The processes are about to be stopped and dumped. Must come before CRIU reads anything: what is changed later is then either in the images or
@@ -122,6 +139,7 @@ impl Group {
     /// The file cannot be written.
     pub fn store(&self, processes: &[i32], dir: &Path) -> io::Result<()> {
         let state = self.lock();
+        state.cpu_clocks.store(dir)?;
         let mut text = String::new();
         for process in processes {
             // Who has just ended needs nothing.
@@ -170,13 +188,14 @@ impl Group {
     /// # Errors
     /// The file cannot be read. Without one nothing is to be done.
     pub fn restore(&self, processes: &[i32], dir: &Path) -> io::Result<Restored> {
+        let mut restored = Restored { refused: cpu_time::restore(processes, dir), ..Restored::default() };
         let text = match fs::read_to_string(dir.join(FILE)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Restored::default()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(restored),
             text => text?,
         };
         let all = processes.iter().flat_map(|process| threads(*process).unwrap_or_default());
         let here: BTreeMap<i32, i32> = all.filter_map(|thread| Some((innermost_pid(thread)?, thread))).collect();
-        let (mut restored, mut state) = (Restored::default(), self.lock());
+        let mut state = self.lock();
         for Line { thread: number, attribute } in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
             let Some(thread) = here.get(&number) else { continue };
             if attribute.is_own() {

@@ -7,6 +7,7 @@
 //! | CPU affinity, I/O priority | [`store`](carried::store) | yes | from outside |
 //! | timer slack, `coredump_filter` | [`store`](carried::store) | no | from outside |
 //! | personality, memory policy, `PR_SET_MDWE`, protection against speculation | [`store`](carried::store) | no | by the thread itself |
+//! | CPU clocks | [`cpu_time`] | no | added by the process itself |
 //!
 //! [`inside`] finds what cannot be set again: Landlock, keys and the like.
 //!
@@ -15,6 +16,7 @@
 
 mod attribute;
 pub mod carried;
+pub mod cpu_time;
 mod cpus;
 pub mod inside;
 mod mirror;

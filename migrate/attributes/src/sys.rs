@@ -1,4 +1,4 @@
-//! System calls on other processes for which there is no safe wrapper. All `unsafe` of this crate.
+//! System calls on other processes for which there is no safe wrapper. All `unsafe` code of this crate.
 
 use std::io;
 
@@ -77,4 +77,25 @@ pub(crate) fn limit(process: i32, resource: u32, new: Option<(u64, u64)>) -> io:
     // SAFETY: `new` is null or points to a limit that lives through the call, and `old` is written to.
     check(c_long::from(unsafe { libc::prlimit(process, resource as libc::__rlimit_resource_t, new, &raw mut old) }))?;
     Ok((old.rlim_cur, old.rlim_max))
+}
+
+fn clock_ns(clock: libc::clockid_t) -> io::Result<i64> {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the kernel writes one `timespec`, which lives through the call.
+    check(unsafe { libc::clock_gettime(clock, &raw mut time) }.into())?;
+    Ok(time.tv_sec * 1_000_000_000 + time.tv_nsec)
+}
+
+/// CPU time of all threads of a process, also of those that have ended.
+pub(crate) fn cpu_time_ns(process: i32) -> io::Result<u64> {
+    /// `CPUCLOCK_SCHED`; clock_getcpuclockid(3) makes the same number.
+    const RUN_TIME: libc::clockid_t = 2;
+    clock_ns(!process << 3 | RUN_TIME).map(i64::unsigned_abs)
+}
+
+/// What times(2) returns when a monotonic clock is zero that is `lead_ns` ahead of this process's.
+pub(crate) fn times_epoch_ticks(lead_ns: i64, tick_ns: u64) -> io::Result<i64> {
+    // SAFETY: without a buffer the kernel writes nothing.
+    let ticks = unsafe { libc::times(std::ptr::null_mut()) };
+    Ok(ticks - (clock_ns(libc::CLOCK_MONOTONIC)? + lead_ns).div_euclid(tick_ns.cast_signed()))
 }

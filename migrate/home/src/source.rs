@@ -91,7 +91,7 @@ impl Body {
             occupants: Arc::default(),
             signals: Arc::default(),
             found: Arc::new(Mutex::new(plan.clone())),
-            attributes: attributes::of_home(),
+            attributes: attributes::of_home(node),
             gate: None,
             dump_cgroups,
             criu: node.criu.clone(),

@@ -269,7 +269,10 @@ impl GuestTask {
         }
         match &self.origin {
             // The agent may already have exited.
-            Some(origin) => self.rejoin(origin),
+            Some(origin) => {
+                // What is left is moved again at the clean-up.
+                self.rejoin(origin);
+            }
             None => self.tell_agent(ToAgent::Thaw).await,
         }
         self.attributes.stay();

@@ -17,16 +17,19 @@ pub fn free_cpus() -> Cpus {
 }
 
 /// Attribute state for processes that have not left home.
-pub fn of_home() -> Arc<Group> {
-    Arc::new(Group::new(free_cpus()))
+pub fn of_home(node: &Node) -> Arc<Group> {
+    Arc::new(Group::new(free_cpus()).with_cpu_clocks(node.config.moving.cpu_clocks))
 }
 
 /// Attribute state for processes of `home` on this node. `guest_cpus` does not apply to processes that have returned home.
 pub fn of_guest(node: &Node, home: &str) -> Arc<Group> {
     let of_guests = &node.config.node.guest_cpus;
-    if home == node.identity.name() {
-        return Arc::new(Group::at_home(free_cpus()));
-    }
-    let free = if of_guests.is_empty() { free_cpus() } else { of_guests.iter().map(|cpu| *cpu as usize).collect() };
-    Arc::new(Group::new(free))
+    let group = if home == node.identity.name() {
+        Group::at_home(free_cpus())
+    } else if of_guests.is_empty() {
+        Group::new(free_cpus())
+    } else {
+        Group::new(of_guests.iter().map(|cpu| *cpu as usize).collect())
+    };
+    Arc::new(group.with_cpu_clocks(node.config.moving.cpu_clocks))
 }

@@ -18,7 +18,7 @@
 //! handles memory is its [`Precopy`]. If one of the two does not support page transfer, the images contain the memory, and all of it is
 //! sent in the blackout.
 
-mod cpu_time;
+mod cpu_limit;
 mod descriptors;
 mod dump_inputs;
 pub mod failure;

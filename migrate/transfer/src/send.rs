@@ -26,7 +26,7 @@ use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::control::{Downtime, MemoryMode, Round};
 
-use super::cpu_time::CpuLimited;
+use super::cpu_limit::CpuLimited;
 use super::descriptors::RaisedLimits;
 use super::dump_inputs::DumpInputs;
 use super::{Form, Precopy, files, follow, remote_flush};
@@ -234,6 +234,7 @@ fn send_images(
 fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)> {
     let pids = descendants(pid)?;
     remote_flush::flush(&pids)?;
+    attributes.examine(&pids);
     let live_state = LiveState { limited: CpuLimited::among(&pids)?, restarts: Restarts::among(&pids) };
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
     let inside = inside::ask(&pids);

@@ -18,6 +18,7 @@ mod victim;
 mod balancing;
 mod checkpoints;
 mod common;
+mod cpu_clocks;
 mod cpus;
 mod crash_home;
 mod crash_target;

@@ -1,0 +1,210 @@
+//! Where the [thunks](super::thunks) go in a process, and the jumps that connect them to its C library.
+//!
+//! The thunks live in the padding between the end of a library's code and the end of its last page: that is mapped, executable, and within reach of a
+//! 32-bit jump. A jump replaces a single instruction, so no stopped thread or signal frame can point into the middle of it.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::ops::Range;
+
+use mosix_ptrace::procfs::text;
+use object::read::elf::{ElfFile64, ProgramHeader as _};
+use object::{LittleEndian, Object as _, ObjectSymbol as _, ReadCache, ReadRef as _, elf};
+use serde::{Deserialize, Serialize};
+
+use super::table::{ACCOUNT_BYTES, Table};
+use super::thunks;
+
+/// The hooked functions. Others, such as `clock`, call these.
+pub(super) const FUNCTIONS: [&str; 3] = ["clock_gettime", "getrusage", "times"];
+
+const LIBC: &str = "/libc.so.6";
+const LOADER: &str = "/ld-linux-x86-64.so.2";
+/// Larger files by these names are not read.
+const MAX_LIBRARY_BYTES: u64 = 64 << 20;
+/// The process, its children and 64 threads; each costs time in the blackout.
+const MAX_ACCOUNTS: usize = 66;
+const MIN_ACCOUNTS: usize = 3;
+const PAGE_BYTES: u64 = 4096;
+
+const ENDBR64: [u8; 4] = [0xf3, 0x0f, 0x1e, 0xfa];
+const JMP: u8 = 0xe9;
+/// `mov eax, imm32`, which loads the number of a system call.
+const MOV_EAX: u8 = 0xb8;
+/// `mov rax, [rip + rel32]`.
+const LOAD_RAX: [u8; 3] = [0x48, 0x8b, 0x05];
+
+/// The places in one process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Hooks {
+    /// Address of the thunks.
+    pub(super) area: u64,
+    area_bytes: usize,
+    /// In the order of [`FUNCTIONS`].
+    pub(super) functions: [Function; 3],
+}
+
+/// The instruction with which a function begins.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Function {
+    pub(super) address: u64,
+    /// As it is in the library's file.
+    pub(super) first: Vec<u8>,
+}
+
+/// What is written to a process.
+pub(super) struct Patch {
+    /// The thunks with their exits.
+    pub(super) code: Vec<u8>,
+    /// For the start of each function.
+    pub(super) jumps: Vec<Vec<u8>>,
+}
+
+impl Hooks {
+    /// Number of accounts that fit behind the thunks.
+    pub(super) fn accounts(&self) -> usize {
+        (self.area_bytes.saturating_sub(thunks::BYTES + Table::bytes(0)) / ACCOUNT_BYTES).min(MAX_ACCOUNTS)
+    }
+
+    /// `None`: there is too little room, an instruction is unknown, or an address is out of reach.
+    pub(super) fn patch(&self) -> Option<Patch> {
+        let mut patch = Patch { code: thunks::CODE.to_vec(), jumps: Vec::new() };
+        for ((function, entry), exit) in self.functions.iter().zip(thunks::ENTRIES).zip(thunks::EXITS) {
+            let at = self.area.checked_add(exit as u64)?;
+            let mut bytes = function.relocated(at)?;
+            let length = bytes.len() as u64;
+            bytes.extend(jump(at.checked_add(length)?, function.address.checked_add(length)?)?);
+            patch.code[exit..][..bytes.len()].copy_from_slice(&bytes);
+            patch.jumps.push(jump(function.address, self.area.checked_add(entry as u64)?)?);
+        }
+        (self.accounts() >= MIN_ACCOUNTS).then_some(patch)
+    }
+}
+
+impl Function {
+    /// From the first bytes of a function at `address`; `None` unless its first instruction is known to be long enough for a jump.
+    fn at(address: u64, code: &[u8]) -> Option<Self> {
+        let (address, code) = code.strip_prefix(&ENDBR64).map_or((address, code), |rest| (address + ENDBR64.len() as u64, rest));
+        let length = match code {
+            [MOV_EAX, ..] => 5,
+            _ if code.starts_with(&LOAD_RAX) => 7,
+            _ => return None,
+        };
+        Some(Self { address, first: code.get(..length)?.to_vec() })
+    }
+
+    /// The first instruction as it must read at another address.
+    fn relocated(&self, to: u64) -> Option<Vec<u8>> {
+        if let [MOV_EAX, _, _, _, _] = self.first.as_slice() {
+            return Some(self.first.clone());
+        }
+        let distance = i32::from_le_bytes(self.first.strip_prefix(&LOAD_RAX)?.try_into().ok()?);
+        let moved = relative(to, self.address.checked_add_signed(distance.into())?)?;
+        Some([LOAD_RAX.as_slice(), &moved].concat())
+    }
+}
+
+fn jump(from: u64, to: u64) -> Option<Vec<u8>> {
+    Some([[JMP].as_slice(), &relative(from.checked_add(5)?, to)?].concat())
+}
+
+fn relative(from: u64, to: u64) -> Option<[u8; 4]> {
+    i32::try_from(to.checked_signed_diff(from)?).ok().map(i32::to_le_bytes)
+}
+
+/// What matters of a library, with addresses relative to its start.
+#[derive(Clone)]
+struct Library {
+    padding: Range<u64>,
+    /// Only the C library has them.
+    functions: Option<[Function; 3]>,
+}
+
+impl Library {
+    fn read(path: &str) -> Option<Self> {
+        let file = File::open(path).ok().filter(|file| file.metadata().is_ok_and(|found| found.len() <= MAX_LIBRARY_BYTES))?;
+        let data = ReadCache::new(file);
+        let library = ElfFile64::<LittleEndian, _>::parse(&data).ok()?;
+        let is_code = |header: &&elf::ProgramHeader64<_>| {
+            header.p_type(LittleEndian) == elf::PT_LOAD && header.p_flags(LittleEndian) & elf::PF_X != 0
+        };
+        let code = library.elf_program_headers().iter().find(is_code)?;
+        let (start, offset) = (code.p_vaddr(LittleEndian), code.p_offset(LittleEndian));
+        let end = start.checked_add(code.p_memsz(LittleEndian)).filter(|end| *end <= MAX_LIBRARY_BYTES)?;
+        let symbols = library.dynamic_symbols().filter(|symbol| (start..end).contains(&symbol.address()));
+        let mut found = [const { None }; FUNCTIONS.len()];
+        // Reading names one by one would take a system call for each.
+        let names = library.section_by_name(".dynstr").and_then(|section| object::ObjectSection::data(&section).ok())?;
+        for symbol in symbols {
+            let name = names.get(symbol.elf_symbol().st_name.get(LittleEndian) as usize..)?;
+            let is_named = |wanted: &&str| name.strip_prefix(wanted.as_bytes()).is_some_and(|rest| rest.first() == Some(&0));
+            if let Some(index) = FUNCTIONS.iter().position(is_named) {
+                let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, 16).ok()?;
+                found[index] = Function::at(symbol.address(), bytes);
+            }
+        }
+        let functions = found.into_iter().collect::<Option<Vec<_>>>().and_then(|all| all.try_into().ok());
+        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), functions })
+    }
+}
+
+/// Libraries that have been read, by device and inode: the processes of a group mostly share them.
+#[derive(Default)]
+pub(super) struct Libraries(BTreeMap<(String, String), Option<Library>>);
+
+impl Libraries {
+    /// `None`: the process has ended, or has no C library that can be hooked.
+    pub(super) fn hooks_of(&mut self, pid: i32) -> Option<Hooks> {
+        let maps = text(pid, "maps").ok()?;
+        let libc = self.mapped(pid, &maps, LIBC)?;
+        let functions = libc.1.functions.clone()?.map(|function| Function { address: libc.0 + function.address, ..function });
+        let in_padding = |(base, library): (u64, Library)| {
+            let area_bytes = library.padding.end.saturating_sub(library.padding.start) as usize;
+            Hooks { area: base + library.padding.start, area_bytes, functions: functions.clone() }
+        };
+        // The choice depends on the files and their places only, so it is the same on every node.
+        let choices = [Some(libc), self.mapped(pid, &maps, LOADER)].into_iter().flatten().map(in_padding);
+        choices.filter(|hooks| hooks.patch().is_some()).max_by_key(|hooks| hooks.area_bytes)
+    }
+
+    /// The library with this name, and the address at which it is loaded.
+    fn mapped(&mut self, pid: i32, maps: &str, name: &str) -> Option<(u64, Library)> {
+        let mappings = maps.lines().filter(|line| line.ends_with(name)).map(|line| line.split_ascii_whitespace().take(5).collect());
+        let mappings: Vec<Vec<&str>> = mappings.collect();
+        // The loader puts the code right behind the headers. A program may also map the file as data.
+        let is_loaded = |pair: &&[Vec<&str>]| pair[0].get(2) == Some(&"00000000") && pair[1].get(1) == Some(&"r-xp");
+        let [range, _, _, device, inode] = mappings.windows(2).rfind(is_loaded)?[0][..] else { return None };
+        let base = u64::from_str_radix(range.split('-').next()?, 16).ok()?;
+        let read = || Library::read(&format!("/proc/{pid}/map_files/{range}"));
+        Some((base, self.0.entry((device.to_owned(), inode.to_owned())).or_insert_with(read).clone()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hooks(area: u64) -> Hooks {
+        let load = Function::at(0x1000, &[0x48, 0x8b, 0x05, 0x10, 0, 0, 0, 0x90]).unwrap();
+        let call = Function::at(0x2000, &[0xf3, 0x0f, 0x1e, 0xfa, 0xb8, 98, 0, 0, 0, 0x0f, 0x05]).unwrap();
+        Hooks { area, area_bytes: 1024, functions: [load, call.clone(), call] }
+    }
+
+    #[test]
+    fn exits_do_what_the_replaced_instructions_did() {
+        let patch = hooks(0x3000).patch().unwrap();
+        // Loads from 0x1017, and continues at 0x1007.
+        assert_eq!(patch.code[..12], [0x48, 0x8b, 0x05, 0x10, 0xe0, 0xff, 0xff, JMP, 0xfb, 0xdf, 0xff, 0xff]);
+        // Continues at 0x2009, behind endbr64 and the replaced instruction.
+        assert_eq!(patch.code[16..26], [0xb8, 98, 0, 0, 0, JMP, 0xef, 0xef, 0xff, 0xff]);
+        assert_eq!(patch.jumps[0], [JMP, 0x3b, 0x20, 0, 0]);
+    }
+
+    #[test]
+    fn nothing_is_patched_that_is_not_understood() {
+        assert!(Function::at(0, &[0x55, 0x48, 0x89, 0xe5, 0x53, 0x90, 0x90]).is_none(), "several short instructions");
+        assert!(hooks(1 << 40).patch().is_none(), "out of reach");
+        assert!(Hooks { area_bytes: thunks::BYTES, ..hooks(0x3000) }.patch().is_none(), "no room for credits");
+        assert!(Library::read("/proc/self/status").is_none());
+    }
+}
