@@ -13,7 +13,7 @@ use mosix_ptrace::sys::read_memory;
 use mosix_ptrace::{Stopped, Threads, VisitError, visit};
 use serde::{Deserialize, Serialize};
 
-use crate::own::{LIMIT, SCRATCH_BYTES, with_scratch};
+use crate::own::LIMIT;
 use crate::sys::{KEYCTL_DESCRIBE, KEYCTL_GET_KEYRING_ID, KEYCTL_READ, PR_GET_MDWE};
 
 /// Most keys that are named.
@@ -62,11 +62,8 @@ fn ask_one(pid: i32, twin: Option<i32>, has_keys: bool) -> Result<Inside, VisitE
             Some(twin) => is_refused(&stopped.call(libc::SYS_kcmp, &[pid as u64, twin as u64, KCMP_FILES, 0, 0])?),
             None => false,
         };
-        let keys = if has_keys {
-            with_scratch(pid, stopped, |stopped, scratch| keys(pid, stopped, scratch))?.unwrap_or_default()
-        } else {
-            Vec::new()
-        };
+        let keys =
+            if has_keys { stopped.with_scratch(|stopped, scratch| keys(pid, stopped, scratch))?.unwrap_or_default() } else { Vec::new() };
         Ok(Inside { exec_gain, landlocked, dispatches_calls: stopped.dispatches_calls(), keys })
     })
 }
@@ -159,7 +156,7 @@ fn is_key(line: &str) -> bool {
 
 fn keys(pid: i32, stopped: &mut Stopped, scratch: u64) -> Result<io::Result<Vec<String>>, VisitError> {
     /// The first half is for numbers of keys, the second for descriptions.
-    const HALF_BYTES: u64 = SCRATCH_BYTES / 2;
+    const HALF_BYTES: u64 = Stopped::SCRATCH_BYTES / 2;
     let mut found = Vec::new();
     for keyring in KEYRINGS {
         let Ok(id) = keyctl(stopped, KEYCTL_GET_KEYRING_ID, &[keyring as u64, 0])? else { continue };

@@ -12,8 +12,6 @@ use crate::{Attribute, Cpus, Limit};
 
 /// Time limit of a visit, which takes some 100 us.
 pub(crate) const LIMIT: Duration = Duration::from_secs(2);
-/// Size of the memory that a visited process gets for arguments and answers.
-pub(crate) const SCRATCH_BYTES: u64 = 4096;
 
 /// Has a thread set these attributes of its own. Returns what the kernel refused.
 ///
@@ -42,7 +40,7 @@ pub fn set(thread: i32, attributes: &[Attribute]) -> Result<Vec<String>, VisitEr
 /// Has a process set one of its limits.
 pub(crate) fn set_limit(process: i32, limit: Limit) -> io::Result<()> {
     let set = |stopped: &mut Stopped| {
-        with_scratch(process, stopped, |stopped, scratch| {
+        stopped.with_scratch(|stopped, scratch| {
             let bytes: Vec<u8> = [limit.soft, limit.hard].iter().flat_map(|value| value.to_ne_bytes()).collect();
             if let Err(error) = write_memory(process, scratch, &bytes) {
                 return Ok(Err(error));
@@ -60,7 +58,7 @@ fn set_memory_policy(thread: i32, stopped: &mut Stopped, mode: u32, nodes: &Cpus
     if here != *nodes {
         return Ok(Ok(0));
     }
-    with_scratch(thread, stopped, |stopped, scratch| {
+    stopped.with_scratch(|stopped, scratch| {
         let bytes: Vec<u8> = here.words().iter().flat_map(|word| word.to_ne_bytes()).collect();
         if let Err(error) = write_memory(thread, scratch, &bytes) {
             return Ok(Err(error));
@@ -68,25 +66,6 @@ fn set_memory_policy(thread: i32, stopped: &mut Stopped, mode: u32, nodes: &Cpus
         // The kernel takes one bit less than it is told.
         stopped.call(libc::SYS_set_mempolicy, &[u64::from(mode), scratch, bytes.len() as u64 * 8 + 1])
     })
-}
-
-/// Gives the process some memory for the time of `work`.
-pub(crate) fn with_scratch<T>(
-    thread: i32,
-    stopped: &mut Stopped,
-    work: impl FnOnce(&mut Stopped, u64) -> Result<io::Result<T>, VisitError>,
-) -> Result<io::Result<T>, VisitError> {
-    let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_POPULATE) as u64;
-    let scratch = match stopped.call(libc::SYS_mmap, &[0, SCRATCH_BYTES, protection, flags, u64::MAX, 0])? {
-        Ok(scratch) => scratch,
-        Err(error) => return Ok(Err(error)),
-    };
-    let result = work(stopped, scratch);
-    if let Err(error) = stopped.call(libc::SYS_munmap, &[scratch, SCRATCH_BYTES])? {
-        return Ok(Err(io::Error::other(format!("memory of thread {thread} was not given back: {error}"))));
-    }
-    result
 }
 
 /// NUMA nodes of this machine.

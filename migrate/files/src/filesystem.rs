@@ -310,7 +310,12 @@ impl Filesystem for FileSystem {
         self.0.outputs.finish(file);
         self.0.locks(file, process);
         let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
-        self.0.lock_then(file, process, lock, patience, |result| answer(reply, result.map_err(Errno::from_i32)));
+        let (shared, tid, frees_all) =
+            (self.0.clone(), request.pid().cast_signed(), (kind, lock.start, lock.length) == (libc::F_UNLCK, 0, 0));
+        self.0.lock_then(file, process, lock, patience, move |result| match result {
+            Ok(_) if frees_all => shared.unlocked(file, (process, tid), || reply.ok()),
+            result => answer(reply, result.map_err(Errno::from_i32)),
+        });
     }
 
     fn ioctl(

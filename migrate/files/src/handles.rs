@@ -141,6 +141,12 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
+    /// Flags, with `O_CLOEXEC`, and position.
+    pub(crate) fn state(self) -> Option<(u64, u64)> {
+        let info = std::fs::read_to_string(format!("/proc/{}/fdinfo/{}", self.pid, self.fd)).ok()?;
+        Some((u64::from_str_radix(&field::<String>(&info, "flags:")?, 8).ok()?, field(&info, "pos:")?))
+    }
+
     pub(crate) fn has(self, copy: Copy) -> bool {
         sys::is_same((copy.pid, copy.fd), (self.pid, self.fd))
     }

@@ -12,7 +12,7 @@
 //!
 //! A guest that has come home needs no trip for its data. [`Server`] has home's files itself: the very descriptions, or for files that are cached elsewhere the
 //! same files opened anew, which the guest's kernel then reads, writes and maps without asking (FUSE passthrough). Only locks are still asked for: so they are
-//! the stub's all the time.
+//! the stub's all the time. A process that asks for them often gets the real file at a moment without locks (`reopen.rs`).
 //!
 //! The writes to an output wait for nothing (`write_behind.rs`). What is appended to a log that others share is no such file: it is pumped. A lock stays at
 //! home for good, since nobody would have it while it is handed over; the guest's kernel does not list it (`lslocks`, `/proc/PID/fdinfo`).
@@ -43,6 +43,7 @@ mod maps;
 mod mount;
 mod originals;
 pub mod protocol;
+mod reopen;
 mod restart;
 mod server;
 mod shared;

@@ -17,6 +17,7 @@ use crate::handles::{Bound, Copy, Handle, Handles, Holder, Unsettled, holders};
 use crate::home::{Home, lock};
 use crate::maps;
 use crate::protocol::{Done, Lock, Owner, Place, Stat, What};
+use crate::reopen::{Unlocks, reopen};
 use crate::restart;
 use crate::server::Shown;
 use crate::waiters::Waiters;
@@ -59,6 +60,7 @@ pub(crate) struct Shared {
     follows: AtomicBool,
     /// By node: the file that the kernel uses itself, or none.
     backings: Mutex<BTreeMap<u16, Option<Arc<BackingId>>>>,
+    unlocks: Unlocks,
 }
 
 impl Shared {
@@ -82,6 +84,7 @@ impl Shared {
             locked: Mutex::default(),
             polls: Mutex::default(),
             backings: Mutex::default(),
+            unlocks: Unlocks::default(),
         }
     }
 
@@ -228,6 +231,17 @@ impl Shared {
         } else {
             ask();
         }
+    }
+
+    /// Thread `tid` of `process` has unlocked a whole file, and waits for `answer`. At home it may get the real file now.
+    pub(crate) fn unlocked(self: &Arc<Self>, file: u16, (process, tid): (i32, i32), answer: impl FnOnce() + Send + 'static) {
+        let node = self.node_of(file);
+        let Some(real) = self.home.own(file).filter(|_| self.is_cached(file) && self.unlocks.note(node, Instant::now())) else {
+            return answer();
+        };
+        let shared = self.clone();
+        let holders = move || shared.holders().into_iter().filter(|holder| holder.node == node).collect();
+        self.waiters.take(move || reopen((process, tid), node, &real, holders, answer));
     }
 
     /// Whether a process has had a write lock on a cached file until now, which changes or ends with `next`.

@@ -96,6 +96,30 @@ pub struct Stopped {
 }
 
 impl Stopped {
+    /// Size of the memory of [`Self::with_scratch`].
+    pub const SCRATCH_BYTES: u64 = 4096;
+
+    /// Maps memory in the process for arguments and results, and unmaps it after `work`, which gets its address.
+    ///
+    /// # Errors
+    /// As [`Self::call`]. The inner result is that of `work`, or of mapping and unmapping.
+    pub fn with_scratch<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self, u64) -> Result<io::Result<T>, VisitError>,
+    ) -> Result<io::Result<T>, VisitError> {
+        let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+        let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_POPULATE) as u64;
+        let scratch = match self.call(libc::SYS_mmap, &[0, Self::SCRATCH_BYTES, protection, flags, u64::MAX, 0])? {
+            Ok(scratch) => scratch,
+            Err(error) => return Ok(Err(error)),
+        };
+        let result = work(self, scratch);
+        if let Err(error) = self.call(libc::SYS_munmap, &[scratch, Self::SCRATCH_BYTES])? {
+            return Ok(Err(io::Error::other(format!("memory of thread {} was not given back: {error}", self.pid))));
+        }
+        result
+    }
+
     /// Whether its thread handles system calls itself (`PR_SET_SYSCALL_USER_DISPATCH`, as Wine does).
     #[must_use]
     pub fn dispatches_calls(&self) -> bool {

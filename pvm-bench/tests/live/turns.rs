@@ -125,3 +125,46 @@ fn lab_two_who_append_under_a_lock_miss_no_number() {
     assert!(fs::read_to_string(folder.join("log")).unwrap().lines().eq(numbers), "{added} numbers were added");
     bed.assert_nothing_left();
 }
+
+/// Holds a read lock on a database, which it has open twice, until `go` is there. Then it counts in short transactions until `end` is there, and tells where its
+/// descriptors lead.
+const RETURNER: &str = r#"
+import os, sqlite3, sys, time
+name, go, end = sys.argv[1:]
+base, other = sqlite3.connect(name, isolation_level=None, timeout=60), open(name, "rb", buffering=0)
+base.executescript("pragma synchronous = off; create table sum(value); insert into sum values(0); begin; select * from sum")
+other.seek(7)
+descriptors = lambda: sorted((fd, os.get_inheritable(int(fd))) for fd in os.listdir("/proc/self/fd")[:-1])
+before = descriptors()
+print("locked", flush=True)
+while not os.path.exists(go): time.sleep(0.01)
+base.execute("commit")
+added, served = 0, None
+while not os.path.exists(end):
+    base.execute("update sum set value = value + 1")
+    added += 1
+    assert base.execute("select value from sum").fetchall() == [(added,)]
+    if served != (served := os.readlink(f"/proc/self/fd/{other.fileno()}") != name): print("served" if served else "real", flush=True)
+    time.sleep(0.002)
+assert other.read(6) == b"format" and descriptors() == before
+"#;
+
+#[test]
+fn lab_a_process_that_locks_often_gets_the_real_file_back_home() {
+    let Some(bed) = Bed::boot("returner", 2, false) else { return };
+    let [base, go, end] = ["sum.db", "go", "end"].map(|name| bed.file(name));
+    let argv = ["/usr/bin/python3".into(), "-c".into(), RETURNER.into(), base.into(), go.clone().into(), end.clone().into()];
+    let output = File::create(bed.file("said")).unwrap();
+    let mut child = bed.start(bed.program("returner", argv.into()).stdout(output.try_clone().unwrap()).stderr(output));
+    let has_said = |wanted: &str| eventually(wanted, || Some(said(&bed, "said")).filter(|said| said != wanted).map_or(Ok(()), Err));
+    has_said("locked\n");
+    bed.must_move(child.pid(), "node2");
+    fs::write(&go, "").unwrap();
+    has_said("locked\nserved\n");
+    eventually("it comes home", || bed.migrate(child.pid(), "home").map(drop));
+    has_said("locked\nserved\nreal\n");
+    eventually("it leaves again", || bed.migrate(child.pid(), "node2").map(drop));
+    fs::write(&end, "").unwrap();
+    assert!(bed::status(&mut child).success(), "{}", said(&bed, "said"));
+    bed.assert_nothing_left();
+}
