@@ -4,7 +4,7 @@
 //! each. *Hooks* at tracepoints count what processes communicate ([`IpcTotals`], pairs, flows) and tell which have ended. All of it needs to know where the running kernel keeps its fields: user space looks them up in the kernel's BTF and
 //! hands them over as [`Offsets`], a frozen read-only global, so that the verifier can type-check every access.
 //!
-//! Other programs steer the packets of guests' sockets for `mosix-network` ([`steering`]; `src/steer/`).
+//! Some programs print what `top` and `ps` see of a stub ([`overlay`]). Others steer the packets of guests' sockets for `mosix-network` ([`steering`]; `src/steer/`).
 //!
 //! This library is all that host code sees. It is `no_std`, has no dependencies and does no I/O.
 
@@ -12,6 +12,7 @@
 
 mod ipc;
 mod offsets;
+pub mod overlay;
 mod record;
 pub mod steering;
 pub mod syscalls;

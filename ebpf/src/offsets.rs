@@ -78,6 +78,7 @@ offsets! {
     task_min_flt: required Offset "task_struct" ["min_flt"], "Faults without I/O.";
     task_maj_flt: required Offset "task_struct" ["maj_flt"], "Faults with I/O.";
     task_static_prio: required Offset "task_struct" ["static_prio"], "120 + nice.";
+    task_prio: optional Offset "task_struct" ["prio"], "100 + dynamic priority.";
     task_policy: required Offset "task_struct" ["policy"], "`SCHED_*`.";
     task_rt_priority: required Offset "task_struct" ["rt_priority"], "Real-time priority.";
     task_files: optional Offset "task_struct" ["files"], "Open files.";
@@ -102,6 +103,7 @@ offsets! {
     signal_tty: required Offset "signal_struct" ["tty"], "Controlling terminal.";
     tty_driver: required Offset "tty_struct" ["driver"], "Driver of a terminal.";
     tty_index: required Offset "tty_struct" ["index"], "Number of a terminal with its driver.";
+    tty_group: optional Offset "tty_struct" ["ctrl.pgrp", "pgrp"], "Foreground process group.";
     tty_major: required Offset "tty_driver" ["major"], "Major device number.";
     tty_minor_start: required Offset "tty_driver" ["minor_start"], "First minor device number.";
     pid_level: required Offset "pid" ["level"], "Depth of the innermost pid namespace.";

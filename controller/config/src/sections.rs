@@ -86,6 +86,8 @@ pub struct Measuring {
     pub every_ms: u64,
     /// Assumed cost of a call to home for a process that is away.
     pub home_call_us: f64,
+    /// `top` and `ps` show CPU time and memory of processes that are away, by mounts on their files in `/proc`.
+    pub overlays: bool,
 }
 
 /// When communication is measured, see `mosix_probe::IpcMode`.
@@ -102,7 +104,7 @@ pub enum Watch {
 
 impl Default for Measuring {
     fn default() -> Self {
-        Self { ipc: Watch::Windows, window_ms: 50, every_ms: 5000, home_call_us: 100.0 }
+        Self { ipc: Watch::Windows, window_ms: 50, every_ms: 5000, home_call_us: 100.0, overlays: true }
     }
 }
 

@@ -15,6 +15,7 @@ use crate::pairs::Pairs;
 use crate::recorder::Recorder;
 use crate::rules::Rules;
 use crate::shims::Shims;
+use crate::usage::Usage;
 
 /// All parts.
 pub(crate) struct Daemon {
@@ -32,6 +33,7 @@ pub(crate) struct Daemon {
     pub(crate) membership: Rc<Membership>,
     /// Checks of this node with others.
     pub(crate) pairs: Rc<Pairs>,
+    pub(crate) usage: Rc<Usage>,
 }
 
 impl Daemon {
@@ -46,6 +48,7 @@ impl Daemon {
             checkpoints: Rc::new(Checkpoints::open(&scheduler, &shims)),
             membership: Rc::new(Membership::new(&scheduler, &shims)),
             pairs: Rc::new(Pairs::new(&scheduler)),
+            usage: Rc::new(Usage::new(&node.config)),
             node,
             recorder,
             older,

@@ -10,6 +10,7 @@
 //! | [`daemon`] | all parts below, put together |
 //! | [`checkpoints`] | processes that are saved again and again |
 //! | [`membership`], [`pairs`] | who is in the cluster, and what does not fit between two nodes |
+//! | [`usage`] | shows CPU time and memory of processes that are away to `top` and `ps` |
 //! | [`rules`] | how users steer their processes, and owners their nodes |
 //! | [`shims`] | what the processes that carry moved processes have, and what they can be asked for |
 //! | [`recorder`] | what has happened, for `mosixctl events` |
@@ -40,6 +41,7 @@ mod state_file;
 mod stopping;
 mod sys;
 mod take_over;
+mod usage;
 
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -192,6 +194,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
         }
     }
     let _ = std::fs::remove_file(&daemon.node.config.control_socket);
+    daemon.usage.stop();
     daemon.recorder.note(What::Stopped);
     daemon.recorder.flush();
     Ok(())

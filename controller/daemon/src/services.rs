@@ -26,7 +26,10 @@ use crate::{checkpoints, http, membership, metrics, pairs, rules};
 pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result<()> {
     let socket = Rc::new(gossip::bind(&daemon.scheduler).await?);
     let mode = measure::mode(&daemon.node.config.measuring);
-    let probe = spawn_blocking(move || mosix_probe::open_with(mode)).await?;
+    let mut probe = spawn_blocking(move || mosix_probe::open_with(mode)).await?;
+    if let Some(overlays) = probe.take_overlays().filter(|_| daemon.node.config.measuring.overlays) {
+        spawn_local(daemon.usage.clone().show(overlays, daemon.scheduler.clone(), daemon.shims.clone()));
+    }
     let rules = daemon.rules.clone();
     spawn_local(measure::run(daemon.scheduler.clone(), probe, move || rules::take_sample(&rules)));
     spawn_local(told("telling others", gossip::send(daemon.scheduler.clone(), socket.clone())));

@@ -1,6 +1,6 @@
 //! What the two ways to read the kernel's counters have in common.
 
-use crate::{HookState, ProbeError};
+use crate::{HookState, Overlays, ProbeError};
 use mosix_ebpf::{ExitRecord, FlowKey, IpcTotals, Lost, PairKey, TaskRecord, Traffic, Volume};
 
 /// Reads the counters of all threads.
@@ -29,6 +29,11 @@ pub(crate) trait Collector: Send {
     /// What has had no room so far.
     fn lost(&self) -> Lost {
         Lost::default()
+    }
+
+    /// See [`crate::Probe::take_overlays`].
+    fn take_overlays(&mut self) -> Option<Overlays> {
+        None
     }
 
     /// What works and what does not.

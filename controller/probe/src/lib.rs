@@ -39,7 +39,8 @@ mod talk;
 
 pub use error::ProbeError;
 pub use kernel::hooks::HookState;
-pub use mosix_ebpf::{Channel, IpcTotals, Lost, Traffic, Volume};
+pub use kernel::overlay::Overlays;
+pub use mosix_ebpf::{Channel, IpcTotals, Lost, Traffic, Volume, overlay};
 pub use probe::{Probe, open, open_bpf, open_proc, open_with};
 pub use sample::{Class, Comm, Counts, Ended, ProcessSample, Sample, State};
 pub use talk::{Flow, Ipc, IpcMode, Pair};

@@ -1,7 +1,7 @@
 //! The probe: a collector, a tracker and the machine's own figures, put together.
 
 use crate::{
-    HookState, IpcMode, ProbeError, Sample,
+    HookState, IpcMode, Overlays, ProbeError, Sample,
     collector::Collector,
     delta::Tracker,
     kernel::{BpfCollector, hooks::all_missing},
@@ -22,6 +22,11 @@ pub trait Probe: Send {
 
     /// While nobody wants to know who communicates no new window is opened.
     fn rest(&self, _rests: bool) {}
+
+    /// Hands out, once, the programs that show the figures of remote processes in `/proc`. They are loaded with the others, which need the same types of the kernel.
+    fn take_overlays(&mut self) -> Option<Overlays> {
+        None
+    }
 
     /// How it measures, and if it is not by BPF, why not: one line for a person.
     fn backend(&self) -> String;
@@ -66,6 +71,10 @@ impl<C: Collector> Probe for Measuring<C> {
 
     fn rest(&self, rests: bool) {
         self.collector.rest(rests);
+    }
+
+    fn take_overlays(&mut self) -> Option<Overlays> {
+        self.collector.take_overlays()
     }
 
     fn backend(&self) -> String {

@@ -21,7 +21,16 @@ const MM_SHMEMPAGES: u32 = 3;
 #[repr(C)]
 pub(super) struct Context {
     meta: *const Meta,
-    task: Object,
+    pub(super) task: Object,
+}
+
+impl Context {
+    /// The stream that user space reads.
+    #[inline(always)]
+    pub(super) fn stream(&self) -> *mut seq_file {
+        // SAFETY: the kernel passes a valid context.
+        unsafe { (*self.meta).seq }
+    }
 }
 
 /// `struct bpf_iter_meta`; only the first member is used.
@@ -66,11 +75,8 @@ fn totals(record: &TaskRecord) -> Option<&'static IpcTotals> {
 /// Appends to the stream. If its buffer is full the kernel hands over what was complete and calls again for this task.
 #[inline(always)]
 fn write<T: Plain>(context: &Context, record: &T) {
-    // SAFETY: the kernel passes a valid context; the record is as long as stated and has no padding.
-    unsafe {
-        let seq = (*context.meta).seq;
-        let _full = bpf_seq_write(seq, core::ptr::from_ref(record).cast(), size_of::<T>() as u32);
-    }
+    // SAFETY: the record is as long as stated and has no padding.
+    let _full = unsafe { bpf_seq_write(context.stream(), core::ptr::from_ref(record).cast(), size_of::<T>() as u32) };
 }
 
 /// Everything about one thread; false if it is just vanishing.

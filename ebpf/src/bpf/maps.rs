@@ -1,11 +1,11 @@
-//! What the hooks remember. Every map is bounded; nothing is pinned, so all of it ends with the process that loaded it.
+//! What the hooks remember. Every map is bounded; all of it ends with the process that loaded it, but for the templates of overlays that are mounted.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
     macros::map,
     maps::{Array, HashMap, LruHashMap, RingBuf},
 };
-use mosix_ebpf::{FlowKey, IpcTotals, Lost, PairKey, Traffic, Volume};
+use mosix_ebpf::{FlowKey, IpcTotals, Lost, PairKey, Traffic, Volume, overlay};
 
 /// Processes that communicate at a time. Entries go when their process ends, and are allocated when needed.
 const MAX_PROCESSES: u32 = 16 << 10;
@@ -40,6 +40,10 @@ pub(super) static EXITS: RingBuf = RingBuf::with_byte_size(EXITS_BYTES, 0);
 
 #[map]
 pub(super) static LOST: Array<Lost> = Array::with_max_entries(1, 0);
+
+#[map]
+pub(super) static TEMPLATES: HashMap<u32, overlay::Template> =
+    HashMap::with_max_entries(overlay::MAX_PROCESSES * overlay::File::ALL.len() as u32, BPF_F_NO_PREALLOC);
 
 /// The reader's pid namespace, noted by each pass of the iterator.
 #[map]

@@ -8,6 +8,7 @@ mod kernel;
 mod maps;
 #[path = "../object.rs"]
 mod object;
+mod overlay;
 mod pids;
 mod socket;
 mod syscall;

@@ -314,7 +314,7 @@ fn show_command_line(stub: &mut Injector, command_line: &[u8]) -> Result<(), Fai
     let end = start + text.len() as u64;
     let code = stub_image::ENTRY & !0xfff;
     let (code_end, heap) = (stub_image::ENTRY + 9, code + 0x10000);
-    let stat = mosix_ptrace::procfs::text(stub.pid, "stat").unwrap_or_default();
+    let stat = mosix_ptrace::procfs::leader_text(stub.pid, "stat").unwrap_or_default();
     let environment = memory::places(&stat).map_or(end..end, |[_, environment]| environment);
     // struct prctl_mm_map: code, data, heap, stack, arguments, environment, no new auxiliary vector, no new program file
     let texts = [start, end, environment.start, environment.end];

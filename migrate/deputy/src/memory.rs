@@ -30,7 +30,7 @@ impl Clearance {
     /// # Errors
     /// From reading `/proc/PID`.
     pub(crate) fn of(pid: i32, gate: u64) -> io::Result<Self> {
-        let stat = mosix_ptrace::procfs::text(pid, "stat")?;
+        let stat = mosix_ptrace::procfs::leader_text(pid, "stat")?;
         let maps = mosix_ptrace::procfs::text(pid, "maps")?;
         Ok(Self::plan(&maps, &texts(&stat), gate))
     }

@@ -192,6 +192,8 @@ impl Body {
         // Another shim may be about to move a part of the tree. The second one to take this lock gives up.
         let turn = std::fs::File::open(root)?;
         flock(&turn, FlockOperation::LockExclusive)?;
+        // CRIU needs the kernel's own files. `mosixd` mounts no overlays while the lock is held, nor in a freezer.
+        self.borrowed().into_iter().for_each(|(stub, _)| mosix_ptrace::procfs::remove_overlays(stub));
         let touched: Vec<PathBuf> = self.dump_cgroups.iter().cloned().chain([self.freezer_dir.clone()]).collect();
         for _ in 0..MAX_ROUNDS {
             let inside = freezer.members();

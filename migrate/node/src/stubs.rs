@@ -89,6 +89,6 @@ pub fn is_forsaken(pid: i32) -> bool {
         let of = |whose: &str| std::fs::read_link(format!("/proc/{whose}/ns/{namespace}")).ok();
         of(&pid.to_string()) == of("self")
     };
-    let is_watched = || mosix_ptrace::procfs::text(pid, "status").is_ok_and(|status| !status.contains("TracerPid:\t0\n"));
+    let is_watched = || mosix_ptrace::procfs::status(pid).is_ok_and(|status| status.tracer != 0);
     is_stub(pid) && is_here("net") && is_here("pid") && !is_watched()
 }

@@ -27,12 +27,28 @@ pub fn text(pid: impl std::fmt::Display, name: &str) -> io::Result<String> {
     std::fs::read(format!("/proc/{pid}/{name}")).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Reads `/proc/PID/status`.
+/// The same of the first thread. `stat` and `status` of a stub may have overlays, which lack addresses and show some fields late; these files never have.
+///
+/// # Errors
+/// From reading it.
+pub fn leader_text(pid: i32, name: &str) -> io::Result<String> {
+    text(pid, &format!("task/{pid}/{name}"))
+}
+
+/// Unmounts the overlays by which `mosixd` shows the figures of a remote process in the files of its stub, if there are any.
+pub fn remove_overlays(pid: i32) {
+    for name in ["stat", "status", "statm"] {
+        // Most are no mounts.
+        let _ = crate::sys::unmount(&format!("/proc/{pid}/{name}"));
+    }
+}
+
+/// Reads the `status` of a thread.
 ///
 /// # Errors
 /// From reading it.
 pub fn status(pid: i32) -> io::Result<Status> {
-    Ok(parse_status(&text(pid, "status")?))
+    Ok(parse_status(&leader_text(pid, "status")?))
 }
 
 fn parse_status(text: &str) -> Status {

@@ -312,3 +312,10 @@ pub fn write_memory(pid: pid_t, address: u64, bytes: &[u8]) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// Detaches the mount at `path`, even if it is in use.
+pub(crate) fn unmount(path: &str) -> io::Result<()> {
+    let path = std::ffi::CString::new(path)?;
+    // SAFETY: the string is terminated, and lives through the call.
+    if unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) } < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}

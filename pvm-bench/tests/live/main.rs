@@ -13,6 +13,7 @@ mod job;
 mod processes;
 mod steps;
 mod talker;
+mod usage;
 mod victim;
 
 mod balancing;

@@ -31,6 +31,11 @@ impl Shim {
 }
 
 impl Shims {
+    /// Whether the shim that carries this process is of the installed version.
+    pub(crate) fn is_current_for(&self, pid: i32) -> bool {
+        self.processes.borrow().shim(&pid).is_some_and(|shim| self.takes_new(shim))
+    }
+
     /// It takes processes that have never moved.
     pub(super) fn takes_new(&self, shim: &Shim) -> bool {
         !shim.hello.is_retired || self.newest().is_some_and(|newest| shim.is_for_session_beside(&newest))

@@ -128,11 +128,21 @@ pub(crate) fn iterator(why_not: Option<String>) -> HookState {
     }
 }
 
+/// The same for overlays.
+pub(super) fn overlays(why_not: Option<String>) -> HookState {
+    HookState {
+        hook: "iter/task of a stub",
+        measures: "CPU time and memory of processes that are away, for top and ps",
+        why_not,
+        instead: "nothing: only mosixctl shows them",
+    }
+}
+
 /// The hooks as they are without BPF.
 pub(crate) fn all_missing(why: &str) -> Vec<HookState> {
     let nothing = |hook: &Description| HookState { instead: hook.without_bpf(), ..hook.state(Some(why.to_owned())) };
     let others = [&EXIT].into_iter().chain(&SOCKETS).chain([&DATAGRAM, &CALLS]).map(nothing);
-    [iterator(Some(why.to_owned()))].into_iter().chain(others).collect()
+    [iterator(Some(why.to_owned()))].into_iter().chain(others).chain([overlays(Some(why.to_owned()))]).collect()
 }
 
 /// Hooks that were tried: the states of all, and those that work and are to be used.

@@ -8,6 +8,7 @@
 
 pub(crate) mod hooks;
 mod offsets;
+pub(crate) mod overlay;
 mod readings;
 mod sys;
 mod windows;
@@ -28,6 +29,7 @@ use mosix_ebpf::{
     Volume, flags, from_bytes,
 };
 use nix::unistd;
+use overlay::Overlays;
 use readings::Readings;
 use std::{
     fs::File,
@@ -50,6 +52,7 @@ pub(crate) struct BpfCollector {
     /// The kernel counts waits for a CPU.
     has_wait: bool,
     hooks: Vec<HookState>,
+    overlays: Option<Overlays>,
     /// Keeps the hook for ended processes attached.
     _exit: Option<OwnedFd>,
     exits: Option<RingBuf<MapData>>,
@@ -71,6 +74,8 @@ impl BpfCollector {
         let btf = Btf::from_sys_fs().map_err(|error| ProbeError::bpf("reading its types", &error))?;
         let mut ebpf = load(&offsets, &btf)?;
         let (mut hooks, exit, ipc) = try_hooks(&mut ebpf, &btf, mode);
+        let overlays = Overlays::load(&mut ebpf, &btf);
+        hooks.push(hooks::overlays(overlays.as_ref().err().map(ToString::to_string)));
         drop(btf);
         let exits = ebpf.take_map(EXITS).and_then(|map| RingBuf::try_from(map).ok());
         #[cfg(feature = "bpf-log")]
@@ -84,6 +89,7 @@ impl BpfCollector {
             buffer,
             has_wait,
             hooks,
+            overlays: overlays.ok(),
             _exit: None,
             exits,
             #[cfg(feature = "bpf-log")]
@@ -198,6 +204,10 @@ impl Collector for BpfCollector {
     fn lost(&self) -> Lost {
         let map = self.ebpf.map(LOST).and_then(|map| Array::<_, Counters>::try_from(map).ok());
         map.and_then(|map| map.get(&0, 0).ok()).map_or_else(Lost::default, |counters| counters.0)
+    }
+
+    fn take_overlays(&mut self) -> Option<Overlays> {
+        self.overlays.take()
     }
 
     fn hooks(&self) -> Vec<HookState> {
@@ -329,6 +339,14 @@ mod tests {
     fn wrong_facts_are_noticed() {
         let record = TaskRecord { tgid: unistd::getpid().as_raw() as u32, ..TaskRecord::default() };
         assert!(check(&record).unwrap_err().to_string().contains("leader"));
+    }
+
+    #[test]
+    fn the_kernel_accepts_the_programs_of_overlays() {
+        match BpfCollector::open(IpcMode::Off) {
+            Ok(mut collector) => assert!(collector.take_overlays().is_some(), "{:?}", collector.hooks.last()),
+            Err(why) => println!("skipped: {why}"),
+        }
     }
 
     /// Processes for which something is counted.

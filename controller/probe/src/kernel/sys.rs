@@ -1,13 +1,20 @@
 //! The system calls of bpf(2) that the loader library does not have: attaching a program whose descriptor is at hand (the library
-//! wants its whole object), and reading or emptying a map in one call.
+//! wants its whole object), iterators over one task, and reading or emptying a map in one call.
 
-use mosix_ebpf::{Plain, from_bytes};
+use mosix_ebpf::{Plain, from_bytes, overlay::Template};
 use std::{
+    ffi::CString,
     io,
     os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd},
+    os::unix::ffi::OsStrExt as _,
+    path::Path,
 };
 
 const BPF_RAW_TRACEPOINT_OPEN: libc::c_long = 17;
+const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
+const BPF_OBJ_PIN: libc::c_long = 6;
+const BPF_LINK_CREATE: libc::c_long = 28;
+const BPF_TRACE_ITER: u32 = 28;
 const BPF_MAP_DELETE_ELEM: libc::c_long = 3;
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
 const BPF_MAP_LOOKUP_AND_DELETE_BATCH: libc::c_long = 25;
@@ -47,6 +54,27 @@ struct Element {
     flags: u64,
 }
 
+/// `union bpf_attr`, member `link_create`, for an iterator.
+#[repr(C)]
+#[derive(Default)]
+struct IteratorLink {
+    prog_fd: u32,
+    target_fd: u32,
+    attach_type: u32,
+    flags: u32,
+    iter_info: u64,
+    iter_info_len: u32,
+    pad: u32,
+}
+
+/// `union bpf_attr`, for `BPF_OBJ_PIN`.
+#[repr(C)]
+struct Pin {
+    pathname: u64,
+    bpf_fd: u32,
+    file_flags: u32,
+}
+
 fn bpf<T>(command: libc::c_long, attributes: &mut T) -> io::Result<i32> {
     // SAFETY: the attributes have the stated size, the kernel zero-extends them, and what they point to outlives the call
     // (all callers below keep it).
@@ -81,8 +109,45 @@ pub(super) fn read<K: Plain, V: Plain>(map: BorrowedFd<'_>, each: impl FnMut(K, 
     in_batches(BPF_MAP_LOOKUP_BATCH, map, each)
 }
 
+/// Attaches a loaded `iter/task` program to one thread.
+///
+/// # Errors
+/// From the kernel.
+pub(super) fn iterate_task(program: BorrowedFd<'_>, tid: u32) -> io::Result<OwnedFd> {
+    // `union bpf_iter_link_info`, member `task`.
+    let task = [tid, 0, 0, 0];
+    let mut attributes = IteratorLink {
+        prog_fd: program.as_raw_fd() as u32,
+        attach_type: BPF_TRACE_ITER,
+        iter_info: task.as_ptr() as u64,
+        iter_info_len: size_of_val(&task) as u32,
+        ..IteratorLink::default()
+    };
+    let link = bpf(BPF_LINK_CREATE, &mut attributes)?;
+    // SAFETY: a new descriptor that nobody else has.
+    Ok(unsafe { OwnedFd::from_raw_fd(link) })
+}
+
+/// Gives an object a name in a BPF file system.
+///
+/// # Errors
+/// From the kernel.
+pub(super) fn pin(object: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    bpf(BPF_OBJ_PIN, &mut Pin { pathname: path.as_ptr() as u64, bpf_fd: object.as_raw_fd() as u32, file_flags: 0 }).map(drop)
+}
+
+/// Adds or replaces an entry of the map of templates.
+///
+/// # Errors
+/// From the kernel.
+pub(super) fn update(map: BorrowedFd<'_>, key: &u32, template: &Template) -> io::Result<()> {
+    let (key, value) = (std::ptr::from_ref(key) as u64, std::ptr::from_ref(template) as u64);
+    bpf(BPF_MAP_UPDATE_ELEM, &mut Element { map_fd: map.as_raw_fd() as u32, pad: 0, key, value, flags: 0 }).map(drop)
+}
+
 /// Removes an entry, if it is there.
-pub(super) fn remove<K: Plain>(map: BorrowedFd<'_>, key: &K) {
+pub(super) fn remove<K>(map: BorrowedFd<'_>, key: &K) {
     let key = std::ptr::from_ref(key) as u64;
     let mut attributes = Element { map_fd: map.as_raw_fd() as u32, pad: 0, key, value: 0, flags: 0 };
     let _gone_already = bpf(BPF_MAP_DELETE_ELEM, &mut attributes);
