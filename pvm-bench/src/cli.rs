@@ -20,6 +20,7 @@ use crate::services::command::ServicesArgs;
 use crate::services::typist::{self, TypistArgs};
 use crate::sim::{self, SimArgs};
 use crate::soak::{self, command::SoakArgs};
+use crate::sqlite::{self, SqliteArgs};
 use crate::study::{self, args::StudyArgs};
 use crate::suites::{self, command::SuitesArgs};
 use crate::table1::{self, command::Table1Args};
@@ -71,6 +72,7 @@ enum Command {
     /// Round trips and throughput over pipes and Unix sockets between two processes of one home, of which none, one or both are away
     Channels(ChannelsArgs),
     Files(FilesArgs),
+    Sqlite(SqliteArgs),
     /// CRIU's own tests, moved; beside it CRIU alone
     Zdtm(ZdtmArgs),
     /// Test suites of others (CPython's, stress-ng), run by programs that are moved all the time
@@ -115,6 +117,7 @@ pub fn main() -> ExitCode {
         Command::Harm(args) => harm::command(&args).map_err(anyhow::Error::from),
         Command::Channels(args) => channels::command(&args).map_err(anyhow::Error::from),
         Command::Files(args) => files::command(&args).map_err(anyhow::Error::from),
+        Command::Sqlite(args) => sqlite::command(&args).map_err(anyhow::Error::from),
         Command::Zdtm(args) => zdtm::command::command(&args).map_err(anyhow::Error::from),
         Command::Suites(args) => suites::command::command(&args).map_err(anyhow::Error::from),
         Command::Services(args) => services::command::command(&args).map_err(anyhow::Error::from),

@@ -91,7 +91,7 @@ pub fn command(args: &FilesArgs) -> Result<()> {
     trips::save(&rows, args.json.as_deref())
 }
 
-fn summary(seconds: &[f64]) -> String {
+pub(crate) fn summary(seconds: &[f64]) -> String {
     let mut sorted: Vec<f64> = seconds.iter().map(|seconds| seconds * 1e3).collect();
     sorted.sort_by(f64::total_cmp);
     match (sorted.first(), sorted.get(sorted.len() / 2), sorted.last()) {

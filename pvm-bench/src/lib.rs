@@ -15,7 +15,7 @@
 //! * [`paths`]: what the way to a server costs that has moved.
 //! * [`channels`]: what pipes and Unix sockets cost between two processes of one home, wherever they are.
 //! * [`trips`]: how the last two tell.
-//! * [`files`]: what the use of home's folders costs where they are not.
+//! * [`files`]: what the use of home's folders costs where they are not. [`sqlite`]: what a locked file costs.
 //! * [`soak`]: a thousand moves under load: is anything lost, doubled, damaged or left behind?
 //! * [`zdtm`]: CRIU's own test suite, moved. [`suites`]: CPython's tests and stress-ng, moved while they run.
 //! * [`services`]: well-known servers and clients, moved while they are used.
@@ -49,6 +49,7 @@ pub mod scale;
 pub mod services;
 pub mod sim;
 pub mod soak;
+pub mod sqlite;
 pub mod stats;
 pub mod study;
 pub mod suites;

@@ -76,6 +76,9 @@ impl Demo {
 /// Arguments of the run of CRIU's tests; they go to `pvm-bench zdtm`.
 #[derive(Debug, Args)]
 pub(crate) struct Zdtm {
+    /// In a folder that only the first workstation has
+    #[arg(long)]
+    apart: bool,
     /// Moves of each test
     #[arg(long, default_value_t = 1)]
     hops: u32,
@@ -94,6 +97,7 @@ impl Zdtm {
     fn arguments(&self, suite: PathBuf) -> Result<Vec<OsString>> {
         let mut arguments: Vec<OsString> = vec!["zdtm".into(), "--suite".into(), suite.into()];
         arguments.extend(["--hops".into(), self.hops.to_string().into()]);
+        arguments.extend(self.apart.then(|| "--apart".into()));
         if let Some(only) = &self.only {
             arguments.extend(["--only".into(), only.into()]);
         }
@@ -109,6 +113,9 @@ impl Zdtm {
 /// Arguments of the run of other people's suites; they go to `pvm-bench suites`.
 #[derive(Debug, Args)]
 pub(crate) struct Suites {
+    /// In a folder that only the first workstation has
+    #[arg(long)]
+    apart: bool,
     /// Only cases whose name contains this
     #[arg(long, value_name = "PATTERN")]
     only: Option<String>,
@@ -123,6 +130,7 @@ pub(crate) struct Suites {
 impl Suites {
     fn arguments(&self) -> Result<Vec<OsString>> {
         let mut arguments: Vec<OsString> = vec!["suites".into()];
+        arguments.extend(self.apart.then(|| "--apart".into()));
         if let Some(only) = &self.only {
             arguments.extend(["--only".into(), only.into()]);
         }

@@ -31,6 +31,13 @@ pub const CASES: &[Case] = &[
     stress("stress-sem", &["stress-ng", "--verify", "--timeout", "12", "--sem", "1"]),
     stress("stress-fork", &["stress-ng", "--verify", "--timeout", "12", "--fork", "1"]),
     stress("stress-matrix", &["stress-ng", "--verify", "--timeout", "12", "--matrix", "1"]),
+    Case {
+        every_s: 2,
+        ..python(
+            "python-files",
+            &["/usr/bin/python3", "-m", "test", "-v", "test_os", "test_shutil", "test_mailbox", "test_sqlite3", "test_fcntl"],
+        )
+    },
     python("python-compute", &["/usr/bin/python3", "-m", "test", "-v", "test_decimal", "test_json", "test_zlib", "test_re", "test_struct"]),
     python("python-threads", &["/usr/bin/python3", "-m", "test", "-v", "test_threading", "test_queue", "test_thread"]),
     python("python-system", &["/usr/bin/python3", "-m", "test", "-v", "test_posix", "test_signal", "test_mmap", "test_tempfile"]),

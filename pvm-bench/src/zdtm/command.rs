@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir};
+use mosix_lab::{Exec, Lab, LabSpec, StopFlag, default_run_dir};
 
 use super::{Options, bad, run};
 use crate::cluster::ConfigItem;
@@ -27,6 +27,9 @@ pub struct ZdtmArgs {
     /// Tests at the same time
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
     jobs: u16,
+    /// In a folder that only the first workstation has; one test at a time
+    #[arg(long)]
+    apart: bool,
     /// Workstations
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(2..=64))]
     nodes: u16,
@@ -58,7 +61,7 @@ pub fn command(args: &ZdtmArgs) -> Result<()> {
     let work = run_dir.join(format!("{}-tests", args.id));
     let lab =
         Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes, speed: CLAIM / nodes as f64, ..LabSpec::default() })?.with_failure_logs();
-    let options = Options {
+    let mut options = Options {
         suite: args.suite.clone(),
         hops: args.hops,
         only: args.only.clone(),
@@ -66,6 +69,9 @@ pub fn command(args: &ZdtmArgs) -> Result<()> {
         work,
         config: args.config.clone(),
     };
+    if args.apart {
+        separate(&lab, &mut options)?;
+    }
     let report = run(&lab, &options, &stop)?;
     lab.down()?;
     if let Some(path) = &args.json {
@@ -75,6 +81,22 @@ pub fn command(args: &ZdtmArgs) -> Result<()> {
         write(path, &report.markdown())?;
     }
     print!("{}", report.text());
+    Ok(())
+}
+
+/// Hides the tests' folder from all nodes but the first, which serves it.
+fn separate(lab: &Lab, options: &mut Options) -> Result<()> {
+    std::fs::create_dir_all(&options.work).map_err(failed("making the folder for the tests' files"))?;
+    for node in lab.nodes().iter().skip(1) {
+        let (status, said) =
+            node.output(Exec::new([Path::new("mount"), "-ttmpfs".as_ref(), "tmpfs".as_ref(), &options.work]).throttled(false))?;
+        if !status.success() {
+            return Err(bad(said));
+        }
+    }
+    options.config.push(format!("files.home_trees=[{:?}]", options.work).parse().map_err(bad)?);
+    // The folder is removed at the start, and each further job has another home.
+    (options.work, options.jobs) = (options.work.join("apart"), 1);
     Ok(())
 }
 

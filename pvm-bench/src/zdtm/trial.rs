@@ -97,7 +97,8 @@ impl<'a> Trial<'a> {
     /// Whether no process of the node has its number any more; a zombie counts as gone.
     fn is_gone(&self) -> bool {
         let Some(holder) = self.node.holder else { return true };
-        let stat = fs::read_to_string(format!("/proc/{}/root/proc/{}/stat", holder.pid, self.pid));
+        // The process's own file may have an overlay, which is empty for readers outside of the node.
+        let stat = fs::read_to_string(format!("/proc/{}/root/proc/{pid}/task/{pid}/stat", holder.pid, pid = self.pid));
         stat.map_or(true, |stat| stat.rsplit_once(") ").is_none_or(|(_, state)| state.starts_with(['Z', 'X'])))
     }
 
