@@ -152,3 +152,33 @@ fn lab_whoever_hears_of_a_process_finds_what_it_has_written() {
     assert!(bed::status(&mut child).success());
     bed.assert_nothing_left();
 }
+
+/// Writes each line of its input to a file without a name, which it makes at the first one, and names the file in the end.
+const PUBLISHER: &str = r#"
+import os, sys
+unnamed = None
+for line in sys.stdin.buffer.raw:
+    unnamed = unnamed or os.open("/srv/job", os.O_TMPFILE | os.O_WRONLY)
+    os.write(unnamed, line)
+    os.write(1, b".")
+os.link(f"/proc/self/fd/{unnamed}", "result", dst_dir_fd=os.open("/srv/job", os.O_RDONLY))
+"#;
+
+#[test]
+fn lab_a_file_without_a_name_in_a_folder_of_home_gets_one_after_moves() {
+    let Some(bed) = Bed::boot("unnamed", 3, false) else { return };
+    let job = separate(&bed);
+    let ((stdin, mut orders), (mut answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+    let argv = ["/usr/bin/python3", "-c", PUBLISHER].map(Into::into).into();
+    let mut child = bed.start(bed.program("unnamed", argv).stdin(stdin).stdout(stdout));
+    let places = ["node2", "node3", "home", "node2", "node3"];
+    for target in places {
+        bed.must_move(child.pid(), target);
+        writeln!(orders, "{target}").unwrap();
+        answers.read_exact(&mut [0]).unwrap();
+    }
+    drop(orders);
+    assert!(bed::status(&mut child).success());
+    assert_eq!(lines(&job.join("result")), places);
+    bed.assert_nothing_left();
+}

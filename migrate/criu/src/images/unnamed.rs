@@ -129,9 +129,12 @@ fn remaps(dir: &Path) -> Result<Vec<Remap>, ImageError> {
     Ok(remaps)
 }
 
-/// The kernel calls a file without a name by its number: `/tmp/#1234`. `None`: this one had a name.
+/// The kernel calls a file without a name by its number, `/tmp/#1234`, or on FUSE by a slash, `/tmp//`. `None`: this one had a name.
 fn folder_of(name: &[u8]) -> Option<PathBuf> {
     let path = Path::new(OsStr::from_bytes(name));
+    if name.ends_with(b"//") {
+        return Some(path.to_owned());
+    }
     let number = path.file_name()?.as_bytes().strip_prefix(b"#")?;
     let is_number = !number.is_empty() && number.iter().all(u8::is_ascii_digit);
     is_number.then(|| path.parent().map(Path::to_owned)).flatten()
