@@ -43,15 +43,25 @@ struct Carried {
 
 /// The processes of a group whose CPU clocks can be carried, by pid on this node.
 #[derive(Debug, Clone, Default)]
-pub struct CpuClocks(BTreeMap<i32, Hooks>);
+pub struct CpuClocks(BTreeMap<i32, Examined>);
+
+#[derive(Debug, Clone)]
+struct Examined {
+    hooks: Hooks,
+    /// The threads that get accounts, if there is no room for all.
+    threads: Option<Vec<i32>>,
+}
 
 impl CpuClocks {
     /// Examines running processes. Leaves out those without glibc, and those whose seccomp filter might forbid the thunks' system calls.
     #[must_use]
     pub fn among(processes: &[i32]) -> Self {
         let mut libraries = Libraries::default();
-        let found = processes.iter().filter(|pid| !usage::is_filtered(**pid));
-        Self(found.filter_map(|pid| Some((*pid, libraries.hooks_of(*pid)?))).collect())
+        let examine = |&pid: &i32| {
+            let hooks = libraries.hooks_of(pid)?;
+            Some((pid, Examined { threads: usage::busiest(pid, hooks.accounts() - Usage::OF_PROCESS), hooks }))
+        };
+        Self(processes.iter().filter(|pid| !usage::is_filtered(**pid)).filter_map(examine).collect())
     }
 
     /// Writes their CPU times to the image folder. The processes must be stopped.
@@ -60,8 +70,8 @@ impl CpuClocks {
     /// The file cannot be written.
     pub fn store(&self, dir: &Path) -> io::Result<()> {
         // A process that has ended meanwhile is left out.
-        let carried = |(pid, hooks): (&i32, &Hooks)| {
-            let usage = Usage::at_most(*pid, hooks.accounts())?;
+        let carried = |(pid, Examined { hooks, threads }): (&i32, &Examined)| {
+            let usage = Usage::at_most(*pid, threads.as_deref())?;
             Some((innermost_pid(*pid)?, Carried { hooks: hooks.clone(), usage }))
         };
         let all: BTreeMap<i32, Carried> = self.0.iter().filter_map(carried).collect();

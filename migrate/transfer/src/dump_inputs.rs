@@ -121,7 +121,7 @@ fn begins_mapping(line: &[u8]) -> bool {
 /// Reduces smaps to the two lines per mapping that CRIU compares during the blackout, dropping about twenty. File names may contain any byte.
 fn ranges_and_flags(smaps: &[u8]) -> Vec<u8> {
     let lines = smaps.split_inclusive(|byte| *byte == b'\n');
-    lines.filter(|line| begins_mapping(line) || line.starts_with(b"VmFlags:")).flatten().copied().collect()
+    lines.filter(|line| begins_mapping(line) || line.starts_with(b"VmFlags:")).collect::<Vec<_>>().concat()
 }
 
 /// The largest ranges, as many as CRIU accepts. CRIU scans the others itself.

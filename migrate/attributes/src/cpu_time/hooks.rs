@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::table::{ACCOUNT_BYTES, Table};
 use super::thunks;
+use super::usage::Usage;
 
 /// The hooked functions. Others, such as `clock`, call these.
 pub(super) const FUNCTIONS: [&str; 3] = ["clock_gettime", "getrusage", "times"];
@@ -23,8 +24,8 @@ const LOADER: &str = "/ld-linux-x86-64.so.2";
 /// Larger files by these names are not read.
 const MAX_LIBRARY_BYTES: u64 = 64 << 20;
 /// The process, its children and 64 threads; each costs time in the blackout.
-const MAX_ACCOUNTS: usize = 66;
-const MIN_ACCOUNTS: usize = 3;
+const MAX_ACCOUNTS: usize = Usage::OF_PROCESS + 64;
+const MIN_ACCOUNTS: usize = Usage::OF_PROCESS + 1;
 const PAGE_BYTES: u64 = 4096;
 
 const ENDBR64: [u8; 4] = [0xf3, 0x0f, 0x1e, 0xfa];

@@ -49,12 +49,14 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Upper bounds, in at most so many accounts: of many threads those are chosen that have run longest. `None`: the process has ended.
-    pub(super) fn at_most(pid: i32, accounts: usize) -> Option<Self> {
+    /// Accounts that come before those of threads.
+    pub(super) const OF_PROCESS: usize = 2;
+
+    /// Upper bounds, with those of the `chosen` threads, or else of all. `None`: the process has ended.
+    pub(super) fn at_most(pid: i32, chosen: Option<&[i32]>) -> Option<Self> {
         let mut usage = Self::of_process(pid)?;
-        let mut all: Vec<(u64, i32)> = threads(pid).ok()?.into_iter().filter_map(|tid| Some((run_ns(pid, tid)?, tid))).collect();
-        all.sort_unstable_by_key(|(run_ns, _)| Reverse(*run_ns));
-        usage.accounts.extend(all.into_iter().filter_map(|(_, tid)| of_thread(pid, tid)).take(accounts.saturating_sub(2)));
+        let all = chosen.map_or_else(|| threads(pid).ok(), |chosen| Some(chosen.to_vec()))?;
+        usage.accounts.extend(all.into_iter().filter_map(|tid| of_thread(pid, tid)));
         usage.accounts.iter_mut().for_each(|(_, times)| *times = times.rounded_up());
         Some(usage)
     }
@@ -73,6 +75,14 @@ impl Usage {
         let epoch_ticks = sys::times_epoch_ticks(monotonic_offset_ns(pid) - monotonic_offset_ns("self"), TICK_NS).ok()?;
         Some(Self { epoch_ticks, accounts: vec![(PROCESS | number, own), (CHILDREN | number, stat.children)] })
     }
+}
+
+/// The threads that have run longest, if there are more than `most`.
+pub(super) fn busiest(pid: i32, most: usize) -> Option<Vec<i32>> {
+    let mut all = threads(pid).ok().filter(|all| all.len() > most)?;
+    all.sort_by_cached_key(|tid| Reverse(run_ns(pid, *tid)));
+    all.truncate(most);
+    Some(all)
 }
 
 fn of_thread(pid: i32, tid: i32) -> Option<(u32, Times)> {
