@@ -120,6 +120,11 @@ impl Stopped {
         result
     }
 
+    /// Allows the calls that follow `limit` from now, however long stopping has taken: for a change that must not be left half done.
+    pub fn extend(&mut self, limit: Duration) {
+        self.injector.deadline = Instant::now() + limit;
+    }
+
     /// Whether its thread handles system calls itself (`PR_SET_SYSCALL_USER_DISPATCH`, as Wine does).
     #[must_use]
     pub fn dispatches_calls(&self) -> bool {
@@ -168,15 +173,23 @@ fn stop(pid: i32, at: u64, which: Threads, deadline: Instant) -> Result<Stopped,
     let seccomp = procfs::status(pid).map_err(os(pid, "reading /proc/PID/status"))?.seccomp;
     let first = seize_first(pid, seccomp)?;
     let mut threads = vec![first];
-    if which == Threads::All {
-        seize_others(pid, &mut threads)?;
-    }
-    for tid in threads.clone() {
-        match tracee::wait_stop(tid, deadline, &mut Vec::new(), "stopping its threads").map_err(|f| failed(pid, f))? {
-            Stop::Ended(end) if tid == first => return Err(VisitError::Died { pid, end }),
-            Stop::Ended(_) => threads.retain(|other| *other != tid),
-            _ => {}
+    // A thread that is seized within clone(2) completes it before it stops, so only a sweep that starts with all stopped is final.
+    let mut stopped = 0;
+    loop {
+        if which == Threads::All {
+            seize_others(pid, &mut threads)?;
         }
+        if stopped == threads.len() {
+            break;
+        }
+        for tid in threads.split_off(stopped) {
+            match tracee::wait_stop(tid, deadline, &mut Vec::new(), "stopping its threads").map_err(|f| failed(pid, f))? {
+                Stop::Ended(end) if tid == first => return Err(VisitError::Died { pid, end }),
+                Stop::Ended(_) => {}
+                _ => threads.push(tid),
+            }
+        }
+        stopped = threads.len();
     }
     let injector =
         Injector::new(first, at, threads.iter().copied().filter(|tid| *tid != first).collect(), deadline).map_err(|f| failed(pid, f))?;
