@@ -6,13 +6,13 @@
 //!
 //! 1. While it still runs, the source finds the three functions in its C library, and padding for some code ([`hooks`]).
 //! 2. When it is frozen, the source stores the kernel's counters beside the images ([`usage`]).
-//! 3. Before the copy runs, the target writes [`thunks`] and a [`table`] of credits into the padding, and makes the first instruction of each function a
+//! 3. Before the copy runs, the target writes [`thunks`] and a [`table`] of credits into the padding, and makes one instruction of each function a
 //!    jump to its thunk. On later moves only the table changes.
 //!
 //! All of this is private memory of the process: it needs no helper, travels with later dumps, and ends with execve(2). Forked children find no credit
 //! under their own numbers. Whatever differs from what is expected leaves the process unchanged, with clocks that restart.
 //!
-//! A call that has passed the first instruction when the process is frozen for the first time returns no credit.
+//! A call that has passed that instruction when the process is frozen for the first time returns no credit.
 
 mod hooks;
 mod table;
@@ -110,8 +110,8 @@ fn credit(pid: i32, Carried { hooks, usage }: &Carried) -> io::Result<()> {
     }
     let mut missing = Vec::new();
     for (function, jump) in hooks.functions.iter().zip(&patch.jumps) {
-        let found = read(function.address, function.first.len())?;
-        if found == function.first {
+        let found = read(function.address, function.replaced.len())?;
+        if found == function.replaced {
             missing.push((function.address, jump));
         } else if !found.starts_with(jump) {
             return Err(unexpected());

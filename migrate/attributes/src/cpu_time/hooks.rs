@@ -1,7 +1,8 @@
 //! Where the [thunks](super::thunks) go in a process, and the jumps that connect them to its C library.
 //!
 //! The thunks live in the padding between the end of a library's code and the end of its last page: that is mapped, executable, and within reach of a
-//! 32-bit jump. A jump replaces a single instruction, so no stopped thread or signal frame can point into the middle of it.
+//! 32-bit jump. A jump replaces a single instruction, so no stopped thread or signal frame can point into the middle of it. It is not the function's
+//! first: uprobes are set there, and removing one writes the file's byte back.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -32,8 +33,15 @@ const ENDBR64: [u8; 4] = [0xf3, 0x0f, 0x1e, 0xfa];
 const JMP: u8 = 0xe9;
 /// `mov eax, imm32`, which loads the number of a system call.
 const MOV_EAX: u8 = 0xb8;
-/// `mov rax, [rip + rel32]`.
-const LOAD_RAX: [u8; 3] = [0x48, 0x8b, 0x05];
+const SYSCALL: [u8; 2] = [0x0f, 0x05];
+/// `cmp rax, -4096`, which tests its result for an error.
+const TEST_RESULT: [u8; 6] = [0x48, 0x3d, 0x00, 0xf0, 0xff, 0xff];
+/// `mov rax, [rip + rel32]` and `mov rax, [rax + disp32]`, which load the address of the vDSO's function.
+const LOAD_TABLE: [u8; 3] = [0x48, 0x8b, 0x05];
+const LOAD_ENTRY: [u8; 3] = [0x48, 0x8b, 0x80];
+const LOAD_BYTES: usize = 7;
+/// Of a function, so much is read.
+const PROLOGUE_BYTES: u64 = 24;
 
 /// The places in one process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,19 +53,19 @@ pub(super) struct Hooks {
     pub(super) functions: [Function; 3],
 }
 
-/// The instruction with which a function begins.
+/// The instruction of a function that a jump replaces. It does the same at any address.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Function {
     pub(super) address: u64,
     /// As it is in the library's file.
-    pub(super) first: Vec<u8>,
+    pub(super) replaced: Vec<u8>,
 }
 
 /// What is written to a process.
 pub(super) struct Patch {
     /// The thunks with their exits.
     pub(super) code: Vec<u8>,
-    /// For the start of each function.
+    /// One for each function.
     pub(super) jumps: Vec<Vec<u8>>,
 }
 
@@ -67,15 +75,15 @@ impl Hooks {
         (self.area_bytes.saturating_sub(thunks::BYTES + Table::bytes(0)) / ACCOUNT_BYTES).min(MAX_ACCOUNTS)
     }
 
-    /// `None`: there is too little room, an instruction is unknown, or an address is out of reach.
+    /// `None`: there is too little room, or an address is out of reach.
     pub(super) fn patch(&self) -> Option<Patch> {
         let mut patch = Patch { code: thunks::CODE.to_vec(), jumps: Vec::new() };
         for ((function, entry), exit) in self.functions.iter().zip(thunks::ENTRIES).zip(thunks::EXITS) {
             let at = self.area.checked_add(exit as u64)?;
-            let mut bytes = function.relocated(at)?;
+            let mut bytes = function.replaced.clone();
             let length = bytes.len() as u64;
             bytes.extend(jump(at.checked_add(length)?, function.address.checked_add(length)?)?);
-            patch.code[exit..][..bytes.len()].copy_from_slice(&bytes);
+            patch.code[exit..][..thunks::EXIT_BYTES].get_mut(..bytes.len())?.copy_from_slice(&bytes);
             patch.jumps.push(jump(function.address, self.area.checked_add(entry as u64)?)?);
         }
         (self.accounts() >= MIN_ACCOUNTS).then_some(patch)
@@ -83,25 +91,16 @@ impl Hooks {
 }
 
 impl Function {
-    /// From the first bytes of a function at `address`; `None` unless its first instruction is known to be long enough for a jump.
-    fn at(address: u64, code: &[u8]) -> Option<Self> {
-        let (address, code) = code.strip_prefix(&ENDBR64).map_or((address, code), |rest| (address + ENDBR64.len() as u64, rest));
-        let length = match code {
-            [MOV_EAX, ..] => 5,
-            _ if code.starts_with(&LOAD_RAX) => 7,
-            _ => return None,
+    /// From the first bytes of function number `index` of [`FUNCTIONS`] at `address`; `None` unless they are those that its thunk expects.
+    fn at(index: usize, address: u64, code: &[u8]) -> Option<Self> {
+        let body = code.strip_prefix(&ENDBR64).unwrap_or(code);
+        let (rest, length) = if FUNCTIONS[index] == "clock_gettime" {
+            (body.strip_prefix(&LOAD_TABLE).and(body.get(LOAD_BYTES..)).filter(|rest| rest.starts_with(&LOAD_ENTRY))?, LOAD_BYTES)
+        } else {
+            let [MOV_EAX, _, _, _, _, rest @ ..] = body else { return None };
+            (rest.strip_prefix(&SYSCALL).filter(|rest| rest.starts_with(&TEST_RESULT))?, TEST_RESULT.len())
         };
-        Some(Self { address, first: code.get(..length)?.to_vec() })
-    }
-
-    /// The first instruction as it must read at another address.
-    fn relocated(&self, to: u64) -> Option<Vec<u8>> {
-        if let [MOV_EAX, _, _, _, _] = self.first.as_slice() {
-            return Some(self.first.clone());
-        }
-        let distance = i32::from_le_bytes(self.first.strip_prefix(&LOAD_RAX)?.try_into().ok()?);
-        let moved = relative(to, self.address.checked_add_signed(distance.into())?)?;
-        Some([LOAD_RAX.as_slice(), &moved].concat())
+        Some(Self { address: address + (code.len() - rest.len()) as u64, replaced: rest.get(..length)?.to_vec() })
     }
 }
 
@@ -140,8 +139,8 @@ impl Library {
             let name = names.get(symbol.elf_symbol().st_name.get(LittleEndian) as usize..)?;
             let is_named = |wanted: &&str| name.strip_prefix(wanted.as_bytes()).is_some_and(|rest| rest.first() == Some(&0));
             if let Some(index) = FUNCTIONS.iter().position(is_named) {
-                let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, 16).ok()?;
-                found[index] = Function::at(symbol.address(), bytes);
+                let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, PROLOGUE_BYTES).ok()?;
+                found[index] = Function::at(index, symbol.address(), bytes);
             }
         }
         let functions = found.into_iter().collect::<Option<Vec<_>>>().and_then(|all| all.try_into().ok());
@@ -186,24 +185,27 @@ mod tests {
     use super::*;
 
     fn hooks(area: u64) -> Hooks {
-        let load = Function::at(0x1000, &[0x48, 0x8b, 0x05, 0x10, 0, 0, 0, 0x90]).unwrap();
-        let call = Function::at(0x2000, &[0xf3, 0x0f, 0x1e, 0xfa, 0xb8, 98, 0, 0, 0, 0x0f, 0x05]).unwrap();
+        let load = Function::at(0, 0x1000, &[0x48, 0x8b, 0x05, 0x10, 0, 0, 0, 0x48, 0x8b, 0x80, 0xe0, 2, 0, 0, 0x90]).unwrap();
+        let call = Function::at(1, 0x2000, &[&ENDBR64[..], &[MOV_EAX, 98, 0, 0, 0], &SYSCALL, &TEST_RESULT].concat()).unwrap();
         Hooks { area, area_bytes: 1024, functions: [load, call.clone(), call] }
     }
 
     #[test]
     fn exits_do_what_the_replaced_instructions_did() {
         let patch = hooks(0x3000).patch().unwrap();
-        // Loads from 0x1017, and continues at 0x1007.
-        assert_eq!(patch.code[..12], [0x48, 0x8b, 0x05, 0x10, 0xe0, 0xff, 0xff, JMP, 0xfb, 0xdf, 0xff, 0xff]);
-        // Continues at 0x2009, behind endbr64 and the replaced instruction.
-        assert_eq!(patch.code[16..26], [0xb8, 98, 0, 0, 0, JMP, 0xef, 0xef, 0xff, 0xff]);
-        assert_eq!(patch.jumps[0], [JMP, 0x3b, 0x20, 0, 0]);
+        // Continues at 0x100e, behind both loads.
+        assert_eq!(patch.code[..12], [0x48, 0x8b, 0x80, 0xe0, 2, 0, 0, JMP, 0x02, 0xe0, 0xff, 0xff]);
+        // Continues at 0x2011, behind the test.
+        assert_eq!(patch.code[16..27], [0x48, 0x3d, 0x00, 0xf0, 0xff, 0xff, JMP, 0xf6, 0xef, 0xff, 0xff]);
+        assert_eq!(patch.jumps[0], [JMP, 0x34, 0x20, 0, 0]);
     }
 
     #[test]
     fn nothing_is_patched_that_is_not_understood() {
-        assert!(Function::at(0, &[0x55, 0x48, 0x89, 0xe5, 0x53, 0x90, 0x90]).is_none(), "several short instructions");
+        for index in 0..FUNCTIONS.len() {
+            assert!(Function::at(index, 0, &[0x55, 0x48, 0x89, 0xe5, 0x53, 0x90, 0x90]).is_none(), "another prologue");
+            assert!(Function::at(index, 0, &LOAD_TABLE).is_none(), "cut off");
+        }
         assert!(hooks(1 << 40).patch().is_none(), "out of reach");
         assert!(Hooks { area_bytes: thunks::BYTES, ..hooks(0x3000) }.patch().is_none(), "no room for credits");
         assert!(Library::read("/proc/self/status").is_none());

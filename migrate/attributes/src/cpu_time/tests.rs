@@ -96,7 +96,7 @@ fn a_library_that_differs_is_left_alone() {
     let mut subject = Subject::start();
     subject.ask("");
     let mut other_code = subject.carried();
-    other_code.hooks.functions[2].first[1] ^= 1;
+    other_code.hooks.functions[2].replaced[1] ^= 1;
     let mut used_area = subject.carried();
     used_area.hooks.area -= 64;
     for carried in [other_code, used_area] {

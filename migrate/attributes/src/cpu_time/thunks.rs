@@ -1,8 +1,8 @@
 //! The code that runs in a moved process in place of glibc's `clock_gettime`, `getrusage` and `times`.
 //!
-//! Each thunk is entered by a jump from the first instruction of its function, so it may use the registers that callers save. It makes the system call,
-//! adds the credit from the [table](super::table) behind the code, and returns to the caller. For other clocks and after errors it continues at its
-//! *exit*, which executes the replaced instruction and jumps back into the function.
+//! Each thunk is entered by a jump from its function, which has not touched the stack or its arguments yet. It makes the system call (`getrusage` and
+//! `times` for the second time), adds the credit from the [table](super::table) behind the code, and returns to the caller. For other clocks and after
+//! errors it continues at its *exit*, which executes the replaced instruction and jumps back into the function.
 //!
 //! A thread can be frozen anywhere in a thunk. It then has a result from one node and a credit for another; so each thunk starts again if the table's
 //! generation has changed. For the same reason the code is never replaced in a process that has it.
@@ -13,8 +13,9 @@ use super::table::{ACCOUNT_BYTES, CHILDREN, HEADER_BYTES, PROCESS};
 pub(super) const BYTES: usize = 576;
 /// Offsets of the entries, in the order of [`FUNCTIONS`](super::hooks::FUNCTIONS).
 pub(super) const ENTRIES: [usize; 3] = [64, 48, 56];
-/// Offsets of the exits, in the same order. Each has room for 16 bytes, which depend on the process.
-pub(super) const EXITS: [usize; 3] = [0, 16, 32];
+/// Offsets of the exits, in the same order. Their code depends on the process.
+pub(super) const EXITS: [usize; 3] = [0, EXIT_BYTES, 2 * EXIT_BYTES];
+pub(super) const EXIT_BYTES: usize = 16;
 
 // SAFETY: the assembler defines the symbol below as read-only data, and `.org` pads it to this size.
 unsafe extern "C" {
@@ -31,30 +32,31 @@ std::arch::global_asm!(
     .balign 16
 mosix_cpu_time_thunks:
 .Lexit_clock:
-    .skip 16
+    .skip {exit}
 .Lexit_rusage:
-    .skip 16
+    .skip {exit}
 .Lexit_times:
-    .skip 16
+    .skip {exit}
     jmp .Lgetrusage
     .balign 8
     jmp .Ltimes
     .balign 8
 
-    // clock_gettime(edi: clock, rsi: timespec)
-    lea eax, [rdi - 2]
-    cmp eax, 1                      // CLOCK_PROCESS_CPUTIME_ID, CLOCK_THREAD_CPUTIME_ID
-    jbe .Lclock
-    mov eax, edi
-    and eax, 0x80000003
-    cmp eax, 0x80000002             // from clock_getcpuclockid or pthread_getcpuclockid
+    // clock_gettime(edi: clock, rsi: timespec); the exit needs rax
+    lea ecx, [rdi - 2]
+    cmp ecx, 1                      // CLOCK_PROCESS_CPUTIME_ID, CLOCK_THREAD_CPUTIME_ID
+    jbe 2f
+    mov ecx, edi
+    and ecx, 0x80000003
+    cmp ecx, 0x80000002             // from clock_getcpuclockid or pthread_getcpuclockid
     jne .Lexit_clock
+2:  push rax
 .Lclock:
     mov r8, [rip + .Ltable]
     mov eax, {clock_gettime}
     syscall
     test eax, eax
-    jnz .Lexit_clock
+    jnz 5f
     xor eax, eax                    // eax: pid or tid, 0 for the caller's
     mov edx, 1                      // edx: the bit of edi that means a thread
     test edi, edi
@@ -74,8 +76,11 @@ mosix_cpu_time_thunks:
     call .Ladd
     cmp r8, [rip + .Ltable]
     jne .Lclock
+    pop rax
     xor eax, eax
     ret
+5:  pop rax
+    jmp .Lexit_clock
 
 .Lgetrusage:                        // (edi: who, rsi: rusage)
     mov r8, [rip + .Ltable]
@@ -193,5 +198,6 @@ mosix_cpu_time_thunks:
     header = const HEADER_BYTES,
     account = const ACCOUNT_BYTES,
     tick_ns = const super::usage::TICK_NS,
+    exit = const EXIT_BYTES,
     bytes = const BYTES,
 );
