@@ -31,9 +31,9 @@ impl Shim {
 }
 
 impl Shims {
-    /// Whether the shim that carries this process is of the installed version.
-    pub(crate) fn is_current_for(&self, pid: i32) -> bool {
-        self.processes.borrow().shim(&pid).is_some_and(|shim| self.takes_new(shim))
+    /// Whether the shim that carries this process copes with an overlay on its stub.
+    pub(crate) fn allows_overlay(&self, pid: i32) -> bool {
+        self.processes.borrow().shim(&pid).is_some_and(|shim| shim.hello.removes_overlays)
     }
 
     /// It takes processes that have never moved.

@@ -90,7 +90,7 @@ fn figures(scheduler: &Scheduler, shims: &Shims) -> BTreeMap<i32, Figures> {
     let of = |pid: i32, process: &Process| {
         let (cpu_s, rss_bytes) = (process.work_s / scheduler.speed(), process.rss_bytes);
         let is_large = cpu_s >= MIN_CPU_S || rss_bytes >= MIN_RSS_BYTES;
-        Figures { cpu_s, rss_bytes, is_notable: is_large && process.since.elapsed() >= MIN_ABSENCE && shims.is_current_for(pid) }
+        Figures { cpu_s, rss_bytes, is_notable: is_large && process.since.elapsed() >= MIN_ABSENCE && shims.allows_overlay(pid) }
     };
     let processes = shims.processes();
     processes

@@ -393,13 +393,25 @@ pub struct Hello {
     /// It steers the packets of processes that are away.
     #[serde(default)]
     pub is_for_network: bool,
+    /// It removes a stub's `/proc` overlay before CRIU reads the stub.
+    #[serde(default)]
+    pub removes_overlays: bool,
 }
 
 impl Hello {
     /// A shim that the node's has started, and that takes no new processes.
     #[must_use]
     pub fn beside_the_nodes(pid: i32, edition: Edition) -> Self {
-        Self { pid, edition, is_retired: true, is_for_guest: false, session: None, starts_sessions: false, is_for_network: false }
+        Self {
+            pid,
+            edition,
+            is_retired: true,
+            is_for_guest: false,
+            session: None,
+            starts_sessions: false,
+            is_for_network: false,
+            removes_overlays: true,
+        }
     }
 }
 
