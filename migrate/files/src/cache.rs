@@ -216,7 +216,8 @@ mod tests {
     use super::*;
 
     fn cache() -> Cache {
-        let shown = |file, node, cached| Shown { file, node, stream: false, access: 2, cached, write_behind: false, inode: 0 };
+        let shown =
+            |file, node, cached| Shown { file, node, stream: false, access: 2, cached, write_behind: false, in_home_tree: false, inode: 0 };
         Cache::new(&[shown(1, 1, true), shown(2, 1, true), shown(3, 3, false), shown(4, 4, true)])
     }
 

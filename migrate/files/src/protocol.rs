@@ -19,6 +19,8 @@ pub const MAX_CACHED: usize = 1000;
 pub const CACHED: i32 = 1 << 30;
 /// Beside the access mode, too: writes may be acknowledged before home has done them. An older node has them wait.
 pub const WRITE_BEHIND: i32 = 1 << 29;
+/// Beside the access mode, and only in offers to home itself: the file is in one of the folders that guests see on every node.
+pub const IN_HOME_TREE: i32 = 1 << 28;
 /// Longest message.
 pub const MAX_MESSAGE_BYTES: usize = CHUNK_BYTES as usize + 1024;
 

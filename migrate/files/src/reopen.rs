@@ -4,7 +4,8 @@
 //! cannot be handed from one process to another without a gap. No handover is needed, though, at a moment when the file has no lock: so the process is stopped
 //! as it returns from an unlock, and made to open the file itself.
 //!
-//! After that the file is an ordinary one, with which the process moves only while it holds no lock. Files whose locks are held for long therefore stay served.
+//! After that the file is an ordinary one, with which the process moves only while it holds no lock. Files whose locks are held for long therefore stay served, and so do
+//! those outside home's trees: by their names other nodes might find other files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,8 +31,12 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// Pause after the first attempt; it doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// For the threads of the process to stop, and for its calls.
+/// Visits for one file. Each restarts the time limits of waits such as epoll_wait(2).
+const MAX_VISITS: u32 = 16;
+/// For the threads of the process to stop.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// For its calls; practically none, because all descriptors or none must be replaced.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// Decides when to try. Has one entry for each served file at most.
@@ -43,42 +48,57 @@ struct Rate {
     count: u32,
     not_before: Instant,
     pause: Duration,
+    visits: u32,
 }
 
 impl Unlocks {
     /// Counts an unlock of the whole file. Returns whether to try to reopen it now.
     pub(crate) fn note(&self, node: u16, now: Instant) -> bool {
         let mut all = lock(&self.0);
-        let rate = all.entry(node).or_insert(Rate { since: now, count: 0, not_before: now, pause: FIRST_PAUSE });
+        let rate = all.entry(node).or_insert(Rate { since: now, count: 0, not_before: now, pause: FIRST_PAUSE, visits: 0 });
         if now.saturating_duration_since(rate.since) > WINDOW {
             (rate.since, rate.count) = (now, 0);
         }
         rate.count += 1;
-        let is_due = rate.count >= UNLOCKS && now >= rate.not_before;
+        let is_due = rate.count >= UNLOCKS && now >= rate.not_before && rate.visits < MAX_VISITS;
         if is_due {
             rate.not_before = now + rate.pause;
             rate.pause = (2 * rate.pause).min(LONGEST_PAUSE);
         }
         is_due
     }
+
+    /// Counts an attempt that has stopped the process.
+    pub(crate) fn visited(&self, node: u16) {
+        lock(&self.0).entry(node).and_modify(|rate| rate.visits += 1);
+    }
 }
 
 /// Replaces the descriptors of a served file in process `pid`, whose thread `tid` waits for `answer`. `real` is the file at home, opened anew; `holders` lists
-/// the descriptors that lead to the served one. On any obstacle the process keeps them.
-pub(crate) fn reopen((pid, tid): (i32, i32), node: u16, real: &File, holders: impl Fn() -> Vec<Holder> + Sync, answer: impl FnOnce()) {
-    let replace = |stopped: &mut Stopped| {
+/// the descriptors that lead to the served one. On any obstacle the process keeps them. Returns whether it was stopped.
+pub(crate) fn reopen(
+    (pid, tid): (i32, i32),
+    node: u16,
+    real: &File,
+    holders: impl Fn() -> Vec<Holder> + Sync,
+    answer: impl FnOnce(),
+) -> bool {
+    let replaceable = || {
         let holders = holders();
         let is_shared = |(at, one): (usize, &Holder)| holders[..at].iter().any(|other| sys::is_same((pid, one.fd), (pid, other.fd)));
         // Separate descriptions could not keep a common position, and a mapping would keep the served file in use.
         let is_private = holders.iter().all(|holder| holder.pid == pid) && !holders.iter().enumerate().any(is_shared);
-        if is_private && !maps::anybody(|pid| maps::has_mapped(pid, node)) && !is_locked(real) {
-            replace(stopped, pid, real, &holders)?;
-        }
-        Ok(())
+        let is_free = is_private && !maps::anybody(|pid| maps::has_mapped(pid, node)) && !is_locked(real);
+        Some((path_in(pid, real).filter(|_| is_free)?, holders))
     };
-    if is_locked(real) {
-        return answer();
+    if replaceable().is_none() {
+        answer();
+        return false;
     }
+    let replace = |stopped: &mut Stopped| {
+        stopped.extend(REPLACE_TIMEOUT);
+        replaceable().map_or(Ok(()), |(path, holders)| replace(stopped, pid, real, &path, &holders))
+    };
     std::thread::scope(|scope| {
         let visitor = std::thread::Builder::new().spawn_scoped(scope, || visit(pid, Threads::All, VISIT_TIMEOUT, replace));
         // The thread can stop only when it has its answer, and would take the next lock within microseconds.
@@ -87,6 +107,13 @@ pub(crate) fn reopen((pid, tid): (i32, i32), node: u16, real: &File, holders: im
         }
         answer();
     });
+    true
+}
+
+/// The name by which a process finds the file.
+fn path_in(pid: i32, real: &File) -> Option<PathBuf> {
+    let path = fs::read_link(format!("/proc/self/fd/{}", real.as_raw_fd())).ok()?;
+    is_same(real, Path::new(&format!("/proc/{pid}/root")).join(path.strip_prefix("/").ok()?)).then_some(path)
 }
 
 /// Whether anybody has a lock of any kind on the file, or that cannot be found out.
@@ -98,10 +125,10 @@ fn is_locked(file: &File) -> bool {
 }
 
 /// Opens all descriptions first: with only some replaced, the process's locks would conflict with those of its stub.
-fn replace(stopped: &mut Stopped, pid: i32, real: &File, holders: &[Holder]) -> Result<(), VisitError> {
+fn replace(stopped: &mut Stopped, pid: i32, real: &File, path: &Path, holders: &[Holder]) -> Result<(), VisitError> {
     let mut opened = Vec::new();
     for holder in holders {
-        match open_like(stopped, real, *holder)? {
+        match open_like(stopped, path, *holder)? {
             Ok(new) => opened.push(new),
             Err(_) => break,
         }
@@ -119,13 +146,8 @@ fn replace(stopped: &mut Stopped, pid: i32, real: &File, holders: &[Holder]) -> 
 }
 
 /// Has the process open the real file, with its own rights, and with the flags and position of a served descriptor. Returns the new one, and these flags.
-fn open_like(stopped: &mut Stopped, real: &File, holder: Holder) -> Result<io::Result<(u64, u64)>, VisitError> {
-    let path = fs::read_link(format!("/proc/self/fd/{}", real.as_raw_fd())).ok();
-    let root = PathBuf::from(format!("/proc/{}/root", holder.pid));
-    let is_there = |path: &PathBuf| path.strip_prefix("/").is_ok_and(|path| is_same(real, root.join(path)));
-    let (Some(path), Some((flags, position))) = (path.filter(is_there), holder.state()) else {
-        return Ok(Err(io::ErrorKind::NotFound.into()));
-    };
+fn open_like(stopped: &mut Stopped, path: &Path, holder: Holder) -> Result<io::Result<(u64, u64)>, VisitError> {
+    let Some((flags, position)) = holder.state() else { return Ok(Err(io::ErrorKind::NotFound.into())) };
     let name = [path.as_os_str().as_bytes(), &[0]].concat();
     let opened = stopped.with_scratch(|stopped, scratch| match mosix_ptrace::sys::write_memory(holder.pid, scratch, &name) {
         Ok(()) => stopped.call(libc::SYS_openat, &[libc::AT_FDCWD as u64, scratch, flags]),
@@ -153,6 +175,8 @@ mod tests {
         let attempts =
             |node, every_ms: u64| (0..1000).filter(|step| unlocks.note(node, start + Duration::from_millis(step * every_ms))).count();
         assert_eq!((attempts(1, 100), attempts(2, 1)), (0, 7));
+        (0..MAX_VISITS).for_each(|_| unlocks.visited(2));
+        assert!(!(0..1000).any(|step| unlocks.note(2, start + Duration::from_millis(60_000 + step))), "it has been stopped often enough");
     }
 
     #[test]

@@ -42,6 +42,8 @@ pub struct Shown {
     pub cached: bool,
     /// Its writes are acknowledged before home has done them.
     pub write_behind: bool,
+    /// The guest is at home, and would find the file by its name on every node.
+    pub in_home_tree: bool,
     /// Inode number that programs see, and the kernel's name of the file: the same for all descriptions of a file, and for no other.
     pub inode: u64,
 }

@@ -236,12 +236,17 @@ impl Shared {
     /// Thread `tid` of `process` has unlocked a whole file, and waits for `answer`. At home it may get the real file now.
     pub(crate) fn unlocked(self: &Arc<Self>, file: u16, (process, tid): (i32, i32), answer: impl FnOnce() + Send + 'static) {
         let node = self.node_of(file);
-        let Some(real) = self.home.own(file).filter(|_| self.is_cached(file) && self.unlocks.note(node, Instant::now())) else {
+        let may_be_reopened = self.files.iter().any(|shown| shown.file == file && shown.cached && shown.in_home_tree);
+        let Some(real) = self.home.own(file).filter(|_| may_be_reopened && self.unlocks.note(node, Instant::now())) else {
             return answer();
         };
         let shared = self.clone();
-        let holders = move || shared.holders().into_iter().filter(|holder| holder.node == node).collect();
-        self.waiters.take(move || reopen((process, tid), node, &real, holders, answer));
+        self.waiters.take(move || {
+            let holders = || shared.holders().into_iter().filter(|holder| holder.node == node).collect();
+            if reopen((process, tid), node, &real, holders, answer) {
+                shared.unlocks.visited(node);
+            }
+        });
     }
 
     /// Whether a process has had a write lock on a cached file until now, which changes or ends with `next`.

@@ -37,7 +37,8 @@ fn serve(home: File, stream: bool, access: i32) -> Option<Served> {
     serve_by(home, Shown { stream, access, ..SHOWN }, None)
 }
 
-const SHOWN: Shown = Shown { file: 3, node: 3, stream: false, access: libc::O_RDWR, cached: false, write_behind: false, inode: 77 };
+const SHOWN: Shown =
+    Shown { file: 3, node: 3, stream: false, access: libc::O_RDWR, cached: false, write_behind: false, in_home_tree: false, inode: 77 };
 
 /// With the guest's kernel caching it.
 fn serve_cached(home: File) -> Option<(Served, Arc<Originals>)> {

@@ -3,7 +3,7 @@
 //! Each present or future holder has its own connection, with its own open files. The former holder's files are closed when it releases the group.
 
 use std::cell::RefCell;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,6 +48,10 @@ impl HomeTrees {
     pub(super) fn new(plan: &Plan, folders: Vec<PathBuf>) -> Self {
         let pids = plan.members().map(|member| member.pid).collect();
         Self { folders, pids, held: Rc::default(), connected: RefCell::default() }
+    }
+
+    pub(super) fn contain(&self, path: &Path) -> bool {
+        self.folders.iter().any(|folder| path.starts_with(folder))
     }
 
     /// Creates the state for a new connection.

@@ -126,6 +126,12 @@ impl Served {
         }
     }
 
+    /// Whether a served file has its name in one of home's trees.
+    pub(crate) fn is_in_tree(&self, id: u16) -> bool {
+        let path = self.copy_of(id).and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
+        path.is_some_and(|path| self.trees.contain(&path))
+    }
+
     /// The regular files, for a guest at home. Unshared ones are reopened, because the locks of the guest's description must be released as soon as
     /// the guest closes it.
     pub(crate) async fn own_files(&self) -> OwnFiles {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_criu::images::external;
-use mosix_files::protocol::{CACHED, WRITE_BEHIND};
+use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::{Fence, Mount, Orders, Placed, ServedTrees, Server, Shown};
 use mosix_guest::{ServedSpec, Trees};
 use nix::unistd::setsid;
@@ -186,8 +186,9 @@ fn shown(served: &[ServedSpec]) -> Vec<Shown> {
     let shown = |spec: &ServedSpec| {
         let (node, inode) = files[&spec.key];
         let has = |mark: i32| spec.access & mark != 0;
-        let access = spec.access & !(CACHED | WRITE_BEHIND);
-        Shown { file: spec.id, node, stream: spec.stream, access, cached: has(CACHED), write_behind: has(WRITE_BEHIND), inode }
+        let access = spec.access & !(CACHED | WRITE_BEHIND | IN_HOME_TREE);
+        let (cached, write_behind, in_home_tree) = (has(CACHED), has(WRITE_BEHIND), has(IN_HOME_TREE));
+        Shown { file: spec.id, node, stream: spec.stream, access, cached, write_behind, in_home_tree, inode }
     };
     served.iter().map(shown).collect()
 }

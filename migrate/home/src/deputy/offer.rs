@@ -2,7 +2,7 @@
 
 use mosix_engine::eligible::{Channel, ChannelKind};
 use mosix_engine::judging::parent_of;
-use mosix_files::protocol::{CACHED, WRITE_BEHIND};
+use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_guest::{ChannelSpec, Direction, ServedSpec, TtySpec, Window};
 use mosix_link::clock::Clocks;
 use mosix_link::peer::{Offer, Process, Share};
@@ -24,12 +24,15 @@ impl DeputyTask {
         };
         let key =
             |id: u16, own: &str| self.keys.iter().find(|(other, _)| *other == id).map_or_else(|| own.to_owned(), |(_, key)| key.clone());
+        let goes_home = self.order.as_ref().is_some_and(|order| order.target == self.node.id());
         let (mut channels, mut served) = (Vec::new(), Vec::new());
         for channel in &self.plan.channels {
             let (id, key) = (channel.id, key(channel.id, &channel.key));
             match channel.kind {
                 ChannelKind::Served { stream, access, cached, write_behind, .. } => {
-                    let marks = [(cached, CACHED), (write_behind, WRITE_BEHIND)].into_iter().filter(|(is_so, _)| *is_so);
+                    let in_home_tree = cached && goes_home && self.served.as_ref().is_some_and(|served| served.is_in_tree(id));
+                    let marks = [(cached, CACHED), (write_behind, WRITE_BEHIND), (in_home_tree, IN_HOME_TREE)];
+                    let marks = marks.into_iter().filter(|(is_so, _)| *is_so);
                     served.push(ServedSpec { id, key, stream, access: marks.fold(access, |access, (_, mark)| access | mark) });
                 }
                 ChannelKind::Listener(_) | ChannelKind::Datagrams => {}
