@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::processes;
 
 /// After this, what should have happened is taken as never happening. Far more than it needs on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(40);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(40);
 /// Lines of each daemon's log that a failed test shows.
 const LOG_LINES: usize = 60;
 /// Environment variable by which a test's processes are found on all nodes.

@@ -145,6 +145,7 @@ fn lab_nothing_is_lost_when_the_way_between_two_nodes_breaks() {
 const FLOOD: &str = r#"
 use strict;
 my ($dir, $last) = @ARGV;
+$SIG{__DIE__} = sub { open(my $file, '>>', "$dir/errors"); print $file @_ };
 pipe(my $in, my $out) or die;
 my $start = sub { my ($act) = @_; my $child = fork() // die; return $child if $child; $act->(); exit 0 };
 my @children = ($start->(sub { close $in; print $out "$_\n" for 1 .. $last; close $out or die }), $start->(sub {
@@ -155,7 +156,7 @@ my @children = ($start->(sub { close $in; print $out "$_\n" for 1 .. $last; clos
 }));
 close $in; close $out;
 open(my $file, '>', "$dir/children.new") or die; print $file "@children"; close $file; rename("$dir/children.new", "$dir/children");
-waitpid($_, 0) == $_ && $? == 0 or exit 1 for @children;
+waitpid($_, 0) == $_ && $? == 0 or die "child $_ of @children has ended with $?" for @children;
 "#;
 
 #[test]
@@ -182,8 +183,10 @@ fn lab_a_flood_between_two_that_move_is_complete() {
             }
             moves
         });
-        assert!(bed::status(&mut parent).success());
+        let status = parent.wait_for(Some(bed::PATIENCE));
         over.store(true, Ordering::Relaxed);
+        let status = status.unwrap().expect("the program did not end");
+        assert!(status.success(), "{status}: {}", fs::read_to_string(dir.join("errors")).unwrap_or_default());
         mover.join().unwrap()
     });
     println!("{moves} moves");

@@ -7,6 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use mosix_lab::Child;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::bed::{self, Bed};
 use crate::sockets::{file_of, perl};
@@ -241,5 +243,31 @@ $say->('said', $status . ' ' . length <$read>);
     fs::write(dir.join("go"), "").unwrap();
     assert_eq!(file_of(&dir, "said"), "7 65131");
     assert!(bed::status(&mut parent).success());
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_who_ends_while_a_hop_begins_keeps_its_status_and_its_unread_output() {
+    // More than the pipe takes, so that home holds the rest.
+    const BYTES: usize = 200_000;
+    let Some(bed) = Bed::boot("last", 3, false) else { return };
+    let (go, (stdout, writer)) = (bed.file("go"), std::io::pipe().unwrap());
+    let script = format!(r#"until [ -e "$1" ]; do :; done; printf %{BYTES}s ""; exit 7"#);
+    let mut child = bed.start(bed.script("last", &script, &[&go]).stdout(writer));
+    let pid = child.pid();
+    bed::eventually("it moves", || bed.migrate(pid, "node2"));
+    // Without its daemon the target cannot accept the offer yet.
+    let target = Pid::from_raw(bed.daemon(2));
+    kill(target, Signal::SIGSTOP).unwrap();
+    thread::scope(|scope| {
+        let hop = scope.spawn(|| bed.migrate(pid, "node3"));
+        bed::eventually("the hop has begun", || if bed.is_moving(pid) { Ok(()) } else { Err("it has not".into()) });
+        fs::write(&go, "").unwrap();
+        bed::eventually("it has ended", || if bed.bodies("last").is_empty() { Ok(()) } else { Err("it runs".into()) });
+        kill(target, Signal::SIGCONT).unwrap();
+        hop.join().unwrap().unwrap_err();
+    });
+    assert_eq!(collect(stdout).join().unwrap().len(), BYTES);
+    assert_eq!(bed::status(&mut child).code(), Some(7));
     bed.assert_nothing_left();
 }

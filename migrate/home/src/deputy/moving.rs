@@ -288,10 +288,10 @@ impl DeputyTask {
         self.introduce(stamp);
         if self.body.is_none() {
             // A hop: the present holder dumps and sends.
-            if let Some(holder) = &self.holder {
-                holder.send(ToHolder::Dump { stamp, target, takes: self.takes, needs });
-            }
-            return;
+            return match &self.holder {
+                Some(holder) => holder.send(ToHolder::Dump { stamp, target, takes: self.takes, needs }),
+                None => self.dump_failed(stamp, "the process has just ended".into()),
+            };
         }
         // The process may have changed while the target prepared itself.
         let pages = self.node.pages_for(self.takes);
@@ -420,6 +420,8 @@ impl DeputyTask {
         let Some(body) = &self.body else {
             match &self.holder {
                 Some(holder) => holder.send(ToHolder::Thaw),
+                // It has ended by itself during the move. Its output and exit status are still to be delivered.
+                None if self.has_ended() => return Some(On::Thawed),
                 None => self.lost("the node where it ran is gone, and the move that was under way has failed").await,
             }
             return None;
