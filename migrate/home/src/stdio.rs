@@ -91,11 +91,8 @@ pub enum Input {
 }
 
 impl Stdio {
-    /// Opens all channels, while the descriptors of the process are still available.
-    ///
-    /// The guest's datagrams to the socket paths `places` are also delivered at home.
-    pub(super) fn open(plan: &Plan, places: &[PathBuf], events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Result<Self> {
-        let mut stdio = Self {
+    fn new(pid: i32, events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Self {
+        Self {
             outputs: Rc::default(),
             held: BTreeMap::new(),
             inputs: BTreeMap::new(),
@@ -108,13 +105,20 @@ impl Stdio {
             terminal: None,
             modes: Rc::default(),
             window: None,
-            pid: plan.root.pid,
+            pid,
             events,
             shortcut,
             unwritten: BTreeMap::new(),
             writers: Vec::new(),
             watchers: BTreeMap::new(),
-        };
+        }
+    }
+
+    /// Opens all channels, while the descriptors of the process are still available.
+    ///
+    /// The guest's datagrams to the socket paths `places` are also delivered at home.
+    pub(super) fn open(plan: &Plan, places: &[PathBuf], events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Result<Self> {
+        let mut stdio = Self::new(plan.root.pid, events, shortcut);
         let owner = (plan.root.pid, plan.root.uid, plan.root.gid);
         plan.channels.iter().try_for_each(|channel| stdio.connect(channel, owner))?;
         for (id, place) in (FIRST_PLACE..TERMINAL).zip(places) {
@@ -387,9 +391,11 @@ impl Stdio {
         self.held.remove(&id).map_or(0, |output| output.backlog.resume(parts))
     }
 
-    /// See [`Outputs::write_now`].
-    pub(super) fn write_now(&self, id: u16, bytes: &mut Vec<u8>) -> usize {
-        self.outputs.write_now(id, bytes)
+    /// See [`Outputs::write_now`]. The credit counts as unwritten until it is passed to [`Self::written`], like that of queued output.
+    pub(super) fn write_now(&mut self, id: u16, bytes: &mut Vec<u8>) -> usize {
+        let credit = self.outputs.write_now(id, bytes);
+        *self.unwritten.entry(id).or_default() += credit;
+        credit
     }
 
     /// Queues output. False if the output is closed; a backlog over the limit closes it.
@@ -633,4 +639,32 @@ fn enlarge(pipe: &File) {
 pub(super) fn reopen(Descriptor { pid, fd }: Descriptor, options: &mut OpenOptions) -> Result<File> {
     let path = format!("/proc/{pid}/fd/{fd}");
     options.custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(&path).with_context(|| format!("cannot open {path}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use mosix_node::shortcut::Shortcut;
+    use rustix::pipe::{PipeFlags, fcntl_getpipe_size, pipe_with};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_direct_write_before_the_report_of_a_queued_one_leaves_the_rest_unwritten() {
+        let test = async {
+            let (events, mut queue) = mpsc::channel(4);
+            let mut stdio = Stdio::new(1, events.clone(), Shortcut::new(events));
+            let (_reader, writer) = pipe_with(PipeFlags::NONBLOCK).unwrap();
+            let room = fcntl_getpipe_size(&writer).unwrap();
+            stdio.add_output(1, Output::Stream(Rc::new(sys::watch(File::from(writer)).unwrap())));
+            assert!(stdio.write(1, &vec![0; room / 2]));
+            let Some(Event::Written(_, late)) = queue.recv().await else { panic!("the backlog was not written") };
+            let mut bytes = vec![0; room / 2 + 100];
+            let credit = stdio.write_now(1, &mut bytes);
+            stdio.written(1, credit);
+            assert!(credit > 0 && !bytes.is_empty() && stdio.write(1, &bytes));
+            stdio.written(1, late);
+            assert!(!stdio.is_written(1) && !stdio.all_written());
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
+    }
 }

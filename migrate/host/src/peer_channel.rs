@@ -311,11 +311,15 @@ impl GuestTask {
 
     /// Home has sent everything that precedes the peer channel from `node`, and the guest accepts `room` more bytes. If the peer channel has
     /// ended, home continues to supply the input.
-    pub(super) async fn open_peer_channel(&self, id: u16, number: u32, node: NodeId, room: u32) {
+    pub(super) async fn open_peer_channel(&mut self, id: u16, number: u32, node: NodeId, room: u32) {
         let peer_channel = self.peer_channels.into.get(&id).map(|peer_channel| &peer_channel.end);
         match peer_channel.filter(|end| (end.number, end.node) == (number, node) && !end.has_ended.get()) {
             Some(end) => open(end, room as usize),
-            None => self.tell_home(FromHolder::Parted { id, number, room, given: 0 }).await,
+            None => {
+                // Home believes the first report, which must have the number of bytes that were delivered.
+                self.reap_peer_channels().await;
+                self.tell_home(FromHolder::Parted { id, number, room, given: 0 }).await;
+            }
         }
     }
 

@@ -20,7 +20,7 @@ impl DeputyTask {
         match news {
             FromAgent::Data { id, mut bytes } => {
                 // Write here, not in the backlog's task: later data may bypass the event queue, and must not overtake this data.
-                let credit = self.stdio.as_ref().map_or(0, |stdio| stdio.write_now(id, &mut bytes));
+                let credit = self.stdio.as_mut().map_or(0, |stdio| stdio.write_now(id, &mut bytes));
                 if credit > 0 {
                     self.written(id, credit);
                     if bytes.is_empty() {
