@@ -20,7 +20,7 @@ use mosix_link::local::sessions_dir;
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
 use mosix_node::routes;
 use mosix_policy::NodeId;
-use mosix_ptrace::procfs::{numbers, text};
+use mosix_ptrace::procfs::{numbers, status, text, threads};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use nix::errno::Errno;
@@ -41,6 +41,8 @@ const SCAN_TIME_DIVISOR: u32 = 50;
 const YOUNG_AGE: Duration = Duration::from_secs(1);
 /// New processes are reported only from this age on: most have ended by then.
 const MIN_AGE: Duration = Duration::from_millis(100);
+/// Runnable time below which a process may only have been starting up, whatever part of its life that is.
+const START_UP: Duration = Duration::from_millis(250);
 /// How long to retry while a stub cannot send a signal yet.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -84,9 +86,10 @@ struct ProcessEntry {
 }
 
 impl Processes {
-    async fn scan(&self, state_dir: &Path) -> Arc<Snapshot> {
+    /// Returns the last snapshot if the next scan is not due, unless it `must_be_new`.
+    async fn scan(&self, state_dir: &Path, must_be_new: bool) -> Arc<Snapshot> {
         let mut last = self.last.lock().await;
-        if let Some(scan) = last.as_ref().filter(|scan| Instant::now() < scan.next) {
+        if let Some(scan) = last.as_ref().filter(|scan| !must_be_new && Instant::now() < scan.next) {
             return scan.found.clone();
         }
         let before = last.take().map(|scan| scan.found).unwrap_or_default();
@@ -107,7 +110,7 @@ fn changes(home: &Rc<Home>) -> watch::Receiver<Arc<Snapshot>> {
         spawn_local(async move {
             let Processes { changes, is_watched, .. } = &home.processes;
             while changes.receiver_count() > 0 {
-                let found = home.processes.scan(&home.node.config.state_dir).await;
+                let found = home.processes.scan(&home.node.config.state_dir, false).await;
                 changes.send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, found.clone()), &found));
                 tokio::time::sleep(INTERVAL).await;
             }
@@ -178,19 +181,21 @@ impl ProcessEntry {
     }
 }
 
-/// Whether a process has been runnable for most of its life. A program that watches other processes mostly sleeps, so a CPU-bound one need not see
-/// them. Otherwise the parallel jobs of one user would be shown to each other on every node.
+/// Whether a process is awake, and has been runnable for most of its life. A program that watches other processes mostly sleeps, so a CPU-bound one
+/// need not see them. Otherwise the parallel jobs of one user would be shown to each other on every node.
 pub(super) fn is_cpu_bound(pid: i32) -> bool {
-    let of_thread = |tid: i32| {
+    let of_thread = |tid: &i32| {
         let times = text(pid, &format!("task/{tid}/schedstat")).ok()?;
         let mut times = times.split_ascii_whitespace().map_while(|time| time.parse::<u64>().ok());
         // Running, and waiting for a CPU.
         Some(Duration::from_nanos(times.next()? + times.next()?))
     };
-    let wanted: Duration = numbers(&format!("/proc/{pid}/task")).into_iter().flatten().filter_map(of_thread).sum();
+    let threads = threads(pid).unwrap_or_default();
+    let wanted: Duration = threads.iter().filter_map(of_thread).sum();
     let stat = text(pid, "stat").unwrap_or_default();
     let start = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19)?.parse::<u64>().ok());
-    start.is_some_and(|start| wanted * 2 > uptime().saturating_sub(Duration::from_millis(start * 1000 / ticks_per_s())))
+    let age = start.map(|start| uptime().saturating_sub(Duration::from_millis(start * 1000 / ticks_per_s())));
+    wanted >= START_UP && age.is_some_and(|age| wanted * 2 > age) && threads.iter().any(|tid| status(*tid).is_ok_and(|it| it.state != 'S'))
 }
 
 fn uptime() -> Duration {
@@ -256,7 +261,8 @@ pub(super) async fn report(home: Rc<Home>, subject: Subject, events: mpsc::Sende
 async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Stream, BTreeSet<i32>)> {
     let mut stream = home.node.ask(holder, &Opening::Processes { stamp: subject.stamp }).await?;
     let mut told = BTreeSet::new();
-    frame::write_frame(&mut stream, &news(home, subject, &mut told).await).await?;
+    // The group may be watching a process that was started since the last scan.
+    frame::write_frame(&mut stream, &news(home, subject, &mut told, !subject.is_cpu_bound).await).await?;
     let answer = tokio::time::timeout(home.node.config.connect_timeout(), frame::read_frame(&mut stream, MAX_MESSAGE_BYTES));
     match answer.await.context("it does not take them")?? {
         ProcessReply::Taken => Ok((stream, told)),
@@ -264,8 +270,8 @@ async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Stre
     }
 }
 
-async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>) -> ProcessNews {
-    let found = home.processes.scan(&home.node.config.state_dir).await;
+async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>, must_be_new: bool) -> ProcessNews {
+    let found = home.processes.scan(&home.node.config.state_dir, must_be_new).await;
     let deputies = home.deputies.borrow();
     let is_own = |pid: i32| deputies.get(&pid).is_some_and(|deputy| deputy.info.borrow().group == subject.stamp.group);
     let news = subject.news(&found, told, is_own);
@@ -291,7 +297,7 @@ async fn write_changes(
             tokio::time::sleep(INTERVAL).await;
         }
         changes.mark_unchanged();
-        let news = news(home, subject, &mut told).await;
+        let news = news(home, subject, &mut told, false).await;
         if news != ProcessNews::default() {
             is_taken.set(false);
             frame::write_frame(&mut writer, &news).await?;
@@ -369,6 +375,21 @@ mod tests {
             child.wait().unwrap();
         }
         assert_eq!(found, [false, true]);
+    }
+
+    #[test]
+    fn a_process_that_sleeps_after_its_start_up_is_not_cpu_bound() {
+        let program = "1 while (times)[0] < 0.4; sleep 60";
+        let mut child = std::process::Command::new("perl").args(["-e", program]).spawn().unwrap();
+        let pid = child.id().cast_signed();
+        let has_computed = || text(pid, "schedstat").unwrap().split(' ').next().unwrap().parse::<u64>().unwrap() > 300_000_000;
+        while !has_computed() || status(pid).unwrap().state != 'S' {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let found = is_cpu_bound(pid);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(!found);
     }
 
     fn entry(pid: i32, user: u32, session: i32) -> (i32, Arc<ProcessEntry>) {

@@ -185,7 +185,7 @@ struct DeputyTask {
     early_prepared: bool,
     /// The move whose target is being sent the list of home's other processes.
     introducing: Option<MigrationId>,
-    /// The root process was runnable for most of its life when it left home.
+    /// The root process was CPU-bound when it left home.
     is_cpu_bound: bool,
     /// The target's copy is ready, but the commit waits until the target has the list of home's other processes.
     prepared_waits: bool,
