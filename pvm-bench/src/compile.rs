@@ -2,7 +2,7 @@
 //!
 //! Once everything runs there, once each compiler is started on the next workstation, which is what people do by hand, and once the daemons move the compilers while
 //! they run. Only what is compiled is timed: the rest of the build (looking for libraries, generating code) has been done before, without speed limits, and its objects are
-//! what all others are compared with. All workstations have the same file tree.
+//! what all others are compared with. All workstations have the same file tree; with `--separate` a last build is in a folder that only the first one has.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec, tool_folders};
-use crate::{BenchError, Result, failed};
+use crate::{BenchError, Result, failed, folders};
 
 /// Begins the names of the source's archive.
 const ARCHIVE: &str = "criu_";
@@ -45,6 +45,9 @@ pub struct CompileArgs {
     /// Speed of a workstation as a share of one core
     #[arg(long, default_value_t = 0.2)]
     speed: f64,
+    /// Build once more, in a folder that only the first workstation has
+    #[arg(long)]
+    separate: bool,
     /// Archive with CRIU's source [default: the one that the set-up has fetched]
     #[arg(long)]
     source: Option<PathBuf>,
@@ -92,9 +95,19 @@ pub fn command(args: &CompileArgs) -> Result<()> {
     let spec = ClusterSpec { period_ms: PERIOD_MS, ..ClusterSpec::default() };
     lab.set_quota(false)?;
     let cluster = Cluster::boot(&lab, &spec, &stop)?;
-    lab.set_quota(true)?;
-    let row = project.build(&lab, "moved by mosixd", None, &stop)?;
-    rows.push(Row { moves: cluster.migrations()?, ..row });
+    let balanced = |way| -> Result<Row> {
+        lab.set_quota(true)?;
+        let row = project.build(&lab, way, None, &stop)?;
+        lab.set_quota(false)?;
+        Ok(Row { moves: cluster.migrations()?, ..row })
+    };
+    rows.push(balanced("moved by mosixd")?);
+    if args.separate {
+        folders::make_private(lab.nodes().get(1..).unwrap_or_default(), &project.dir)?;
+        // The daemons start again, and count their moves from zero.
+        cluster.configure(&lab, &[format!("files.home_trees=[{:?}]", project.dir).parse().map_err(bad)?], &stop)?;
+        rows.push(balanced("moved, files from home")?);
+    }
     drop(cluster);
     lab.down()?;
     println!("make -j{} in one of {} workstations, {} objects:", args.jobs, args.nodes, rows.first().map_or(0, |row| row.objects));
@@ -170,7 +183,9 @@ impl Project {
         argv.push(format!("-j{}", self.jobs));
         argv.extend(TARGET.map(str::to_owned));
         argv.extend(compiler.map(|compiler| format!("CC={}", compiler.display())));
-        let exec = Exec::new(argv).cwd(&self.dir).env(BUILD_TIME.0, BUILD_TIME.1).signal_on_disconnect(Signal::SIGKILL);
+        // The compiler's temporary files are in the same folder, shared or not.
+        let exec =
+            Exec::new(argv).cwd(&self.dir).env("TMPDIR", &self.dir).env(BUILD_TIME.0, BUILD_TIME.1).signal_on_disconnect(Signal::SIGKILL);
         eprintln!("{way}");
         let started = Instant::now();
         let mut make = home.spawn(exec)?;

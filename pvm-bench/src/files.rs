@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec};
-use crate::{BenchError, Result, failed, trips};
+use crate::{BenchError, Result, failed, folders, trips};
 
 /// As in [`paths`](crate::paths).
 const CLAIM: f64 = 0.8;
@@ -102,13 +102,8 @@ pub(crate) fn summary(seconds: &[f64]) -> String {
 
 fn measure(lab: &Lab, args: &FilesArgs, stop: &StopFlag) -> Result<Vec<Row>> {
     lab.set_quota(false)?;
-    let [home, other] = lab.nodes() else { return Err(bad("the lab has lost a node")) };
-    for node in [home, other] {
-        let (status, said) = node.output(Exec::new(["mount", "-t", "tmpfs", "tmpfs", "/srv"]).throttled(false))?;
-        if !status.success() {
-            return Err(bad(said));
-        }
-    }
+    let home = lab.nodes().first().ok_or_else(|| bad("the lab has no nodes"))?;
+    folders::make_private(lab.nodes(), "/srv".as_ref())?;
     let cluster = Cluster::boot(lab, &ClusterSpec { balance: false, ..ClusterSpec::default() }, stop)?;
     let (mut near, mut far) = (Shell::start(home, args.uid)?, Shell::start(home, args.uid)?);
     near.run(MAKE_TREE)?;

@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, ClusterSpec, tool_folders};
-use crate::{BenchError, Result, failed};
+use crate::{BenchError, Result, failed, folders};
 pub use kinds::{KINDS, Kind};
 
 /// At a time.
@@ -163,8 +163,7 @@ pub fn command(args: &HarmArgs) -> Result<()> {
     let lab = Lab::up(&spec)?.with_failure_logs();
     lab.set_quota(false)?;
     if args.separate {
-        let mount = ["mount", "-t", "tmpfs", "tmpfs", SEPARATE];
-        lab.nodes().iter().try_for_each(|node| prepare(node, mount.map(OsString::from).into()))?;
+        folders::make_private(lab.nodes(), SEPARATE.as_ref())?;
     }
     let cluster = Cluster::boot(&lab, &ClusterSpec { period_ms: PERIOD_MS, balance: false, ..ClusterSpec::default() }, &stop)?;
     let amount = if args.quick { QUICK } else { FULL };

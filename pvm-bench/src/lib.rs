@@ -29,6 +29,7 @@ pub mod cli;
 pub mod cluster;
 pub mod compile;
 pub mod files;
+mod folders;
 pub mod free;
 pub mod harm;
 pub mod hosts;

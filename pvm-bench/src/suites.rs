@@ -8,7 +8,6 @@ pub mod catalog;
 pub mod command;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
@@ -22,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, ClusterSpec, ConfigItem};
 use crate::soak::reason;
-use crate::{BenchError, Result, failed};
+use crate::{BenchError, Result, failed, folders};
 use catalog::Case;
 
 /// Before the first move: the program has opened what it needs to start.
@@ -107,17 +106,9 @@ const APART: &str = "/srv";
 /// Shows `work` to the first node only.
 fn separate(lab: &Lab, work: &Path) -> Result<()> {
     fs::create_dir_all(work).map_err(failed(format!("making {}", work.display())))?;
-    for (number, node) in lab.nodes().iter().enumerate() {
-        let mount: [OsString; 4] = match number {
-            0 => ["mount".into(), "--bind".into(), work.into(), APART.into()],
-            _ => ["mount".into(), "-ttmpfs".into(), "tmpfs".into(), APART.into()],
-        };
-        let (status, said) = node.output(Exec::new(mount).throttled(false))?;
-        if !status.success() {
-            return Err(BenchError::Run { what: "separating the nodes' folders".into(), why: said });
-        }
-    }
-    Ok(())
+    let Some((first, others)) = lab.nodes().split_first() else { return Ok(()) };
+    folders::bind(first, work, APART.as_ref())?;
+    folders::make_private(others, APART.as_ref())
 }
 
 impl Bench<'_> {

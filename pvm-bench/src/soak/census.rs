@@ -13,7 +13,7 @@ use crate::Result;
 use crate::cluster::Cluster;
 use crate::migrate::machine::meminfo_bytes;
 
-/// More tmpfs than before that is no leak: the log of commits.
+/// More tmpfs than before that is no leak: the event log.
 const LOG_BYTES: u64 = 1 << 20;
 /// Deepest folder of control groups that is counted.
 const MAX_DEPTH: u32 = 8;

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mosix_lab::{Exec, Lab, LabSpec, StopFlag, default_run_dir};
+use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir};
 
 use super::{Options, bad, run};
 use crate::cluster::ConfigItem;
-use crate::{Result, failed};
+use crate::{Result, failed, folders};
 
 /// Part of the machine that the nodes may claim; only the lab's own check reads it, as the speed limit is off.
 const CLAIM: f64 = 0.8;
@@ -87,13 +87,7 @@ pub fn command(args: &ZdtmArgs) -> Result<()> {
 /// Hides the tests' folder from all nodes but the first, which serves it.
 fn separate(lab: &Lab, options: &mut Options) -> Result<()> {
     std::fs::create_dir_all(&options.work).map_err(failed("making the folder for the tests' files"))?;
-    for node in lab.nodes().iter().skip(1) {
-        let (status, said) =
-            node.output(Exec::new([Path::new("mount"), "-ttmpfs".as_ref(), "tmpfs".as_ref(), &options.work]).throttled(false))?;
-        if !status.success() {
-            return Err(bad(said));
-        }
-    }
+    folders::make_private(lab.nodes().get(1..).unwrap_or_default(), &options.work)?;
     options.config.push(format!("files.home_trees=[{:?}]", options.work).parse().map_err(bad)?);
     // The folder is removed at the start, and each further job has another home.
     (options.work, options.jobs) = (options.work.join("apart"), 1);
