@@ -14,7 +14,7 @@
 //!   Commit | Abort   ------->
 //!                    <-------     Running             (or Failed, and the copy is gone)
 //!                    <-------     Filled              (all its memory is in; at once, unless it comes from the store)
-//!   Signal, Data, Connect, Credit, Closed, Pending, Unseen, Terminal, Borrow, Returned, Processes
+//!   Signal, Data, Connect, Credit, Closed, Pending, Unseen, Terminal, Borrow, BorrowWithSockets, Returned, Processes
 //!                               Data, Modes, InputFlushed, Wants, Listens, WroteAll, Eof, Stopped, Continued, Born, Changed, Exited, Empty, Lends, Recalls,
 //!                               Sent
 //!   Dump             ------->       criu dump, frozen         (the next hop)
@@ -182,7 +182,7 @@ pub enum ToAgent {
     Kill,
     /// Home and mosixd are there.
     Beat,
-    /// The shim can read outputs itself ([`FromAgent::Lends`]).
+    /// The shim can read output pipes itself ([`FromAgent::Lends`]).
     Borrow,
     /// A lent output belongs to the agent again.
     Returned {
@@ -198,6 +198,8 @@ pub enum ToAgent {
     Processes(ProcessNews),
     /// First message in place of [`Self::Setup`] if the guest is to see some of home's folders.
     SetupWithTrees(Box<Setup>, Trees),
+    /// As [`Self::Borrow`], and the shim can read stream sockets, too.
+    BorrowWithSockets,
 }
 
 impl ToAgent {
@@ -233,6 +235,7 @@ impl ToAgent {
             | Self::Beat
             | Self::SetupWithTrees(..)
             | Self::Borrow
+            | Self::BorrowWithSockets
             | Self::Returned { .. } => false,
         }
     }

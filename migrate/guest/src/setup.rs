@@ -343,9 +343,9 @@ pub enum Reach {
 pub struct Loan {
     /// Channel.
     pub id: u16,
-    /// The agent's descriptor of the pipe.
+    /// The agent's descriptor of the pipe or stream socket.
     pub fd: i32,
-    /// Inode number of the pipe.
+    /// Its inode number.
     pub inode: u64,
     /// Credit that home has granted for this output.
     pub credit: i64,

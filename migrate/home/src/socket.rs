@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_engine::eligible::Descriptor;
@@ -28,8 +29,12 @@ use super::unix_datagrams::UnixDatagrams;
 /// User and group `nobody`, for an unknown owner.
 const NOBODY: u32 = 65534;
 
+/// Interval between attempts to write to a full socket while there is no descriptor to watch it with.
+const SHORTAGE_PAUSE: Duration = Duration::from_millis(10);
+
 /// The real socket.
 pub(crate) struct Socket {
+    /// Watched for input only: a Unix socket reports space for output each time that its peer reads.
     file: AsyncFd<File>,
     kind: Kind,
     /// Credentials that the other end sees for the sender, if it asks.
@@ -80,7 +85,7 @@ impl Socket {
         let peer = getsockopt(&socket, sockopt::PeerCredentials).context("cannot ask whose the other end of a socket is")?;
         let kind = Kind { socket_type, peer: (known(peer.uid()), known(peer.gid())) };
         let owner = UnixCredentials::from(libc::ucred { pid: owner.0, uid: owner.1, gid: owner.2 });
-        Ok(Self { file: sys::watch(File::from(socket))?, kind, owner, destination: Destination::Connection })
+        Ok(Self { file: sys::watch_for(File::from(socket), Interest::READABLE)?, kind, owner, destination: Destination::Connection })
     }
 
     pub(super) fn kind(&self) -> Kind {
@@ -149,11 +154,25 @@ impl Socket {
 
     async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         loop {
-            let count = self.file.async_io(Interest::WRITABLE, |file| send(file.as_fd(), bytes, Some(&self.owner))).await?;
+            let count = match send(self.as_fd(), bytes, Some(&self.owner)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.writable().await;
+                    continue;
+                }
+                sent => sent?,
+            };
             bytes = bytes.get(count..).unwrap_or_default();
             if bytes.is_empty() {
                 return Ok(());
             }
+        }
+    }
+
+    /// Waits until there may be space for output.
+    async fn writable(&self) {
+        match self.file.get_ref().try_clone().and_then(|file| sys::watch_for(file, Interest::WRITABLE)) {
+            Ok(file) => drop(file.writable().await),
+            Err(_) => tokio::time::sleep(SHORTAGE_PAUSE).await,
         }
     }
 

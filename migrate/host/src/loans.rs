@@ -8,11 +8,13 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use mosix_guest::{CHUNK_BYTES, FromAgent, Loan, ToAgent, message_cost, read_lines};
+use mosix_guest::socket::Received;
+use mosix_guest::{CHUNK_BYTES, FromAgent, Loan, Socket, ToAgent, message_cost, read_lines};
 use mosix_link::peer::FromHolder;
 use mosix_node::sys;
 use mosix_ptrace::procfs::innermost_pid;
@@ -45,6 +47,7 @@ pub(super) struct Lender {
 
 struct Borrowed {
     end: Rc<AsyncFd<File>>,
+    is_socket: bool,
     members: Members,
     /// Credit that is left, and its change during the loan.
     credit: i64,
@@ -91,6 +94,23 @@ impl Borrowed {
         drop(self.answer.send(ToAgent::Returned { id, credit: self.change, bytes }));
     }
 
+    /// Reads the next data. Empty if the agent must look: at the end, and before passed descriptors, which stay in the socket.
+    fn read(&self) -> io::Result<Vec<u8>> {
+        const STREAM: Socket = Socket { socket_type: libc::SOCK_STREAM, peer: (0, 0) };
+        if !self.is_socket {
+            return read_lines(self.end.get_ref());
+        }
+        let received = match STREAM.look(self.end.as_fd(), CHUNK_BYTES) {
+            Received::Bytes(seen) => STREAM.receive(self.end.as_fd(), seen.len()),
+            other => other,
+        };
+        match received {
+            Received::Bytes(bytes) => Ok(bytes),
+            Received::Nothing => Err(ErrorKind::WouldBlock.into()),
+            Received::End | Received::Uncarried(_) => Ok(Vec::new()),
+        }
+    }
+
     fn spend(&mut self, credit: i64) {
         self.credit -= credit;
         self.change -= credit;
@@ -98,7 +118,7 @@ impl Borrowed {
 }
 
 impl Loans {
-    /// Accepts outputs from now on. The agent offers them after [`ToAgent::Borrow`].
+    /// Accepts outputs from now on. The agent offers them after [`ToAgent::BorrowWithSockets`].
     pub(super) fn allow(&self, lender: Lender) {
         *self.lender.borrow_mut() = Some(lender);
     }
@@ -116,15 +136,18 @@ impl Loans {
         let Some(lender) = self.lender.borrow().clone() else { return };
         let Ok(answer) = lender.orders.clone().reserve_owned().await else { return };
         let opened = sys::take_descriptor(lender.init, loan.fd).map(File::from).and_then(|end| {
-            let is_it = end.metadata()?.ino() == loan.inode;
+            let found = end.metadata()?;
+            if found.ino() != loan.inode {
+                return Err(ErrorKind::NotFound.into());
+            }
             let members = Members::open(&lender, &loan.members)?;
-            if is_it { Ok((Rc::new(sys::watch(end)?), members)) } else { Err(ErrorKind::NotFound.into()) }
+            Ok((Rc::new(sys::watch_for(end, Interest::READABLE)?), found.file_type().is_socket(), members))
         });
         let id = loan.id;
-        let Ok((end, members)) = opened else {
+        let Ok((end, is_socket, members)) = opened else {
             return drop(answer.send(ToAgent::Returned { id, credit: 0, bytes: Vec::new() }));
         };
-        let borrowed = Borrowed { end: end.clone(), members, credit: loan.credit, change: 0, answer, reader: None };
+        let borrowed = Borrowed { end: end.clone(), is_socket, members, credit: loan.credit, change: 0, answer, reader: None };
         self.loans.borrow_mut().insert(id, borrowed);
         let (own, path) = (self.clone(), path.clone());
         let reader = spawn_local(async move { while end.readable().await.is_ok() && own.pass(id, &path) {} });
@@ -150,10 +173,11 @@ impl Loans {
         let Some(loan) = loans.get_mut(&id) else { return false };
         let direct = path.get();
         let home = direct.as_ref().and_then(|direct| direct.home.as_ref()).filter(|home| loan.credit > 0 && !home.is_behind());
-        let rest = match home.map(|home| (home, read_lines(loan.end.get_ref()))) {
+        let rest = match home.map(|home| (home, loan.read())) {
             Some((home, Ok(bytes))) if !bytes.is_empty() && loan.members.are_same() => {
                 loan.spend(message_cost(bytes.len()) as i64);
-                if bytes.len() < CHUNK_BYTES {
+                // A short read empties a pipe. One of a socket may have stopped at ancillary data.
+                if !loan.is_socket && bytes.len() < CHUNK_BYTES {
                     clear_readiness(&loan.end);
                 }
                 home.send(&FromHolder::Agent(FromAgent::Data { id, bytes }));
@@ -174,19 +198,22 @@ impl Loans {
     }
 }
 
-/// Makes tokio wait for the next readiness event: the pipe is empty.
+/// Makes tokio wait for the next readiness event: the output is empty.
 fn clear_readiness(end: &AsyncFd<File>) {
     let _ = end.try_io(Interest::READABLE, |_| Err::<(), _>(ErrorKind::WouldBlock.into()));
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
+    use std::io::{IoSlice, Write};
+    use std::net::Shutdown;
     use std::os::fd::{AsRawFd, OwnedFd};
+    use std::os::unix::net::UnixStream;
     use std::time::Duration;
 
     use mosix_link::sender::channel;
     use mosix_wire::frame::read_frame;
+    use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
     use tokio::sync::mpsc;
     use tokio::task::LocalSet;
 
@@ -244,5 +271,31 @@ mod tests {
             assert_eq!(read_lines(&reader).unwrap(), b"three");
         };
         LocalSet::new().run_until(test).await;
+    }
+
+    #[tokio::test]
+    async fn descriptors_and_the_end_of_a_socket_are_left_to_the_agent() {
+        let (ours, mut guests) = UnixStream::pair().unwrap();
+        let (orders, _agent) = mpsc::channel(1);
+        let loan = Borrowed {
+            end: Rc::new(sys::watch(File::from(OwnedFd::from(ours))).unwrap()),
+            is_socket: true,
+            members: Members { list: File::open("/dev/null").unwrap(), known: Vec::new() },
+            credit: 1000,
+            change: 0,
+            answer: orders.reserve_owned().await.unwrap(),
+            reader: None,
+        };
+        guests.write_all(b"one").unwrap();
+        assert_eq!(loan.read().unwrap(), b"one");
+        assert_eq!(loan.read().unwrap_err().kind(), ErrorKind::WouldBlock);
+        let passed = [guests.as_raw_fd()];
+        sendmsg::<()>(guests.as_raw_fd(), &[IoSlice::new(b"x")], &[ControlMessage::ScmRights(&passed)], MsgFlags::empty(), None).unwrap();
+        assert_eq!(loan.read().unwrap(), b"");
+        let as_agent = || Socket { socket_type: libc::SOCK_STREAM, peer: (0, 0) }.receive(loan.end.as_fd(), 10);
+        assert_eq!(as_agent(), Received::Uncarried("open files"));
+        guests.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(loan.read().unwrap(), b"");
+        assert_eq!(as_agent(), Received::End);
     }
 }

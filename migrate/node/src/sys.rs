@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// Makes the allocator return unused memory. A move uses several short-lived threads with large buffers, and without this each of them
@@ -91,8 +92,16 @@ pub fn has_ended(pid: i32) -> bool {
 /// # Errors
 /// epoll(7) rejects the file, e.g. a regular one.
 pub fn watch(file: File) -> io::Result<AsyncFd<File>> {
+    watch_for(file, Interest::READABLE | Interest::WRITABLE)
+}
+
+/// Like [`watch`], for one direction: events of the other do not wake the event loop.
+///
+/// # Errors
+/// As [`watch`].
+pub fn watch_for(file: File, interest: Interest) -> io::Result<AsyncFd<File>> {
     // SAFETY: a `File` keeps the same open descriptor for its lifetime, and the `AsyncFd` owns it.
-    Ok(unsafe { AsyncFd::register(file) }?)
+    Ok(unsafe { AsyncFd::register_with_interest(file, interest) }?)
 }
 
 /// Makes the socket drop all incoming packets, without an answer to their senders.

@@ -208,7 +208,11 @@ impl Channel {
 
     /// What poll(2) should watch for.
     pub(crate) fn interest(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
-        let end = self.end.as_ref().filter(|_| !self.is_lent)?;
+        let end = self.end.as_ref()?;
+        if self.is_lent {
+            // The input of a socket is not lent.
+            return (!self.backlog.is_empty()).then(|| (end.as_fd(), PollFlags::POLLOUT));
+        }
         let mut flags = PollFlags::empty();
         flags.set(PollFlags::POLLIN, self.spec.direction != Direction::Input && self.credit.left() > 0 && !self.wrote_all);
         flags.set(PollFlags::POLLOUT, !self.backlog.is_empty());
@@ -280,9 +284,14 @@ impl Channel {
         self.is_lent
     }
 
-    /// Lends the output of a pipe to the shim. `members` are the guest's processes.
-    pub(crate) fn lend(&mut self, members: &[i32]) -> Option<Loan> {
-        let can_lend = self.spec.direction == Direction::Output && self.credit.left() > 0 && !self.is_lent;
+    /// Lends the output of a pipe to the shim, or that of a stream socket if it `takes_sockets`. `members` are the guest's processes.
+    pub(crate) fn lend(&mut self, members: &[i32], takes_sockets: bool) -> Option<Loan> {
+        let is_stream = match self.spec.direction {
+            Direction::Output => true,
+            Direction::Both(socket) => takes_sockets && !socket.has_packets() && !self.wrote_all,
+            Direction::Input => false,
+        };
+        let can_lend = is_stream && self.credit.left() > 0 && !self.is_lent;
         let end = self.end.as_ref().filter(|_| can_lend)?;
         let inode = nix::sys::stat::fstat(end).ok()?.st_ino;
         self.is_lent = true;

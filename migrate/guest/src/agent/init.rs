@@ -111,6 +111,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
         postponed: VecDeque::new(),
         news: News::default(),
         may_lend: false,
+        may_lend_sockets: false,
         typed: Vec::new(),
         keeper,
         rest: None,
@@ -188,6 +189,8 @@ struct Agent {
     news: News,
     /// The shim can read outputs.
     may_lend: bool,
+    /// It can read stream sockets, too.
+    may_lend_sockets: bool,
     /// For [`Rest`], until it is known whether there is any.
     keeper: Option<Keeper>,
     /// Memory that is still to come.
@@ -373,8 +376,9 @@ impl Agent {
             ToAgent::Dump { images_dir, skeleton } => self.dump(&images_dir, skeleton.as_ref()),
             // Of a dump that has ended by itself.
             ToAgent::GoOn { .. } | ToAgent::Beat => Ok(()),
-            ToAgent::Borrow => {
+            order @ (ToAgent::Borrow | ToAgent::BorrowWithSockets) => {
                 self.may_lend = true;
+                self.may_lend_sockets = order == ToAgent::BorrowWithSockets;
                 Ok(())
             }
             ToAgent::Returned { id, credit, bytes } => self.take_back(id, credit, bytes),

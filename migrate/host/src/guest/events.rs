@@ -270,7 +270,7 @@ impl GuestTask {
                     self.inputs.take(pid, &inputs);
                 }
                 self.arrived();
-                self.tell_agent(ToAgent::Borrow).await;
+                self.tell_agent(ToAgent::BorrowWithSockets).await;
                 self.set_own_attributes();
                 self.reattach_placeholders();
                 self.step(On::Started).await;

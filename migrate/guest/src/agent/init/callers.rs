@@ -11,6 +11,9 @@ use super::*;
 impl Agent {
     /// Somebody at home has connected to one of the guest's sockets.
     pub(super) fn connect(&mut self, listener: u16, id: u16, socket: Socket) -> Result<()> {
+        if self.channels.iter().any(|old| old.id() == id && old.is_lent()) {
+            self.recall_outputs()?;
+        }
         let Some(index) = self.listeners.iter().position(|known| known.id == listener) else { return self.tell(&FromAgent::Eof { id }) };
         match self.listeners[index].connect(socket).and_then(|ours| Channel::connected(id, socket, ours)) {
             Ok(channel) => {

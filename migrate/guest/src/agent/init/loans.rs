@@ -28,7 +28,8 @@ impl Agent {
             return Ok(());
         }
         let room = MAX_LOANS.saturating_sub(self.channels.iter().filter(|channel| channel.is_lent()).count());
-        let loans: Vec<Loan> = busy.into_iter().filter_map(|place| self.channels.get_mut(place)?.lend(&members)).take(room).collect();
+        let loans: Vec<Loan> =
+            busy.into_iter().filter_map(|place| self.channels.get_mut(place)?.lend(&members, self.may_lend_sockets)).take(room).collect();
         loans.into_iter().try_for_each(|loan| self.tell(&FromAgent::Lends(loan)))
     }
 

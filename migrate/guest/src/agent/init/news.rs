@@ -101,6 +101,7 @@ pub(super) fn tells_something(order: &ToAgent) -> bool {
         | ToAgent::SetupWithTrees(..)
         | ToAgent::Beat
         | ToAgent::Borrow
+        | ToAgent::BorrowWithSockets
         | ToAgent::Returned { .. } => false,
     }
 }
