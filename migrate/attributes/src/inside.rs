@@ -11,6 +11,7 @@ use libc::c_long;
 use mosix_ptrace::procfs::{innermost_pid, text};
 use mosix_ptrace::sys::read_memory;
 use mosix_ptrace::{Stopped, Threads, VisitError, visit};
+use rustix::process::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 
 use crate::own::LIMIT;
@@ -127,8 +128,11 @@ impl Twins {
         let users = || std::fs::read_to_string("/proc/key-users").unwrap_or_default();
         let is_his = |line: &str| line.split_once(':').is_some_and(|(id, _)| id.trim().parse() == Ok(identity.user));
         let look = || {
-            let keys = || command("/bin/cat", identity).arg("/proc/keys").output().ok();
-            users().lines().any(is_his) && keys().is_some_and(|output| String::from_utf8_lossy(&output.stdout).lines().any(is_key))
+            let keys = || match [identity.user, identity.group] == [geteuid().as_raw(), getegid().as_raw()] {
+                true => std::fs::read("/proc/keys"),
+                false => command("/bin/cat", identity).arg("/proc/keys").output().map(|output| output.stdout),
+            };
+            users().lines().any(is_his) && keys().is_ok_and(|keys| String::from_utf8_lossy(&keys).lines().any(is_key))
         };
         *self.keys.entry(identity.user).or_insert_with(look)
     }
