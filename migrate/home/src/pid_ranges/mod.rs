@@ -68,10 +68,12 @@ impl Ranges {
     /// Moves the kernel's cursor past ranges in use. Must be called periodically: a range is long enough to absorb the processes started
     /// between two calls.
     pub fn leave_room(&self) {
-        let largest = largest();
-        let taken = self.in_use(largest);
-        let Some(cursor) = read(CURSOR).filter(|_| !taken.is_empty()) else { return };
-        if let Some(next) = beyond(largest, cursor, &taken)
+        // On an idle node this is one system call.
+        if self.taken.is_empty() && self.claims.of_others(i32::MAX).is_empty() {
+            return;
+        }
+        let (largest, Some(cursor)) = (largest(), read(CURSOR)) else { return };
+        if let Some(next) = beyond(largest, cursor, &self.in_use(largest))
             && let Err(error) = fs::write(CURSOR, (next - 1).to_string())
         {
             tracing::debug!("numbers for what is started away cannot be kept free: {error}");
