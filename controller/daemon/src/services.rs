@@ -8,7 +8,8 @@ use std::rc::Rc;
 use anyhow::{Context, Result, bail};
 use mosix_link::local::Introduction;
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening};
-use mosix_scheduler::{balance, gossip, measure, speed, trips, writes};
+use mosix_policy::NodeId;
+use mosix_scheduler::{advance, balance, gossip, measure, speed, trips, writes};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
 use tokio::io::AsyncWriteExt;
@@ -98,10 +99,7 @@ async fn answer_one(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
     let Introduction { name, id, opening } = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES + 1024).await?;
     let peer = PeerName { name, id };
     match opening {
-        Opening::Record => {
-            frame::write_frame(&mut stream, &daemon.scheduler.record()).await?;
-            Ok(stream.shutdown().await?)
-        }
+        Opening::Record => advance::answer(&daemon.scheduler, NodeId(peer.id), stream).await,
         Opening::Membership(notice) => membership::hear(&daemon.membership, &peer, *notice, stream).await,
         Opening::Pair => pairs::answer(&daemon.pairs, &peer, stream).await,
         Opening::Checkpoint => checkpoints::take(&daemon.node, &peer, stream).await,

@@ -10,7 +10,7 @@ use mosix_link::local::{Cause, MoveError, Took};
 use mosix_policy::{NodeId, Own, Record, Request, Reserved, Terms, Verdict};
 use mosix_wire::control::{MemoryMode, Moved};
 
-use crate::{Scheduler, asking, backoff, balance, cost, log, measure, results, unfit};
+use crate::{Scheduler, advance, asking, backoff, balance, cost, log, measure, results, unfit};
 
 /// The scheduler's interface for the side that moves processes.
 pub trait Admission {
@@ -73,10 +73,10 @@ pub enum Feedback {
 
 impl Admission for Rc<Scheduler> {
     fn admit(&self, request: &Request, what: &str, lease_s: f64) -> Result<Reservation, Refusal> {
-        reserve(self, request, lease_s).inspect_err(|why| {
-            self.log.stats.borrow_mut().refused += 1;
-            self.remember("admit", None, format!("refused {what}: {why}"));
-        })?;
+        advance::release(self, request);
+        if reserve(self, request, what, lease_s)? == Reserved::New && matches!(request.terms, Terms::Exchange { .. }) {
+            balance::complete_exchange(self, request.source.node);
+        }
         Ok(Reservation(Entry::new(self, request.home.0, request.id)))
     }
 
@@ -131,7 +131,15 @@ impl Admission for Rc<Scheduler> {
     }
 }
 
-fn reserve(scheduler: &Rc<Scheduler>, request: &Request, lease_s: f64) -> Result<(), Refusal> {
+/// Enters a guest into the ledger if the policy admits it. A refusal is counted and logged.
+pub(crate) fn reserve(scheduler: &Scheduler, request: &Request, what: &str, lease_s: f64) -> Result<Reserved, Refusal> {
+    judge_and_enter(scheduler, request, lease_s).inspect_err(|why| {
+        scheduler.log.stats.borrow_mut().refused += 1;
+        scheduler.remember("admit", None, format!("refused {what}: {why}"));
+    })
+}
+
+fn judge_and_enter(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Result<Reserved, Refusal> {
     let own = Own {
         figures: scheduler.constraints.stance.get().told(scheduler.figures()),
         incoming: scheduler.ledger.borrow().incoming(),
@@ -145,11 +153,9 @@ fn reserve(scheduler: &Rc<Scheduler>, request: &Request, lease_s: f64) -> Result
         return Err(Refusal::Policy(why));
     }
     match add_to_ledger(scheduler, request, lease_s) {
-        Reserved::New if matches!(request.terms, Terms::Exchange { .. }) => balance::complete_exchange(scheduler, request.source.node),
-        Reserved::New | Reserved::Again => {}
-        Reserved::Done | Reserved::Full => return Err(Refusal::Ledger),
+        reserved @ (Reserved::New | Reserved::Again) => Ok(reserved),
+        Reserved::Done | Reserved::Full => Err(Refusal::Ledger),
     }
-    Ok(())
 }
 
 fn add_to_ledger(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Reserved {

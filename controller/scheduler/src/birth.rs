@@ -9,6 +9,7 @@ use anyhow::Result;
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_policy::{Affinity, Birthplace, Newborn, NodeId, Record, place_wanted};
 use mosix_wire::frame;
+use mosix_wire::tls::Stream;
 
 use super::Scheduler;
 
@@ -52,11 +53,16 @@ pub async fn birthplace(scheduler: &Scheduler, pid: i32, affinity: impl FnOnce()
 /// # Errors
 /// The member cannot be reached, or does not know this node.
 pub async fn ask(scheduler: &Scheduler, member: NodeId) -> Result<Record> {
+    Ok(query(scheduler, member).await?.0)
+}
+
+/// The same, and returns the open stream.
+pub(crate) async fn query(scheduler: &Scheduler, member: NodeId) -> Result<(Record, Stream)> {
     let limit = scheduler.node.config.connect_timeout();
     let mut stream = scheduler.node.tls.connect(&scheduler.node.name_of(member), limit).await?;
     let asked = Instant::now();
     frame::write_frame(&mut stream, &Opening::Record).await?;
     let record = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??;
     scheduler.peers.trips.borrow_mut().note(member, asked.elapsed(), Instant::now());
-    Ok(record)
+    Ok((record, stream))
 }

@@ -11,11 +11,13 @@
 //! | [`gossip`], `peers`, [`trips`] | records of other nodes, and round-trip times |
 //! | [`balance`], [`birth`], [`moves`] | runs the policy (`mosix_policy`) and executes its decisions; places new programs; manual moves |
 //! | `habits`, `cost`, [`constraints`] | inputs against a move: files that home would serve, the cost of the move, rules of users and owners |
+//! | [`advance`] | reserves room on the target before the shims start a move |
 //! | `asking`, `backoff` | pending requests; back-off for processes, for failing nodes (`troubles`) and for nodes that lack a file (`unfit`) |
 //! | `results` | evaluates moves, brings back processes that were faster at home, and remembers their programs (`programs`) |
 //! | `log`, `decision_log`, `observe`, [`explain`] | decisions and their reasons |
 
 mod admission;
+pub mod advance;
 mod asking;
 mod backoff;
 pub mod balance;
@@ -111,6 +113,8 @@ pub struct Scheduler {
     backoff: Backoff,
     log: Log,
     ledger: RefCell<Ledger>,
+    /// Entries of the ledger whose offer has not arrived yet, by home and request.
+    advances: RefCell<BTreeSet<(u32, u64)>>,
     /// CPU count of each process that is leaving this node, by policy key.
     leaving: RefCell<BTreeMap<u64, u16>>,
     pending: RefCell<PendingRequests>,
@@ -268,6 +272,7 @@ impl Scheduler {
                 stats: RefCell::default(),
             },
             ledger: RefCell::new(Ledger::new()),
+            advances: RefCell::default(),
             leaving: RefCell::default(),
             pending: RefCell::default(),
             results: RefCell::default(),

@@ -49,7 +49,8 @@
 //! * *Process stream* (`Opening::Processes`): home connects to the node that is to hold a group, and reports other processes of home
 //!   ([`mosix_guest::ProcessNews`]). The holder answers each report ([`ProcessReply::Taken`]); home commits the move after the first answer. The holder also
 //!   reports signals that the guest sends to these processes. Older nodes close the stream: then the guest does not see them.
-//! * *Load query* (`Opening::Record`): one answer, the node's load record.
+//! * *Load query* (`Opening::Record`): the answer is the node's load record. An [`AdvanceRequest`] may follow, which older nodes do not
+//!   answer.
 //! * *Membership* (`Opening::Membership`): one question or order about the list of members, and one answer.
 //! * *Affinities* (`Opening::Affinities`): home tells a holder what users want of the place of its guests. The answer is `true`. Older nodes
 //!   do not answer.
@@ -66,6 +67,7 @@
 //! holder sends `Settling`. Home answers `KeepsNew` and holds back new connections, and the guest accepts the pending ones. When the guest
 //! is stopped, and the connections that it had closed have finished the TCP close, the holder sends `Still`. Home answers `KeepsPackets`.
 
+mod advance;
 mod beside;
 mod group;
 mod opening;
@@ -74,6 +76,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use advance::{AdvanceAnswer, AdvanceRequest};
 pub use beside::{ImageFrame, OnBridge, ProcessReply, Settings, SettingsNews, Trusted};
 pub use group::{Crossing, FromHolder, Offer, Part, PartSignal, Process, Share, ToHolder};
 pub use opening::{AfterTrees, Inlet, Notice, Opening, PartOrder, TreeMark, Whom};
@@ -129,7 +132,35 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
+    use mosix_wire::frame::read_frame;
+    use proptest::prelude::*;
+    use serde::de::DeserializeOwned;
+
     use super::*;
+
+    /// A whole frame is either a message or an error, and no more than the frame is read.
+    async fn consume<T: DeserializeOwned>(body: &[u8]) {
+        let bytes = [&(body.len() as u32).to_le_bytes()[..], body, b"next"].concat();
+        let mut rest = bytes.as_slice();
+        let _ = read_frame::<T>(&mut rest, MAX_MESSAGE_BYTES).await;
+        assert_eq!(rest, b"next");
+    }
+
+    proptest! {
+        // Small bytes are valid tags and lengths, and so get further.
+        #[test]
+        fn no_frame_makes_a_reader_panic(body in proptest::collection::vec(prop_oneof![4 => 0_u8..4, 2 => 0_u8..48, 1 => any::<u8>()], 1..200)) {
+            tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+                consume::<Opening>(&body).await;
+                consume::<ToHolder>(&body).await;
+                consume::<FromHolder>(&body).await;
+                consume::<AdvanceRequest>(&body).await;
+                consume::<OnBridge>(&body).await;
+                consume::<ImageFrame>(&body).await;
+                consume::<SettingsNews>(&body).await;
+            });
+        }
+    }
 
     #[test]
     fn home_waits_longer_than_any_holder() {
