@@ -32,6 +32,7 @@ use crate::join::Joining;
 pub type Stream = tokio_rustls::TlsStream<TcpStream>;
 
 /// Why there is no connection. The stream, if there was one, is closed.
+// Each message contains its cause. `r#source` keeps the cause out of the error chain, which would print it again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
@@ -49,7 +50,7 @@ pub enum TlsError {
         /// Its address.
         address: SocketAddr,
         /// The system's reason.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// It took too long.
     #[error("{peer} did not complete the connection within {after_ms} ms")]
@@ -65,7 +66,7 @@ pub enum TlsError {
         /// Member name or address.
         peer: String,
         /// The library's reason.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The peer's certificate is good but its name is not listed (a revoked member, or our list is old).
     #[error("a node with a certificate for {0:?} connected, but that is not a member (any more) in members.toml")]
@@ -76,7 +77,7 @@ pub enum TlsError {
         /// Member name or address.
         peer: String,
         /// What was wrong.
-        source: FrameError,
+        r#source: FrameError,
     },
 }
 

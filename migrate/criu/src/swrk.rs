@@ -35,7 +35,7 @@ const MAX_MESSAGE_BYTES: usize = 64 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum CriuError {
     /// The program did not start.
-    #[error("cannot start CRIU at {program}: {source}; install it or set `criu.path`")]
+    #[error("cannot start CRIU at {program}: {source}; install it or set `programs.criu`")]
     Start {
         /// Path tried.
         program: PathBuf,

@@ -160,7 +160,7 @@ fn lab_a_node_that_does_not_answer_is_no_target_until_it_is_back() {
     let child = bed.start(bed.program("burns", ["awk", "BEGIN { while (1) s++ }"].map(Into::into).to_vec()));
     bed.kill_daemon(1);
     let why = bed.migrate(child.pid(), "node2").unwrap_err();
-    assert!(why.contains("runs on"), "{why}");
+    assert!(why.contains("runs on") && why.contains("cannot reach node2") && why.matches("refused").count() == 1, "{why}");
     assert_eq!(state_of(&bed, "node2"), "silent", "at once, not when its last news is old");
     // Ends only when all nodes count it as up.
     bed.restart(1);

@@ -574,7 +574,12 @@ impl DeputyTask {
         if self.next.as_ref().is_some_and(|link| link.epoch == stamp.epoch) {
             self.next = None;
             tracing::debug!(pid = self.plan.root.pid, "link to the target: {why}");
-            self.step(stamp, On::LinkLost).await;
+            // Before the target has answered, the cause is what users need: a closed port, another version, a revoked member.
+            let event = match self.machine.state() {
+                State::Offered => On::Failed { why: format!("the link to the destination was lost: {why}") },
+                _ => On::LinkLost,
+            };
+            self.step(stamp, event).await;
         } else if self.holder.as_ref().is_some_and(|link| link.epoch == stamp.epoch) {
             self.holder = None;
             if self.has_ended() {
