@@ -10,7 +10,7 @@ use mosix_link::local::{Cause, MoveError, Took};
 use mosix_policy::{NodeId, Own, Record, Request, Reserved, Terms, Verdict};
 use mosix_wire::control::{MemoryMode, Moved};
 
-use crate::{Scheduler, advance, asking, backoff, balance, cost, log, measure, results, unfit};
+use crate::{Scheduler, asking, backoff, balance, cost, log, measure, results, unfit};
 
 /// The scheduler's interface for the side that moves processes.
 pub trait Admission {
@@ -73,7 +73,7 @@ pub enum Feedback {
 
 impl Admission for Rc<Scheduler> {
     fn admit(&self, request: &Request, what: &str, lease_s: f64) -> Result<Reservation, Refusal> {
-        advance::release(self, request);
+        release_advance(self, request);
         if reserve(self, request, what, lease_s)? == Reserved::New && matches!(request.terms, Terms::Exchange { .. }) {
             balance::complete_exchange(self, request.source.node);
         }
@@ -137,6 +137,11 @@ pub(crate) fn reserve(scheduler: &Scheduler, request: &Request, what: &str, leas
         scheduler.log.stats.borrow_mut().refused += 1;
         scheduler.remember("admit", None, format!("refused {what}: {why}"));
     })
+}
+
+/// Ends the advance reservation for a request. Returns false if there is none.
+pub(crate) fn release_advance(scheduler: &Scheduler, request: &Request) -> bool {
+    scheduler.advances.borrow_mut().remove(&(request.home.0, request.id)) && scheduler.ledger.borrow_mut().abort(request.home.0, request.id)
 }
 
 fn judge_and_enter(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Result<Reserved, Refusal> {

@@ -1,4 +1,5 @@
-//! Advance reservations: before an automatic first move, the two schedulers agree on it without their shims.
+//! Advance reservations: before an automatic first move, the two schedulers agree on it without their shims. This is the target's side; the source's is
+//! in [`crate::moves`].
 //!
 //! ```text
 //! source                                     target
@@ -15,55 +16,16 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use mosix_link::local::{Cause, MoveError};
 use mosix_link::peer::{AdvanceAnswer, AdvanceRequest, MAX_MESSAGE_BYTES};
-use mosix_policy::{NodeId, Request, Reserved, Terms};
+use mosix_policy::{NodeId, Reserved};
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::time::timeout;
 
-use super::{Scheduler, admission, birth};
+use super::{Scheduler, admission};
 
-/// Wait for the answer. A silent node is left to the offer, which reports it.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which room is reserved without an offer.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Room on the target for a process whose offer has yet to arrive. Released on drop.
-pub(crate) struct Advance {
-    _stream: Stream,
-}
-
-/// Reserves room on `target` for process `pid`. `None`: nothing is reserved, but the move may be tried.
-///
-/// # Errors
-/// The target refuses the process.
-pub(crate) async fn request(
-    scheduler: &Scheduler,
-    target: NodeId,
-    pid: i32,
-    comm: &str,
-    request: &Request,
-) -> Result<Option<Advance>, MoveError> {
-    // Admitting the first half of an exchange starts the second.
-    if matches!(request.terms, Terms::Exchange { .. }) {
-        return Ok(None);
-    }
-    let question = AdvanceRequest { request: request.clone(), pid, comm: comm.to_owned() };
-    match timeout(ANSWER_TIMEOUT, ask(scheduler, target, &question)).await {
-        Ok(Ok((AdvanceAnswer::Reserved, stream))) => Ok(Some(Advance { _stream: stream })),
-        Ok(Ok((AdvanceAnswer::Refused(why), _))) => Err(MoveError { why, cause: Cause::Refused, record: None }),
-        Ok(Err(_)) | Err(_) => Ok(None),
-    }
-}
-
-async fn ask(scheduler: &Scheduler, target: NodeId, question: &AdvanceRequest) -> Result<(AdvanceAnswer, Stream)> {
-    let (record, mut stream) = birth::query(scheduler, target).await?;
-    scheduler.learn(record);
-    frame::write_frame(&mut stream, question).await?;
-    Ok((frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?, stream))
-}
 
 /// Answers a load query of the member `peer`, and the request that may follow it.
 ///
@@ -87,15 +49,10 @@ pub async fn answer(scheduler: &Scheduler, peer: NodeId, mut stream: impl AsyncR
         // The source sends nothing more.
         let _ = timeout(HOLD_TIMEOUT, stream.read_u8()).await;
     }
-    if release(scheduler, &request) {
+    if admission::release_advance(scheduler, &request) {
         scheduler.wake();
     }
     Ok(())
-}
-
-/// Ends the advance reservation for a request. Returns false if there is none.
-pub(crate) fn release(scheduler: &Scheduler, request: &Request) -> bool {
-    scheduler.advances.borrow_mut().remove(&(request.home.0, request.id)) && scheduler.ledger.borrow_mut().abort(request.home.0, request.id)
 }
 
 #[cfg(test)]
@@ -106,8 +63,8 @@ mod tests {
     use std::rc::Rc;
 
     use mosix_config::Config;
-    use mosix_link::local::{Guest, Process};
-    use mosix_policy::{Features, Figures, Record};
+    use mosix_link::local::{Guest, MoveError, Process};
+    use mosix_policy::{Features, Figures, Record, Request, Terms};
     use mosix_wire::cluster;
     use mosix_wire::control::Moved;
     use tokio::io::DuplexStream;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use mosix_engine::eligible::{Plan, automatic};
 use mosix_engine::facts::Facts;
 use mosix_engine::judging::{JudgeError, judge_process};
-use mosix_link::local::{Guest, MoveError};
+use mosix_link::local::Guest;
 use mosix_policy::{Affinity, Balancing, Candidate, Case, Local, Move, NodeId, Request, Rule, Stance, Window, swap_back};
 use mosix_probe::ProcessSample;
 use rand::RngCore;
@@ -20,10 +20,10 @@ use tokio::task::{JoinError, spawn_blocking};
 use super::asking::answered;
 use super::backoff::{failed, is_pinned, pin};
 use super::habits::ServedFiles;
-use super::moves::migrate;
+use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
 use super::unfit::{ProcessRef, is_known_to_lack};
-use super::{Scheduler, advance, constraints, measure, results};
+use super::{Scheduler, constraints, measure, results};
 
 /// A process younger than this many periods may leave only once its communication has been measured.
 const IPC_WAIT_PERIODS: f64 = 3.0;
@@ -286,8 +286,8 @@ async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, r
         // Another target may have its files.
         Ok(plan) if is_known_to_lack(scheduler, who, plan.root.pid, plan.connected_descriptors(), action.target).await => {}
         Ok(_) if observes(scheduler) => observe(scheduler, &action),
-        Ok(plan) => match reserve_and_migrate(scheduler, &plan, action.target, request).await {
-            Ok(()) => {
+        Ok(plan) => match reserve_and_migrate(scheduler, plan.root.pid, plan.root.comm, action.target, request).await {
+            Ok(_) => {
                 scheduler.backoff.pinned.borrow_mut().remove(&action.key);
                 scheduler.backoff.node_failures.borrow_mut().clear(action.target);
                 trial.into_iter().for_each(|trial| scheduler.results.borrow_mut().begin(action.key as i32, trial));
@@ -296,11 +296,6 @@ async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, r
         },
     }
     answered(scheduler, action.key);
-}
-
-async fn reserve_and_migrate(scheduler: &Scheduler, plan: &Plan, target: NodeId, request: Request) -> Result<(), MoveError> {
-    let _advance = advance::request(scheduler, target, plan.root.pid, &plan.root.comm, &request).await?;
-    migrate(scheduler, plan.root.pid, target, request, None).await.map(drop)
 }
 
 /// Asks the home of a guest to move it, or one of its processes.

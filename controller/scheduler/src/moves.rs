@@ -1,13 +1,23 @@
 //! Moves of this home's processes, and their admission requests.
 
-use mosix_link::local::MoveError;
+use std::time::Duration;
+
+use anyhow::Result;
+use mosix_link::local::{Cause, MoveError};
+use mosix_link::peer::{AdvanceAnswer, AdvanceRequest, MAX_MESSAGE_BYTES};
 use mosix_policy::{Features, Figures, NodeId, Request, Terms};
 use mosix_wire::control::Moved;
+use mosix_wire::frame;
+use mosix_wire::tls::Stream;
 use rand::RngCore;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::migrator::Migration;
-use super::{Scheduler, measure};
+use super::{Scheduler, birth, measure};
+
+/// Wait for the answer to an advance request. A silent node is left to the offer, which reports it.
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Moves a process of this home. Resolves when it runs on `target`.
 ///
@@ -22,6 +32,34 @@ pub async fn migrate(
 ) -> Result<Moved, MoveError> {
     let (work_s, lag_s) = (measure::work_of(scheduler, pid), scheduler.measured.fairness.borrow().lag_s(pid.unsigned_abs()));
     scheduler.migrator.migrate(Migration { pid, target, request, work_s, lag_s, progress }).await
+}
+
+/// The same after an [advance reservation](crate::advance), if the target answers the request for it.
+pub(crate) async fn reserve_and_migrate(
+    scheduler: &Scheduler,
+    pid: i32,
+    comm: String,
+    target: NodeId,
+    request: Request,
+) -> Result<Moved, MoveError> {
+    let question = AdvanceRequest { request: request.clone(), pid, comm };
+    let answer = match request.terms {
+        // Admitting the first half of an exchange starts the second.
+        Terms::Exchange { .. } => None,
+        _ => timeout(ADVANCE_TIMEOUT, reserve(scheduler, target, &question)).await.ok().and_then(Result::ok),
+    };
+    match answer {
+        Some((AdvanceAnswer::Refused(why), _)) => Err(MoveError { why, cause: Cause::Refused, record: None }),
+        // The reservation lasts while its stream is open.
+        _reservation => migrate(scheduler, pid, target, request, None).await,
+    }
+}
+
+async fn reserve(scheduler: &Scheduler, target: NodeId, question: &AdvanceRequest) -> Result<(AdvanceAnswer, Stream)> {
+    let (record, mut stream) = birth::query(scheduler, target).await?;
+    scheduler.learn(record);
+    frame::write_frame(&mut stream, question).await?;
+    Ok((frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?, stream))
 }
 
 /// CPU features that a process may use, and therefore needs on a target.
