@@ -105,3 +105,43 @@ fn lab_a_storm_of_packets_both_ways_comes_to_its_end() {
     assert_eq!(file_of(&dir, "said"), "16 7");
     bed.assert_nothing_left();
 }
+
+/// A child echoes a stream. Short exchanges, after which the shim reads the socket in place of the agent, alternate with floods that fill both directions.
+const ECHO: &str = r#"
+use strict; use Socket;
+my ($dir) = @ARGV;
+socketpair(my $one, my $other, AF_UNIX, SOCK_STREAM, 0) or die;
+my $say = sub { open(my $file, '>', "$dir/$_[0].new") or die; print $file $_[1]; close $file; rename("$dir/$_[0].new", "$dir/$_[0]") };
+my $send = sub { my ($socket, $text) = @_; substr($text, 0, syswrite($socket, $text) // die("write: $!"), '') while length $text };
+my $expect = sub { my $text = ''; sysread($one, $text, length($_[0]) - length($text), length $text) or die "read: $!" while length $text < length $_[0]; $text eq $_[0] or die "wrong echo" };
+my $child = fork() // die;
+if (!$child) { close $one; while (sysread($other, my $text, 65536)) { $send->($other, $text) } exit 7 }
+close $other;
+$say->('child', $child);
+select(undef, undef, undef, 0.005) until -e "$dir/go";
+for my $round (1 .. 3) {
+    for (1 .. 1000) { $send->($one, "$_\n"); $expect->("$_\n") }
+    my $flood = join '', map { "$round $_\n" } 1 .. 500000;
+    my $writer = fork() // die;
+    if (!$writer) { $send->($one, $flood); exit 0 }
+    select(undef, undef, undef, 0.5);
+    $expect->($flood);
+    waitpid($writer, 0); $? == 0 or die;
+}
+close $one;
+waitpid($child, 0);
+$say->('said', $? >> 8);
+"#;
+
+#[test]
+fn lab_a_busy_socket_that_fills_both_ways_loses_nothing() {
+    let Some(bed) = Bed::boot("echo", 2, false) else { return };
+    let dir = bed.file("echo");
+    fs::create_dir(&dir).unwrap();
+    let mut parent = bed.start(bed.program("echo", perl(ECHO, &dir)));
+    bed.must_move(file_of(&dir, "child").parse().unwrap(), "node2");
+    fs::write(dir.join("go"), "").unwrap();
+    assert!(parent.wait_for(Some(Duration::from_secs(240))).unwrap().is_some_and(|status| status.success()));
+    assert_eq!(file_of(&dir, "said"), "7");
+    bed.assert_nothing_left();
+}
