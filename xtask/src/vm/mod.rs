@@ -27,7 +27,7 @@ use crate::steplog::output_of;
 use crate::workspace::Workspace;
 use fetch::Kernel;
 
-/// A machine that needs longer hangs.
+/// A machine that prints nothing for so long hangs. The whole run may take longer on a slow host.
 const PATIENCE: Duration = Duration::from_secs(1800);
 const MEMORY_MIB: u32 = 2048;
 /// A panic reboots, which ends qemu. In a ramfs programs are files; in a tmpfs, the default, they would count as shared memory.
@@ -120,11 +120,11 @@ fn run_on(qemu: &Path, image: &Path, initramfs: &Path, log: &Path, kernel: &Kern
     let started = Instant::now();
     let output = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
     let mut machine = Machine(boot(qemu, image, initramfs).stdout(output).spawn().context("cannot start qemu")?);
-    let ended = machine.wait(started + PATIENCE)?;
+    let ended = machine.wait(log)?;
     let text = String::from_utf8_lossy(&fs::read(log).with_context(|| format!("cannot read {}", log.display()))?).into_owned();
     let mut report = console::read(&text);
     if !ended {
-        report.broken = Some(format!("it did not end within {} minutes", PATIENCE.as_secs() / 60));
+        report.broken = Some(format!("it printed nothing for {} minutes", PATIENCE.as_secs() / 60));
     }
     report.counts.reasons.iter().for_each(|reason| println!("Linux {}: skipped: {reason}", kernel.version));
     report.failures.iter().for_each(|name| println!("Linux {}: FAILED: {name}", kernel.version));
@@ -156,9 +156,10 @@ fn boot(qemu: &Path, image: &Path, initramfs: &Path) -> Command {
 struct Machine(Child);
 
 impl Machine {
-    /// `false`: it had to be ended.
-    fn wait(&mut self, until: Instant) -> Result<bool> {
-        while Instant::now() < until {
+    /// Waits for the end of the machine whose console is `log`. `false`: it hangs.
+    fn wait(&mut self, log: &Path) -> Result<bool> {
+        let silence = || fs::metadata(log).and_then(|log| log.modified()).map(|last| last.elapsed().unwrap_or_default());
+        while silence().with_context(|| format!("cannot read {}", log.display()))? < PATIENCE {
             if let Some(status) = self.0.try_wait().context("cannot wait for qemu")? {
                 if !status.success() {
                     bail!("qemu failed ({status}): its messages above say why");
