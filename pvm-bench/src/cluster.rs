@@ -144,15 +144,16 @@ enum Purpose {
     Network,
 }
 
-fn purpose(shim: i32) -> Purpose {
-    let arguments = std::fs::read(format!("/proc/{shim}/cmdline")).unwrap_or_default();
+/// `None` for one that is exiting: it has no arguments any more.
+fn purpose(shim: i32) -> Option<Purpose> {
+    let arguments = std::fs::read(format!("/proc/{shim}/cmdline")).ok().filter(|arguments| !arguments.is_empty())?;
     let purpose = arguments.split(|byte| *byte == 0).find_map(|argument| match argument {
         b"--guest" => Some(Purpose::Guest),
         b"--session" => Some(Purpose::Session),
         b"--network" => Some(Purpose::Network),
         _ => None,
     });
-    purpose.unwrap_or(Purpose::Node)
+    Some(purpose.unwrap_or(Purpose::Node))
 }
 
 /// When a shim was started, in clock ticks since the boot. `None` for its helpers.
@@ -313,7 +314,7 @@ impl Cluster {
     }
 
     fn shims_for(&self, node: usize, wanted: Purpose) -> Vec<i32> {
-        self.shims(node).into_iter().filter(|pid| purpose(*pid) == wanted).collect()
+        self.shims(node).into_iter().filter(|pid| purpose(*pid) == Some(wanted)).collect()
     }
 
     /// The cluster as one node sees it.
