@@ -9,7 +9,7 @@
 //!  | <------------------------ AdvanceAnswer ---- |  until the offer comes, or the stream ends
 //! ```
 //!
-//! An offer starts a shim on each node and stops the process briefly. When several nodes see the same idle CPU, all but one would do that in vain; here they
+//! An offer starts a shim on each node and examines the process again. When several nodes see the same idle CPU, all but one would do that in vain; here they
 //! are refused at the cost of a connection. The offer is judged again, so no safety depends on this exchange: without an answer, as from an older node, the
 //! move just begins.
 

@@ -46,7 +46,10 @@ pub(crate) async fn reserve_and_migrate(
     let answer = match request.terms {
         // Admitting the first half of an exchange starts the second.
         Terms::Exchange { .. } => None,
-        _ => timeout(ADVANCE_TIMEOUT, reserve(scheduler, target, &question)).await.ok().and_then(Result::ok),
+        _ => {
+            let answer = timeout(ADVANCE_TIMEOUT, reserve(scheduler, target, &question)).await.unwrap_or_else(|late| Err(late.into()));
+            answer.inspect_err(|error| tracing::debug!(pid, "no advance reservation on {}: {error:#}", scheduler.node.name_of(target))).ok()
+        }
     };
     match answer {
         Some((AdvanceAnswer::Refused(why), _)) => Err(MoveError { why, cause: Cause::Refused, record: None }),
