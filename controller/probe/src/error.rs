@@ -6,6 +6,7 @@ use thiserror::Error;
 
 /// Why a probe could not be opened or a sample not be taken. After a failed sample the probe stays usable, but
 /// forgets what it knew: the next sample is a first one again.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, Error)]
 pub enum ProbeError {
     /// A file of the kernel could not be read.
@@ -14,7 +15,7 @@ pub enum ProbeError {
         /// Path of the file.
         path: String,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// A file of the kernel has a content that this program does not understand.
     #[error("{path} has an unexpected content: {what}")]

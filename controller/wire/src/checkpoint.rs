@@ -56,6 +56,7 @@ pub struct SavedFile {
 }
 
 /// A folder cannot be used as a checkpoint.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
@@ -65,7 +66,7 @@ pub enum CheckpointError {
         /// The folder.
         dir: PathBuf,
         /// Why not.
-        source: std::io::Error,
+        r#source: std::io::Error,
     },
     /// It is not as it was written.
     #[error("{FILE} in {} is damaged: {source}", dir.display())]
@@ -73,7 +74,7 @@ pub enum CheckpointError {
         /// The folder.
         dir: PathBuf,
         /// What does not fit.
-        source: serde_json::Error,
+        r#source: serde_json::Error,
     },
     /// A later version has written it.
     #[error("the checkpoint in {} is of version {version}, and this program understands {VERSION}", dir.display())]

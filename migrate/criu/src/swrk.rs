@@ -32,6 +32,7 @@ const SWITCHES: [&str; 8] = [
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Why a request failed.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 pub enum CriuError {
     /// The program did not start.
@@ -40,7 +41,7 @@ pub enum CriuError {
         /// Path tried.
         program: PathBuf,
         /// From the system.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// Shared libraries are missing.
     #[error("CRIU at {program} does not start without {}; run: {}", libraries.join(", "), crate::libraries::apt_command(libraries))]

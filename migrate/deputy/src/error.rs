@@ -21,6 +21,7 @@ pub struct AdoptError {
 }
 
 /// Why a process could not be adopted.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdoptReason {
@@ -61,7 +62,7 @@ pub enum AdoptReason {
     #[error("it has a seccomp filter, which cannot be suspended ({source}); CAP_SYS_ADMIN is needed")]
     Seccomp {
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// Only 64-bit programs are supported.
     #[error("it runs 32-bit code; such programs stay at home")]
@@ -81,7 +82,7 @@ pub enum AdoptReason {
         /// Name of the call.
         call: &'static str,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// It died on the way.
     #[error("it was {end} meanwhile")]
@@ -101,7 +102,7 @@ pub enum AdoptReason {
         /// What was to be done.
         doing: &'static str,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The watcher could not take the order; nothing was touched.
     #[error(transparent)]
@@ -125,6 +126,7 @@ impl From<Failure> for AdoptReason {
 }
 
 /// An order for a stub was not carried out.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StubError {
@@ -184,6 +186,6 @@ pub enum StubError {
         /// What was to be done.
         doing: &'static str,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
 }

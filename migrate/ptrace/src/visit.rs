@@ -40,6 +40,7 @@ pub enum Threads {
 /// A visit failed.
 ///
 /// Effect on state: the process runs on as before, unless it [died](VisitError::Died) or a call of the visit had changed it.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum VisitError {
@@ -77,7 +78,7 @@ pub enum VisitError {
         /// What was to be done.
         doing: &'static str,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
 }
 

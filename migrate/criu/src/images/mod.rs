@@ -40,6 +40,7 @@ use file::{Image, Kind};
 use messages::{KobjIds, OpenFile, PstreeItem};
 
 /// Why an image could not be read or written.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// From the file system.
@@ -48,7 +49,7 @@ pub enum ImageError {
         /// File.
         path: PathBuf,
         /// From the system.
-        source: std::io::Error,
+        r#source: std::io::Error,
     },
     /// The content is not what it should be.
     #[error("{path}: {what}")]

@@ -60,6 +60,7 @@ const MAX_PROC_BYTES: u64 = 16 << 20;
 const MAX_MAPS_BYTES: u64 = 256 << 20;
 
 /// Why the facts of a process could not be had. None of these changes anything.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, Error)]
 pub enum FactsError {
     /// It ended (or its pid is another process by now).
@@ -104,7 +105,7 @@ pub enum FactsError {
         /// The file or call.
         what: String,
         /// The kernel's reason.
-        source: io::Error,
+        r#source: io::Error,
     },
 }
 

@@ -98,6 +98,7 @@ impl Default for Limits {
 }
 
 /// A stream could not be taken. The move must be given up: other streams of it end with [`SinkError::OtherStream`].
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SinkError {
@@ -122,7 +123,7 @@ pub enum SinkError {
         /// What was to be done.
         doing: &'static str,
         /// What the kernel or the caller's [`Place`] said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// What arrived is not all.
     #[error(transparent)]

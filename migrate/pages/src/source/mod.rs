@@ -78,6 +78,7 @@ impl Default for Options {
 /// Why pages could not be followed or sent.
 ///
 /// Effect on state: the processes are as before. After an error of a round the move should be given up.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
@@ -98,7 +99,7 @@ pub enum SourceError {
         /// What was to be done.
         doing: &'static str,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// Shared memory cannot be read.
     #[error("shared memory {name}: {source}")]
@@ -106,7 +107,7 @@ pub enum SourceError {
         /// Its name in `/proc/PID/maps`.
         name: String,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The link to the receiver failed.
     #[error("sending pages: {0}")]
