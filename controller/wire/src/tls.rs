@@ -60,8 +60,8 @@ pub enum TlsError {
         /// The limit.
         after_ms: u128,
     },
-    /// TLS failed: wrong authority, wrong name, no certificate, or not TLS at all.
-    #[error("{peer} did not prove that it is a member of this cluster: {source}")]
+    /// TLS failed: wrong authority, wrong name, no certificate, not TLS at all, or the connection ended.
+    #[error("{peer} {}: {source}", handshake_problem(r#source))]
     Handshake {
         /// Member name or address.
         peer: String,
@@ -79,6 +79,16 @@ pub enum TlsError {
         /// What was wrong.
         r#source: FrameError,
     },
+}
+
+/// A connection that just ends says nothing about the peer's keys.
+fn handshake_problem(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
+            "broke off the connection, perhaps because it is overloaded or restarts"
+        }
+        _ => "did not prove that it is a member of this cluster",
+    }
 }
 
 /// The member at the other end of an accepted connection.

@@ -142,8 +142,12 @@ async fn silence_garbage_and_closed_ports_end_in_errors() {
     noisy.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
     assert!(matches!(accept(&listener, &server).await, Err(TlsError::Handshake { .. })));
 
-    drop(listener);
     let client = tls(dir.path(), "n2");
+    let reset = async { listener.accept().await.unwrap().0.readable().await };
+    let said = tokio::join!(client.connect("n1", LIMIT), reset).0.unwrap_err().to_string();
+    assert!(said.starts_with("n1 broke off the connection"), "{said}");
+
+    drop(listener);
     assert!(matches!(client.connect("n1", LIMIT).await, Err(TlsError::Unreachable { .. })));
 }
 
