@@ -253,7 +253,7 @@ fn prepare(workspace: &Workspace) -> Result<()> {
     let mut cargo = workspace.cargo();
     cargo.args(["build", "--release", "--workspace", "--exclude", "xtask", "--bins"]);
     if !workspace.target().join("release").exists() {
-        eprintln!("xtask: building the programs, once: about 6 minutes on 2 cores; what was asked for follows");
+        eprintln!("xtask: building the programs, once: 6 to 16 minutes on 2 cores; what was asked for follows");
     } else {
         cargo.arg("--quiet");
     }
