@@ -32,6 +32,8 @@ const MAX_REPORTS: u32 = 6;
 const WAIT_RATIO: f64 = 0.1;
 /// This many calls per second explain a large, immediate loss, however short the usual round trip is.
 const FREQUENT_CALLS_PER_S: f64 = 10.0;
+/// CPU time that a process spends in a call that is answered by FUSE. It is measured as work, but is no progress.
+const CALL_WORK_S: f64 = 10e-6;
 /// For this long after a move, a loss is attributed to the move even if the process does not wait for home ...
 const TRIAL_PERIOD: Duration = Duration::from_secs(10);
 /// ... unless its progress is below this fraction of that at home, which means that it sleeps.
@@ -190,8 +192,9 @@ impl Trial {
         if reports >= MAX_REPORTS || away < 0.0 {
             self.baseline = Some(begin);
         }
-        let Some(judgement) = judge(&self.before, &home, &there, away).filter(|_| passed_s > 0.0) else { return false };
         let calls_per_s = calls as f64 / passed_s;
+        let progress = (away - calls_per_s * CALL_WORK_S).max(0.0);
+        let Some(judgement) = judge(&self.before, &home, &there, progress).filter(|_| passed_s > 0.0 && away >= 0.0) else { return false };
         let waits = calls_per_s * trip_s >= WAIT_RATIO;
         self.evaluation = Some(Evaluation { judgement, waits, calls_per_s, busiest: process.busiest.clone() });
         let (is_exact, is_large) = (reports >= EXACT_REPORTS, judgement.at_home > LARGE_LOSS_RATIO * judgement.away);
@@ -326,6 +329,7 @@ mod tests {
         assert_eq!(recalled_after(0.05, 900, 2, 1), Some(2), "at the second report");
         assert_eq!(recalled_after(0.25, 700, 2, 1), Some(4), "a small difference must be exact");
         assert_eq!(recalled_after(0.25, 700, 5, 1), None, "home is busy");
+        assert_eq!(recalled_after(0.25, 18_000, 5, 1), Some(2), "most of its work is the calls themselves");
     }
 
     #[test]
@@ -353,7 +357,7 @@ mod tests {
         }
         let text = trial.evaluation.unwrap().in_words("ws2");
         assert!(
-            text.contains("on ws2 it does 0.1") && text.ends_with("500 times a second, most often about /x/jobs.db, which stays at home"),
+            text.contains("on ws2 it does 0.09") && text.ends_with("500 times a second, most often about /x/jobs.db, which stays at home"),
             "{text}"
         );
     }
