@@ -361,6 +361,22 @@ impl Keeper {
         })
     }
 
+    /// Has a stub replace descriptors by mere paths of their files. One that cannot be replaced stays as it is.
+    pub(crate) fn reduce_to_paths(&mut self, pid: i32, fds: &[i32]) -> Result<(), StubError> {
+        self.inject(pid, Instant::now() + ORDER_LIMIT, |injector| {
+            let empty_name = (injector.base.rsp - 512) & !63;
+            sys::write_memory(pid, empty_name, &[0; 8]).map_err(tracee::os("writing to a stub"))?;
+            for fd in fds.iter().map(|fd| *fd as u64) {
+                // Without further flags this is an open(2) with O_PATH that needs no name.
+                if let Ok(path) = injector.call(libc::SYS_open_tree, &[fd, empty_name, libc::AT_EMPTY_PATH as u64])? {
+                    let _ = injector.call(libc::SYS_dup2, &[path, fd])?;
+                    let _ = injector.call(libc::SYS_close, &[path])?;
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// Has a stub that is not stopped make system calls, and go on. A [`Failure::Died`] of `calls` must be the stub's own.
     pub(crate) fn inject<T>(
         &mut self,

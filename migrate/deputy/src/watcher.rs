@@ -103,6 +103,13 @@ impl Watcher {
         self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.close(pid, &fds))?
     }
 
+    /// Has a stub replace descriptors by mere paths of their files (O_PATH). `lsof` still lists them, but the kernel does not count the files as open. The
+    /// stub's record locks on these files end. Errors as for [`Self::close`].
+    pub fn reduce_to_paths(&self, pid: i32, fds: &[i32]) -> Result<(), StubError> {
+        let fds = fds.to_vec();
+        self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.reduce_to_paths(pid, &fds))?
+    }
+
     /// Has a stub take, change or give back a lock of its own on a file that it has open, as the guest does. Never waits: the inner error is `EAGAIN`
     /// if somebody else has it.
     pub fn lock(&self, pid: i32, fd: i32, lock: RecordLock) -> Result<std::io::Result<()>, StubError> {

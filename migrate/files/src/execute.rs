@@ -27,7 +27,13 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         What::Poll => return poll(file),
         What::Lock(lock) => return take(file, lock),
         What::TestLock(lock) => return test(file, lock),
-        What::Await { .. } | What::Close | What::LockAndCheck(_) | What::Check | What::AwaitChange { .. } | What::Tree(..) => {
+        What::Await { .. }
+        | What::Close
+        | What::LockAndCheck(_)
+        | What::Check
+        | What::AwaitChange { .. }
+        | What::Tree(..)
+        | What::Delegation(..) => {
             return Err(libc::ENOSYS);
         }
     };

@@ -15,6 +15,7 @@ use fuser::{
 };
 
 use crate::call::Call;
+use crate::delegation::{Description, Key, LockCall, Route};
 use crate::handles::{Bound, node_of};
 use crate::home::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Lock, Place, Stat, What};
@@ -195,6 +196,9 @@ impl Filesystem for FileSystem {
         if self.0.outputs.has(file) {
             return self.write_behind(file, handle, at, offset, data, reply);
         }
+        if self.0.is_stream(file) {
+            self.0.flush_writes();
+        }
         let (tid, appends) = (request.pid(), flags.0 & libc::O_APPEND != 0 && !self.0.is_stream(file));
         let then = move |shared: &Shared, result: Result<Done, i32>| match result {
             Ok(Done::Count(count)) => {
@@ -223,14 +227,17 @@ impl Filesystem for FileSystem {
 
     fn flush(&self, request: &Request, _node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
         // The agent closes its copies when it ends: with it all ends, and home may be lost.
-        if let Some(handle) = self.0.handles.get(handle.0).filter(|_| request.pid() != 1 && self.0.is_running()) {
-            self.0.closed(&handle, process_of(request.pid()));
+        let Some(handle) = self.0.handles.get(handle.0).filter(|_| request.pid() != 1 && self.0.is_running()) else { return reply.ok() };
+        let (shared, process) = (self.0.clone(), process_of(request.pid()));
+        self.0.delegations.route(Key::Served(handle.node), LockCall::Close, move |ticket| {
+            shared.closed(&handle, process);
+            drop(ticket);
             let file = lock(&handle.bound).as_ref().map(|bound| bound.file);
-            if let Some(error) = file.and_then(|file| self.0.outputs.error(file)) {
-                return reply.error(Errno::from_i32(error));
+            match file.and_then(|file| shared.outputs.error(file)) {
+                Some(error) => reply.error(Errno::from_i32(error)),
+                None => reply.ok(),
             }
-        }
-        reply.ok();
+        });
     }
 
     fn release(
@@ -273,19 +280,19 @@ impl Filesystem for FileSystem {
         _pid: u32,
         reply: ReplyLock,
     ) {
-        let lock = lock_of(request, start, end, kind).ok_or(Errno::ENOLCK);
-        let result = lock.and_then(|lock| {
-            let file = self.0.with(handle, |bound| bound.file)?;
-            self.0.home.ask(file, &What::TestLock(lock)).map_err(Errno::from_i32)
+        let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
+        let file = match self.0.with(handle, |bound| bound.file) {
+            Ok(file) => file,
+            Err(error) => return reply.error(error),
+        };
+        let (home, call) = (self.0.home.clone(), LockCall::Test(Description::Served(file), lock));
+        self.0.delegations.route(Key::Served(self.0.node_of(file)), call, move |route| match route {
+            Route::Local => tell_holder(reply, (start, end), Ok(Done::Holder(None))),
+            Route::Home(ticket) => home.ask_then(file, &What::TestLock(lock), move |result| {
+                drop(ticket);
+                tell_holder(reply, (start, end), result);
+            }),
         });
-        match result {
-            Ok(Done::Holder(Some((lock, pid)))) => {
-                let end = if lock.length == 0 { i64::MAX } else { lock.start + lock.length - 1 };
-                reply.locked(lock.start.cast_unsigned(), end.cast_unsigned(), lock.kind.into(), pid.cast_unsigned());
-            }
-            Ok(_) => reply.locked(start, end, libc::F_UNLCK, 0),
-            Err(error) => reply.error(error),
-        }
     }
 
     fn setlk(
@@ -301,19 +308,18 @@ impl Filesystem for FileSystem {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let Some(lock) = lock_of(request, start, end, kind) else { return reply.error(Errno::ENOLCK) };
+        let process = process_of(request.pid());
+        let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
         let file = match self.0.with(handle, |bound| bound.file) {
             Ok(file) => file,
             Err(error) => return reply.error(error),
         };
-        let process = process_of(request.pid());
-        self.0.outputs.finish(file);
+        self.0.flush_writes();
         self.0.locks(file, process);
         let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
-        let (shared, tid, frees_all) =
-            (self.0.clone(), request.pid().cast_signed(), (kind, lock.start, lock.length) == (libc::F_UNLCK, 0, 0));
+        let (shared, tid) = (self.0.clone(), request.pid().cast_signed());
         self.0.lock_then(file, process, lock, patience, move |result| match result {
-            Ok(_) if frees_all => shared.unlocked(file, (process, tid), || reply.ok()),
+            Ok(_) if lock.releases_all() => shared.unlocked(file, (process, tid), || reply.ok()),
             result => answer(reply, result.map_err(Errno::from_i32)),
         });
     }
@@ -403,8 +409,20 @@ fn patience(request: &Request, flags: OpenFlags, event: i16) -> Option<Patience>
     (flags.0 & libc::O_NONBLOCK == 0).then(|| Patience { tid: request.pid(), events: Some(event) })
 }
 
-pub(crate) fn lock_of(request: &Request, start: u64, end: u64, kind: i32) -> Option<Lock> {
-    let owner = Call::of(request.pid())?.locks(process_of(request.pid()))?;
+/// Answers a test for a lock on these bytes.
+pub(crate) fn tell_holder(reply: ReplyLock, (start, end): (u64, u64), result: Result<Done, i32>) {
+    match result {
+        Ok(Done::Holder(Some((lock, pid)))) => {
+            let end = if lock.length == 0 { i64::MAX } else { lock.start + lock.length - 1 };
+            reply.locked(lock.start.cast_unsigned(), end.cast_unsigned(), lock.kind.into(), pid.cast_unsigned());
+        }
+        Ok(_) => reply.locked(start, end, libc::F_UNLCK, 0),
+        Err(error) => reply.error(Errno::from_i32(error)),
+    }
+}
+
+pub(crate) fn lock_of(request: &Request, process: i32, (start, end): (u64, u64), kind: i32) -> Option<Lock> {
+    let owner = Call::of(request.pid())?.locks(process)?;
     let start = i64::try_from(start).ok()?;
     let length = i64::try_from(end).ok().filter(|end| *end != i64::MAX).map_or(0, |end| end - start + 1);
     Some(Lock { owner, kind: i16::try_from(kind).ok()?, start, length })

@@ -8,6 +8,8 @@
 //! kept by the guest's kernel. Whatever may tell the guest of a change first has the cache checked: a lock that is granted, input, a signal. Home knows the
 //! changes from its kernel (`originals.rs`, `cache.rs`). All others are served *directly*, call by call.
 //!
+//! Each lock is a round trip, too, unless it is *delegated* to the guest's node while nobody else has the file open (`delegation.rs`).
+//!
 //! Whole [folder trees](trees) of home are served by the same process and the same stream.
 //!
 //! A guest that has come home needs no trip for its data. [`Server`] has home's files itself: the very descriptions, or for files that are cached elsewhere the
@@ -33,12 +35,14 @@
 
 mod cache;
 mod call;
+mod delegation;
 mod execute;
 mod fence;
 mod filesystem;
 mod handles;
 mod home;
 mod kernel;
+mod lock_ranges;
 mod maps;
 mod mount;
 mod originals;
@@ -49,9 +53,11 @@ mod server;
 mod shared;
 mod sys;
 pub mod trees;
+mod unlock_rate;
 mod waiters;
 mod write_behind;
 
+pub use delegation::OpenGate;
 pub use execute::execute;
 pub use fence::{Fence, Fenced};
 pub use mount::{Mount, TREES};

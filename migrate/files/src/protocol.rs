@@ -21,6 +21,10 @@ pub const CACHED: i32 = 1 << 30;
 pub const WRITE_BEHIND: i32 = 1 << 29;
 /// Beside the access mode, and only in offers to home itself: the file is in one of the folders that guests see on every node.
 pub const IN_HOME_TREE: i32 = 1 << 28;
+/// Most files of one guest whose locks are delegated at a time. Each takes one of the fanotify groups that the kernel allows a user.
+pub const MAX_DELEGATIONS: usize = 4;
+/// Stands for the description in questions that are about none.
+pub const NO_FILE: u16 = u16::MAX;
 /// Longest message.
 pub const MAX_MESSAGE_BYTES: usize = CHUNK_BYTES as usize + 1024;
 
@@ -78,7 +82,7 @@ pub enum What {
     Lock(Lock),
     /// Who has a lock that conflicts with this one: [`Done::Holder`].
     TestLock(Lock),
-    /// What poll(2) says: [`Done::Events`].
+    /// What poll(2) says: [`Done::Events`]. About no description: [`Done::Nothing`] from a home that knows [`What::Delegation`], `EBADF` from an older one.
     Poll,
     /// Answered with [`Done::Events`] when one of these events has come, or after a while.
     Await {
@@ -98,6 +102,21 @@ pub enum What {
     },
     /// A call of this user on home's folder trees, about no description: [`Done::Tree`], or that of a lock. Only for a home that has offered them.
     Tree(User, Box<Call>),
+    /// About the description, or about the file that this user has open in a folder tree by this handle.
+    Delegation(Option<(User, u64)>, Delegation),
+}
+
+/// A step in the life of a lock delegation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Delegation {
+    /// For this owner, who has no lock on the file: [`Done::Delegated`]. `EAGAIN` if somebody else has the file open.
+    Take(Owner),
+    /// Answered when somebody waits to open the file, or the delegation has ended.
+    AwaitRecall,
+    /// The guest's node has answered so many more calls.
+    Used(u32),
+    /// Ends it with these calls, which reduce the lock on the whole file to those that the owner has.
+    Return(Vec<Lock>),
 }
 
 /// Where in the file.
@@ -119,7 +138,7 @@ pub enum Jump {
 }
 
 /// Whose a lock is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Owner {
     /// The process's (F_SETLK).
     Process(i32),
@@ -146,6 +165,11 @@ impl Lock {
     /// What gives back all that a process has.
     pub fn none_of(pid: i32) -> Self {
         Self { owner: Owner::Process(pid), kind: libc::F_UNLCK as i16, start: 0, length: 0 }
+    }
+
+    /// Whether it gives back all that its owner has.
+    pub(crate) fn releases_all(&self) -> bool {
+        (i32::from(self.kind), self.start, self.length) == (libc::F_UNLCK, 0, 0)
     }
 }
 
@@ -179,6 +203,8 @@ pub enum Done {
     Versions(Versions),
     /// What came of a [`What::Tree`].
     Tree(Outcome),
+    /// The lock on the whole file that home holds during a delegation.
+    Delegated(Lock),
 }
 
 /// How often others have changed the cached files.

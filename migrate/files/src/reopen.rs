@@ -23,14 +23,9 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::handles::Holder;
 use crate::home::lock;
+use crate::unlock_rate::UnlockRate;
 use crate::{maps, sys};
 
-/// A file is reopened after so many unlocks within [`WINDOW`].
-const UNLOCKS: u32 = 20;
-const WINDOW: Duration = Duration::from_secs(1);
-/// Pause after the first attempt; it doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// Visits for one file. Each restarts the time limits of waits such as epoll_wait(2).
 const MAX_VISITS: u32 = 16;
 /// For the threads of the process to stop.
@@ -41,13 +36,11 @@ const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// Decides when to try. Has one entry for each served file at most.
 #[derive(Default)]
-pub(crate) struct Unlocks(Mutex<BTreeMap<u16, Rate>>);
+pub(crate) struct Unlocks(Mutex<BTreeMap<u16, Attempts>>);
 
-struct Rate {
-    since: Instant,
-    count: u32,
-    not_before: Instant,
-    pause: Duration,
+#[derive(Default)]
+struct Attempts {
+    rate: UnlockRate,
     visits: u32,
 }
 
@@ -55,22 +48,13 @@ impl Unlocks {
     /// Counts an unlock of the whole file. Returns whether to try to reopen it now.
     pub(crate) fn note(&self, node: u16, now: Instant) -> bool {
         let mut all = lock(&self.0);
-        let rate = all.entry(node).or_insert(Rate { since: now, count: 0, not_before: now, pause: FIRST_PAUSE, visits: 0 });
-        if now.saturating_duration_since(rate.since) > WINDOW {
-            (rate.since, rate.count) = (now, 0);
-        }
-        rate.count += 1;
-        let is_due = rate.count >= UNLOCKS && now >= rate.not_before && rate.visits < MAX_VISITS;
-        if is_due {
-            rate.not_before = now + rate.pause;
-            rate.pause = (2 * rate.pause).min(LONGEST_PAUSE);
-        }
-        is_due
+        let attempts = all.entry(node).or_default();
+        attempts.rate.note(now) && attempts.visits < MAX_VISITS
     }
 
     /// Counts an attempt that has stopped the process.
     pub(crate) fn visited(&self, node: u16) {
-        lock(&self.0).entry(node).and_modify(|rate| rate.visits += 1);
+        lock(&self.0).entry(node).and_modify(|attempts| attempts.visits += 1);
     }
 }
 

@@ -6,7 +6,6 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
@@ -14,6 +13,7 @@ use rustix::fs::fsync;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
 use serde::{Deserialize, Serialize};
 
+use crate::delegation::wait_for;
 use crate::fence::Fenced;
 use crate::filesystem::{FileSystem, MET};
 use crate::handles::{Bound, Copy, Handle, Holder};
@@ -211,7 +211,9 @@ impl Server {
         if let Some(device) = device {
             serve_files(device, &shared)?;
         }
-        let trees = trees.map(|trees| serve_trees(trees, &shared)).transpose()?;
+        if let Some(trees) = trees {
+            serve_trees(trees, &shared)?;
+        }
         while let Ok(order) = receive(&mut agent) {
             let report = match order {
                 Order::Expect(Placed { file, pid, anew, locks, .. }, copy) => {
@@ -226,20 +228,12 @@ impl Server {
                     Report::Done
                 }
                 Order::Refresh => {
-                    let (tell, done) = sync_channel(1);
-                    let trees = trees.clone();
-                    shared.refresh_then(move || {
-                        let then = move || tell.send(()).unwrap_or(());
-                        match trees {
-                            Some(trees) => trees.refresh_then(then),
-                            None => then(),
-                        }
-                    });
-                    let _ = done.recv();
+                    wait_for(|done| shared.refresh_then(done));
                     Report::Done
                 }
                 Order::List => {
                     shared.write_back();
+                    shared.delegations.return_all();
                     let open = list(&shared);
                     shared.run(false);
                     Report::Open(open)
@@ -262,7 +256,7 @@ fn serve_files(device: OwnedFd, shared: &Arc<Shared>) -> io::Result<()> {
     Ok(())
 }
 
-fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTrees, shared: &Arc<Shared>) -> io::Result<Arc<Guest>> {
+fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTrees, shared: &Arc<Shared>) -> io::Result<()> {
     let kernel = Kernel::open(device.as_fd(), Some(system))?;
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
     let session = Session::from_fd(TreeSystem(trees.clone()), device, SessionACL::All, config())?;
@@ -273,7 +267,8 @@ fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTr
     std::thread::Builder::new().name("behind".into()).spawn(move || worker.keep_up(socket))?;
     trees.follow();
     trees.ask_abilities();
-    Ok(trees)
+    let _ = shared.trees.set(trees);
+    Ok(())
 }
 
 fn config() -> Config {

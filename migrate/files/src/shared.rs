@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use fuser::{BackingId, Errno, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, PollNotifier, Request};
 
 use crate::cache::Cache;
 use crate::call::Call;
+use crate::delegation::{Coherence, Delegations, Description, Key, LockCall, Route, wait_for};
 use crate::filesystem::attributes;
 use crate::handles::{Bound, Copy, Handle, Handles, Holder, Unsettled, holders};
 use crate::home::{Home, lock};
 use crate::maps;
-use crate::protocol::{Done, Lock, Owner, Place, Stat, What};
+use crate::protocol::{Done, Lock, NO_FILE, Owner, Place, Stat, What};
 use crate::reopen::{Unlocks, reopen};
 use crate::restart;
 use crate::server::Shown;
@@ -28,8 +28,14 @@ const MAX_WAITING: usize = 256;
 /// The guest's kernel takes much less to move a position on after an answer, unless the thread has no CPU.
 const SETTLING: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_micros(200);
-/// For questions that are about no description.
-pub(crate) const NO_FILE: u16 = u16::MAX;
+
+/// Home's folder trees. Whoever hears of the guest by a served file must find them up to date, and so must the guest.
+pub(crate) trait FolderTrees: Send + Sync {
+    /// Calls `then` when the guest sees all changes that others have made until now.
+    fn refresh(self: Arc<Self>, then: Box<dyn FnOnce() + Send>);
+    /// Calls `then` when home has all that the guest has written until now.
+    fn flush(self: Arc<Self>, then: Box<dyn FnOnce() + Send>);
+}
 
 /// What all threads share.
 pub(crate) struct Shared {
@@ -61,6 +67,8 @@ pub(crate) struct Shared {
     /// By node: the file that the kernel uses itself, or none.
     backings: Mutex<BTreeMap<u16, Option<Arc<BackingId>>>>,
     unlocks: Unlocks,
+    pub(crate) delegations: Arc<Delegations>,
+    pub(crate) trees: OnceLock<Arc<dyn FolderTrees>>,
 }
 
 impl Shared {
@@ -69,6 +77,8 @@ impl Shared {
         Self {
             cache: Cache::new(&files),
             outputs: WriteBehind::new(&files, home.clone()),
+            delegations: Delegations::new(home.clone()),
+            trees: OnceLock::new(),
             settles: AtomicBool::new(false),
             follows: AtomicBool::new(false),
             files,
@@ -155,6 +165,27 @@ impl Shared {
 
     /// Calls `then` when the guest sees all changes that others have made until now. Whatever tells it of them must wait for this.
     pub(crate) fn refresh_then(self: &Arc<Self>, then: impl FnOnce() + Send + 'static) {
+        let shared = self.clone();
+        self.refresh_files_then(move || shared.refresh_trees_then(then));
+    }
+
+    fn refresh_trees_then(&self, then: impl FnOnce() + Send + 'static) {
+        match self.trees.get() {
+            Some(trees) => trees.clone().refresh(Box::new(then)),
+            None => then(),
+        }
+    }
+
+    /// Waits until home has all that the guest has written to outputs and in trees. Whatever tells others of the guest must wait for this.
+    pub(crate) fn flush_writes(&self) {
+        self.outputs.finish_all();
+        if let Some(trees) = self.trees.get() {
+            wait_for(|done| trees.clone().flush(done));
+        }
+    }
+
+    /// Like [`Self::refresh_then`], but only for the cached files.
+    pub(crate) fn refresh_files_then(self: &Arc<Self>, then: impl FnOnce() + Send + 'static) {
         if self.cache.is_empty() {
             return then();
         }
@@ -183,9 +214,7 @@ impl Shared {
     pub(crate) fn write_back(&self) {
         for node in self.files.iter().filter(|file| self.cache.has(file.node) && file.file == file.node).map(|file| file.node) {
             if maps::anybody(|pid| maps::writes_to(pid, node)) {
-                let (tell, done) = sync_channel(1);
-                self.cache.write_back_then(node, move || tell.send(()).unwrap_or(()));
-                let _ = done.recv();
+                wait_for(|done| self.cache.write_back_then(node, done));
             }
         }
     }
@@ -215,16 +244,32 @@ impl Shared {
         then: impl FnOnce(Result<Done, i32>) + Send + 'static,
     ) {
         let (shared, node) = (self.clone(), self.node_of(file));
-        let ask = move || {
+        let answer = move |route| {
+            let Route::Home(ticket) = route else { return then(Ok(Done::Nothing)) };
             // The moment is taken before the question.
             let asked = shared.cache.moment(node);
             let releases = i32::from(lock.kind) == libc::F_UNLCK;
             let what = if shared.cache.is_empty() || releases { What::Lock(lock) } else { What::LockAndCheck(lock) };
-            shared.ask_or_wait(file, what, patience, move |shared, result| match result {
-                Ok(Done::Versions(versions)) => shared.cache.refresh_then(versions, asked, || then(Ok(Done::Nothing))),
-                result => then(result),
+            let all = shared.clone();
+            shared.ask_or_wait(file, what, patience, move |shared, result| {
+                // At home the process gets the real file instead.
+                if result.is_ok() && shared.cache.has(node) && shared.home.own(file).is_none() {
+                    ticket.done(all.clone());
+                } else {
+                    drop(ticket);
+                }
+                if releases || result.is_err() {
+                    return then(result);
+                }
+                let granted = move || all.refresh_trees_then(|| then(Ok(Done::Nothing)));
+                match result {
+                    Ok(Done::Versions(versions)) => shared.cache.refresh_then(versions, asked, granted),
+                    _ => granted(),
+                }
             });
         };
+        let delegations = self.delegations.clone();
+        let ask = move || delegations.route(Key::Served(node), LockCall::Set(Description::Served(file), lock), answer);
         // Others may read what it wrote as soon as its write lock has ended.
         if self.may_have_written(node, process, &lock) && maps::writes_to(process, node) {
             self.cache.write_back_then(node, ask);
@@ -259,8 +304,7 @@ impl Shared {
             }
             return false;
         }
-        let is_all = kind == libc::F_UNLCK && (next.start, next.length) == (0, 0);
-        if is_all { writers.remove(&(node, process)) } else { writers.contains(&(node, process)) }
+        if next.releases_all() { writers.remove(&(node, process)) } else { writers.contains(&(node, process)) }
     }
 
     /// A regular file that can only be written.
@@ -409,7 +453,7 @@ impl Shared {
         lock(&self.lockers).contains(&(node, pid))
     }
 
-    fn node_of(&self, file: u16) -> u16 {
+    pub(crate) fn node_of(&self, file: u16) -> u16 {
         self.files.iter().find(|shown| shown.file == file).map_or(file, |shown| shown.node)
     }
 
@@ -451,6 +495,7 @@ impl Shared {
         let Some(file) = lock(&handle.bound).as_ref().map(|bound| bound.file) else { return };
         // Whichever of a file's descriptors is closed, the process loses all its locks on that.
         lock(&self.writers).remove(&(handle.node, process));
+        self.flush_writes();
         if lock(&self.lockers).remove(&(handle.node, process)) {
             let _ = self.home.ask(file, &What::Lock(Lock::none_of(process)));
         }
@@ -474,6 +519,15 @@ impl Shared {
             }
         }
     }
+}
+
+impl Coherence for Arc<Shared> {
+    fn refresh(&self) {
+        wait_for(|done| self.refresh_then(done));
+    }
+
+    /// A write to a cached file is at home when it returns; mappings and other files are flushed at each unlock.
+    fn flush(&self) {}
 }
 
 /// What is to be done with home's answer.

@@ -1,4 +1,4 @@
-//! System calls that no safe wrapper offers: `kcmp`, fanotify, the kernel's name of a file, and a second way to a FUSE device.
+//! System calls that no safe wrapper offers: `kcmp`, fanotify, leases, the kernel's name of a file, and a second way to a FUSE device.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -14,6 +14,20 @@ pub(crate) fn is_same(one: (i32, i32), other: (i32, i32)) -> bool {
     // SAFETY: kcmp takes five integers, dereferences none of them and changes nothing.
     let order = unsafe { libc::syscall(libc::SYS_kcmp, pid, other_pid, KCMP_FILE, fd, other_fd) };
     order == 0
+}
+
+/// Takes a write lease and gives it back. `EAGAIN` if the file has another description.
+pub(crate) fn try_write_lease(file: BorrowedFd<'_>) -> io::Result<()> {
+    const F_SETSIG: libc::c_int = 10;
+    let set = |command: libc::c_int, value: libc::c_int| {
+        // SAFETY: both commands take an integer.
+        let result = unsafe { libc::fcntl(file.as_raw_fd(), command, value) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    };
+    // A truncate(2) at this moment breaks the lease. SIGIO would end this process; SIGURG is ignored.
+    set(F_SETSIG, libc::SIGURG)?;
+    set(libc::F_SETLEASE, libc::F_WRLCK)?;
+    set(libc::F_SETLEASE, libc::F_UNLCK)
 }
 
 /// A second way to the file system of a FUSE device. What is read from the first is answered or ended there.

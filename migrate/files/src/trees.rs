@@ -25,6 +25,7 @@ mod filesystem;
 mod guest;
 mod home;
 mod listing;
+mod locks;
 mod names;
 pub mod protocol;
 mod rights;

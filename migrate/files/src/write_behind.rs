@@ -1,7 +1,7 @@
 //! Outputs: a write of the guest is acknowledged at once, and goes home behind it.
 //!
 //! Of each file one write is under way at a time. What comes meanwhile goes with the next one, in the order in which it was written. Whoever may see the file by
-//! another way waits until home has all of it ([`WriteBehind::finish`]): who asks for its size, locks it or closes it, and so also who waits for a process to end.
+//! another way waits until home has all of it ([`WriteBehind::finish`]): who asks for its size, closes it, or takes or releases any lock, and so also who waits for a process to end.
 //! If home cannot write, the rest is dropped, and the next call on the file tells why.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -115,6 +115,11 @@ impl WriteBehind {
         lock(&output.state).waiting.push(tell);
         output.go_on(&self.home);
         let _ = done.recv();
+    }
+
+    /// The same for all outputs.
+    pub(crate) fn finish_all(&self) {
+        self.outputs.keys().for_each(|file| self.finish(*file));
     }
 
     /// Why something was not written, if nobody has been told.

@@ -82,9 +82,14 @@ fn serve_for(pid: i32, is_root: bool) -> Option<Served> {
     let writer = Arc::new(Mutex::new(answers.try_clone().unwrap()));
     std::thread::spawn(move || {
         while let Ok(Ask { id, what, .. }) = receive(&mut answers) {
-            let What::Tree(user, call) = what else { panic!("{what:?}") };
             let writer = writer.clone();
             let answer = move |result| drop(send(&mut *writer.lock().unwrap(), &Answer { id, result }));
+            let What::Tree(user, call) = what else {
+                // This home does not delegate locks.
+                assert_eq!(what, What::Poll);
+                answer(Err(libc::EBADF));
+                continue;
+            };
             match *call {
                 Call::Await(after) => wait_for_news(trees.clone(), after, Box::new(answer)),
                 call => trees.call(user, call, answer),

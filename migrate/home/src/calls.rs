@@ -16,8 +16,13 @@ pub(crate) struct Calls {
 impl Calls {
     /// Counts a request on this channel. One-way messages are not counted, because the group does not wait for them.
     pub(crate) fn note(&self, channel: u16) {
-        self.total.update(|total| total + 1);
-        *self.recent.borrow_mut().entry(channel).or_default() += 1;
+        self.add(channel, 1);
+    }
+
+    /// Counts several at once.
+    pub(crate) fn add(&self, channel: u16, count: u64) {
+        self.total.update(|total| total + count);
+        *self.recent.borrow_mut().entry(channel).or_default() += count;
     }
 
     /// Number of requests so far.

@@ -3,6 +3,7 @@
 //! Each present or future holder has its own connection, with its own open files. The former holder's files are closed when it releases the group.
 
 use std::cell::RefCell;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -91,6 +92,12 @@ impl Connected {
             tokio::time::sleep(batch_delay).await;
             batch_delay = (batch_delay * 2).min(MAX_BATCH_DELAY);
         }
+    }
+
+    /// The file of a handle, and the threads that make the guest's calls.
+    pub(super) fn file(&self, handle: u64) -> Option<(Arc<File>, Vec<i32>)> {
+        let trees = self.trees.get()?;
+        Some((trees.file(handle)?, trees.threads().to_vec()))
     }
 
     async fn open(&self) -> Result<Arc<Trees>, i32> {

@@ -10,6 +10,7 @@ pub(crate) mod deputy;
 mod flow_control;
 mod home_trees;
 mod link;
+mod lock_delegations;
 mod lock_turns;
 mod network;
 mod open_files;

@@ -45,14 +45,14 @@ pub(super) enum LockedFile {
 }
 
 impl LockedFile {
-    fn number(&self) -> u64 {
+    pub(super) fn number(&self) -> u64 {
         match self {
             Self::Served(_, file) => (*file).into(),
             Self::InTree(_, _, handle) => *handle,
         }
     }
 
-    async fn take(&self, lock: Lock) -> Result<Done, i32> {
+    pub(super) async fn take(&self, lock: Lock) -> Result<Done, i32> {
         match self {
             Self::Served(served, file) => served.answer_about(*file, What::Lock(lock)).await,
             Self::InTree(trees, user, handle) => trees.answer(*user, Call::Lock { handle: *handle, lock }).await,
@@ -96,8 +96,8 @@ impl LockedFile {
         !matches!(found, Ok(Done::Holder(Some(_))))
     }
 
-    /// Downgrades upgraded locks to the requested kind, which the kernel always grants.
-    async fn downgrade(&self, locks: Vec<Lock>) {
+    /// Downgrades or releases locks, which the kernel always grants.
+    pub(super) async fn downgrade(&self, locks: Vec<Lock>) {
         for lock in locks {
             let _ = self.take(lock).await;
         }

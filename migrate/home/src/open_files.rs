@@ -52,6 +52,11 @@ fn files_of(pid: i32) -> Vec<Descriptor> {
     fds.into_iter().filter(is_file).map(|fd| Descriptor { pid, fd }).collect()
 }
 
+/// A stub's descriptors of the file with this inode number.
+pub(super) fn descriptors_of(pid: i32, inode: u64) -> impl Iterator<Item = Descriptor> {
+    files_of(pid).into_iter().filter(move |file| inode_of(pid, file.fd) == Some(inode))
+}
+
 /// Splits the descriptors that the guest has closed into those that the stub may close now and those that must wait. Closing any descriptor of a file
 /// releases all the stub's record locks on it, so a file is closed only with its last descriptor.
 pub(super) fn to_close(pid: i32, closed: &BTreeSet<i32>) -> (Vec<i32>, Vec<i32>) {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use mosix_deputy::{RecordLock, StubError, Watcher};
 use mosix_engine::eligible::{Channel, ChannelKind, Descriptor, Plan};
-use mosix_files::protocol::{Done, Lock, MAX_MESSAGE_BYTES, Owner, Versions};
+use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, Versions};
 use mosix_files::trees::protocol::Call;
 use mosix_files::{Answer, Ask, Originals, What, execute};
 use mosix_node::agent::OwnFiles;
@@ -31,6 +31,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::calls::Calls;
 use super::deputy::Event;
 use super::home_trees::{Connected, HomeTrees};
+use super::lock_delegations::Delegations;
 use super::lock_turns::{LockedFile, Turns};
 use super::stdio::{any_of, reopen};
 
@@ -126,6 +127,16 @@ impl Served {
         }
     }
 
+    /// A cached file, if the locks of this owner need no second description of it.
+    pub(super) fn locked_by_stub(&self, id: u16, owner: Owner) -> Option<Shared<File>> {
+        let description = self.files.borrow().get(&id).filter(|description| description.cached)?.clone();
+        let needs_proxy = matches!(owner, Owner::Process(pid) if description.ends.borrow().iter().all(|end| end.pid != pid));
+        match &description.io {
+            Io::File(file) if !needs_proxy => Some(file.clone()),
+            _ => None,
+        }
+    }
+
     /// Whether a served file has its name in one of home's trees.
     pub(crate) fn is_in_tree(&self, id: u16) -> bool {
         let path = self.copy_of(id).and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
@@ -164,24 +175,25 @@ impl Served {
         let (answers, queue) = mpsc::channel(MAX_OPEN);
         let writing = tokio::task::spawn_local(write_answers(writer, queue));
         let open = Arc::new(Semaphore::new(MAX_OPEN));
-        let trees = self.trees.connected();
+        let (trees, delegations) = (self.trees.connected(), Rc::new(Delegations::default()));
         while let Ok(Ask { id, file, what }) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await {
             let Ok(permit) = open.clone().acquire_owned().await else { break };
             if blocks_guest(&what) {
                 self.calls.note(file);
             }
-            let (served, answers, trees) = (self.clone(), answers.clone(), trees.clone());
+            let (served, answers, trees, delegations) = (self.clone(), answers.clone(), trees.clone(), delegations.clone());
             tokio::task::spawn_local(async move {
-                let result = served.answer(&trees, file, what).await;
+                let result = served.answer(&trees, &delegations, file, what).await;
                 let _ = answers.send(Answer { id, result }).await;
                 drop(permit);
             });
         }
+        delegations.abandon();
         drop(answers);
         let _ = writing.await;
     }
 
-    async fn answer(self: &Rc<Self>, trees: &Rc<Connected>, file: u16, what: What) -> Result<Done, i32> {
+    async fn answer(self: &Rc<Self>, trees: &Rc<Connected>, delegations: &Delegations, file: u16, what: What) -> Result<Done, i32> {
         match what {
             What::Tree(user, call) => match *call {
                 Call::Lock { handle, lock } => trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await,
@@ -191,6 +203,21 @@ impl Served {
                 }
                 call => trees.answer(user, call).await,
             },
+            What::Poll if file == NO_FILE => Ok(Done::Nothing),
+            What::Delegation(in_tree, step) => {
+                let locked = match in_tree {
+                    Some((user, handle)) => LockedFile::InTree(trees.clone(), user, handle),
+                    None => LockedFile::Served(self.clone(), file),
+                };
+                match step {
+                    Delegation::Take(owner) => return delegations.take(&locked, owner, &self.events).await,
+                    Delegation::AwaitRecall => delegations.await_recall(&locked).await,
+                    // They still cost the guest far more than at home, which balancing must know.
+                    Delegation::Used(count) => self.calls.add(file, count.into()),
+                    Delegation::Return(reductions) => delegations.end(&locked, reductions).await,
+                }
+                Ok(Done::Nothing)
+            }
             What::Check => self.versions(None).await,
             What::AwaitChange { newest } => self.change_after(newest).await,
             What::Lock(lock) => self.turns.lock(&LockedFile::Served(self.clone(), file), lock).await,
@@ -327,7 +354,7 @@ impl Served {
 /// Whether the guest blocks until this request is answered.
 fn blocks_guest(what: &What) -> bool {
     match what {
-        What::Await { .. } | What::AwaitChange { .. } => false,
+        What::Await { .. } | What::AwaitChange { .. } | What::Delegation(_, Delegation::AwaitRecall | Delegation::Used(_)) => false,
         What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Close(_)),
         _ => true,
     }

@@ -23,6 +23,7 @@ mod cpu_clocks;
 mod cpus;
 mod crash_home;
 mod crash_target;
+mod delegations;
 mod disks;
 mod endings;
 mod execs;

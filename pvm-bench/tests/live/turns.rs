@@ -40,6 +40,25 @@ END
     added=$((added + 1)); echo $added
 done"#;
 
+/// Adds to the number in one file under a lock on another one, until a third is there. The first stays open.
+const GUARDED: &str = r#"
+import fcntl, os, sys, time
+name, end, served = sys.argv[1:]
+data, lock = os.open(name, os.O_RDWR), os.open(name + ".lock", os.O_RDWR | os.O_CREAT)
+# A file with a lock is served by itself. The other one is opened by its name in a tree.
+if served != "neither": fcntl.lockf(lock if served == "lock" else data, fcntl.LOCK_SH, 1, 100)
+added = 0
+while not os.path.exists(end):
+    if served == "neither": fcntl.flock(lock, fcntl.LOCK_EX)
+    else: fcntl.lockf(lock, fcntl.LOCK_EX, 1, 0)
+    os.pwrite(data, b"%09d" % (int(os.pread(data, 9, 0)) + 1), 0)
+    if served == "neither": os.close(lock); lock = os.open(name + ".lock", os.O_RDWR)
+    else: fcntl.lockf(lock, fcntl.LOCK_UN, 1, 0)
+    added += 1
+    print(added, flush=True)
+    time.sleep(0.002)
+"#;
+
 fn said(bed: &Bed, name: &str) -> String {
     fs::read_to_string(bed.file(name)).unwrap_or_default()
 }
@@ -123,6 +142,25 @@ fn lab_two_who_append_under_a_lock_miss_no_number() {
     let added = take_turns(&bed, start, &end);
     let numbers: Vec<String> = (0..=added).map(|number| number.to_string()).collect();
     assert!(fs::read_to_string(folder.join("log")).unwrap().lines().eq(numbers), "{added} numbers were added");
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_a_lock_guards_other_files_however_each_is_served() {
+    let Some(bed) = Bed::boot("guarded", 3, false) else { return };
+    let folder = separate(&bed);
+    for served in ["lock", "data", "neither"] {
+        let (end, file) = (bed.file(&format!("end-{served}")), format!("/srv/job/with-{served}"));
+        let number = folder.join(format!("with-{served}"));
+        fs::write(&number, "000000000").unwrap();
+        let start = |name: &str| {
+            let argv = ["python3".into(), "-c".into(), GUARDED.into(), file.clone().into(), end.clone().into(), served.into()];
+            let said = File::create(bed.file(name)).unwrap();
+            bed.start(bed.program(name, argv.into()).stdout(said.try_clone().unwrap()).stderr(said))
+        };
+        let added = take_turns(&bed, start, &end);
+        assert_eq!(fs::read_to_string(number).unwrap(), format!("{added:09}"), "served: {served}");
+    }
     bed.assert_nothing_left();
 }
 

@@ -461,7 +461,7 @@ impl Calls {
 
     // --- open files ------------------------------------------------------------------------------------------------------
 
-    fn handle(&self, handle: u64) -> Result<Arc<File>> {
+    pub(super) fn handle(&self, handle: u64) -> Result<Arc<File>> {
         lock(&self.handles).get(&handle).cloned().ok_or(Errno::BADF)
     }
 

@@ -24,10 +24,10 @@ use super::guest::{Guest, user_of};
 use super::listing::{self, Item, read_plus, read_then};
 use super::names::{Known, ROOT, Shown};
 use super::protocol::{Attributes, Call, Changes, New, Value};
-use crate::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of};
+use crate::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
 use crate::home::lock;
-use crate::protocol::{CHUNK_BYTES, Done, What};
-use crate::shared::{NO_FILE, Patience};
+use crate::protocol::CHUNK_BYTES;
+use crate::shared::Patience;
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 11] = [
@@ -449,11 +449,15 @@ impl Filesystem for TreeSystem {
 
     fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
         let (guest, user, tid) = (self.0.clone(), user_of(request), request.pid());
+        // Its locks may end with this, and may guard any file.
+        if self.0.has_lock(node.0) {
+            self.0.shared.outputs.finish_all();
+        }
         let last = lock(&self.0.behind).last_of(|other| other == node.0);
         self.0.store_then(last, move || {
             let error = lock(&guest.behind).take_error(handle.0);
             guest.may_close(node.0, handle.0);
-            guest.unlock_then(user, handle.0, tid, move || match error {
+            guest.unlock_then(user, (node.0, handle.0), tid, move || match error {
                 Some(error) => reply.error(Errno::from_i32(error)),
                 None => reply.ok(),
             });
@@ -533,7 +537,7 @@ impl Filesystem for TreeSystem {
     fn getlk(
         &self,
         request: &Request,
-        _node: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         _owner: LockOwner,
         start: u64,
@@ -542,18 +546,8 @@ impl Filesystem for TreeSystem {
         _pid: u32,
         reply: ReplyLock,
     ) {
-        let Some(lock) = lock_of(request, start, end, kind) else { return reply.error(Errno::ENOLCK) };
-        let what = What::Tree(user_of(request), Box::new(Call::TestLock { handle: handle.0, lock }));
-        let shared = self.0.shared.clone();
-        let answer = move |result| match result {
-            Ok(Done::Holder(Some((lock, pid)))) => {
-                let end = if lock.length == 0 { i64::MAX } else { lock.start + lock.length - 1 };
-                reply.locked(lock.start.cast_unsigned(), end.cast_unsigned(), lock.kind.into(), pid.cast_unsigned());
-            }
-            Ok(_) => reply.locked(start, end, libc::F_UNLCK, 0),
-            Err(error) => reply.error(Errno::from_i32(error)),
-        };
-        self.0.when_open(handle.0, move || shared.home.ask_then(NO_FILE, &what, answer));
+        let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
+        self.0.test_lock_then(user_of(request), (node.0, handle.0), lock, move |result| tell_holder(reply, (start, end), result));
     }
 
     fn setlk(
@@ -569,9 +563,10 @@ impl Filesystem for TreeSystem {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let Some(lock) = lock_of(request, start, end, kind) else { return reply.error(Errno::ENOLCK) };
-        let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
         let process = process_of(request.pid());
+        let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
+        let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
+        self.0.shared.outputs.finish_all();
         self.0.lock_then((user_of(request), process), (node.0, handle.0), lock, patience, |result| match result {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),

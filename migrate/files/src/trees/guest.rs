@@ -3,7 +3,7 @@
 //! What the kernel has cached of a file must go before the guest can hear of a change. So home's reports are worked off in order by one thread, and whoever
 //! is to tell the guest something waits behind them ([`Guest::refresh_then`]). Answers of home are taken by a thread that must not wait for the kernel.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,13 +14,12 @@ use nix::sys::eventfd::EventFd;
 use super::behind::Behind;
 use super::listing::{Learnt, Reading};
 use super::names::{Moment, Names, Task};
-use super::protocol::{CHECKS_LOCKS, Call, Entry, News, Outcome, Place, User, Value};
-use crate::filesystem::process_of;
+use super::protocol::{Call, Entry, News, Outcome, Place, User, Value};
 use crate::home::lock;
 use crate::kernel::Kernel;
-use crate::maps;
-use crate::protocol::{Done, Lock, Owner, What};
-use crate::shared::{NO_FILE, Patience, Shared};
+use crate::lock_ranges::Ranges;
+use crate::protocol::{Done, NO_FILE, Owner, What};
+use crate::shared::{FolderTrees, Shared};
 
 type Then = Box<dyn FnOnce() + Send>;
 
@@ -41,14 +40,14 @@ pub(crate) struct Guest {
     next: AtomicU64,
     /// Files that home is just opening, though the guest has them already, and what waits for that.
     opening: Mutex<HashMap<u64, Vec<Then>>>,
-    /// Locks that the guest has.
-    locks: Mutex<BTreeSet<HeldLock>>,
+    /// Locks that the guest has; `None`: too many to know which.
+    pub(super) locks: Mutex<BTreeMap<LockHolder, Option<Ranges>>>,
     orders: OnceLock<Sender<Order>>,
     /// What home has not done yet, though the guest goes on.
     pub(super) behind: Mutex<Behind>,
     /// Readable while there is any.
     pub(super) is_behind: EventFd,
-    /// Home's, once they are known: see [`CHECKS_LOCKS`].
+    /// Home's, once they are known: see [`CHECKS_LOCKS`](super::protocol::CHECKS_LOCKS).
     pub(super) abilities: AtomicU64,
     /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
     pub(super) asks_again: AtomicBool,
@@ -66,8 +65,8 @@ pub(super) struct OpenFile {
     pub(super) is_written: bool,
 }
 
-/// Node, handle, and process of a record lock.
-type HeldLock = (u64, u64, Option<i32>);
+/// Node, handle and owner. The locks of a process belong to no handle: 0.
+pub(super) type LockHolder = (u64, u64, Owner);
 
 /// The kernel has to forget this; then the other is done.
 type Order = (BTreeSet<Task>, Then);
@@ -236,7 +235,7 @@ impl Guest {
         });
     }
 
-    fn apply(&self, news: News, then: Then) {
+    pub(super) fn apply(&self, news: News, then: Then) {
         // Even without changes: others may still be waiting for the kernel.
         let tasks = lock(&self.names).apply(news);
         self.share(tasks.iter().filter_map(|task| match task {
@@ -301,85 +300,20 @@ impl Guest {
 
     pub(super) fn remove(&self, handle: u64) -> Option<OpenFile> {
         lock(&self.contents).remove(&handle);
-        lock(&self.locks).retain(|(_, other, process)| *other != handle || process.is_some());
+        lock(&self.locks).retain(|(_, other, _), _| *other != handle);
         lock(&self.files).remove(&handle)
-    }
-
-    /// Takes, changes or gives back a lock. The guest sees what others have written when it has it.
-    pub(super) fn lock_then(
-        self: &Arc<Self>,
-        (user, process): (User, i32),
-        (node, handle): (u64, u64),
-        asked: Lock,
-        patience: Option<Patience>,
-        then: impl FnOnce(Result<(), Errno>) + Send + 'static,
-    ) {
-        let guest = self.clone();
-        let ask = move || {
-            let shared = guest.shared.clone();
-            let call = if !is_release(&asked) && guest.home_can(CHECKS_LOCKS) {
-                Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).applied() }
-            } else {
-                Call::Lock { handle, lock: asked }
-            };
-            shared.ask_or_wait(NO_FILE, What::Tree(user, Box::new(call)), patience, move |_, result| match result {
-                Ok(Done::Tree(Outcome { result: Ok(Value::News(news)), .. })) => {
-                    guest.note(node, handle, &asked);
-                    guest.apply(news, Box::new(|| then(Ok(()))));
-                }
-                Ok(_) => {
-                    guest.note(node, handle, &asked);
-                    if is_release(&asked) { then(Ok(())) } else { guest.refresh_then(|| then(Ok(()))) }
-                }
-                Err(error) => then(Err(Errno::from_i32(error))),
-            });
-        };
-        let opened = self.clone();
-        let ask = move || opened.when_open(handle, ask);
-        // It is for others, too.
-        self.share([node]);
-        let stored = self.clone();
-        let ask = move || {
-            let last = lock(&stored.behind).last();
-            stored.store_then(last, ask);
-        };
-        // Others may read what it wrote through a mapping as soon as it gives the lock back.
-        if is_release(&asked) && maps::shares(process, node) { self.forget_contents_then(node, ask) } else { ask() }
-    }
-
-    fn note(&self, node: u64, handle: u64, asked: &Lock) {
-        let held = match asked.owner {
-            Owner::Process(pid) => (node, 0, Some(pid)),
-            Owner::Description | Owner::Flock => (node, handle, None),
-        };
-        let mut locks = lock(&self.locks);
-        if !is_release(asked) {
-            locks.insert(held);
-        } else if (asked.start, asked.length) == (0, 0) {
-            locks.remove(&held);
-        }
-    }
-
-    /// The process of a thread has closed a file, and so loses its record locks on it.
-    pub(super) fn unlock_then(self: &Arc<Self>, user: User, handle: u64, tid: u32, then: impl FnOnce() + Send + 'static) {
-        let node = lock(&self.files).get(&handle).map(|file| file.node);
-        let Some(node) = node.filter(|node| self.has_lock(*node)) else { return then() };
-        let pid = process_of(tid);
-        if lock(&self.locks).contains(&(node, 0, Some(pid))) {
-            self.lock_then((user, pid), (node, handle), Lock::none_of(pid), None, |_| then());
-        } else {
-            then();
-        }
-    }
-
-    /// The guest has a lock on this file.
-    pub(super) fn has_lock(&self, node: u64) -> bool {
-        lock(&self.locks).iter().any(|(locked, ..)| *locked == node)
     }
 }
 
-fn is_release(lock: &Lock) -> bool {
-    i32::from(lock.kind) == libc::F_UNLCK
+impl FolderTrees for Guest {
+    fn refresh(self: Arc<Self>, then: Then) {
+        self.refresh_then(then);
+    }
+
+    fn flush(self: Arc<Self>, then: Then) {
+        let last = lock(&self.behind).last();
+        self.store_then(last, then);
+    }
 }
 
 /// For calls that need no rights.

@@ -29,6 +29,7 @@ type Job = Box<dyn FnOnce() + Send>;
 pub struct Trees {
     calls: Arc<Calls>,
     queue: Arc<Queue>,
+    threads: Vec<i32>,
 }
 
 /// What the threads are to do.
@@ -68,7 +69,7 @@ impl Trees {
         }
         drop(tell);
         let own = started.into_iter().collect::<nix::Result<Vec<i32>>>()?;
-        Ok(Self { calls: Arc::new(Calls::new(folders, rights, held, own)), queue })
+        Ok(Self { calls: Arc::new(Calls::new(folders, rights, held, own.clone())), queue, threads: own })
     }
 
     /// Makes a call, and gives `then` the outcome, on a thread that must not wait. [`Call::Await`] does not wait here.
@@ -78,6 +79,16 @@ impl Trees {
             jobs.push_back(Box::new(move || then(calls.make(user, call))));
         }
         self.queue.news.notify_one();
+    }
+
+    /// The file that the guest has open by a handle.
+    pub fn file(&self, handle: u64) -> Option<Arc<File>> {
+        self.calls.handle(handle).ok()
+    }
+
+    /// IDs of the threads that make the calls.
+    pub fn threads(&self) -> &[i32] {
+        &self.threads
     }
 
     /// Readable when others may have changed something. `None`: this kernel does not tell.

@@ -115,6 +115,9 @@ pub enum Event {
     NetworkLost,
     /// The guest has closed a file that is served from home. The sender is answered when the stubs have closed it, too.
     ServedClosed(u16, oneshot::Sender<()>),
+    /// The locks of the file with this inode number, which the guest has open by path, are to be delegated. The sender is answered when the stubs' own
+    /// descriptors do not prevent that.
+    Delegating(u64, oneshot::Sender<()>),
     /// The guest has closed these files, which it had opened by path.
     FilesClosed(Vec<Descriptor>),
     /// The target of a move has received the list of home's other processes, or sending it has failed.
@@ -413,6 +416,10 @@ impl DeputyTask {
                 }
             }
             Event::NetworkLost => self.network_lost().await,
+            Event::Delegating(inode, done) => {
+                self.reduce_to_paths(inode).await;
+                let _ = done.send(());
+            }
             Event::ServedClosed(id, done) => {
                 self.closed.insert(id);
                 self.propagate_closes().await;

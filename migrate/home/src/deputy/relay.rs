@@ -256,6 +256,19 @@ impl DeputyTask {
         }
     }
 
+    /// Has the stubs keep only the path of a file that they have open but never use. A file that is a channel, too, stays open.
+    pub(super) async fn reduce_to_paths(&mut self, inode: u64) {
+        let files: Vec<Descriptor> = self.alive.iter().flat_map(|pid| open_files::descriptors_of(*pid, inode)).collect();
+        if self.body.is_some() || self.plan.channels.iter().flat_map(|channel| &channel.fds).any(|end| files.contains(end)) {
+            return;
+        }
+        for Descriptor { pid, fd } in files {
+            if let Err(StubError::Gone { .. }) = self.watcher_call(pid, move |watcher, pid| watcher.reduce_to_paths(pid, &[fd])).await {
+                self.was_killed(pid).await;
+            }
+        }
+    }
+
     /// Tells the guest what others have changed about its terminal. The kernel gives no notification, so this is called whenever a change
     /// would matter.
     pub(super) async fn show_terminal(&mut self) {
