@@ -249,6 +249,12 @@ fn appends_from_both_sides_are_whole_and_locks_count_on_both() {
 }
 
 #[test]
+fn a_deleted_pipe_that_is_still_open_has_its_attributes() {
+    let Some(Served { guest, orders: _orders, fence: _fence, dir: _dir, .. }) = serve() else { return };
+    assert_eq!(shell(&guest, "mkfifo pipe; exec 3<>pipe; rm pipe; stat -L --cached=never -c '%F %h' /dev/fd/3"), "fifo 0\n");
+}
+
+#[test]
 fn a_deleted_file_gives_back_its_space() {
     let Some(Served { home, guest, orders: _orders, fence: _fence, dir: _dir }) = serve() else { return };
     // Home's end is in this process.

@@ -32,7 +32,7 @@ use crate::home::lock;
 use crate::originals::is_local;
 use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, What};
 
-/// Descriptors that are kept for inodes.
+/// Descriptors that are kept for inodes of each kind.
 const MAX_KEPT: usize = 1024;
 /// Files that a guest has open.
 const MAX_HANDLES: usize = 16_384;
@@ -58,11 +58,13 @@ pub(super) struct Calls {
 }
 
 /// Descriptors of the inodes that were used last (O_PATH), each with the time of its last use. A deleted file keeps its space as long as it has one: so they go
-/// with its name. Those of folders stay: the guest may work in one that was renamed.
+/// with its name. Those of folders stay: the guest may work in one that was renamed. So do those of named pipes and symbolic links, which the guest's kernel
+/// opens without telling.
 #[derive(Debug, Default)]
 struct Kept {
     files: Recent,
     folders: Recent,
+    others: Recent,
     now: u64,
 }
 
@@ -71,13 +73,17 @@ type Recent = HashMap<Inode, (Arc<OwnedFd>, u64)>;
 impl Kept {
     fn get(&mut self, inode: &Inode) -> Option<Arc<OwnedFd>> {
         self.now += 1;
-        let (fd, used) = self.files.get_mut(inode).or_else(|| self.folders.get_mut(inode))?;
+        let (fd, used) = [&mut self.files, &mut self.folders, &mut self.others].into_iter().find_map(|recent| recent.get_mut(inode))?;
         *used = self.now;
         Some(fd.clone())
     }
 
-    fn keep(&mut self, inode: Inode, is_folder: bool, fd: Arc<OwnedFd>) {
-        let recent = if is_folder { &mut self.folders } else { &mut self.files };
+    fn keep(&mut self, inode: Inode, mode: u32, fd: Arc<OwnedFd>) {
+        let recent = match mode & libc::S_IFMT {
+            libc::S_IFDIR => &mut self.folders,
+            libc::S_IFIFO | libc::S_IFLNK => &mut self.others,
+            _ => &mut self.files,
+        };
         if recent.len() >= MAX_KEPT {
             let mut times: Vec<u64> = recent.values().map(|(_, used)| *used).collect();
             let (_, median, _) = times.select_nth_unstable(MAX_KEPT / 2);
@@ -318,7 +324,7 @@ impl Calls {
     /// Of other file systems nobody tells when a file is deleted.
     fn keep(&self, found: &Attributes, opened: &Arc<OwnedFd>) {
         if is_local(opened) {
-            lock(&self.kept).keep(found.inode, found.is_folder(), opened.clone());
+            lock(&self.kept).keep(found.inode, found.mode, opened.clone());
         }
     }
 
