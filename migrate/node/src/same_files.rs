@@ -5,6 +5,7 @@
 //! answer, and the move continues.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, bail};
 use mosix_engine::commit::MigrationId;
@@ -24,6 +25,9 @@ use crate::agent::init_of;
 
 /// Maximum number of files in one answer.
 const MAX_MISMATCHES: usize = 16;
+
+/// The kernel dates files by a clock whose steps are shorter than this.
+const CLOCK_STEP: Duration = Duration::from_millis(20);
 
 /// A file that is missing or different.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +62,7 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
         Vec::new()
     });
     let Some(id) = node.id_of(target).filter(|id| *id != node.id() && !files.is_empty()) else { return Ok(()) };
+    let asked = SystemTime::now();
     let mismatches = match ask_twice(node, target, stamp, &files).await {
         Ok(mismatches) => mismatches,
         Err(error) => {
@@ -69,7 +74,7 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
         node.scheduler.tell(FromShim::Files { key, target: id, missing: Vec::new(), present: files });
         return Ok(());
     }
-    let missing = spawn_blocking(move || really_missing(mismatches, files)).await?;
+    let missing = spawn_blocking(move || really_missing(mismatches, files, asked)).await?;
     let Some((_, why)) = missing.first() else { return Ok(()) };
     let why = format!("{target} does not have the same files: {why}. Share the folder with that node, or use another one (TMPDIR)");
     let missing = missing.into_iter().map(|(file, _)| file).collect();
@@ -82,7 +87,12 @@ async fn ask_twice(node: &Node, target: &str, stamp: MigrationId, files: &[Named
     let mismatches = ask(node, target, stamp, files).await?;
     let lacking: Vec<NamedFile> =
         files.iter().filter(|file| mismatches.iter().any(|mismatch| mismatch.path == file.path)).cloned().collect();
-    if lacking.is_empty() { Ok(mismatches) } else { ask(node, target, stamp, &lacking).await }
+    if lacking.is_empty() {
+        return Ok(mismatches);
+    }
+    // One that is made anew after this has a later date than the first question.
+    tokio::time::sleep(CLOCK_STEP).await;
+    ask(node, target, stamp, &lacking).await
 }
 
 async fn ask(node: &Node, target: &str, stamp: MigrationId, files: &[NamedFile]) -> Result<Vec<Mismatch>> {
@@ -100,10 +110,10 @@ async fn ask_by(node: &Node, target: &str, opening: Opening) -> Result<Vec<Misma
     Ok(tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??)
 }
 
-/// Keeps the missing files that are unchanged here. The others were changed or removed meanwhile.
-fn really_missing(mismatches: Vec<Mismatch>, files: Vec<NamedFile>) -> Vec<(NamedFile, String)> {
+/// Keeps the missing files that are unchanged here since the target was `asked`. The others were changed, removed or made anew meanwhile.
+fn really_missing(mismatches: Vec<Mismatch>, files: Vec<NamedFile>, asked: SystemTime) -> Vec<(NamedFile, String)> {
     let of = |mismatch: Mismatch| Some((files.iter().find(|file| file.path == mismatch.path)?.clone(), mismatch.why));
-    mismatches.into_iter().filter_map(of).filter(|(file, _)| file.objection().is_none()).collect()
+    mismatches.into_iter().filter_map(of).filter(|(file, _)| file.objection().is_none() && !file.is_born_after(asked)).collect()
 }
 
 /// Tells a member which of these files are missing or different here. If `agent` is given, they are looked up in its guest's mount namespace,
@@ -132,6 +142,10 @@ mod tests {
         let paths = [here.path().to_str().unwrap(), "/nowhere/a"];
         let files = paths.map(|path| NamedFile { path: path.into(), is_dir: false, bytes: None }).to_vec();
         let mismatches = paths.map(|path| Mismatch { path: path.into(), why: "no such file".into() }).to_vec();
-        assert_eq!(really_missing(mismatches, files.clone()), [(files[0].clone(), "no such file".to_owned())]);
+        let missing = |asked| really_missing(mismatches.clone(), files.clone(), asked);
+        assert_eq!(missing(SystemTime::now()), [(files[0].clone(), "no such file".to_owned())]);
+        if let Ok(born) = here.as_file().metadata().unwrap().created() {
+            assert_eq!(missing(born - CLOCK_STEP), [], "the target may have looked before it was made");
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::Path;
+use std::time::SystemTime;
 
 use nix::sys::stat::{FileStat, stat};
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,12 @@ impl NamedFile {
         let mut path = OsString::from(root);
         path.push(path_of(&self.path));
         self.differs(stat(path.as_os_str()).map(|found| (is_dir(&found), length(&found))).map_err(|errno| errno.desc()))
+    }
+
+    /// Whether the file that has this name now was made after that time. False if its file system does not tell.
+    #[must_use]
+    pub fn is_born_after(&self, time: SystemTime) -> bool {
+        std::fs::metadata(path_of(&self.path)).and_then(|found| found.created()).is_ok_and(|born| born > time)
     }
 
     fn differs(&self, found: Result<(bool, u64), &str>) -> Option<String> {
