@@ -200,8 +200,6 @@ impl Shared<'_> {
     fn try_out(&self, test: &Test, home: usize) -> Outcome {
         let Some(node) = self.lab.nodes().get(home) else { return Outcome::BareFails("the lab has no nodes".into()) };
         let (bare, moved) = (self.options.work.join("bare").join(&test.name), self.options.work.join("moved").join(&test.name));
-        // Of a first try.
-        let _ = (fs::remove_dir_all(&bare), fs::remove_dir_all(&moved));
         if let Err(why) = self.bare(test, node, &bare) {
             return Outcome::BareFails(why);
         }

@@ -35,7 +35,7 @@ impl<'a> Trial<'a> {
     /// In words; then nothing of it is left running.
     pub(super) fn start(node: &'a Node, test: &Test, dir: &Path) -> Result<Self, String> {
         let short = test.name.rsplit('/').next().unwrap_or_default().to_owned();
-        make_folder(test, &short, dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        make_folder(&test.program, &short, dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         let patience = Duration::from_secs(test.desc.words("timeout").find_map(|word| word.parse().ok()).unwrap_or(PATIENCE_S));
         let log = File::create(dir.join("start.log")).map_err(|error| error.to_string())?;
         let errors = log.try_clone().map_err(|error| error.to_string())?;
@@ -127,13 +127,17 @@ fn without_stamp(line: &str) -> &str {
     stamped.and_then(|(_, rest)| rest.split_once(": ")).map_or(line, |(_, words)| words).trim()
 }
 
-/// A folder that everybody may write to, with the program in it.
-fn make_folder(test: &Test, short: &str, dir: &Path) -> std::io::Result<()> {
+/// A new folder that everybody may write to, with the program in it.
+fn make_folder(original: &Path, short: &str, dir: &Path) -> std::io::Result<()> {
+    // A copy onto the link of an earlier try would empty the original.
+    if dir.exists() {
+        fs::remove_dir_all(dir)?;
+    }
     fs::create_dir_all(dir)?;
     fs::set_permissions(dir, fs::Permissions::from_mode(0o777))?;
     let program = dir.join(short);
-    if fs::hard_link(&test.program, &program).is_err() {
-        fs::copy(&test.program, &program)?;
+    if fs::hard_link(original, &program).is_err() {
+        fs::copy(original, &program)?;
     }
     Ok(())
 }
@@ -141,6 +145,15 @@ fn make_folder(test: &Test, short: &str, dir: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_second_try_leaves_the_program_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let (original, folder) = (dir.path().join("original"), dir.path().join("try"));
+        fs::write(&original, "code").unwrap();
+        (0..2).for_each(|_| make_folder(&original, "test", &folder).unwrap());
+        assert_eq!([original, folder.join("test")].map(|file| fs::read_to_string(file).unwrap()), ["code"; 2]);
+    }
 
     #[test]
     fn only_the_words_are_shown() {

@@ -53,7 +53,7 @@ impl Step for Zdtm {
     }
 
     fn recipe(&self) -> String {
-        format!("{:?} {PACKAGES:?} {FOLDERS:?} {MAKE_ARGS:?} 1", criu_source::PINNED)
+        format!("{:?} {PACKAGES:?} {FOLDERS:?} {MAKE_ARGS:?} 2", criu_source::PINNED)
     }
 
     fn check(&self, workspace: &Workspace) -> Result<State> {
