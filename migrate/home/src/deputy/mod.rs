@@ -1,7 +1,7 @@
 //! One task for each group of this home that moves (a process with all its descendants, usually a single process): home's part of the
 //! commit protocol, and the relay between home and guest.
 //!
-//! All events arrive as an [`Event`] in one queue. The protocol's state machine (`mosix_engine::commit::Coordinator`) decides on those that
+//! All events arrive as an [`Event`] in one queue ([`inbox`]). The protocol's state machine (`mosix_engine::commit::Coordinator`) decides on those that
 //! concern a move. The rest is relayed: the stub's signals and home's input to the guest, the guest's output and exit status to home. While
 //! the body is frozen, messages for it are kept, and delivered to whichever node has it afterwards.
 //!
@@ -12,6 +12,7 @@
 //! - [`split_off`] and [`split`] handle processes that leave the group to move independently.
 
 mod exit;
+mod inbox;
 mod moving;
 mod offer;
 mod outcome;
@@ -29,6 +30,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use inbox::Inbox;
 use mosix_engine::commit::{Coordinator, Event as On, MigrationId, State};
 use mosix_engine::eligible::{Descriptor, Plan};
 use mosix_guest::{End, FromAgent, Kin, Patience, ToAgent};
@@ -237,21 +239,22 @@ pub(crate) async fn run(
     plan: Plan,
     info: Rc<Watched<Info>>,
     events: mpsc::Sender<Event>,
-    mut queue: mpsc::Receiver<Event>,
+    queue: mpsc::Receiver<Event>,
     start: Option<Start>,
 ) {
+    let mut inbox = Inbox::new(queue);
     let mut task = DeputyTask::new(home, plan, info, events, start);
     let signal_queue = task.signal_queue.clone();
     // Keeps the shim alive: there may still be output to write when no process of the group is registered any more.
     let _needed = task.node.needed.clone();
     while !task.over {
-        task.shortcut.open(task.direct());
+        task.shortcut.open(task.direct().filter(|_| !inbox.has_read_ahead()));
         let is_behind = task.holder.as_ref().is_some_and(Link::is_behind);
         tokio::select! {
-            event = queue.recv() => {
+            event = inbox.recv() => {
                 task.shortcut.close();
                 match event {
-                    Some(Event::StubHandoff(request)) => task.hand_off_stubs(request, &mut queue).await,
+                    Some(Event::StubHandoff(request)) => task.hand_off_stubs(request, &mut inbox).await,
                     Some(event) => {
                         let span = task.span.clone();
                         task.take(event).instrument(span).await;

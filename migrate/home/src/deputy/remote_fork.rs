@@ -1,7 +1,7 @@
 //! Processes that the group starts while it is remote: each gets a stub with its pid, as a child of its parent's stub.
 //!
 //! The holder reports a new process before any output that could mention it, on the same stream. So the stub exists before anybody can know
-//! the pid. If the pid is taken at home, or the stub cannot be created for another reason, the process has none. It lives, and gets signals
+//! the pid, unless the process has exited by then ([`super::inbox`]). If the pid is taken at home, or the stub cannot be created for another reason, the process has none. It lives, and gets signals
 //! that terminal keys send to its process group, but it is not visible at home. The present holder and every later one are told so
 //! (`Unseen`).
 //!

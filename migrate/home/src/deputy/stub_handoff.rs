@@ -17,6 +17,7 @@ use mosix_node::stubs;
 use mosix_node::sys::has_ended;
 use tokio::sync::{mpsc, oneshot};
 
+use super::inbox::Inbox;
 use super::split::Relative;
 use super::{CATCH_UP_INTERVAL, DeputyTask, Event};
 use crate::TREE_TIMEOUT;
@@ -49,11 +50,7 @@ impl DeputyTask {
         });
     }
 
-    pub(super) async fn hand_off_stubs(
-        &mut self,
-        HandoffRequest { below, since, reply }: HandoffRequest,
-        queue: &mut mpsc::Receiver<Event>,
-    ) {
+    pub(super) async fn hand_off_stubs(&mut self, HandoffRequest { below, since, reply }: HandoffRequest, inbox: &mut Inbox) {
         let tree = descendants(below).unwrap_or_default();
         let wanted: BTreeSet<i32> = self.alive.iter().copied().filter(|pid| tree.contains(pid)).collect();
         let is_busy = self.order.is_some() || self.body.is_some() || !self.machine.at_rest() || self.is_splitting();
@@ -86,7 +83,7 @@ impl DeputyTask {
         let relative = loop {
             tokio::select! {
                 relative = &mut returned => break relative.ok(),
-                Some(event) = queue.recv() => waiting.push(event),
+                Some(event) = inbox.recv() => waiting.push(event),
             }
         };
         match relative {
