@@ -107,7 +107,7 @@ impl Migrator for Shims {
         let Migration { pid, target, request, work_s, lag_s, progress } = migration;
         Box::pin(async move {
             let Some(shim) = self.carrier(pid).await else {
-                return Err(MoveError::failed("mosix-shim, which moves processes, is just being started: try again in a moment"));
+                return Err(MoveError::transient("mosix-shim, which moves processes, is just being started: try again in a moment"));
             };
             let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
             self.migrations.borrow_mut().insert(id, PendingMove { pid, progress, reply, shim: shim.clone() });

@@ -52,7 +52,7 @@ pub(crate) async fn reserve_and_migrate(
         }
     };
     match answer {
-        Some((AdvanceAnswer::Refused(why), _)) => Err(MoveError { why, cause: Cause::Refused, record: None }),
+        Some((AdvanceAnswer::Refused(why), _)) => Err(MoveError::new(Cause::Refused, why)),
         // The reservation lasts while its stream is open.
         _reservation => migrate(scheduler, pid, target, request, None).await,
     }

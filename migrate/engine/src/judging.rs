@@ -25,6 +25,8 @@ pub enum JudgeError {
         is_bound: bool,
         /// It is just starting a program, and can move when that is done.
         is_brief: bool,
+        /// Another examination may soon have another result.
+        is_transient: bool,
     },
 }
 
@@ -117,7 +119,8 @@ fn judge_by(
             let reasons: Vec<String> = refusals.iter().map(ToString::to_string).collect();
             let is_bound = refusals.iter().all(Refusal::is_for_the_parent);
             let is_brief = refusals.iter().all(Refusal::is_brief);
-            Err(JudgeError::Stays { pid, program: group.root.comm, reasons: reasons.join("; "), is_bound, is_brief })
+            let is_transient = refusals.iter().any(Refusal::is_transient);
+            Err(JudgeError::Stays { pid, program: group.root.comm, reasons: reasons.join("; "), is_bound, is_brief, is_transient })
         }
     }
 }

@@ -16,8 +16,9 @@ use mosix_criu::images::messages::{PstreeItem, RegFile};
 use mosix_criu::images::processes_in;
 use mosix_criu::images::written::{self, path_of};
 use mosix_guest::Carried;
-use mosix_link::local::is_passing;
+use mosix_link::local::MoveError;
 use mosix_policy::Request;
+use mosix_transfer::failure::classify;
 use mosix_transfer::files;
 use mosix_wire::checkpoint::{Checkpoint, SavedFile, VERSION};
 use tokio::sync::oneshot;
@@ -36,7 +37,7 @@ pub async fn save(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Re
     let asked = Instant::now();
     loop {
         match save_now(home, pid, dir, request.clone()).await {
-            Err(why) if asked.elapsed() < TREE_TIMEOUT && is_passing(&format!("{why:#}")) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(error) if asked.elapsed() < TREE_TIMEOUT && classify(&error).is_transient => tokio::time::sleep(POLL_INTERVAL).await,
             done => return done,
         }
     }
@@ -62,17 +63,17 @@ async fn save_now(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Re
     let (spent, asked, id) = (Spent::default(), Instant::now(), request.id);
     let order = MoveOrder { target: home.node.id(), request, spent, progress: None, reply, asked, is_checkpoint: true };
     events.send(Event::Move(order)).await.map_err(|_| anyhow!("the process has just ended"))?;
-    let why = match answer.await {
-        Ok(Ok(_)) => "it was moved here instead".to_owned(),
-        Ok(Err(error)) => error.why,
-        Err(_) => "the process has just ended".to_owned(),
+    let error = match answer.await {
+        Ok(Ok(_)) => MoveError::failed("it was moved here instead"),
+        Ok(Err(error)) => error,
+        Err(_) => MoveError::gone("the process has just ended"),
     };
     // The entry may belong to another request for the same group.
     let staged = home.saving.borrow_mut().extract_if(group..=group, |_, (of, _)| *of == id).next();
-    let Some((_, (_, staged))) = staged else { bail!(why) };
-    if !why.ends_with(SAVED) {
+    let Some((_, (_, staged))) = staged else { bail!(error) };
+    if !error.why.ends_with(SAVED) {
         files::discard(&staged);
-        bail!(why);
+        bail!(error);
     }
     let known = Checkpoint {
         version: VERSION,

@@ -46,6 +46,7 @@ use mosix_node::sys::has_ended;
 use mosix_node::trees::Comparisons;
 use mosix_node::watched::Watched;
 use mosix_policy::{Features, Figures, NodeId, Request, Terms};
+use mosix_transfer::failure::classify;
 use mosix_wire::control::Moved;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
 use pid_ranges::Ranges;
@@ -223,9 +224,9 @@ pub async fn move_process(
             return deputy::split_and_move(home, events, SplitRequest { pid, target, request, progress }).await;
         }
         Some(events) => events,
-        None => adopt(home, pid, request.manual).await.map_err(|why| match has_ended(pid) {
-            true => MoveError::gone(format!("{why:#}")),
-            false => MoveError::failed(format!("{why:#}")),
+        None => adopt(home, pid, request.manual).await.map_err(|error| match has_ended(pid) {
+            true => MoveError::gone(format!("{error:#}")),
+            false => classify(&error),
         })?,
     };
     let (reply, answer) = oneshot::channel();
@@ -379,7 +380,8 @@ fn is_leaving(home: &Home, pid: i32) -> bool {
 fn refuse_moving(home: &Home, pid: i32, tree: impl IntoIterator<Item = i32>) -> Result<()> {
     for member in tree {
         if is_leaving(home, member) {
-            bail!("process {pid} stays here: process {member} of its tree is being moved by itself: try again in a moment");
+            let why = format!("process {pid} stays here: process {member} of its tree is being moved by itself: try again in a moment");
+            bail!(MoveError::transient(why));
         }
     }
     Ok(())

@@ -15,6 +15,7 @@ use mosix_engine::eligible::Descriptor;
 use mosix_guest::letter::name_in;
 use mosix_guest::socket::{Received, send};
 use mosix_guest::{ListenerSpec, Socket as Kind};
+use mosix_link::local::MoveError;
 use mosix_node::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
@@ -229,7 +230,9 @@ impl Listener {
     pub(super) fn take(end: Descriptor, socket_type: i32, owner: (i32, u32, u32)) -> Result<Self> {
         let socket = take_socket(end)?;
         let name = name_of(&socket);
-        let name = name.with_context(|| format!("descriptor {} is a Unix socket that has just lost its name: try again", end.fd))?;
+        let name = name.with_context(|| {
+            MoveError::transient(format!("descriptor {} is a Unix socket that has just lost its name: try again", end.fd))
+        })?;
         Ok(Self { file: File::from(socket), socket_type, owner, name })
     }
 

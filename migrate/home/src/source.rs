@@ -18,6 +18,7 @@ use mosix_engine::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_engine::facts::{Facts, FactsError, Fingerprint, descendants};
 use mosix_engine::judging::{JudgeError, judge_held, judge_process};
 use mosix_guest::{Carried, Placed};
+use mosix_link::local::MoveError;
 use mosix_node::attributes;
 use mosix_node::cgroups::{Membership, Mounts, Occupant, remove_when_empty};
 use mosix_node::signal_queue::SignalQueue;
@@ -204,7 +205,7 @@ impl Body {
             for pid in new {
                 let membership = Membership::of(pid);
                 if membership.is_within(root) {
-                    bail!("process {pid} of its tree is being moved by itself: try again in a moment");
+                    bail!(MoveError::transient(format!("process {pid} of its tree is being moved by itself: try again in a moment")));
                 }
                 let membership = membership.touched_by(touched.iter(), &Mounts::read());
                 self.occupy(&membership)?;
@@ -212,7 +213,7 @@ impl Body {
                 freezer.enter(pid).or_else(|error| if pid != self.pid && has_ended(pid) { Ok(()) } else { Err(error) })?;
             }
         }
-        bail!("its tree grows faster than it can be frozen: try again")
+        bail!(MoveError::transient("its tree grows faster than it can be frozen: try again"))
     }
 
     /// Keeps cgroups from becoming empty when their processes leave them for the freezer.
@@ -235,7 +236,7 @@ impl Body {
             let _ = owner.blocking_send(Event::StubHandoff(HandoffRequest { below: self.pid, since: Instant::now(), reply }));
             // Without an answer the deputy has ended, and its stubs with it.
             if let Ok(handoff) = answer.blocking_recv() {
-                let handoff = handoff.map_err(anyhow::Error::msg)?;
+                let handoff = handoff?;
                 lock(&self.stubs).extend(&handoff.pids);
                 lock(&self.handoffs).push(handoff);
             }
@@ -353,7 +354,7 @@ impl StillAsPlanned<'_> {
     fn compare(&self, judged: Result<(Plan, Facts), JudgeError>) -> Result<()> {
         let (plan, _) = judged?;
         if !self.body.plan.fits(&plan) {
-            bail!("it opened or closed something while it was being frozen: try again");
+            bail!(MoveError::transient("it opened or closed something while it was being frozen: try again"));
         }
         *lock(&self.body.found) = plan;
         Ok(())

@@ -1,7 +1,10 @@
 //! Classification of failed moves, and explanations of CRIU's errors.
+//!
+//! Errors of this shim have types ([`classify`]). Those of CRIU, agents and other nodes arrive as text, and get their type here ([`failure`]).
 
-use mosix_criu::misses_file;
-use mosix_link::local::{Cause, MoveError};
+use mosix_criu::{CriuError, misses_file};
+use mosix_engine::judging::JudgeError;
+use mosix_link::local::{Cause, MoveError, is_passing};
 
 use super::room::is_out_of_space;
 
@@ -33,20 +36,37 @@ fn explain(why: String) -> String {
     (*explanation).to_owned()
 }
 
-/// Classifies the failure of a move to `target`. `why` may contain the target's own error message.
-pub fn failure(target: &str, why: String, refused: bool) -> MoveError {
-    let why = explain(why);
-    let target_reason = why.split_once(&format!("{target}: ")).map(|(_, reason)| reason);
-    let cause = if is_out_of_space(&why) {
-        Cause::NoRoom
-    } else if refused {
-        Cause::Refused
-    } else if target_reason.is_some_and(misses_file) {
-        Cause::MissesFile
+/// Classifies an error of this shim. The text is that of the whole chain.
+pub fn classify(error: &anyhow::Error) -> MoveError {
+    let why = format!("{error:#}");
+    if let Some(typed) = error.downcast_ref::<MoveError>() {
+        MoveError { why, ..typed.clone() }
+    } else if let Some(JudgeError::Stays { is_transient: true, .. }) = error.downcast_ref() {
+        MoveError::transient(why)
+    } else if error.is::<CriuError>() {
+        from_text(why)
     } else {
-        Cause::Failed
+        MoveError::failed(why)
+    }
+}
+
+/// Classifies a reason that another program has given.
+pub fn from_text(why: String) -> MoveError {
+    let why = explain(why);
+    let cause = if is_out_of_space(&why) { Cause::NoRoom } else { Cause::Failed };
+    MoveError { is_transient: is_passing(&why), ..MoveError::new(cause, why) }
+}
+
+/// The same for the failure of a move to `target`. `why` may contain the target's own error message.
+pub fn failure(target: &str, why: String, refused: bool) -> MoveError {
+    let error = from_text(why);
+    let target_reason = error.why.split_once(&format!("{target}: ")).map(|(_, reason)| reason);
+    let cause = match error.cause {
+        Cause::Failed if refused => Cause::Refused,
+        Cause::Failed if target_reason.is_some_and(misses_file) => Cause::MissesFile,
+        cause => cause,
     };
-    MoveError { why, cause, record: None }
+    MoveError { cause, ..error }
 }
 
 #[cfg(test)]
@@ -57,9 +77,26 @@ mod tests {
     fn known_criu_errors_are_explained() {
         let said = "CRIU could not dump: (criu/sk-unix.c:479): unix: Dangling connection 6278639";
         let error = failure("node2", said.to_owned(), false);
-        assert!(!error.why.contains("CRIU") && mosix_link::local::is_passing(&error.why), "{}", error.why);
+        assert!(!error.why.contains("CRIU") && error.is_transient, "{}", error.why);
         let other = "node2: CRIU could not restore: Can't open file a: No such file or directory";
         let error = failure("node2", other.to_owned(), false);
         assert_eq!((error.why.as_str(), error.cause), (other, Cause::MissesFile));
+    }
+
+    #[test]
+    fn own_errors_are_classified_by_type_and_not_by_text() {
+        let error = classify(&anyhow::Error::new(MoveError::transient("it is busy")).context("cannot freeze it"));
+        assert_eq!((error.why.as_str(), error.is_transient), ("cannot freeze it: it is busy", true));
+        assert!(!classify(&anyhow::anyhow!("cannot open /tmp/try again")).is_transient);
+        let stays = |is_transient| JudgeError::Stays {
+            pid: 2,
+            program: "sh".into(),
+            reasons: "it has /tmp/try again open".into(),
+            is_bound: false,
+            is_brief: false,
+            is_transient,
+        };
+        assert!(classify(&stays(true).into()).is_transient && !classify(&stays(false).into()).is_transient);
+        assert!(classify(&CriuError::Refused { what: "dump", reason: "unix: Dangling connection 7".into() }.into()).is_transient);
     }
 }

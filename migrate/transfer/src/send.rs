@@ -20,6 +20,7 @@ use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
 use mosix_engine::eligible::restraints;
 use mosix_engine::facts::descendants;
 use mosix_guest::{Carried, Placed};
+use mosix_link::local::MoveError;
 use mosix_link::peer::Trusted;
 use mosix_pages::precopy::{self, Goal, Step};
 use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
@@ -185,9 +186,7 @@ fn send_with(
         let (trusted, live_state) = (Vec::new(), LiveState::default());
         let mut stages =
             Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, raised_limits, record, trusted, live_state };
-        dumper.dump(&inputs.options(options()), &mut |stage| {
-            stages.at(stage, scope, check, announce).map_err(|error| format!("{error:#}"))
-        })?;
+        dump(dumper, &inputs.options(options()), |stage| stages.at(stage, scope, check, announce))?;
         stages.source().map(Some)
     })
 }
@@ -215,15 +214,19 @@ fn send_images(
         announce(Sent { since, record });
         Ok(())
     };
-    dumper.dump(&options(), &mut |stage| {
-        let done = match stage {
-            DumpStage::Ready => check.beforehand().and_then(|()| inspect_running(pid, attributes)).map(|found| live_state = found.1),
-            DumpStage::Quiet => check.before().and_then(|()| descendants(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
-            DumpStage::Stopped => Ok(()),
-            DumpStage::Held { since, carried } => send(since, carried, &live_state),
-        };
-        done.map_err(|error| format!("{error:#}"))
+    dump(dumper, &options(), |stage| match stage {
+        DumpStage::Ready => check.beforehand().and_then(|()| inspect_running(pid, attributes)).map(|found| live_state = found.1),
+        DumpStage::Quiet => check.before().and_then(|()| descendants(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
+        DumpStage::Stopped => Ok(()),
+        DumpStage::Held { since, carried } => send(since, carried, &live_state),
     })
+}
+
+/// Runs the dump. If `on_stage` cancels it, returns that error, of which the dumper only knows the text.
+fn dump(dumper: &mut dyn Dumper, options: &DumpOptions<'_>, mut on_stage: impl FnMut(DumpStage) -> Result<()>) -> Result<()> {
+    let mut veto = None;
+    let dumped = dumper.dump(options, &mut |stage| on_stage(stage).map_err(|error| format!("{:#}", veto.get_or_insert(error))));
+    dumped.map_err(|error| veto.unwrap_or(error))
 }
 
 /// Flushes written files while the process still runs, which leaves little of this for the blackout. Returns the process with all its
@@ -396,7 +399,7 @@ impl<'scope> Stages<'scope, '_> {
         let mut followed: Vec<i32> = copying.source.members().map(|(_, own_pid)| own_pid).collect();
         followed.sort_unstable();
         let dumped = processes_in(self.dir)?;
-        ensure!(followed == dumped, "processes {followed:?} were followed and {dumped:?} dumped: try again");
+        ensure!(followed == dumped, MoveError::transient(format!("processes {followed:?} were followed and {dumped:?} dumped: try again")));
         copying.source.after_dump(&mut copying.outlet)?;
         copying.source.end(&mut copying.outlet)?;
         self.record.page_bytes = copying.outlet.counters().wire_bytes;

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_link::local::{Cause, is_passing};
+use mosix_link::local::{Cause, MoveError};
 use mosix_policy::Balancing;
 use mosix_scheduler::birth::birthplace;
 use mosix_scheduler::{Migrator as _, Recorder as _, explain, moves, writes};
@@ -98,18 +98,10 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
         return renewal::renew(daemon, Some(stream)).await;
     }
     let reply = match request {
-        Ok(request) => match answer(daemon, client, request, &mut writer).await {
-            Ok(reply) => reply,
-            Err(error) => {
-                let message = format!("{error:#}");
-                Reply::Error { refused: error.is::<Refused>(), passing: Some(is_passing(&message)), message }
-            }
-        },
-        Err(error) => {
-            let message = format!("not understood: {error}; are mosixctl and mosixd of the same version?");
-            Reply::Error { message, refused: false, passing: Some(false) }
-        }
+        Ok(request) => answer(daemon, client, request, &mut writer).await,
+        Err(error) => Err(anyhow!("not understood: {error}; are mosixctl and mosixd of the same version?")),
     };
+    let reply = reply.unwrap_or_else(|error| Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(false) });
     write(&mut writer, &reply).await
 }
 
@@ -241,11 +233,6 @@ async fn explain(daemon: &Rc<Daemon>, uid: u32, pid: i32, with_cases: bool) -> R
     Ok(Reply::Explained(explained))
 }
 
-/// The target of a move said no.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Refused(String);
-
 async fn migrate(daemon: &Rc<Daemon>, uid: u32, pid: i32, target: &str, writer: &mut (impl AsyncWriteExt + Unpin)) -> Result<Reply> {
     may_move(daemon, uid, pid)?;
     let target = match target {
@@ -259,14 +246,14 @@ async fn migrate(daemon: &Rc<Daemon>, uid: u32, pid: i32, target: &str, writer: 
     let request = moves::request(&daemon.scheduler, pid);
     daemon.recorder.because(request.id, if uid == 0 { "root asked for it".to_owned() } else { format!("user {uid} asked for it") });
     let (progress, stages) = mpsc::unbounded_channel();
-    match with_progress(moves::migrate(&daemon.scheduler, pid, target, request, Some(progress)), stages, writer).await? {
-        Ok(moved) => Ok(Reply::Moved(moved)),
-        Err(error) if error.cause == Cause::Gone => bail!("process {pid} was not moved: {}", error.why),
-        Err(error) => {
-            let why = format!("process {pid} was not moved and runs on: {}", error.why);
-            Err(if error.cause == Cause::Refused { Refused(why).into() } else { anyhow!(why) })
-        }
-    }
+    let moved = with_progress(moves::migrate(&daemon.scheduler, pid, target, request, Some(progress)), stages, writer).await?;
+    Ok(moved.map_or_else(|error| not_moved(pid, &error), Reply::Moved))
+}
+
+fn not_moved(pid: i32, error: &MoveError) -> Reply {
+    let outcome = if error.cause == Cause::Gone { "was not moved" } else { "was not moved and runs on" };
+    let message = format!("process {pid} {outcome}: {error}");
+    Reply::Error { message, refused: error.cause == Cause::Refused, passing: Some(error.is_transient) }
 }
 
 /// Tells the client each stage of something until that is done.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_link::local::{Cause, is_passing};
+use mosix_link::local::Cause;
 use mosix_policy::Hours;
 use mosix_scheduler::moves::{self, migrate};
 use mosix_scheduler::process::Process;
@@ -258,7 +258,7 @@ async fn call_back(rules: &Rules, pid: i32) -> Result<(), String> {
         match migrate(&rules.scheduler, pid, rules.node.id(), request, None).await {
             Ok(_) => return Ok(()),
             Err(error) if error.cause == Cause::Gone => return Ok(()),
-            Err(error) if tries < MOST_TRIES && (error.cause == Cause::Refused || is_passing(&error.why)) => {
+            Err(error) if tries < MOST_TRIES && (error.cause == Cause::Refused || error.is_transient) => {
                 tokio::time::sleep(PAUSE).await;
             }
             Err(error) => return Err(error.why),

@@ -384,6 +384,20 @@ impl Refusal {
         }
     }
 
+    /// Whether it may end soon without anybody's help.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::OfMember { reason, .. } => reason.is_transient(),
+            Self::WaitsForLock
+            | Self::JobInFront { .. }
+            | Self::GeneralTerminal { .. }
+            | Self::MachineFile { .. }
+            | Self::Locked { .. } => true,
+            _ => self.is_brief(),
+        }
+    }
+
     /// Whether it would not be said of its parent, which takes along what is shared.
     #[must_use]
     pub fn is_for_the_parent(&self) -> bool {

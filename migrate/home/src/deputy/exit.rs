@@ -126,11 +126,7 @@ impl DeputyTask {
         if self.is_splitting() {
             let (root, may_have_left) = (self.plan.root.pid, self.may_have_left());
             tracing::warn!(pid = root, "does not go on by itself: {why}");
-            self.answer(Err(MoveError {
-                why: why.to_owned(),
-                cause: if may_have_left { Cause::Gone } else { Cause::Failed },
-                record: None,
-            }));
+            self.answer(Err(MoveError::new(if may_have_left { Cause::Gone } else { Cause::Failed }, why)));
             self.over = true;
             return;
         }

@@ -80,7 +80,7 @@ pub enum Event {
     /// The home body is frozen and has been sent.
     Sent(MigrationId, Box<Sent>),
     /// The dump of the home body has finished. It succeeded, and the `Source` follows the body's memory; or it failed, and the body runs.
-    Dumped(MigrationId, Box<Result<Option<mosix_pages::Source>, String>>),
+    Dumped(MigrationId, Box<Result<Option<mosix_pages::Source>, MoveError>>),
     /// The home bodies are stubs now, except for the listed ones, which were killed meanwhile; or they could not become stubs.
     Stubbed(MigrationId, Result<Vec<i32>, String>),
     /// Home has input on this channel.
@@ -92,7 +92,7 @@ pub enum Event {
     /// Message from another deputy.
     Peer(PeerMessage),
     /// This process is to be split off: its new deputy needs a description of the group.
-    PrepareSplit(i32, oneshot::Sender<Result<OldGroup, String>>),
+    PrepareSplit(i32, oneshot::Sender<Result<OldGroup, MoveError>>),
     /// The copy of a split-off process runs: its new deputy takes over the stubs.
     SplitCommitted(TakeoverRequest),
     /// A process that leaves home has some of this group's stubs among its descendants, and needs them handed off.
@@ -166,6 +166,8 @@ struct DeputyTask {
     next_keys: Vec<(u16, String)>,
     /// Load record of a target whose policy has refused the move.
     refused: Option<Record>,
+    /// Why the dump of the home body has failed. The state machine keeps only the text.
+    dump_error: Option<MoveError>,
     /// While set, the body counts towards the target's load.
     departure: Option<Departure>,
     /// Channels that the guest has closed, but the stub has not yet.
@@ -323,6 +325,7 @@ impl DeputyTask {
             keys,
             next_keys: Vec::new(),
             refused: None,
+            dump_error: None,
             departure: None,
             closed: BTreeSet::new(),
             closed_files: BTreeSet::new(),
@@ -651,10 +654,12 @@ impl DeputyTask {
     }
 
     /// The error for a failed move.
-    fn failure(&self, why: String, refused: bool) -> MoveError {
-        match &self.order {
-            Some(order) => failure(&self.node.name_of(order.target), why, refused),
-            None => MoveError::failed(why),
+    fn failure(&mut self, why: String, refused: bool) -> MoveError {
+        // A dump also fails when the move is aborted for another reason.
+        match (self.dump_error.take().filter(|error| error.why == why), &self.order) {
+            (Some(error), _) => error,
+            (None, Some(order)) => failure(&self.node.name_of(order.target), why, refused),
+            (None, None) => MoveError::failed(why),
         }
     }
 }

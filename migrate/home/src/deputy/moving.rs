@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use mosix_engine::commit::{Action, Event as On, MigrationId, State};
 use mosix_engine::eligible::Member;
 use mosix_guest::{FromAgent, ToAgent};
-use mosix_link::local::MoveError;
+use mosix_link::local::{Cause, MoveError};
 use mosix_link::peer::{FromHolder, Opening, ToHolder};
 use mosix_node::deferred_drop::drop_later;
 use mosix_node::same_files::{expect, files_of_plan};
 use mosix_node::scheduler::Departure;
 use mosix_node::sys;
+use mosix_transfer::failure::classify;
 use mosix_transfer::{in_thread, room, span};
 use mosix_wire::control::{Downtime, MemoryMode};
 use mosix_wire::events::What;
@@ -35,27 +36,12 @@ const CHANGED: &str = "its open files changed meanwhile: try again";
 
 impl DeputyTask {
     pub(super) async fn begin(&mut self, order: MoveOrder) {
-        let reason = if self.has_ended() {
-            Some("the process has just ended".to_owned())
-        } else if self.root_ended {
-            Some("the process with which its tree began has ended: what it has left behind stays where it is, until it ends".to_owned())
-        } else if self.split_off.is_in_progress() {
-            Some("one of its processes is being moved by itself: try again in a moment".to_owned())
-        } else if !self.stub_error.is_empty() {
-            Some(format!("what it left at home cannot become its deputy yet, which is tried each second: {}", self.stub_error))
-        } else if self.order.is_some() || !self.machine.at_rest() {
-            Some("it is being moved already: try again in a moment".to_owned())
-        } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint) {
-            Some(why)
-        } else if order.target == self.info.borrow().node && !order.is_checkpoint {
-            Some(format!("it runs on {} already", self.node.name_of(order.target)))
-        } else if self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(order.request.manual)) {
-            Some("its output waits for a slow reader at home; try again later".to_owned())
-        } else {
-            self.prepare().await.err()
+        let obstacle = match self.obstacle(&order) {
+            None => self.prepare().await.err(),
+            obstacle => obstacle,
         };
-        if let Some(why) = reason {
-            let _ = order.reply.send(Err(MoveError::failed(why)));
+        if let Some(error) = obstacle {
+            let _ = order.reply.send(Err(error));
             self.over = (self.body.is_some() || self.is_splitting()) && self.order.is_none() && self.machine.at_rest();
             return;
         }
@@ -74,6 +60,29 @@ impl DeputyTask {
         let span = span(stamp);
         self.span = span.clone();
         self.step(stamp, On::Begin { target }).instrument(span).await;
+    }
+
+    /// Why the order cannot be carried out at present.
+    fn obstacle(&self, order: &MoveOrder) -> Option<MoveError> {
+        Some(if self.has_ended() {
+            MoveError::failed("the process has just ended")
+        } else if self.root_ended {
+            MoveError::failed("the process with which its tree began has ended: what it has left behind stays where it is, until it ends")
+        } else if self.split_off.is_in_progress() {
+            MoveError::transient("one of its processes is being moved by itself: try again in a moment")
+        } else if !self.stub_error.is_empty() {
+            MoveError::failed(format!("what it left at home cannot become its deputy yet, which is tried each second: {}", self.stub_error))
+        } else if self.order.is_some() || !self.machine.at_rest() {
+            MoveError::transient("it is being moved already: try again in a moment")
+        } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint) {
+            MoveError::failed(why)
+        } else if order.target == self.info.borrow().node && !order.is_checkpoint {
+            MoveError::failed(format!("it runs on {} already", self.node.name_of(order.target)))
+        } else if self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(order.request.manual)) {
+            MoveError::transient("its output waits for a slow reader at home; try again later")
+        } else {
+            return None;
+        })
     }
 
     /// Why a checkpoint could not be restored: the group has connections that cannot be recreated. `None` if it has none.
@@ -114,12 +123,13 @@ impl DeputyTask {
     }
 
     /// Opens home's ends of the channels, before anything is frozen.
-    async fn prepare(&mut self) -> Result<(), String> {
+    async fn prepare(&mut self) -> Result<(), MoveError> {
         if self.stdio.is_none() {
-            let text = |error: anyhow::Error| if is_closed(&error) { CHANGED.to_owned() } else { format!("{error:#}") };
-            self.stdio =
-                Some(Stdio::open(&self.plan, &self.node.config.moving.sockets, self.events.clone(), self.shortcut.clone()).map_err(text)?);
-            let served = Served::open(&self.plan, &self.node, self.events.clone(), self.calls.clone()).map_err(text)?;
+            let failed = |error: anyhow::Error| if is_closed(&error) { MoveError::transient(CHANGED) } else { classify(&error) };
+            self.stdio = Some(
+                Stdio::open(&self.plan, &self.node.config.moving.sockets, self.events.clone(), self.shortcut.clone()).map_err(failed)?,
+            );
+            let served = Served::open(&self.plan, &self.node, self.events.clone(), self.calls.clone()).map_err(failed)?;
             self.served = Some(Rc::new(served));
             self.channels_are_open();
         }
@@ -127,9 +137,9 @@ impl DeputyTask {
             && (self.plan.has_network || (self.body.is_some() || self.is_splitting()) && self.node.config.moving.home_network)
         {
             let network = Network::open(&self.node, self.events.clone()).await;
-            self.network = Some(network.map_err(|error| format!("{error:#}"))?);
+            self.network = Some(network.map_err(|error| classify(&error))?);
         } else if let Some(network) = &mut self.network {
-            network.refresh_identity().await.map_err(|error| format!("{error:#}"))?;
+            network.refresh_identity().await.map_err(|error| classify(&error))?;
         }
         Ok(())
     }
@@ -290,7 +300,7 @@ impl DeputyTask {
             // A hop: the present holder dumps and sends.
             return match &self.holder {
                 Some(holder) => holder.send(ToHolder::Dump { stamp, target, takes: self.takes, needs }),
-                None => self.dump_failed(stamp, "the process has just ended".into()),
+                None => self.dump_failed(stamp, MoveError::failed("the process has just ended")),
             };
         }
         // The process may have changed while the target prepared itself.
@@ -299,12 +309,12 @@ impl DeputyTask {
             Ok((plan, _)) if self.plan.fits(&plan) => {
                 let in_images = if pages.is_none() { plan.memory_bytes() } else { 0 };
                 if let Err(why) = room::expect(&self.node.config.state_dir, in_images) {
-                    return self.dump_failed(stamp, why);
+                    return self.dump_failed(stamp, MoveError::new(Cause::NoRoom, why));
                 }
                 files_of_plan(&plan)
             }
-            Ok(_) => return self.dump_failed(stamp, CHANGED.into()),
-            Err(error) => return self.dump_failed(stamp, format!("{error:#}")),
+            Ok(_) => return self.dump_failed(stamp, MoveError::transient(CHANGED)),
+            Err(error) => return self.dump_failed(stamp, classify(&error)),
         };
         self.leave();
         let Some(body) = self.body.clone() else { return };
@@ -321,18 +331,21 @@ impl DeputyTask {
                 Ok(()) => body.send(target, stamp, dir, pages, &give_up, announce).await,
                 Err(error) => Err(error),
             };
-            let result = result.map_err(|error| format!("{error:#}"));
+            let result = result.map_err(|error| classify(&error));
             let _ = events.send(Event::Dumped(stamp, Box::new(result))).await;
         };
         tokio::task::spawn_local(sending.in_current_span());
     }
 
     /// CRIU has released the body.
-    pub(super) async fn dumped(&mut self, stamp: MigrationId, result: Result<Option<mosix_pages::Source>, String>) {
+    pub(super) async fn dumped(&mut self, stamp: MigrationId, result: Result<Option<mosix_pages::Source>, MoveError>) {
         self.dumping = None;
         match result {
             Ok(follower) => self.follower = follower,
-            Err(why) => self.step(stamp, On::DumpFailed { why }).await,
+            Err(error) => {
+                let why = self.dump_error.insert(error).why.clone();
+                self.step(stamp, On::DumpFailed { why }).await;
+            }
         }
         // Actions that had to wait for the end of the dump.
         if self.machine.state() == State::Thawing
@@ -403,9 +416,9 @@ impl DeputyTask {
     }
 
     /// Reports an error as if it came from the dump.
-    pub(super) fn dump_failed(&self, stamp: MigrationId, why: String) {
+    pub(super) fn dump_failed(&self, stamp: MigrationId, error: MoveError) {
         let events = self.events.clone();
-        tokio::task::spawn_local(async move { events.send(Event::Dumped(stamp, Box::new(Err(why)))).await });
+        tokio::task::spawn_local(async move { events.send(Event::Dumped(stamp, Box::new(Err(error)))).await });
     }
 
     /// Tells the scheduler that the process is leaving.

@@ -20,6 +20,7 @@ use mosix_link::peer::{FromHolder, MAX_MESSAGE_BYTES, Opening, Part, PartOrder, 
 use mosix_link::streams::open;
 use mosix_node::watched::Watched;
 use mosix_policy::{NodeId, Request};
+use mosix_transfer::failure::{classify, from_text};
 use mosix_wire::control::Moved;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
@@ -74,11 +75,11 @@ pub(crate) async fn split_and_move(home: &Rc<Home>, old: mpsc::Sender<Event>, wi
     let asked = Instant::now();
     let (reply, answer) = oneshot::channel();
     old.send(Event::PrepareSplit(wish.pid, reply)).await.map_err(|_| ended())?;
-    let old_group = answer.await.map_err(|_| ended())?.map_err(MoveError::failed)?;
+    let old_group = answer.await.map_err(|_| ended())??;
     if old_group.node == wish.target {
         return Err(MoveError::failed(format!("it runs on {} already", home.node.name_of(old_group.node))));
     }
-    let events = begin(home, old_group, wish.pid).await.map_err(|error| MoveError::failed(format!("{error:#}")))?;
+    let events = begin(home, old_group, wish.pid).await.map_err(|error| classify(&error))?;
     let (reply, answer) = oneshot::channel();
     let (spent, is_checkpoint) = (Spent::default(), false);
     let order = MoveOrder { target: wish.target, request: wish.request, spent, progress: wish.progress, reply, asked, is_checkpoint };
@@ -121,14 +122,15 @@ async fn ask(home: &Home, old_group: &OldGroup, stamp: MigrationId, pid: i32) ->
         let mut stream = open(&home.node.tls, &holder, home.node.config.connect_timeout(), &Opening::Part(order)).await?;
         match frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await? {
             FromHolder::Part(part) => Ok((*part, stream)),
-            FromHolder::Failed { why } => bail!("{why}"),
+            FromHolder::Failed { why } => bail!(from_text(why)),
             _ => bail!("{holder} does not know how a process goes on by itself"),
         }
     };
     let (part, stream) = tokio::time::timeout(home.node.config.move_timeout(), asking).await.context("its node does not answer")??;
     let unknown = std::iter::once(&part.root).chain(&part.others).find(|member| !old_group.alive.contains(&member.pid));
     if let Some(member) = unknown {
-        bail!("home does not know process {} ({}) of its tree yet: try again in a moment", member.pid, member.comm);
+        let why = format!("home does not know process {} ({}) of its tree yet: try again in a moment", member.pid, member.comm);
+        bail!(MoveError::transient(why));
     }
     Ok((part, stream))
 }

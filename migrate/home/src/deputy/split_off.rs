@@ -124,14 +124,16 @@ impl SplitOff {
 
 impl DeputyTask {
     /// Describes the group for the deputy of a process that is to be split off.
-    pub(super) fn describe_for_split(&self, pid: i32) -> Result<OldGroup, String> {
+    pub(super) fn describe_for_split(&self, pid: i32) -> Result<OldGroup, MoveError> {
         if !self.alive.contains(&pid) {
-            return Err("the process has just ended".into());
+            return Err(MoveError::failed("the process has just ended"));
         }
         if self.order.is_some() || self.body.is_some() || !self.machine.at_rest() || self.is_splitting() {
-            return Err("it is being moved already: try again in a moment".into());
+            return Err(MoveError::transient("it is being moved already: try again in a moment"));
         }
-        let (Some(holder), Some(stdio)) = (&self.holder, &self.stdio) else { return Err("the node where it runs is gone".into()) };
+        let (Some(holder), Some(stdio)) = (&self.holder, &self.stdio) else {
+            return Err(MoveError::failed("the node where it runs is gone"));
+        };
         let (mut plan, mut files) = (self.plan.clone(), Vec::new());
         // The processes whose descriptors were used to open these outputs may have ended. An output without a reader has no file, and needs
         // none.
@@ -167,7 +169,7 @@ impl DeputyTask {
         let Some(messages) = self.holder.as_ref().map(Link::sender) else { return };
         let (home, events, target) = (self.home.clone(), self.events.clone(), wish.target);
         tokio::task::spawn_local(async move {
-            if let Err(MoveError { why, cause, record }) = split_and_move(&home, events, wish).await {
+            if let Err(MoveError { why, cause, record, .. }) = split_and_move(&home, events, wish).await {
                 messages.send(&ToHolder::WishDone {
                     key: Some(key),
                     target: target.0,

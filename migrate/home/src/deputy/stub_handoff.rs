@@ -11,6 +11,7 @@ use std::time::Instant;
 use anyhow::Result;
 use mosix_deputy::StubError;
 use mosix_engine::facts::descendants;
+use mosix_link::local::MoveError;
 use mosix_node::cgroups::Membership;
 use mosix_node::signal_queue::SignalQueue;
 use mosix_node::stubs;
@@ -26,7 +27,7 @@ use crate::TREE_TIMEOUT;
 pub struct HandoffRequest {
     pub(crate) below: i32,
     pub(crate) since: Instant,
-    pub(crate) reply: oneshot::Sender<Result<StubHandoff, String>>,
+    pub(crate) reply: oneshot::Sender<Result<StubHandoff, MoveError>>,
 }
 
 /// Detached stubs, which no deputy watches. When this is dropped, their deputy watches them again, unless `back` has reported that the other group's
@@ -64,8 +65,8 @@ impl DeputyTask {
             Ok(pids) => pids,
             Err(why) => {
                 let process = self.plan.root.pid;
-                let _ = reply
-                    .send(Err(format!("process {process} of its tree, which is away, does not go along: {why}; try again in a moment")));
+                let why = format!("process {process} of its tree, which is away, does not go along: {why}; try again in a moment");
+                let _ = reply.send(Err(MoveError::transient(why)));
                 return;
             }
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_engine::commit::MigrationId;
-use mosix_link::local::{Receiver, send};
+use mosix_link::local::{MoveError, Receiver, send};
 use mosix_network::IdentitySpec;
 use mosix_node::Node;
 use mosix_wire::frame;
@@ -102,7 +102,7 @@ impl Network {
 
 async fn connect(node: &Node) -> Result<UnixStream> {
     let connected = UnixStream::connect(socket(&node.config.state_dir)).await;
-    connected.context("the mosix-shim that carries network connections does not run: try again in a moment")
+    connected.context(MoveError::transient("the mosix-shim that carries network connections does not run: try again in a moment"))
 }
 
 /// Confirms to another node that `holder` has a group of this home, and keeps `stream` open as long as that is true. See [`Holders::vouch`].

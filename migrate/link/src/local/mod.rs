@@ -66,6 +66,14 @@ mod tests {
     }
 
     #[test]
+    fn only_errors_of_older_shims_are_judged_by_their_words() {
+        let is_transient = |line: &[u8]| parse::<MoveError>(line).unwrap().is_transient;
+        assert!(is_transient(br#"{"why":"busy: try again","cause":"failed"}"#) && !is_transient(br#"{"why":"no","cause":"failed"}"#));
+        assert!(!is_transient(&serde_json::to_vec(&MoveError::failed("cannot open /tmp/try again")).unwrap()));
+        assert!(is_transient(&serde_json::to_vec(&MoveError::transient("busy")).unwrap()));
+    }
+
+    #[test]
     fn a_moment_is_the_same_for_all_processes() {
         let then = Moment::ago(Duration::from_secs(2));
         let told: Moment = parse(&serde_json::to_vec(&then).unwrap()).unwrap();
