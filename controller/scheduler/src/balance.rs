@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,8 @@ pub async fn run(scheduler: Rc<Scheduler>) {
         if let Some(rest) = before.and_then(|before| pause.checked_sub(before.elapsed())) {
             tokio::time::sleep(rest).await;
         }
+        // This decision covers all news until now, so a stored notification must not cause another one.
+        pin!(scheduler.wakeup.notified()).enable();
         before = Some(Instant::now());
         let wanted = scheduler.balance.get() != Balancing::Off || scheduler.constraints.stance.get() != Stance::Open;
         if wanted && !scheduler.migrator.is_stopping() && !scheduler.pending.borrow_mut().any_pending(Instant::now()) {

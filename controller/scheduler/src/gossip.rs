@@ -2,9 +2,10 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use mosix_link::pace::Timer;
 use mosix_policy::{Message, NodeId};
 use mosix_wire::cluster::Members;
 use mosix_wire::gossip::{Opener, Sealer};
@@ -30,9 +31,10 @@ pub async fn bind(scheduler: &Scheduler) -> Result<UdpSocket> {
 /// The gossip key is unusable.
 pub async fn send(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()> {
     let mut sealer = Sealer::new(scheduler.node.identity.gossip_key(), scheduler.node.id().0)?;
+    let mut timer = Timer::new();
     loop {
         let pause = scheduler.params.next_tick_s(&mut *scheduler.node.rng.borrow_mut());
-        let tick = tokio::time::sleep(Duration::from_secs_f64(pause));
+        let tick = timer.sleep_until(Instant::now() + Duration::from_secs_f64(pause));
         tokio::pin!(tick);
         loop {
             tokio::select! {
@@ -69,6 +71,8 @@ fn recipients(scheduler: &Scheduler, members: &[NodeId]) -> Vec<NodeId> {
         peers.extend((0..extra).filter_map(|_| random()));
         peers.extend(idle_hint_targets(scheduler));
     }
+    peers.sort_unstable();
+    peers.dedup();
     peers
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mosix_attributes::{Attribute, Cpus, Mirror, set, settings};
+use mosix_link::pace;
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening, Settings, SettingsNews};
 use mosix_node::attributes::free_cpus;
 use mosix_policy::NodeId;
@@ -216,7 +217,7 @@ pub async fn watch(home: Rc<Home>) {
     let free = free_cpus();
     loop {
         let last = Instant::now();
-        tokio::select! { () = sleep(INTERVAL) => {}, () = home.mirrors.news.notified() => sleep_until(last + MIN_INTERVAL).await }
+        tokio::select! { () = pace::sleep(INTERVAL) => {}, () = home.mirrors.news.notified() => sleep_until(last + MIN_INTERVAL).await }
         home.mirrors.known.borrow_mut().retain(|pid, _| home.deputies.borrow().contains_key(pid));
         let groups = groups_away(&home);
         home.mirrors.holders.borrow_mut().retain(|group, _| groups.contains_key(group));

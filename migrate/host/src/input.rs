@@ -4,8 +4,7 @@
 //! requested as much as it was given: it requests more only after it has delivered everything. From the start of a hop, all data goes to
 //! the agent, permanently.
 //!
-//! Output always passes through the agent: before any of it reaches home, the agent reports the processes that the guest has started
-//! ([`FromAgent::Born`]).
+//! For output see [`super::loans`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -45,6 +45,7 @@ use mosix_criu::{Criu, OLDEST};
 use mosix_home::Home;
 use mosix_host::Host;
 use mosix_link::local::{Edition, FromShim, Hello};
+use mosix_link::pace;
 use mosix_node::{Node, predecessors, routes, sys};
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Identity;
@@ -229,7 +230,7 @@ async fn until_unneeded(host: &Host) {
         if is_retired {
             mosix_host::evict_all(host, "a newer mosix-shim takes guests there from now on");
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        pace::sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -266,7 +267,7 @@ async fn retire(host: &Rc<Host>, port: &mut Option<JoinHandle<()>>, control: &Pa
 /// Keeps pids free for the processes that groups start while they are away.
 async fn keep_pids_free(home: Rc<Home>) {
     loop {
-        tokio::time::sleep(home.node.config.period()).await;
+        pace::sleep(home.node.config.period()).await;
         home.numbers.borrow().leave_room();
     }
 }

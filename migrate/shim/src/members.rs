@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 use std::time::Duration;
 
+use mosix_link::pace;
 use mosix_node::Node;
 use mosix_wire::cluster::{self, MEMBERS};
 
@@ -25,7 +26,7 @@ pub(crate) async fn watch(node: Rc<Node>) {
             seen = now;
             apply(&node);
         }
-        tokio::select! { () = tokio::time::sleep(pause) => {}, () = node.list_changed.notified() => {} }
+        tokio::select! { () = pace::sleep(pause) => {}, () = node.list_changed.notified() => {} }
     }
 }
 
