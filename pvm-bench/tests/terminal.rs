@@ -310,6 +310,25 @@ fn lab_a_moved_job_reads_the_terminal_and_leaves_the_rest_to_the_shell() {
 }
 
 #[test]
+fn lab_a_job_that_was_stopped_in_a_timed_poll_gets_its_input() {
+    let Some(world) = World::boot("poll") else { return };
+    let mut terminal = Terminal::start(&world.lab, &BASH);
+    // poll(2) of the terminal, for an hour. After a stop the kernel continues it as restart_syscall(2).
+    terminal.foreground(
+        r#"perl -e '$| = 1; print 6 * 7, "\n"; $in = pack("iss", 0, 1, 0); syscall(7, $in, 1, 3600000); print "got ", scalar <STDIN>'"#,
+    );
+    terminal.expect("42");
+    world.migrate(world.pid_of("perl"), "node2");
+    terminal.press("\u{1a}");
+    terminal.expect("Stopped");
+    terminal.expect(PROMPT);
+    terminal.press("fg\n");
+    terminal.expect("<STDIN>");
+    terminal.press("a line\n");
+    terminal.expect("got a line");
+}
+
+#[test]
 fn lab_full_screen_programs_are_usable_while_away() {
     let Some(world) = World::boot("screen") else { return };
     let mut terminal = Terminal::start(&world.lab, &BASH);

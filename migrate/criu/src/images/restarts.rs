@@ -24,7 +24,7 @@ impl Restarts {
         let all = pids.iter().flat_map(|pid| threads(*pid).unwrap_or_default().into_iter().map(move |thread| (*pid, thread)));
         let restarted = all.filter_map(|(pid, thread)| {
             let line = text(pid, &format!("task/{thread}/syscall")).ok()?;
-            let call = number(&line, || text(pid, &format!("task/{thread}/wchan")).ok())?;
+            let call = restarted_call(&line, || text(pid, &format!("task/{thread}/wchan")).ok())?;
             Some((innermost_pid(thread)?, call))
         });
         Self(restarted.collect())
@@ -54,8 +54,9 @@ impl Restarts {
     }
 }
 
-/// The call that goes on, by a line of `/proc/PID/task/TID/syscall` and the kernel function in which the thread waits.
-fn number(line: &str, place: impl FnOnce() -> Option<String>) -> Option<i64> {
+/// The call that goes on, by a line of `/proc/PID/task/TID/syscall` and the kernel function in which the thread waits (`wchan`).
+/// `None` if the thread is not in restart_syscall(2).
+pub fn restarted_call(line: &str, place: impl FnOnce() -> Option<String>) -> Option<i64> {
     let mut fields = line.split(' ');
     if fields.next()?.parse() != Ok(libc::SYS_restart_syscall) {
         return None;
@@ -85,7 +86,7 @@ mod tests {
 
     #[test]
     fn the_place_tells_the_call() {
-        let of = |line: &str, place: &str| number(line, || Some(place.to_owned()));
+        let of = |line: &str, place: &str| restarted_call(line, || Some(place.to_owned()));
         assert_eq!(of("219 0x0 0x0 0x7ff0 0x0", "do_syscall_64"), Some(libc::SYS_clock_nanosleep));
         assert_eq!(of("219 0x7f305aa88ec0 0x0", "hrtimer_nanosleep"), Some(libc::SYS_nanosleep));
         assert_eq!(of("219 0x0 0x0 0xf4240", "poll_schedule_timeout.constprop.0"), Some(libc::SYS_poll));

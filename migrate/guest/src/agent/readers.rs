@@ -8,6 +8,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, Instant};
 
+use mosix_criu::images::restarts::restarted_call;
+
 use super::tty;
 
 const SHORTEST: Duration = Duration::from_millis(1);
@@ -47,7 +49,11 @@ pub(crate) fn wanted(pids: &[i32], terminal: u64) -> Option<u32> {
     pids.iter().find_map(|pid| {
         let tasks = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
         tasks.flatten().find_map(|task| {
-            let call = fs::read_to_string(task.path().join("syscall")).ok()?;
+            let mut call = fs::read_to_string(task.path().join("syscall")).ok()?;
+            // After a stop, a poll(2) with a timeout continues under another number, with the same arguments.
+            if let Some(number) = restarted_call(&call, || fs::read_to_string(task.path().join("wchan")).ok()) {
+                call = format!("{number} {}", call.split_once(' ')?.1);
+            }
             waits_for(&call, |fd| device_of(*pid, fd) == Some(terminal), |number, arguments| polled(*pid, number, arguments))
         })
     })
