@@ -2,11 +2,11 @@
 //!
 //! A guest can start processes faster than a busy home makes their stubs, and nothing slows it down. The backlog would grow without bound, and
 //! delay output, exits and moves behind it. So a process whose exit is already in the queue gets no stub: the deputy then lags by little more
-//! than the lifetime of the guest's short processes.
+//! than the lifetime of the guest's short processes. Likewise, of the names of a process that renames itself all the time only the last is shown.
 
 use std::collections::VecDeque;
 
-use mosix_guest::FromAgent;
+use mosix_guest::{FromAgent, Kin};
 use mosix_link::peer::FromHolder;
 use tokio::sync::mpsc;
 
@@ -16,7 +16,7 @@ use crate::link::LinkNews;
 /// Receiving end of the queue.
 pub(super) struct Inbox {
     queue: mpsc::Receiver<Event>,
-    /// Events taken from the queue in the search for an exit; at most as many as the queue holds.
+    /// Events taken from the queue to find later news; at most as many as the queue holds.
     read_ahead: VecDeque<Event>,
 }
 
@@ -32,9 +32,8 @@ impl Inbox {
                 Some(event) => event,
                 None => self.queue.recv().await?,
             };
-            match from_agent(&event) {
-                Some(FromAgent::Born(kin)) if self.has_exit_of(kin.pid) => {}
-                _ => return Some(event),
+            if !from_agent(&event).is_some_and(|news| self.is_obsolete(news)) {
+                return Some(event);
             }
         }
     }
@@ -44,11 +43,25 @@ impl Inbox {
         !self.read_ahead.is_empty()
     }
 
-    fn has_exit_of(&mut self, process: i32) -> bool {
+    fn is_obsolete(&mut self, news: &FromAgent) -> bool {
+        match news {
+            FromAgent::Born(kin) => self.queued().any(|later| matches!(later, FromAgent::Exited { pid, .. } if *pid == kin.pid)),
+            FromAgent::Changed(kin) => self.queued().any(|later| matches!(later, FromAgent::Changed(next) if replaces(next, kin))),
+            _ => false,
+        }
+    }
+
+    /// The agent's messages that are waiting.
+    fn queued(&mut self) -> impl Iterator<Item = &FromAgent> {
         let room = self.queue.max_capacity() - self.read_ahead.len();
         self.read_ahead.extend(std::iter::from_fn(|| self.queue.try_recv().ok()).take(room));
-        self.read_ahead.iter().filter_map(from_agent).any(|news| matches!(news, FromAgent::Exited { pid, .. } if *pid == process))
+        self.read_ahead.iter().filter_map(from_agent)
     }
+}
+
+/// Whether a later report repeats or overwrites all of an earlier one. Other processes may join a group or session between the two.
+fn replaces(later: &Kin, earlier: &Kin) -> bool {
+    (later.pid, later.pgid, later.sid) == (earlier.pid, earlier.pgid, earlier.sid) && !later.command_line.is_empty()
 }
 
 fn from_agent(event: &Event) -> Option<&FromAgent> {
@@ -61,33 +74,42 @@ fn from_agent(event: &Event) -> Option<&FromAgent> {
 #[cfg(test)]
 mod tests {
     use mosix_engine::commit::MigrationId;
-    use mosix_guest::{End, Kin};
+    use mosix_guest::End;
 
     use super::*;
 
-    fn born(pid: i32) -> FromAgent {
-        FromAgent::Born(Kin { pid, ppid: 1, pgid: 1, sid: 1, comm: Vec::new(), command_line: Vec::new() })
+    fn kin(pid: i32, pgid: i32, command_line: &str) -> Kin {
+        Kin { pid, ppid: 1, pgid, sid: 1, comm: Vec::new(), command_line: command_line.into() }
     }
 
-    fn exited(pid: i32) -> FromAgent {
-        FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 }
-    }
-
-    #[tokio::test]
-    async fn only_births_of_processes_that_have_exited_are_dropped() {
-        let output = || FromAgent::Data { id: 1, bytes: vec![7] };
+    /// Queues all messages, then receives them. No data may bypass those that are left.
+    async fn received(sent: &[FromAgent]) -> Vec<FromAgent> {
         let (events, queue) = mpsc::channel(8);
-        // The number 20 is used twice.
-        for news in [born(20), born(21), output(), exited(20), born(20), exited(5)] {
-            let event = Event::Link(MigrationId { group: 1, epoch: 1 }, LinkNews::Message(FromHolder::Agent(news)));
+        for news in sent {
+            let event = Event::Link(MigrationId { group: 1, epoch: 1 }, LinkNews::Message(FromHolder::Agent(news.clone())));
             assert!(events.try_send(event).is_ok());
         }
         drop(events);
-        let mut inbox = Inbox::new(queue);
-        for (news, is_last) in [(born(21), false), (output(), false), (exited(20), false), (born(20), false), (exited(5), true)] {
-            assert_eq!(inbox.recv().await.as_ref().and_then(from_agent), Some(&news));
-            assert_eq!(inbox.has_read_ahead(), !is_last);
+        let (mut inbox, mut received) = (Inbox::new(queue), Vec::new());
+        while let Some(event) = inbox.recv().await {
+            received.extend(from_agent(&event).cloned());
+            assert_eq!(inbox.has_read_ahead(), received.last() != sent.last());
         }
-        assert!(inbox.recv().await.is_none());
+        received
+    }
+
+    #[tokio::test]
+    async fn a_birth_is_dropped_if_the_exit_is_queued() {
+        let born = |pid| FromAgent::Born(kin(pid, 1, ""));
+        let exited = |pid| FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 };
+        // The number 20 is used twice.
+        let sent = [born(20), born(21), FromAgent::Data { id: 1, bytes: vec![7] }, exited(20), born(20), exited(5)];
+        assert_eq!(received(&sent).await, sent[1..]);
+    }
+
+    #[tokio::test]
+    async fn a_new_name_is_dropped_if_a_newer_one_is_queued() {
+        let sent = [kin(20, 1, "a"), kin(21, 1, "b"), kin(20, 1, "c"), kin(20, 20, "d"), kin(20, 20, "")].map(FromAgent::Changed);
+        assert_eq!(received(&sent).await, sent[1..]);
     }
 }
