@@ -89,15 +89,14 @@ impl Terminal {
     fn add_line(&mut self, number: u64, text: &mut String) -> Result<(), String> {
         let line = format!("line {number}");
         self.press(&format!("{}{line}", if text.is_empty() { "i" } else { "Go" }))?;
-        self.expect(&line)?;
         // Alone: with what follows it would be a key of its own.
         self.press(ESCAPE)?;
         std::thread::sleep(KEY);
         self.press(":w\r")?;
         text.push_str(&line);
         text.push('\n');
-        // So it tells that it has written the file.
-        self.expect(" written")?;
+        // The line itself is not awaited: on a busy machine vim sometimes draws it only after the next key. The size tells this message from the last.
+        self.expect(&format!(" {} bytes written", text.len()))?;
         let found = fs::read_to_string(TEXT).map_err(|error| format!("{TEXT}: {error}"))?;
         if found == *text {
             Ok(())
