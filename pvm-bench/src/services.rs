@@ -156,11 +156,11 @@ impl Bench<'_> {
         self.must("prepare", case.prepare)?;
         let server = if case.server.is_empty() { None } else { Some(self.spawn(self.peer()?, "server", case.server)?) };
         if server.is_some() {
-            self.wait_for_port("$PEER_IP")?;
+            self.wait_for_port("$PEER_IP", "server")?;
         }
         let mut moved = if case.moved.is_empty() { None } else { Some(self.spawn(self.home()?, "output", case.moved)?) };
         if server.is_none() && case.port > 0 {
-            self.wait_for_port("$HOME_IP")?;
+            self.wait_for_port("$HOME_IP", "output")?;
         }
         let mut clients = case.clients.iter().enumerate().map(|(at, client)| self.client(at, client)).collect::<Result<Vec<_>>>()?;
         self.go_round(&mut moved, &mut clients, &mut row)?;
@@ -298,8 +298,17 @@ impl Bench<'_> {
         if status.success() { Ok(()) } else { Err(bad(self.case.name, format!("{what}: {status}: {}", said.trim()))) }
     }
 
-    fn wait_for_port(&self, address: &str) -> Result<()> {
-        self.must("its server does not come up", &format!("exec $CLIENT wait {address}:{}", self.case.port))
+    /// Waits for the server that writes to the file `output`.
+    fn wait_for_port(&self, address: &str, output: &str) -> Result<()> {
+        let (status, said) = self.home()?.output(self.exec(&format!("exec $CLIENT wait {address}:{}", self.case.port))?)?;
+        if status.success() {
+            return Ok(());
+        }
+        let (said, last) = (said.trim(), self.last_line(output));
+        Err(bad(
+            self.case.name,
+            format!("its server does not come up ({said}) and last wrote {last:?}; `cargo xtask services` installs the programs"),
+        ))
     }
 
     fn last_line(&self, output: &str) -> String {
