@@ -243,8 +243,13 @@ pub(crate) fn harm(workspace: &Workspace, arguments: Vec<OsString>) -> Result<Ex
 
 /// Builds and becomes `mosix-lab`.
 pub(crate) fn lab(workspace: &Workspace, arguments: &[OsString]) -> Result<ExitCode> {
+    // Virtual machines run in a lab of the debug build. Ending them must not wait for a first release build.
+    let [debug, release] = ["debug", "release"].map(|profile| workspace.target().join(profile).join("mosix-lab"));
+    if arguments.last().is_some_and(|verb| verb == "down") && debug.exists() && !release.exists() {
+        return exec(workspace, &debug, arguments);
+    }
     prepare(workspace)?;
-    become_program(workspace, "mosix-lab", arguments)
+    exec(workspace, &release, arguments)
 }
 
 /// All programs of the project in release mode: the lab starts daemons and agents from beside itself.
@@ -265,8 +270,11 @@ fn prepare(workspace: &Workspace) -> Result<()> {
 }
 
 fn become_program(workspace: &Workspace, name: &str, arguments: &[OsString]) -> Result<ExitCode> {
-    let program = workspace.target().join("release").join(name);
-    let mut command: Command = workspace.command(&program);
+    exec(workspace, &workspace.target().join("release").join(name), arguments)
+}
+
+fn exec(workspace: &Workspace, program: &Path, arguments: &[OsString]) -> Result<ExitCode> {
+    let mut command: Command = workspace.command(program);
     command.args(arguments);
     Err(command.exec()).with_context(|| format!("cannot start {}", program.display()))
 }
