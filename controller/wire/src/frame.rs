@@ -47,7 +47,7 @@ fn in_words(error: &io::Error) -> String {
 pub enum FrameError {
     /// The stream failed.
     #[error("the connection {}", in_words(.0))]
-    Io(#[from] io::Error),
+    Io(io::Error),
     /// The other side closed the stream between two frames: the orderly end.
     #[error("the other side closed the connection")]
     Closed,
@@ -91,6 +91,13 @@ pub enum FrameError {
         "the other side does not know this node as a member. A new member is known everywhere within a minute; one that was taken out can join again: mosixctl join"
     )]
     Refused,
+}
+
+// With `#[from]` the error chain would repeat the cause, which the message contains.
+impl From<io::Error> for FrameError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
 }
 
 /// Sends our hello and reads the other side's.

@@ -11,13 +11,26 @@ use crate::MAX_MESSAGE_BYTES;
 pub enum ProtocolError {
     /// The socket ended or broke.
     #[error("the connection between mosixd and its agent broke: {0}")]
-    Io(#[from] io::Error),
+    Io(io::Error),
     /// Longer than [`MAX_MESSAGE_BYTES`].
     #[error("a message of {0} bytes exceeds the limit of {MAX_MESSAGE_BYTES}")]
     TooLong(usize),
     /// Not ours.
     #[error("malformed message: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(postcard::Error),
+}
+
+// With `#[from]` the error chain would repeat the cause, which the message contains.
+impl From<io::Error> for ProtocolError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl From<postcard::Error> for ProtocolError {
+    fn from(error: postcard::Error) -> Self {
+        Self::Malformed(error)
+    }
 }
 
 /// Encodes a message with its length in front.

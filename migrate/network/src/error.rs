@@ -3,6 +3,7 @@
 use std::io;
 
 /// Something about the network of a guest could not be done. Nothing is left half done, unless the error says so.
+// `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkError {
@@ -12,7 +13,7 @@ pub enum NetworkError {
         /// What was to be done.
         doing: &'static str,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// A setting of the kernel could not be written.
     #[error("cannot write {value} to /proc/sys/net/{name}: {source}")]
@@ -22,7 +23,7 @@ pub enum NetworkError {
         /// What was to be written.
         value: String,
         /// What the kernel said.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The kernel refused a BPF program, or lacks what it needs.
     #[error("the kernel refused the BPF programs for sockets while {step}: {why}")]

@@ -112,7 +112,7 @@ pub struct Report {
 pub enum LazyError {
     /// From the system.
     #[error("cannot supply pages: {0}")]
-    Io(#[from] io::Error),
+    Io(io::Error),
     /// CRIU ended before everything was restored.
     #[error("the restore was given up before its end")]
     Abandoned,
@@ -128,6 +128,13 @@ pub enum LazyError {
     /// No task for pages.
     #[error("CRIU did not restore process {0}, which has pages that come later")]
     Absent(i32),
+}
+
+// With `#[from]` the error chain would repeat the cause, which the message contains.
+impl From<io::Error> for LazyError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
 }
 
 /// A server that failed. Processes that miss pages wait for them for ever, until they are killed or, by [`Self::close`], read zeros. When this value is merely

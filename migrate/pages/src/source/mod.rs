@@ -111,7 +111,7 @@ pub enum SourceError {
     },
     /// The link to the receiver failed.
     #[error("sending pages: {0}")]
-    Link(#[source] io::Error),
+    Link(io::Error),
 }
 
 /// Figures of a round.

@@ -13,7 +13,7 @@ use crate::window::{Dest, Window};
 pub enum WireError {
     /// The link failed or ended in the middle.
     #[error("the page stream broke: {0}")]
-    Io(#[from] io::Error),
+    Io(io::Error),
     /// Not one of our streams.
     #[error("this is no page stream")]
     Magic,
@@ -23,6 +23,13 @@ pub enum WireError {
     /// A number that no sender writes.
     #[error("the page stream is damaged: {0}")]
     Invalid(&'static str),
+}
+
+// With `#[from]` the error chain would repeat the cause, which the message contains.
+impl From<io::Error> for WireError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
 }
 
 /// One frame.
