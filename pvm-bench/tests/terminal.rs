@@ -167,7 +167,13 @@ impl World {
     }
 
     fn migrate(&self, pid: i32, target: &str) {
-        let reply = self.cluster.ask(0, &Request::Migrate { pid, target: target.into() });
+        let ask = || self.cluster.ask(0, &Request::Migrate { pid, target: target.into() });
+        let (mut reply, deadline) = (ask(), Instant::now() + PATIENCE);
+        // A move is answered before home has finished with it. `mosixctl` asks again, too.
+        while reply.as_ref().is_err_and(|error| error.to_string().contains("being moved already")) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(20));
+            reply = ask();
+        }
         assert!(matches!(reply, Ok(Reply::Moved(_))), "{reply:?}\n{}", self.logs());
     }
 

@@ -151,6 +151,8 @@ fn lab_a_shim_that_is_killed_is_replaced() {
     assert_eq!(away.settled(&bed).as_deref(), Some("node2"));
     eventually("there is another one", || if bed.shim(0) == old { Err("not yet".into()) } else { Ok(()) });
     processes::end(bed.shim_of(0, away.pid()));
+    // The guest runs on until its node has noticed.
+    eventually("the guest ends", || if bed.places("away").is_empty() { Ok(()) } else { Err("it runs".into()) });
     assert_eq!(away.settled(&bed), None);
     away.finish(&bed, End::Killed);
     eventually("there is another one", || bed.migrate(native.pid(), "node2").map(drop));
