@@ -1,6 +1,6 @@
 //! A user of a terminal who notices everything: writes in the editor `vim`, which is moved meanwhile, and stops it now and then to do something in the shell.
 //!
-//! `script` makes the terminal. The typist waits for what each key should bring to the screen, and compares the file with what was typed.
+//! `script` makes the terminal. The typist saves each line, waits for the editor's message about that, and compares the file with what was typed.
 
 use std::fs;
 use std::io::{Read, Write};

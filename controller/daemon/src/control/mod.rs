@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_link::local::{Cause, MoveError};
+use mosix_link::local::{Cause, MoveError, is_passing};
 use mosix_policy::Balancing;
 use mosix_scheduler::birth::birthplace;
 use mosix_scheduler::{Migrator as _, Recorder as _, explain, moves, writes};
@@ -190,7 +190,13 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
             }
             daemon.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
             let saved = daemon.shims.checkpoint(pid, dir, moves::copy(&daemon.scheduler, pid)).await;
-            saved.map(Reply::Saved).map_err(|why| anyhow!("process {pid} was not saved and runs on: {why}"))
+            // Shims give this reason as text.
+            let not_saved = |why: String| Reply::Error {
+                message: format!("process {pid} was not saved and runs on: {why}"),
+                refused: false,
+                passing: Some(is_passing(&why)),
+            };
+            Ok(saved.map_or_else(not_saved, Reply::Saved))
         }
         Request::SetCheckpoints(plan) => checkpoints::begin(&daemon.checkpoints, uid, plan).await,
         Request::Checkpoints => Ok(checkpoints::list(&daemon.checkpoints)),
