@@ -63,4 +63,4 @@ pub use fence::{Fence, Fenced};
 pub use mount::{Mount, TREES};
 pub use originals::{Originals, is_local};
 pub use protocol::{Answer, Ask, Placed, What};
-pub use server::{Orders, ServedTrees, Server, Shown};
+pub use server::{Hooks, Orders, ServedTrees, Server, Shown};

@@ -21,7 +21,7 @@ use crate::home::{Home, Own, lock};
 use crate::kernel::Kernel;
 use crate::protocol::{Placed, receive, send};
 use crate::shared::Shared;
-use crate::trees::{Guest, TreeSystem};
+use crate::trees::{Guest, OnSpecialFile, TreeSystem};
 
 /// Requests of the guest that are worked on at a time, but for those that wait for somebody.
 const THREADS: usize = 4;
@@ -175,6 +175,27 @@ pub struct ServedTrees {
     pub fence: Fenced,
 }
 
+/// Callbacks for [`Server::run_with_hooks`].
+#[derive(Clone, Default)]
+pub struct Hooks {
+    on_special_file: Option<OnSpecialFile>,
+}
+
+impl Hooks {
+    /// Passes each lookup of a FIFO, socket or device file in a served tree to `callback`.
+    #[must_use]
+    pub fn on_special_file(mut self, callback: OnSpecialFile) -> Self {
+        self.on_special_file = Some(callback);
+        self
+    }
+}
+
+impl std::fmt::Debug for Hooks {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Hooks").finish_non_exhaustive()
+    }
+}
+
 /// See the module.
 #[derive(Debug)]
 pub struct Server;
@@ -198,9 +219,25 @@ impl Server {
         device: Option<OwnedFd>,
         trees: Option<ServedTrees>,
         home: UnixStream,
+        agent: UnixStream,
+        files: Vec<Shown>,
+        own: BTreeMap<u16, File>,
+    ) -> io::Result<()> {
+        Self::run_with_hooks(device, trees, home, agent, files, own, Hooks::default())
+    }
+
+    /// The same with callbacks.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn run_with_hooks(
+        device: Option<OwnedFd>,
+        trees: Option<ServedTrees>,
+        home: UnixStream,
         mut agent: UnixStream,
         mut files: Vec<Shown>,
         mut own: BTreeMap<u16, File>,
+        hooks: Hooks,
     ) -> io::Result<()> {
         // Nothing that is written waits for home.
         files.iter_mut().for_each(|file| file.write_behind &= !own.contains_key(&file.file));
@@ -212,7 +249,7 @@ impl Server {
             serve_files(device, &shared)?;
         }
         if let Some(trees) = trees {
-            serve_trees(trees, &shared)?;
+            serve_trees(trees, hooks, &shared)?;
         }
         while let Ok(order) = receive(&mut agent) {
             let report = match order {
@@ -256,9 +293,12 @@ fn serve_files(device: OwnedFd, shared: &Arc<Shared>) -> io::Result<()> {
     Ok(())
 }
 
-fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTrees, shared: &Arc<Shared>) -> io::Result<()> {
+fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTrees, hooks: Hooks, shared: &Arc<Shared>) -> io::Result<()> {
     let kernel = Kernel::open(device.as_fd(), Some(system))?;
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
+    if let Some(callback) = hooks.on_special_file {
+        let _ = trees.on_special_file.set(callback);
+    }
     let session = Session::from_fd(TreeSystem(trees.clone()), device, SessionACL::All, config())?;
     let (orders, worker) = (trees.open(), trees.clone());
     std::thread::Builder::new().name("changes".into()).spawn(move || worker.work(orders, &kernel))?;

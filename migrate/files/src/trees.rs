@@ -26,9 +26,11 @@ mod guest;
 mod home;
 mod listing;
 mod locks;
+mod mappings;
 mod names;
 pub mod protocol;
 mod rights;
+mod special;
 mod store;
 mod watch;
 
@@ -37,7 +39,9 @@ use crate::handles::numbers;
 pub(crate) use filesystem::TreeSystem;
 pub(crate) use guest::Guest;
 pub use home::{Held, Trees, has_news};
+pub use mappings::claim_mapping;
 pub use rights::Rights;
+pub use special::{OnSpecialFile, SpecialKind, SpecialLookup};
 
 /// A file of such a tree on which one of these processes has a lock, in words. The lock would end if they moved on: home has it for this node.
 pub fn locked_file(pids: &[i32]) -> Option<String> {

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use mosix_files::protocol::{Done, receive, send};
 use mosix_files::trees::protocol::{Call, User};
-use mosix_files::trees::{Held, Rights, Trees, has_news, locked_file};
-use mosix_files::{Answer, Ask, Fence, Mount, Orders, ServedTrees, Server, What};
+use mosix_files::trees::{Held, Rights, SpecialKind, SpecialLookup, Trees, has_news, locked_file};
+use mosix_files::{Answer, Ask, Fence, Hooks, Mount, Orders, ServedTrees, Server, What};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{ForkResult, fork};
 use tempfile::TempDir;
@@ -73,7 +73,8 @@ fn serve_for(pid: i32, is_root: bool) -> Option<Served> {
             }
             std::mem::forget((ours, answers, mount, fence));
             let trees = ServedTrees { device, system, folders: vec![home.display().to_string()], is_root, fence: fenced };
-            let _ = Server::run_with_trees(None, Some(trees), questions, theirs, Vec::new(), BTreeMap::new());
+            let hooks = Hooks::default().on_special_file(Arc::new(refuse_held_names));
+            let _ = Server::run_with_hooks(None, Some(trees), questions, theirs, Vec::new(), BTreeMap::new(), hooks);
             std::process::exit(0)
         }
         ForkResult::Parent { .. } => drop((device, questions, theirs, fenced)),
@@ -100,6 +101,17 @@ fn serve_for(pid: i32, is_root: bool) -> Option<Served> {
     let mut orders = Orders::new(ours);
     orders.settle(&[]).unwrap();
     Some(Served { home, guest: place.join("0"), orders, fence, dir })
+}
+
+/// Fails the lookup of a special file, from another thread, while home has a file `NAME.held` beside it. The error tells its type.
+fn refuse_held_names(lookup: SpecialLookup) {
+    std::thread::spawn(move || match (lookup.path().with_extension("held").exists() && lookup.tid() != 0, lookup.kind()) {
+        (false, _) => lookup.proceed(),
+        (true, SpecialKind::Fifo) => lookup.fail(libc::EPIPE),
+        (true, SpecialKind::Socket) => lookup.fail(libc::ENOTSOCK),
+        (true, _) if lookup.rdev() == libc::makedev(1, 300) => lookup.fail(libc::ENODEV),
+        (true, _) => lookup.fail(libc::EINVAL),
+    });
 }
 
 type Tell = Box<dyn FnOnce(Result<Done, i32>) + Send>;
@@ -246,6 +258,20 @@ fn appends_from_both_sides_are_whole_and_locks_count_on_both() {
     assert_eq!(locked_file(&own), None);
     file.lock().unwrap();
     assert!(locked_file(&own).unwrap().ends_with("/sum") && File::open(home.join("sum")).unwrap().try_lock().is_err());
+}
+
+#[test]
+fn each_lookup_of_a_special_file_is_reported() {
+    let Some(Served { home, guest, orders: _orders, fence: _fence, dir: _dir }) = serve() else { return };
+    shell(&home, "mknod device c 1 300; touch plain plain.held");
+    std::os::unix::net::UnixListener::bind(home.join("socket")).unwrap();
+    assert_eq!(shell(&guest, "mkfifo fifo; ls -l >/dev/null; stat -c '%F %Hr %Lr' device"), "character special file 1 300\n");
+    for (name, errno) in [("fifo", libc::EPIPE), ("socket", libc::ENOTSOCK), ("device", libc::ENODEV)] {
+        fs::metadata(guest.join(name)).unwrap();
+        fs::write(home.join(name).with_extension("held"), "").unwrap();
+        assert_eq!(fs::metadata(guest.join(name)).unwrap_err().raw_os_error(), Some(errno), "{name}");
+    }
+    fs::metadata(guest.join("plain")).unwrap();
 }
 
 #[test]

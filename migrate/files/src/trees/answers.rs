@@ -13,6 +13,7 @@ use fuser::{
 use super::guest::{Guest, OpenFile, user_of};
 use super::names::{Known, Moment, Shown};
 use super::protocol::{Attributes, Call, Time, User, Value};
+use super::special::answer_lookup;
 use crate::filesystem::FOREVER;
 use crate::home::lock;
 
@@ -45,41 +46,48 @@ pub(super) fn find(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Known
     known
 }
 
-pub(super) fn found(guest: &Guest, known: Known, reply: ReplyEntry) {
+pub(super) fn found(guest: &Arc<Guest>, tid: u32, known: Known, reply: ReplyEntry) {
     match known {
-        Known::Node(shown) => show(guest, &shown, reply),
+        Known::Node(shown) => answer_lookup(guest, tid, shown, reply),
         _ => absent(guest, true, reply),
     }
 }
 
-pub(super) fn look(guest: &Arc<Guest>, user: User, folder: u64, name: Vec<u8>, reply: ReplyEntry) {
+pub(super) fn look(guest: &Arc<Guest>, (user, tid): (User, u32), folder: u64, name: Vec<u8>, reply: ReplyEntry) {
     let entry = some!(guest.entry(folder, &name), reply);
-    guest.call(user, Call::Look(entry), move |guest, moment, result| entry_is(guest, (folder, &name), moment, result, reply));
+    guest.call(user, Call::Look(entry), move |guest, moment, result| entry_is(guest, tid, (folder, &name), moment, result, reply));
 }
 
 /// Answers where a name leads.
-pub(super) fn entry_is(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, result: Result<Value, Errno>, reply: ReplyEntry) {
+pub(super) fn entry_is(
+    guest: &Arc<Guest>,
+    tid: u32,
+    (folder, name): (u64, &[u8]),
+    moment: Moment,
+    result: Result<Value, Errno>,
+    reply: ReplyEntry,
+) {
     match result {
         Err(error) if error.code() == libc::ENOENT => {
             let is_kept = lock(&guest.names).miss(folder, name, moment);
             absent(guest, is_kept, reply);
         }
-        result => made(guest, (folder, name), moment, result, reply),
+        result => answer_lookup(guest, tid, some!(hold(guest, (folder, name), moment, result), reply), reply),
     }
 }
 
 /// The same for one that was just made.
 pub(super) fn made(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, result: Result<Value, Errno>, reply: ReplyEntry) {
-    match result {
-        Ok(Value::Attributes(attributes)) => {
-            let mut names = lock(&guest.names);
-            let shown = names.learn(folder, name, moment, attributes);
-            names.hold(shown.node);
-            drop(names);
-            show(guest, &shown, reply);
-        }
-        result => reply.error(result.err().unwrap_or(Errno::EIO)),
-    }
+    show(guest, &some!(hold(guest, (folder, name), moment, result), reply), reply);
+}
+
+/// Records where a name leads, and counts the reference that the kernel is about to get.
+fn hold(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, result: Result<Value, Errno>) -> Result<Shown, Errno> {
+    let Value::Attributes(attributes) = result? else { return Err(Errno::EIO) };
+    let mut names = lock(&guest.names);
+    let shown = names.learn(folder, name, moment, attributes);
+    names.hold(shown.node);
+    Ok(shown)
 }
 
 pub(super) fn show(guest: &Guest, shown: &Shown, reply: ReplyEntry) {

@@ -99,27 +99,27 @@ impl Filesystem for TreeSystem {
     // --- names -----------------------------------------------------------------------------------------------------------
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (user, name) = (user_of(request), name.as_bytes().to_vec());
+        let (user, tid, name) = (user_of(request), request.pid(), name.as_bytes().to_vec());
         if parent.0 == ROOT {
             // The agent asks for the trees by their numbers, and mounts them where they belong.
             let number = std::str::from_utf8(&name).ok().and_then(|name| name.parse::<usize>().ok());
             let Some(folder) = number.and_then(|number| self.0.folders.get(number)).cloned() else { return reply.error(Errno::ENOENT) };
             let folder = folder.into_bytes();
             return self.0.call(user, Call::Root(folder.clone()), move |guest, moment, result| {
-                entry_is(guest, (ROOT, &folder), moment, result, reply);
+                entry_is(guest, tid, (ROOT, &folder), moment, result, reply);
             });
         }
         let known = find(&self.0, user, parent.0, &name);
         match known {
             Known::AskFolder => {
                 let then = move |guest: &Arc<Guest>, _| match find(guest, user, parent.0, &name) {
-                    Known::AskFolder | Known::AskName => look(guest, user, parent.0, name, reply),
-                    known => found(guest, known, reply),
+                    Known::AskFolder | Known::AskName => look(guest, (user, tid), parent.0, name, reply),
+                    known => found(guest, tid, known, reply),
                 };
                 listing::learn_then(&self.0, user, parent.0, Box::new(then));
             }
-            Known::AskName => look(&self.0, user, parent.0, name, reply),
-            known => found(&self.0, known, reply),
+            Known::AskName => look(&self.0, (user, tid), parent.0, name, reply),
+            known => found(&self.0, tid, known, reply),
         }
     }
 

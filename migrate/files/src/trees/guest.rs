@@ -15,6 +15,7 @@ use super::behind::Behind;
 use super::listing::{Learnt, Reading};
 use super::names::{Moment, Names, Task};
 use super::protocol::{Call, Entry, News, Outcome, Place, User, Value};
+use super::special::OnSpecialFile;
 use crate::home::lock;
 use crate::kernel::Kernel;
 use crate::lock_ranges::Ranges;
@@ -51,6 +52,7 @@ pub(crate) struct Guest {
     pub(super) abilities: AtomicU64,
     /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
     pub(super) asks_again: AtomicBool,
+    pub(crate) on_special_file: OnceLock<OnSpecialFile>,
 }
 
 /// Small files whose contents wait for the first read.
@@ -95,6 +97,7 @@ impl Guest {
             abilities,
             asks_again,
             learning,
+            on_special_file: OnceLock::new(),
         }
     }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::protocol::{Attributes, Inode, Named, News, Place};
+use super::special::SpecialKind;
 
 /// The folder with all trees.
 pub(super) const ROOT: u64 = 1;
@@ -174,7 +175,8 @@ impl Names {
     fn show(&self, number: u64, attributes: Attributes) -> Shown {
         let known = self.nodes.get(&number).and_then(Node::current);
         let keeps_attributes = known.is_some() && self.keeps_attributes(number);
-        Shown { node: number, attributes: known.unwrap_or(attributes), keeps_name: self.is_linked(number), keeps_attributes }
+        let keeps_name = self.is_linked(number) && SpecialKind::of(attributes.mode).is_none();
+        Shown { node: number, attributes: known.unwrap_or(attributes), keeps_name, keeps_attributes }
     }
 
     /// A folder that has been listed, and that nobody has looked into. Its attributes may be old.
