@@ -193,6 +193,7 @@ impl Default for Moving {
 #[serde(deny_unknown_fields, default)]
 pub struct Files {
     /// Folders of this node that its processes see wherever they run. A node that has the same file system there uses its own; others are served.
+    /// The entry `"/*"` stands for all that are not the system's own.
     pub home_trees: Vec<PathBuf>,
     /// Those of them that are the same on all nodes, though these cannot find that out.
     pub shared: Vec<PathBuf>,
@@ -200,7 +201,24 @@ pub struct Files {
 
 impl Default for Files {
     fn default() -> Self {
-        Self { home_trees: ["/home", "/tmp", "/var/tmp", "/srv"].map(Into::into).into(), shared: Vec::new() }
+        Self { home_trees: vec![Self::ALL.into()], shared: Vec::new() }
+    }
+}
+
+impl Files {
+    /// The entry of `home_trees` for all directories and mounts that are not the system's own.
+    pub const ALL: &str = "/*";
+
+    /// Whether this node's processes see its root directory wherever they run.
+    #[must_use]
+    pub fn serves_all(&self) -> bool {
+        self.home_trees.iter().any(|tree| tree.as_os_str() == Self::ALL)
+    }
+
+    /// The directories below which other nodes may ask for files.
+    #[must_use]
+    pub fn served_roots(&self) -> Vec<PathBuf> {
+        if self.serves_all() { vec!["/".into()] } else { self.home_trees.clone() }
     }
 }
 

@@ -27,10 +27,12 @@ mod home;
 mod listing;
 mod locks;
 mod mappings;
+mod mount_points;
 mod names;
 pub mod protocol;
 mod rights;
 mod special;
+mod statx;
 mod store;
 mod watch;
 
@@ -40,6 +42,7 @@ pub(crate) use filesystem::TreeSystem;
 pub(crate) use guest::Guest;
 pub use home::{Held, Trees, has_news};
 pub use mappings::claim_mapping;
+pub use mount_points::declare_mount_points;
 pub use rights::Rights;
 pub use special::{OnSpecialFile, SpecialKind, SpecialLookup};
 

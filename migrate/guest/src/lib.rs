@@ -37,6 +37,7 @@ mod kin;
 pub mod letter;
 mod lines;
 mod modes;
+pub mod paths;
 mod patience;
 mod processes;
 mod room;

@@ -13,6 +13,7 @@ use mosix_engine::eligible::Plan;
 use mosix_files::protocol::Done;
 use mosix_files::trees::protocol::{Call, User};
 use mosix_files::trees::{Held, Rights, Trees, has_news};
+use mosix_guest::paths::{Class, class_of};
 use mosix_node::sys;
 use tokio::sync::{OnceCell, oneshot};
 
@@ -52,7 +53,8 @@ impl HomeTrees {
     }
 
     pub(super) fn contain(&self, path: &Path) -> bool {
-        self.folders.iter().any(|folder| path.starts_with(folder))
+        let is_served = |folder: &PathBuf| folder.parent().is_some() || class_of(path, libc::S_IFREG) == Class::Served;
+        self.folders.iter().any(|folder| path.starts_with(folder) && is_served(folder))
     }
 
     /// Creates the state for a new connection.

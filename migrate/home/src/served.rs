@@ -103,7 +103,7 @@ impl Served {
         // Watching must start before the guest reads anything.
         let watched: Vec<_> = watched.iter().map(|(id, file)| (*id, file.as_fd())).collect();
         let originals = if watched.is_empty() { None } else { Some(Originals::watch(&watched).context("cannot watch its files")?) };
-        let trees = HomeTrees::new(plan, node.config.files.home_trees.clone());
+        let trees = HomeTrees::new(plan, node.config.files.served_roots());
         let originals = RefCell::new(originals.map(Shared::new));
         let turns = Turns::default();
         Ok(Self { files: RefCell::new(files), originals, watcher: node.watcher.clone(), events, calls, trees, turns })

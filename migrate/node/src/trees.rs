@@ -1,18 +1,21 @@
-//! Determines which of home's folder trees another node shares, and which home must serve to a process that runs there.
+//! Determines which of home's directory trees another node shares, and which home must serve to a process that runs there.
 //!
 //! The nodes compare trees before each offer. A tree is used directly only if it is certainly the same on both: they run on one kernel, or the
-//! other node sees a probe file that home has just created in it. All other trees are served, which is always correct.
+//! other node sees a probe file that home has just created in it. All other trees are served, which is always correct. By default that includes the
+//! root directory, except for what [`mosix_guest::paths`] takes from the destination.
+
+mod marks;
+mod select;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use mosix_engine::facts::{Mount, is_network_file_system};
-use mosix_files::is_local;
+use mosix_config::Files;
 use mosix_guest::Tree;
 use mosix_link::peer::{AfterTrees, MAX_MESSAGE_BYTES, Offer, Opening, TreeMark};
 use mosix_wire::frame;
@@ -21,9 +24,15 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::Node;
+use marks::Scan;
+use select::Finding;
 
 /// Maximum number of compared trees, including the mounts within them.
-const MAX_COMPARED: usize = 64;
+const MAX_COMPARED: usize = 128;
+/// Maximum number of trees of one guest, and of the mount points that a destination reports. With more, no tree of home is used directly.
+const MAX_TREES: usize = 512;
+/// What is served to a destination that is too old to replace its root directory.
+const TREES_OF_OLDER_NODES: [&str; 4] = ["/home", "/tmp", "/var/tmp", "/srv"];
 /// Maximum number of cached comparison results.
 const MAX_KNOWN: usize = 1000;
 
@@ -41,7 +50,7 @@ impl Comparisons {
     /// Whether both marks denote the same tree; `None`: not known yet.
     fn is_same(&self, own: &TreeMark, theirs: &TreeMark) -> Option<bool> {
         match (own, theirs) {
-            (TreeMark::Unusable, _) | (_, TreeMark::Unusable) | (TreeMark::Automounted, TreeMark::Automounted) => Some(true),
+            (TreeMark::Automounted, TreeMark::Automounted) => Some(true),
             (TreeMark::Folder { boot, device, inode, is_remote }, TreeMark::Folder { boot: b, device: d, inode: i, is_remote: r }) => {
                 if (boot, device, inode) == (b, d, i) {
                     Some(true)
@@ -75,9 +84,9 @@ pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<O
     let silent = "a file server does not say what is mounted from it";
     // A scan that is blocked on a file server keeps this lock, so no further threads pile up.
     let guard = tokio::time::timeout(node.config.connect_timeout(), known.scan_lock.clone().lock_owned()).await.context(silent)?;
-    let (trees, shared) = (node.config.files.home_trees.clone(), node.config.files.shared.clone());
+    let files = node.config.files.clone();
     let scan = spawn_blocking(move || {
-        let own = own_trees(&trees, &shared);
+        let own = own_trees(&files);
         drop(guard);
         own
     });
@@ -100,10 +109,10 @@ pub async fn compare(
         return Ok((stream, None));
     }
     let limit = node.config.connect_timeout();
-    match tokio::time::timeout(limit, ask(known, &mut stream, own)).await {
+    match tokio::time::timeout(limit, ask(known, &mut stream, target, own)).await {
         Ok(Ok(trees)) => {
             known.answering.borrow_mut().insert(target.to_owned());
-            Ok((stream, Some(needed(trees))))
+            Ok((stream, Some(trees)))
         }
         // Without an answer the process would see the target's files in place of home's. Fail only once: the target may have been downgraded.
         Ok(Err(error)) if known.answering.borrow_mut().remove(target) => Err(error.context("the nodes cannot compare their folders")),
@@ -115,10 +124,42 @@ pub async fn compare(
     }
 }
 
-async fn ask(known: &Comparisons, stream: &mut Stream, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
-    frame::write_frame(stream, &Opening::Trees(own.iter().map(|tree| tree.path.clone()).collect())).await?;
+async fn ask(known: &Comparisons, stream: &mut Stream, target: &str, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
+    let (compared, decided): (Vec<OwnTree>, Vec<OwnTree>) = own.into_iter().partition(|tree| tree.decided.is_none());
+    frame::write_frame(stream, &Opening::Trees(compared.iter().map(|tree| tree.path.clone()).collect())).await?;
     let marks: Vec<TreeMark> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
-    let pairs: Vec<(OwnTree, TreeMark)> = own.into_iter().zip(marks).collect();
+    let mut pairs: Vec<(OwnTree, TreeMark)> = compared.into_iter().zip(marks).collect();
+    let root = pairs.first().is_some_and(|(own, _)| own.path == "/").then(|| pairs.remove(0).1);
+    if root == Some(TreeMark::Unusable) {
+        if !known.answering.borrow().contains(target) {
+            tracing::warn!("{target} runs an older version: processes find only {} of their home there", TREES_OF_OLDER_NODES.join(", "));
+        }
+        pairs.retain(|(own, _)| TREES_OF_OLDER_NODES.iter().any(|tree| Path::new(&own.path).starts_with(tree)));
+    }
+    probe(known, stream, &pairs).await?;
+    let finding = |(own, theirs): &(OwnTree, TreeMark)| match known.is_same(&own.mark, theirs) {
+        Some(true) if own.mark == TreeMark::Automounted => (PathBuf::from(&own.path), Finding::SameBelow),
+        Some(true) => (PathBuf::from(&own.path), Finding::Same),
+        _ => (PathBuf::from(&own.path), Finding::Different),
+    };
+    let decided = decided.into_iter().filter_map(|tree| Some((PathBuf::from(tree.path), tree.decided?)));
+    let Some(TreeMark::Root { mounts }) = root else {
+        // Without a new root there is no mount point for a listed tree that the destination lacks.
+        let mountable = pairs.iter().filter(|(_, theirs)| *theirs != TreeMark::Unusable);
+        let shared = decided.filter(|(_, finding)| *finding == Finding::SameBelow);
+        return Ok(select::without_root(&mountable.map(finding).chain(shared).collect()));
+    };
+    let findings: BTreeMap<PathBuf, Finding> = pairs.iter().map(finding).chain(decided).collect();
+    let trees = select::with_root(findings.clone(), &mounts);
+    if mounts.len() <= MAX_TREES && trees.len() <= MAX_TREES {
+        return Ok(trees);
+    }
+    let essential = findings.into_iter().filter(|(path, finding)| *finding == Finding::SameBelow || path == Path::new("/usr/local"));
+    Ok(select::with_root(essential.collect(), &[]))
+}
+
+/// Settles by probe files what the marks leave open.
+async fn probe(known: &Comparisons, stream: &mut Stream, pairs: &[(OwnTree, TreeMark)]) -> Result<()> {
     let open: Vec<_> = pairs.iter().filter(|(own, theirs)| known.is_same(&own.mark, theirs).is_none()).collect();
     if !open.is_empty() {
         let probes: Vec<Probe> = open.iter().map(|(own, _)| Probe::new(&own.path)).collect();
@@ -132,62 +173,50 @@ async fn ask(known: &Comparisons, stream: &mut Stream, own: Vec<OwnTree>) -> Res
         }
         spawn_blocking(move || drop(probes));
     }
-    let tree = |(own, theirs): (OwnTree, TreeMark)| {
-        let is_served = !known.is_same(&own.mark, &theirs).unwrap_or(false);
-        // A served mount needs no entry: it is served with the enclosing tree.
-        (!is_served || !own.is_mounted).then_some(Tree { path: own.path, is_served })
-    };
-    Ok(pairs.into_iter().filter_map(tree).collect())
+    Ok(())
 }
 
-/// Keeps the served trees, and the shared trees within them.
-fn needed(mut trees: Vec<Tree>) -> Vec<Tree> {
-    trees.sort_by(|one, other| one.path.cmp(&other.path));
-    let outer = |tree: &Tree| {
-        trees.iter().rfind(|outer| Path::new(&tree.path) != Path::new(&outer.path) && Path::new(&tree.path).starts_with(&outer.path))
-    };
-    let is_needed = |tree: &&Tree| tree.is_served || outer(tree).is_some_and(|outer| outer.is_served);
-    trees.iter().filter(is_needed).cloned().collect()
-}
-
-/// A folder tree of home.
+/// A directory tree of home.
 pub struct OwnTree {
     path: String,
     mark: TreeMark,
-    /// The tree is a network mount within a configured tree.
-    is_mounted: bool,
+    /// The result, if the destination is not asked.
+    decided: Option<Finding>,
 }
 
-fn own_trees(trees: &[PathBuf], shared: &[PathBuf]) -> Vec<OwnTree> {
-    let mounts = Mount::all();
+fn own_trees(files: &Files) -> Vec<OwnTree> {
+    let mut scan = Scan::new();
+    let paths = if files.serves_all() {
+        let older = TREES_OF_OLDER_NODES.into_iter().filter(|tree| Path::new(tree).is_dir());
+        ["/"].into_iter().chain(older).map(str::to_owned).chain(select::all_paths(top_level(), &scan.mounts)).collect()
+    } else {
+        select::listed_paths(&files.home_trees, &scan.mounts)
+    };
+    let mut seen = BTreeSet::new();
     let mut all: Vec<OwnTree> = Vec::new();
-    let configured = trees.iter().filter_map(|tree| Some((tree.to_str()?.to_owned(), false)));
-    let mounted = mounts.iter().filter(|mount| is_network_file_system(&mount.kind)).map(|mount| (mount.path.clone(), true));
-    for (path, is_mounted) in configured.chain(mounted) {
-        let is_within = |tree: &OwnTree| Path::new(&path).starts_with(&tree.path) && tree.mark != TreeMark::Automounted;
-        let is_known = shared.iter().any(|shared| Path::new(&path).starts_with(shared)) || all.iter().any(|tree| tree.path == path);
-        if all.len() >= MAX_COMPARED || is_known || is_mounted && !all.iter().any(is_within) {
+    for path in paths {
+        let is_automounted = all.iter().any(|outer| outer.mark == TreeMark::Automounted && Path::new(&path).starts_with(&outer.path));
+        if !seen.insert(path.clone()) || is_automounted || files.shared.iter().any(|shared| Path::new(&path).starts_with(shared)) {
             continue;
         }
-        let mark = mark(&path, &mounts);
-        all.extend((mark != TreeMark::Unusable).then_some(OwnTree { path, mark, is_mounted }));
+        let is_beyond = all.len() >= MAX_COMPARED;
+        let mark = if is_beyond { TreeMark::Unusable } else { scan.mark(&path) };
+        // Home cannot serve what it does not have itself.
+        if is_beyond || mark != TreeMark::Unusable {
+            all.push(OwnTree { path, mark, decided: is_beyond.then_some(Finding::Different) });
+        }
     }
+    // With an explicit list, `files.shared` only takes trees off the list.
+    let shared = files.shared.iter().filter(|_| files.serves_all()).filter_map(|path| path.to_str());
+    all.extend(shared.map(|path| OwnTree { path: path.to_owned(), mark: TreeMark::Unusable, decided: Some(Finding::SameBelow) }));
     all
 }
 
-fn mark(path: &str, mounts: &[Mount]) -> TreeMark {
-    let find = || {
-        // The guest's processes have paths without symbolic links.
-        let folder = fs::canonicalize(path).ok().filter(|found| found == Path::new(path))?;
-        let found = fs::metadata(&folder).ok().filter(fs::Metadata::is_dir)?;
-        if mounts.iter().rfind(|mount| mount.path == path).is_some_and(|mount| mount.kind == "autofs") {
-            return Some(TreeMark::Automounted);
-        }
-        let is_remote = !is_local(fs::File::open(&folder).ok()?);
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned();
-        Some(TreeMark::Folder { boot, device: found.dev(), inode: found.ino(), is_remote })
-    };
-    find().unwrap_or(TreeMark::Unusable)
+/// The directories in the root directory. Those with other names than UTF-8 are served without a comparison.
+fn top_level() -> Vec<String> {
+    let entries = fs::read_dir("/").into_iter().flatten().flatten();
+    let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    directories.filter_map(|entry| entry.path().into_os_string().into_string().ok()).collect()
 }
 
 /// Answers a member that compares its folders with ours, until it offers a process.
@@ -196,12 +225,11 @@ fn mark(path: &str, mounts: &[Mount]) -> TreeMark {
 /// The stream fails, or the member's next message does not arrive in time.
 pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) -> Result<(Offer, Vec<Tree>)> {
     paths.truncate(MAX_COMPARED);
-    // The agent and CRIU must find these in the guest's mount namespace.
-    let needed = [node.config.state_dir.clone(), node.agent_program.clone(), node.criu.path().to_owned()];
     let marks = spawn_blocking(move || {
-        let mounts = Mount::all();
-        let is_needed = |path: &String| needed.iter().any(|needed| needed.starts_with(path));
-        paths.iter().map(|path| if is_needed(path) { TreeMark::Unusable } else { mark(path, &mounts) }).collect::<Vec<_>>()
+        let mut scan = Scan::new();
+        let mounts = scan.mounts.iter().map(|mount| mount.path.clone()).filter(|path| select::is_open(path));
+        let root = TreeMark::Root { mounts: mounts.take(MAX_TREES + 1).collect() };
+        paths.iter().map(|path| if path == "/" { root.clone() } else { scan.mark(path) }).collect::<Vec<_>>()
     });
     frame::write_frame(stream, &marks.await?).await?;
     let limit = node.config.connect_timeout();
@@ -265,13 +293,6 @@ mod tests {
         assert_eq!(is_same(&server, &client), Some(true));
         assert_eq!(is_same(&server, &folder("c", 2, true)), None);
         assert_eq!(is_same(&TreeMark::Automounted, &client), Some(false));
-    }
-
-    #[test]
-    fn shared_trees_are_kept_only_within_served_ones() {
-        let tree = |path: &str, is_served| Tree { path: path.into(), is_served };
-        let all = vec![tree("/tmp", false), tree("/home/anna", false), tree("/home", true), tree("/homes", false), tree("/srv/a", true)];
-        assert_eq!(needed(all), [tree("/home", true), tree("/home/anna", false), tree("/srv/a", true)]);
-        assert_eq!(needed(vec![tree("/home", false)]), []);
+        assert_eq!(is_same(&server, &TreeMark::Unusable), Some(false), "a directory that the other node lacks");
     }
 }

@@ -31,6 +31,7 @@ mod faults;
 mod floods;
 mod forks;
 mod holdings;
+mod home_names;
 mod home_trees;
 mod hostile;
 mod keepers;

@@ -5,6 +5,9 @@ use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{Bed, eventually};
 
+/// By default home would serve `/run`, too.
+const LISTED: &str = r#"files.home_trees=["/home","/tmp","/var/tmp","/srv"]"#;
+
 /// Keeps a file open and wants a CPU. `/run` is each node's own.
 const WRITER: &str = "open(my $file, '>', shift) or die; 1 while 1";
 
@@ -21,7 +24,7 @@ fn start_writer(bed: &Bed, name: &str) -> Child {
 
 #[test]
 fn lab_a_process_stays_where_its_files_are_and_is_told_which() {
-    let Some(bed) = Bed::boot("missing", 3, false) else { return };
+    let Some(bed) = Bed::boot_with("missing", 3, false, &[LISTED]) else { return };
     let writer = start_writer(&bed, "one");
     let why = bed.migrate(writer.pid(), "node2").unwrap_err();
     assert!(why.contains("node2 does not have the same files: /run/jobs/one: No such file"), "{why}");
@@ -38,7 +41,7 @@ fn lab_a_process_stays_where_its_files_are_and_is_told_which() {
 
 #[test]
 fn lab_one_missing_file_tells_of_all_in_its_folder_and_of_nobody_else() {
-    let Some(bed) = Bed::boot("folder", 3, true) else { return };
+    let Some(bed) = Bed::boot_with("folder", 3, true, &[LISTED]) else { return };
     let writers = ["one", "two", "three"].map(|name| start_writer(&bed, name));
     let refusals = || {
         let of = |writer: &Child| match bed.ask(0, &Request::Explain { pid: writer.pid(), cases: false }) {

@@ -156,7 +156,7 @@ pub(super) fn compare(found: &Found) -> (Vec<Problem>, Vec<Problem>) {
     other.extend(software(&found.question, &found.own, &found.theirs));
     other.extend(users(&found.question, &found.theirs.users));
     for tree in &found.trees {
-        let is_served = [&found.own, &found.theirs].iter().all(|facts| facts.home_trees.contains(&tree.path));
+        let is_served = [&found.own, &found.theirs].iter().all(|facts| facts.serves(&tree.path));
         folder(tree, is_served, &mut own, &mut other);
     }
     // What the mount options say may have been seen, too.

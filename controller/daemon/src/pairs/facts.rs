@@ -119,6 +119,11 @@ impl Question {
 }
 
 impl Facts {
+    /// Whether processes of this home see a directory wherever they run.
+    pub(super) fn serves(&self, path: &str) -> bool {
+        self.home_trees.iter().any(|tree| tree == path || tree == mosix_config::Files::ALL)
+    }
+
     /// Of this node, which serves these folders.
     pub(super) fn gather(question: &Question, home_trees: Vec<String>) -> Self {
         let known = |user: &Account| Known {

@@ -11,6 +11,7 @@ use fuser::{
 };
 
 use super::guest::{Guest, OpenFile, user_of};
+use super::mount_points::is_mount_point;
 use super::names::{Known, Moment, Shown};
 use super::protocol::{Attributes, Call, Time, User, Value};
 use super::special::answer_lookup;
@@ -33,6 +34,9 @@ pub(super) use some;
 
 /// What may be told to this user without asking home. What leads to a node is held for the kernel.
 pub(super) fn find(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Known {
+    if let Some(shown) = guest.mount_points.find(folder, name) {
+        return Known::Node(shown);
+    }
     if !guest.trusts(user) {
         return Known::AskName;
     }
@@ -92,6 +96,7 @@ fn hold(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, result: Res
 
 pub(super) fn show(guest: &Guest, shown: &Shown, reply: ReplyEntry) {
     let (name, attributes) = (ttl(guest, shown.keeps_name), ttl(guest, shown.keeps_attributes));
+    let name = if is_mount_point(shown.node) { FOREVER } else { name };
     reply.entry_with_ttls(&attributes, &name, &attr(shown.node, &shown.attributes), Generation(0));
 }
 

@@ -160,7 +160,11 @@ impl Calls {
                 let result = self.dispatch(user, call).map_err(Errno::raw_os_error);
                 // Each moment costs those who work there.
                 if self.watch.has_left() && assume_root().is_ok() {
-                    self.watch.unmark_left(&self.roots.iter().map(|(_, root)| root.as_fd()).collect::<Vec<_>>());
+                    // A tree may span several file systems.
+                    let of_devices: BTreeMap<_, _> =
+                        lock(&self.kept).folders.iter().map(|(inode, (fd, _))| (inode.device, fd.clone())).collect();
+                    let roots = self.roots.iter().map(|(_, root)| root.as_fd());
+                    self.watch.unmark_left(&of_devices.values().map(AsFd::as_fd).chain(roots).collect::<Vec<_>>());
                 }
                 Ok(Done::Tree(Outcome { as_of, result }))
             }
@@ -282,8 +286,11 @@ impl Calls {
     // --- inodes ----------------------------------------------------------------------------------------------------------
 
     fn root(&self, path: &[u8]) -> Result<Attributes> {
-        let (_, root) = self.roots.iter().find(|(folder, _)| folder.as_os_str().as_bytes() == path).ok_or(Errno::NOENT)?;
-        self.known(openat(root, ".", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
+        let path = Path::new(OsStr::from_bytes(path));
+        let (root, rest) =
+            self.roots.iter().find_map(|(folder, root)| Some((root, path.strip_prefix(folder).ok()?))).ok_or(Errno::NOENT)?;
+        let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        self.known(openat2(root, Path::new(".").join(rest), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), within)?)
     }
 
     fn find(&self, place: &Place) -> Result<Found> {

@@ -13,7 +13,8 @@ use std::time::{Duration, SystemTime};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
     LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask,
+    TimeOrNow, WriteFlags,
 };
 
 use super::answers::{
@@ -22,6 +23,7 @@ use super::answers::{
 use super::behind::Answer;
 use super::guest::{Guest, user_of};
 use super::listing::{self, Item, read_plus, read_then};
+use super::mount_points;
 use super::names::{Known, ROOT, Shown};
 use super::protocol::{Attributes, Call, Changes, New, Value};
 use crate::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
@@ -205,12 +207,16 @@ impl Filesystem for TreeSystem {
             let folder = Attributes { mode: libc::S_IFDIR | 0o555, links: 2, ..Attributes::default() };
             return reply.attr(&FOREVER, &attr(ROOT, &folder));
         }
-        let shown = lock(&self.0.names).shown(node.0);
+        let shown = self.0.mount_points.shown(node.0).or_else(|| lock(&self.0.names).shown(node.0));
         if let Some(shown) = shown {
             return reply.attr(&ttl(&self.0, shown.keeps_attributes), &attr(node.0, &shown.attributes));
         }
         let file = some!(self.0.place(node.0, handle.map(|handle| handle.0)), reply);
         self.0.call(user_of(request), Call::Stat(file), move |guest, moment, result| attributes_are(guest, node.0, moment, result, reply));
+    }
+
+    fn statx(&self, request: &Request, node: INodeNo, handle: Option<FileHandle>, _flags: u32, _mask: StatxMask, reply: ReplyStatx) {
+        self.0.statx(user_of(request), node.0, handle.map(|handle| handle.0), reply);
     }
 
     fn setattr(
@@ -278,6 +284,9 @@ impl Filesystem for TreeSystem {
     }
 
     fn setxattr(&self, request: &Request, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
+        if name == mount_points::ATTRIBUTE && request.pid() == 1 {
+            return answer(reply, self.0.mount_points.declare(node.0, value).map(|()| Value::Nothing));
+        }
         let file = some!(self.0.place(node.0, None), reply);
         let value = Some(value.to_vec().into());
         self.just(request, Call::SetAttribute { file, name: name.as_bytes().to_vec(), value, flags }, reply);

@@ -13,6 +13,7 @@ use nix::sys::eventfd::EventFd;
 
 use super::behind::Behind;
 use super::listing::{Learnt, Reading};
+use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
 use super::protocol::{Call, Entry, News, Outcome, Place, User, Value};
 use super::special::OnSpecialFile;
@@ -29,6 +30,7 @@ pub(crate) struct Guest {
     pub(super) shared: Arc<Shared>,
     /// Absolute paths of the trees.
     pub(super) folders: Vec<String>,
+    pub(super) mount_points: MountPoints,
     /// Processes that are root's may become others, who know less: the kernel must ask each time.
     is_root: bool,
     pub(super) names: Mutex<Names>,
@@ -83,6 +85,7 @@ impl Guest {
         Self {
             shared,
             folders,
+            mount_points: MountPoints::default(),
             is_root,
             names,
             files,
@@ -113,6 +116,7 @@ impl Guest {
         for (tasks, then) in orders {
             for task in tasks {
                 match task {
+                    Task::Name(folder, name) if self.mount_points.find(folder, &name).is_some() => {}
                     Task::Name(folder, name) => kernel.drop_name(folder, &name, self.asks_again.load(Ordering::Relaxed)),
                     Task::Attributes(node) => kernel.drop_attributes(node),
                     Task::Contents(node) => {

@@ -21,7 +21,7 @@ use nix::unistd::setsid;
 
 use super::family::ignore_terminal_signals;
 use super::sys::{self, Fork};
-use super::trees;
+use super::trees::{self, SystemMounts};
 
 pub(super) const READ_AHEAD_KIB: u32 = 1024;
 /// No file system has so many files.
@@ -36,6 +36,7 @@ pub(crate) struct Files {
     /// If folders are served.
     fence: Option<Fence>,
     orders: Orders,
+    system_mounts: SystemMounts,
     /// CRIU's names of them at the next dump, by number.
     keys: Vec<(u16, String)>,
 }
@@ -48,13 +49,13 @@ impl Files {
         let has_trees = !trees.folders.is_empty();
         let (tree_mount, tree_device) = if has_trees { Mount::make_for_trees().map(both).context(cannot)? } else { (None, None) };
         let system = tree_mount.as_ref().map(Mount::system).transpose()?;
-        let shown = shown(&served);
+        let (shown, layout) = (shown(&served), trees::layout(&trees));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let (ours, theirs) = UnixStream::pair()?;
         match sys::fork().context("cannot make a server of home's files")? {
             Fork::Child => {
                 drop((ours, mount, tree_mount, fence));
-                let (folders, is_root) = (trees::served(&trees), trees.is_root);
+                let (folders, is_root) = (layout.served(), trees.is_root);
                 let served_trees = tree_device.zip(system).zip(fenced);
                 let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
                 let code = match serve(device, served_trees, home, theirs, shown, own) {
@@ -68,11 +69,9 @@ impl Files {
             }
             Fork::Parent(_) => drop((device, tree_device, system, home, theirs, own, fenced)),
         }
-        if let Some(mount) = tree_mount {
-            trees::show(&mount, &trees)?;
-        }
+        let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = mount.map_or(Ok(Default::default()), |mount| open_all(&mount, &served, &shown))?;
-        Ok((Self { served, fence, orders: Orders::new(ours), keys }, guest_ends))
+        Ok((Self { served, fence, orders: Orders::new(ours), system_mounts, keys }, guest_ends))
     }
 
     /// For [`mosix_guest::FromAgent::Ready`].
@@ -98,6 +97,7 @@ impl Files {
 
     /// The guest is restored, and still.
     pub(crate) fn settle(&mut self, placed: &[Placed]) -> Result<()> {
+        self.system_mounts.protect()?;
         self.orders.settle(placed).context("home's files")
     }
 

@@ -31,6 +31,7 @@ use super::datagrams::Datagrams;
 use super::files::Files;
 use super::keeper::Keeper;
 use super::listener::Listener;
+use super::node_files::{relocated, relocated_skeleton};
 use super::numbers::Cursor;
 use super::parent::{Link, ParentNews, ParentOrder};
 use super::proxies::Proxies;
@@ -373,7 +374,7 @@ impl Agent {
             }
             ToAgent::Terminal { window, modes } => self.terminal_changed(window, modes),
             ToAgent::Processes(news) => self.processes(news),
-            ToAgent::Dump { images_dir, skeleton } => self.dump(&images_dir, skeleton.as_ref()),
+            ToAgent::Dump { images_dir, skeleton } => self.dump(&relocated(&images_dir), skeleton.map(relocated_skeleton).as_ref()),
             // Of a dump that has ended by itself.
             ToAgent::GoOn { .. } | ToAgent::Beat => Ok(()),
             order @ (ToAgent::Borrow | ToAgent::BorrowWithSockets) => {

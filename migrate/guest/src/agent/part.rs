@@ -18,15 +18,18 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 
 use super::control::Control;
 use super::hop;
+use super::node_files::{relocate_setup, relocated, relocated_skeleton};
 use super::sys::{self, Fork};
 
 /// Joins the namespaces and waits for the child that works there.
 pub(super) fn start(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
     let init = sys::process_descriptor(spec.init).context("the guest has just ended")?;
     setns(init, sys::guest_namespaces()).context("cannot enter the guest's namespaces")?;
+    let mut setup = setup.clone();
+    relocate_setup(&mut setup);
     match sys::fork().context("cannot start a process among the guest's")? {
         Fork::Child => {
-            let code = match work(control, setup, spec) {
+            let code = match work(control, &setup, spec) {
                 Ok(()) => 0,
                 Err(error) => {
                     eprintln!("mosix-agent: {error:#}");
@@ -51,7 +54,7 @@ fn work(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
     loop {
         match control.hear() {
             Ok(ToAgent::Dump { images_dir, skeleton }) => {
-                let result = dump(&mut control, setup, spec, &freezer, &images_dir, skeleton.as_ref());
+                let result = dump(&mut control, setup, spec, &freezer, &relocated(&images_dir), skeleton.map(relocated_skeleton).as_ref());
                 control.tell(&result.map_or_else(|error| FromAgent::DumpFailed { why: format!("{error:#}") }, |()| FromAgent::Dumped))?;
             }
             Ok(ToAgent::Kill) => return Ok(()),

@@ -42,6 +42,16 @@ pub(crate) fn unshare_time() -> io::Result<()> {
     check(unsafe { libc::unshare(CLONE_NEWTIME) })
 }
 
+/// Makes one mount read-only, and leaves its other attributes and the mounts below it as they are.
+pub(crate) fn set_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
+    let attributes = libc::mount_attr { attr_set: libc::MOUNT_ATTR_RDONLY, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    let (path, size) = (c"".as_ptr(), size_of_val(&attributes));
+    // SAFETY: the kernel reads the empty path and `size` bytes of the attributes, which live through the call.
+    let result =
+        unsafe { libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), path, libc::AT_EMPTY_PATH, &raw const attributes, size) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 /// From where on looks at a Unix socket (MSG_PEEK) go through what has not been read. `None`: each begins with the first, as usual.
 pub(crate) fn look_from(socket: BorrowedFd<'_>, start: Option<i32>) -> io::Result<()> {
     let start = start.unwrap_or(-1);

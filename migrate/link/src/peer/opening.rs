@@ -125,7 +125,8 @@ pub enum AfterTrees {
 /// What a node has at the path of a folder tree.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TreeMark {
-    /// No folder that could be replaced by home's: it does not exist, or has files of this software.
+    /// No folder that could be replaced by home's: it does not exist. Older nodes also say so of the root directory, and of a
+    /// folder with files of this software.
     Unusable,
     /// A folder.
     Folder {
@@ -140,6 +141,11 @@ pub enum TreeMark {
     },
     /// A mount point of the automounter, which is set up alike on all nodes.
     Automounted,
+    /// The root directory of a node that can give its guests that of their home. Older nodes never ask for it.
+    Root {
+        /// The node's mount points: a tree that both nodes have may differ there.
+        mounts: Vec<String>,
+    },
 }
 
 /// The process that is to become a group of its own.

@@ -5,7 +5,7 @@ use nix::sys::signal::SigSet;
 use nix::sys::signalfd::SfdFlags;
 
 use super::super::files::Replacements;
-use super::super::{Home, address, names};
+use super::super::{Home, address, names, node_files};
 use super::*;
 
 /// The ends of all that leads home, but for the terminal and files.
@@ -79,6 +79,9 @@ pub(super) fn start_files(setup: &mut Setup, trees: Trees, home: Home) -> Result
     }
     family::reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
     let stream = home.stream.context("the guest has files that stay at home, and there is no way there")?;
+    if !trees.folders.is_empty() {
+        node_files::keep(setup)?;
+    }
     let (files, ends) = Files::start(std::mem::take(&mut setup.served), trees, stream, home.files)?;
     Ok((Some(files), ends))
 }

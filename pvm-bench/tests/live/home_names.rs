@@ -1,0 +1,73 @@
+//! With the default configuration a moved process finds at every path what it finds at home.
+
+use std::fs;
+use std::path::Path;
+
+use mosix_lab::Exec;
+
+use crate::bed::{self, Bed, eventually};
+
+/// Runs each script that appears as `ask` in the directory `$1`, and leaves its output as `said`.
+const OBEYS: &str = r#"cd "$1" || exit 1
+while [ ! -e stop ]; do
+    if [ -e ask ]; then mv ask script; sh ./script >saying 2>&1; mv saying said; else sleep 0.05; fi
+done"#;
+
+/// Data disks and directories that only home has, and others that only the other nodes have.
+const AT_HOME: &str = "mount -t tmpfs tmpfs /media && mkdir -m 777 /media/disk /media/other && mount -t tmpfs tmpfs /media/disk \
+    && mount -t tmpfs tmpfs /usr/local && mount -t tmpfs tmpfs /dev/shm && mkdir -m 777 /run/job \
+    && for dir in /media/disk /usr/local /dev/shm /run/job; do echo home >$dir/input; done";
+const ELSEWHERE: &str = "for dir in /media /usr/local /dev/shm; do mount -t tmpfs tmpfs $dir && echo holder >$dir/foreign; done";
+
+const LOOKS: &str = "ls -A / /media /dev; cat /etc/hostname /etc/hosts; ls /usr/local/foreign /dev/shm/foreign /media/foreign
+cat /media/disk/input /usr/local/input /dev/shm/input /run/job/input; stat -c %w /media/disk/input
+head -c 3 /dev/zero | od -c; head -c 8 /dev/urandom | wc -c; echo lost >/dev/null; echo through | cat /dev/stdin; ls /dev/fd/ >/dev/null";
+
+const WRITTEN: [&str; 4] = ["/media/disk", "/usr/local", "/dev/shm", "/run/job"];
+
+fn run(bed: &Bed, node: usize, command: &str) -> String {
+    let (status, said) = bed.node(node).output(Exec::new(["sh", "-c", command]).throttled(false)).unwrap();
+    assert!(status.success(), "{command}: {said}");
+    said
+}
+
+/// The output of a script that the shell of [`OBEYS`] runs where it is.
+fn ask(dir: &Path, script: &str) -> String {
+    fs::write(dir.join("asking"), script).unwrap();
+    fs::rename(dir.join("asking"), dir.join("ask")).unwrap();
+    let said = eventually("the script has run", || fs::read_to_string(dir.join("said")).map_err(|error| error.to_string()));
+    fs::remove_file(dir.join("said")).unwrap();
+    said
+}
+
+/// Starts that shell in a new directory, on nodes with different mounts.
+fn start(bed: &Bed) -> (mosix_lab::Child, std::path::PathBuf) {
+    run(bed, 0, AT_HOME);
+    (1..3).for_each(|node| drop(run(bed, node, ELSEWHERE)));
+    let dir = bed.file("job");
+    fs::create_dir(&dir).unwrap();
+    (bed.start(bed.script("names", OBEYS, &[&dir])), dir)
+}
+
+#[test]
+fn lab_a_process_finds_homes_files_at_every_path_and_writes_nothing_elsewhere() {
+    let Some(bed) = Bed::boot("names", 3, false) else { return };
+    let (mut shell, dir) = start(&bed);
+    let at_home = ask(&dir, LOOKS);
+    assert!(at_home.contains("home\nhome\nhome\nhome\n") && at_home.contains("through"), "{at_home}");
+    for (node, target) in [(1, "node2"), (2, "node3")] {
+        bed.must_move(shell.pid(), target);
+        assert_eq!(ask(&dir, LOOKS), at_home, "on {target}");
+        assert_eq!(ask(&dir, &WRITTEN.map(|dir| format!("echo {target} >{dir}/result\n")).concat()), "");
+        for dir in WRITTEN {
+            assert_eq!(run(&bed, 0, &format!("cat {dir}/result && rm {dir}/result")).trim(), target);
+            run(&bed, node, &format!("test ! -e {dir}/result"));
+        }
+        // The mounts of the guest outlive changes of the directories that they are in.
+        run(&bed, 0, "touch /run/criu.kdat; chmod 755 /run");
+        assert_eq!(ask(&dir, "ls /run >/dev/null; stat -f -c %T /run/criu.kdat /proc"), "tmpfs\nproc\n");
+    }
+    fs::write(dir.join("stop"), "").unwrap();
+    assert!(bed::status(&mut shell).success());
+    bed.assert_nothing_left();
+}
