@@ -8,6 +8,7 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 
 use libc::c_long;
+use mosix_ptrace::park::own_filters;
 use mosix_ptrace::procfs::{innermost_pid, text};
 use mosix_ptrace::sys::read_memory;
 use mosix_ptrace::{Stopped, Threads, VisitError, visit};
@@ -90,8 +91,7 @@ impl Identity {
             user: first("Uid:")?.parse().ok()?,
             group: first("Gid:")?.parse().ok()?,
             permitted: u64::from_str_radix(first("CapPrm:")?, 16).ok()?,
-            is_restricted: is_wine(pid)
-                || ["NoNewPrivs:", "Seccomp:"].into_iter().any(|name| first(name).is_some_and(|value| value != "0")),
+            is_restricted: is_wine(pid) || first("NoNewPrivs:").is_some_and(|value| value != "0") || own_filters(pid) > 0,
         })
     }
 }

@@ -61,6 +61,11 @@ impl Features {
         self.has("mosix-rlimits")
     }
 
+    /// Gives restored processes a seccomp filter that it does not have itself.
+    pub fn filter(&self) -> bool {
+        self.has("mosix-filter")
+    }
+
     /// All that a move whose blackout does not depend on the size of private memory needs.
     pub fn complete(&self) -> bool {
         self.skeleton() && self.trust() && self.smaps() && self.premem() && self.kerndat()

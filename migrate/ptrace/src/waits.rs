@@ -18,7 +18,7 @@ const ERESTARTNOHAND: u64 = -514_i64 as u64;
 const ERESTART_RESTARTBLOCK: u64 = -516_i64 as u64;
 
 /// Calls that have done nothing when they fail with EINTR, and that the kernel makes again after a signal whose function was set up with `SA_RESTART` (signal(7)).
-const RESTARTED: [i64; 20] = [
+const RESTARTED: &[i64] = &[
     libc::SYS_read,
     // These wait so only for files that a process serves (FUSE), such as home's.
     libc::SYS_write,
@@ -30,6 +30,10 @@ const RESTARTED: [i64; 20] = [
     libc::SYS_pwritev,
     libc::SYS_preadv2,
     libc::SYS_pwritev2,
+    libc::SYS_open,
+    libc::SYS_openat,
+    libc::SYS_openat2,
+    libc::SYS_creat,
     libc::SYS_fcntl,
     libc::SYS_flock,
     libc::SYS_accept,

@@ -41,6 +41,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0021-guards.patch", include_str!("../../../migrate/criu/patches/0021-guards.patch")),
     ("0022-elapsed.patch", include_str!("../../../migrate/criu/patches/0022-elapsed.patch")),
     ("0023-folders.patch", include_str!("../../../migrate/criu/patches/0023-folders.patch")),
+    ("0024-filter.patch", include_str!("../../../migrate/criu/patches/0024-filter.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

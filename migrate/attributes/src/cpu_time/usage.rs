@@ -105,8 +105,7 @@ fn monotonic_offset_ns(pid: impl std::fmt::Display) -> i64 {
 
 /// Whether a process has seccomp restrictions beyond those of this one, such as a container's.
 pub(super) fn is_filtered(pid: i32) -> bool {
-    let restrictions = |status: String| status.lines().filter(|line| line.starts_with("Seccomp")).collect::<String>();
-    text(pid, "status").map(restrictions).ok() != text("self", "status").map(restrictions).ok()
+    mosix_ptrace::park::own_filters(pid) != mosix_ptrace::park::own_filters("self")
 }
 
 /// The times in a `stat` file.

@@ -26,6 +26,7 @@ pub mod seccomp;
 pub mod signals;
 pub mod sockets;
 pub mod stubs;
+pub mod supervised;
 pub mod tcp;
 pub mod terminals;
 pub mod unnamed;
