@@ -43,6 +43,7 @@ mod peers;
 pub mod process;
 pub mod process_tree;
 mod programs;
+mod recalls;
 mod results;
 pub mod speed;
 pub mod trips;

@@ -13,7 +13,7 @@ const MAX_DOUBLINGS: u32 = 3;
 /// Maximum number of entries; the one that expires first is evicted.
 const MAX_PROGRAMS: usize = 1000;
 /// For these commands the script identifies the program.
-const INTERPRETERS: [&str; 12] = ["python", "perl", "ruby", "node", "java", "php", "lua", "awk", "gawk", "mawk", "Rscript", "tclsh"];
+const INTERPRETERS: [&str; 12] = ["python", "perl", "ruby", "node", "java", "php", "lua", "awk", "gawk", "mawk", "R", "tclsh"];
 /// Longer script arguments are truncated.
 const MAX_SCRIPT_BYTES: usize = 200;
 
@@ -29,7 +29,10 @@ impl Program {
     pub(crate) fn of(pid: u32, comm: Comm) -> Self {
         let interprets = INTERPRETERS.iter().any(|name| comm.starts_with(name));
         let arguments = if interprets { std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default() } else { Vec::new() };
-        Self { comm, script: script_of(&arguments) }
+        let script = script_of(&arguments);
+        // Many projects have a `main.py`.
+        let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok().filter(|_| !script.is_empty() && !script.starts_with('/'));
+        Self { comm, script: directory.map_or(script.clone(), |directory| format!("{}/{script}", directory.display())) }
     }
 }
 

@@ -18,6 +18,7 @@ use mosix_probe::Comm;
 use super::moves::migrate;
 use super::process_tree::{Top, Tree};
 use super::programs::{LIFETIME, Program, Programs, Slowdown};
+use super::recalls::Recalls;
 use super::{Scheduler, measure, moves};
 
 /// Weight of the newest sample in a process's progress rate.
@@ -50,6 +51,7 @@ pub(crate) struct Results {
     /// Processes that have left, by their pid at home. An entry is removed when its process exits.
     trials: BTreeMap<i32, Trial>,
     pub(crate) programs: Programs,
+    pub(crate) recalls: Recalls,
 }
 
 /// Evaluation of a process that the balancer has moved.
@@ -149,10 +151,14 @@ impl Results {
     /// Ends the evaluation of a process.
     fn end(&mut self, pid: i32) {
         self.trials.remove(&pid);
+        self.recalls.forget(pid);
     }
 
     /// The known slowdown of a process that has returned home, or else that of its program.
     pub(crate) fn of_returned(&self, pid: i32, now: Instant) -> Option<&Slowdown> {
+        if let Some(recall) = self.recalls.of(pid, None, now) {
+            return Some(recall);
+        }
         let trial = self.trials.get(&pid)?;
         let own = trial.slowdown.as_ref().filter(|(_, until)| *until > now);
         own.map(|(slowdown, _)| slowdown).or_else(|| self.programs.get(&trial.program, now))
@@ -257,7 +263,9 @@ fn recall(scheduler: &Rc<Scheduler>, pid: i32, why: String) {
 
 /// Extra time per unit of work that a local process would need away from home, as learnt from other processes of its program.
 pub(crate) fn kappa(scheduler: &Scheduler, pid: u32, comm: Comm) -> f64 {
-    scheduler.results.borrow().programs.of_process(pid, comm, Instant::now()).map_or(0.0, |slowdown| slowdown.kappa)
+    let (results, now) = (scheduler.results.borrow(), Instant::now());
+    let known = results.recalls.of(pid.cast_signed(), Some(comm), now).or_else(|| results.programs.of_process(pid, comm, now));
+    known.map_or(0.0, |slowdown| slowdown.kappa)
 }
 
 /// Like [`kappa`], for a group of this home that has returned.
@@ -271,6 +279,9 @@ pub(crate) fn kappa_of_returned(scheduler: &Scheduler, group: u64) -> f64 {
 pub(crate) fn stays(scheduler: &Scheduler, pid: i32) -> Option<String> {
     let (results, now) = (scheduler.results.borrow(), Instant::now());
     let comm = measure::comm_of(scheduler, pid);
+    if let Some(Slowdown { why, .. }) = results.recalls.of(pid, comm, now) {
+        return Some(format!("this process, or another one of its program, had to come home for {why}"));
+    }
     let known = results.of_returned(pid, now).or_else(|| results.programs.of_process(pid.cast_unsigned(), comm?, now));
     let Slowdown { kappa, why } = known?;
     let why = if why.is_empty() { String::new() } else { format!(": {why}") };

@@ -190,7 +190,7 @@ impl Event {
     pub fn is_detail(&self) -> bool {
         match &self.what {
             What::Load { .. } | What::Unknown => true,
-            What::Decision { rule, .. } => !["admit", "checkpoint", "lost", "owner", "restored", "stub"].contains(&rule.as_str()),
+            What::Decision { rule, .. } => !["admit", "checkpoint", "lost", "owner", "recall", "restored", "stub"].contains(&rule.as_str()),
             _ => false,
         }
     }

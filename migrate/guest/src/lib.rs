@@ -33,6 +33,7 @@
 //! If the socket ends, or nothing comes for long, not even a `Beat`, the agent kills what it holds and ends: a guest without its home may not go on.
 
 mod framing;
+mod held_call;
 mod kin;
 pub mod letter;
 mod lines;
@@ -47,6 +48,7 @@ pub mod socket;
 use serde::{Deserialize, Serialize};
 
 pub use framing::{ProtocolError, checked_length, encode, receive, send};
+pub use held_call::{HeldCall, Site};
 pub use kin::{COMMAND_LINE_BYTES, Kin, Numbers};
 pub use lines::{in_lines, read_lines};
 pub use modes::Modes;
@@ -201,6 +203,10 @@ pub enum ToAgent {
     SetupWithTrees(Box<Setup>, Trees),
     /// As [`Self::Borrow`], and the shim can read stream sockets, too.
     BorrowWithSockets,
+    /// Comes before the set-up, from a shim that can recall guests.
+    Site(Site),
+    /// The guest cannot go home: its held calls fail.
+    Stays,
 }
 
 impl ToAgent {
@@ -235,6 +241,8 @@ impl ToAgent {
             | Self::Release
             | Self::Beat
             | Self::SetupWithTrees(..)
+            | Self::Site(_)
+            | Self::Stays
             | Self::Borrow
             | Self::BorrowWithSockets
             | Self::Returned { .. } => false,
@@ -360,4 +368,6 @@ pub enum FromAgent {
     Recalls,
     /// One of its processes has sent a signal to one at home ([`ToAgent::Processes`]).
     Sent(SentSignal),
+    /// The guest waits in a call that only its home can run. The answer is a hop, or [`ToAgent::Stays`].
+    Held(HeldCall),
 }

@@ -7,6 +7,7 @@
 //! mosix-agent (in the node's pid namespace; waits)
 //!  `- init      pid 1 of the guest's namespaces: event loop, reaper           agent::init
 //!      |- server    only with files or folders that stay at home              agent::files
+//!      |- supervisor  answers the calls that the seccomp filter holds          agent::recall
 //!      `- leader    only if the session's leader is another process           agent::family
 //!          `- parent    the number of the guest's parent; runs CRIU, waits    agent::parent
 //!              `- guest     the restored process, its own number; with what came with it and what it starts    agent::tree
@@ -23,7 +24,7 @@ use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use mosix_guest::{Setup, ToAgent, Trees, receive};
+use mosix_guest::{Setup, Site, ToAgent, Trees, receive};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
 
 use agent::Home;
@@ -41,8 +42,9 @@ fn main() -> ExitCode {
 fn run() -> Result<()> {
     let home = Home { stream: home_socket()?, files: own_files() };
     let mut control = control_socket()?;
-    let (setup, trees) = first_message(&mut control)?;
-    agent::start(control, home, setup, trees)
+    let (site, first) = site(&mut control)?;
+    let (setup, trees) = first_message(first)?;
+    agent::start(control, home, setup, trees, site)
 }
 
 fn control_socket() -> Result<UnixStream> {
@@ -79,8 +81,17 @@ fn own_files() -> BTreeMap<u16, File> {
     std::env::args().skip(1).filter_map(take).collect()
 }
 
-fn first_message(control: &mut UnixStream) -> Result<(Setup, Trees)> {
-    match receive(control).context("no set-up from mosixd")? {
+/// Where the guest is, which an older shim does not say, and the next message.
+fn site(control: &mut UnixStream) -> Result<(Option<Site>, ToAgent)> {
+    let mut next = || receive(control).context("no set-up from mosixd");
+    match next()? {
+        ToAgent::Site(site) => Ok((Some(site), next()?)),
+        first => Ok((None, first)),
+    }
+}
+
+fn first_message(first: ToAgent) -> Result<(Setup, Trees)> {
+    match first {
         ToAgent::Setup(setup) => Ok((*setup, Trees::default())),
         ToAgent::SetupWithTrees(setup, trees) => Ok((*setup, trees)),
         other => bail!("the first message must be the set-up, not {other:?}"),

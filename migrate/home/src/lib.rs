@@ -314,6 +314,14 @@ pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
     tokio::time::timeout(FILES_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
+/// Brings a group home that waits in a call which only home can run. The inner error says why it stays where it is.
+///
+/// # Errors
+/// This shim has no deputy for the group.
+pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_guest::HeldCall) -> Result<Result<(), String>> {
+    Ok(deputy::recall(&deputy_of(home, stamp)?, call).await)
+}
+
 /// Whether this shim has the deputy of a group.
 pub fn has(home: &Home, stamp: MigrationId) -> bool {
     deputy_of(home, stamp).is_ok()

@@ -49,6 +49,8 @@
 //! * *Process stream* (`Opening::Processes`): home connects to the node that is to hold a group, and reports other processes of home
 //!   ([`mosix_guest::ProcessNews`]). The holder answers each report ([`ProcessReply::Taken`]); home commits the move after the first answer. The holder also
 //!   reports signals that the guest sends to these processes. Older nodes close the stream: then the guest does not see them.
+//! * *Recall* (`Opening::Recall`): the holder asks home to take a guest back that waits in a system call. Older homes close the stream, and are
+//!   sent `Evict` instead.
 //! * *Load query* (`Opening::Record`): the answer is the node's load record. An [`AdvanceRequest`] may follow, which older nodes do not
 //!   answer.
 //! * *Membership* (`Opening::Membership`): one question or order about the list of members, and one answer.

@@ -29,6 +29,7 @@ impl Subject {
             | Opening::Processes { stamp }
             | Opening::SeesFor { stamp, .. }
             | Opening::Files { stamp }
+            | Opening::Recall { stamp, .. }
             | Opening::Direct { to: Whom::Guest(stamp), .. } => stamp.group,
             Opening::Part(order) => order.whole.group,
             Opening::Bridge { to, .. } => to.group,

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use mosix_guest::{FromAgent, Setup, ToAgent, Trees, checked_length, encode};
+use mosix_guest::{FromAgent, Setup, Site, ToAgent, Trees, checked_length, encode};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
@@ -69,6 +69,24 @@ impl Agent {
     where
         F: AsyncFn(Option<FromAgent>) + 'static,
     {
+        Self::start_at(None, program, setup, trees, own, on_news)
+    }
+
+    /// The same for a guest that is to run at `site`: its calls that need home are held ([`FromAgent::Held`]).
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_at<F>(
+        site: Option<Site>,
+        program: &Path,
+        setup: Setup,
+        trees: Trees,
+        own: &OwnFiles,
+        on_news: F,
+    ) -> Result<(Self, Option<UnixStream>)>
+    where
+        F: AsyncFn(Option<FromAgent>) + 'static,
+    {
         let (ours, theirs) = StdUnixStream::pair().context("cannot make a socket pair")?;
         let mut command = std::process::Command::new(program);
         command.stdin(Stdio::from(OwnedFd::from(theirs)));
@@ -102,7 +120,9 @@ impl Agent {
         let agent = Self { orders, ending: Ending { pid, waiting } };
         let setup = Box::new(setup);
         let first = if trees.folders.is_empty() { ToAgent::Setup(setup) } else { ToAgent::SetupWithTrees(setup, trees) };
-        agent.orders.try_send(first).context("the agent's queue is full")?;
+        for message in site.map(ToAgent::Site).into_iter().chain([first]) {
+            agent.orders.try_send(message).context("the agent's queue is full")?;
+        }
         Ok((agent, files))
     }
 

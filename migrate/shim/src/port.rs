@@ -218,6 +218,11 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             true => mosix_home::serve_files(&host.home, stamp, peer.name, Box::new(stream)).await,
             false => handover::serve_files(&host.node, stamp, peer.name, stream).await,
         },
+        Opening::Recall { stamp, call } => {
+            let result = mosix_home::recall(&host.home, stamp, call).await?;
+            frame::write_frame(&mut stream, &result).await?;
+            Ok(stream.shutdown().await?)
+        }
         Opening::Body { stamp } => mosix_host::receive_body(host, stamp, &peer, stream).await,
         Opening::Tunnel { stamp } => mosix_host::connect_tunnel(host, stamp, &peer, stream).await,
         opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {

@@ -47,6 +47,7 @@ mod parting;
 mod pending;
 mod pipes;
 mod plain;
+mod recalls;
 mod record;
 mod refusals;
 mod renewal;

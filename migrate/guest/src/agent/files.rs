@@ -8,13 +8,11 @@ use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_criu::images::external;
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
-use mosix_files::trees::SpecialLookup;
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
 use mosix_guest::{ServedSpec, Trees};
 use nix::unistd::setsid;
@@ -219,7 +217,7 @@ fn serve(
     // What the guest sends to its own group or session is not for us.
     setsid()?;
     ignore_terminal_signals()?;
-    let hooks = Hooks::default().on_special_file(Arc::new(SpecialLookup::proceed));
+    let hooks = Hooks::default().on_special_file(super::recall::special::on_lookup());
     Ok(Server::run_with_hooks(device, trees, home, agent, shown, own, hooks)?)
 }
 

@@ -11,6 +11,8 @@ use mosix_files::trees::locked_file;
 use mosix_guest::{Setup, SkeletonSpec};
 use mosix_ptrace::procfs::threads;
 
+use super::recall;
+
 /// Dumps the guest into `images_dir`; it stays frozen. `beside` may veto.
 pub(crate) fn dump(
     setup: &Setup,
@@ -30,6 +32,12 @@ pub(crate) fn dump(
     let request = DumpRequest { pid: setup.pid, images_dir: Path::new(images_dir), external, shell_job: setup.sid != setup.pid };
     let aside: Vec<PathBuf> = setup.dump_cgroups.iter().map(PathBuf::from).collect();
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
+    let beside: &mut dyn FnMut(Moment) -> Result<(), String> = &mut |moment| {
+        if matches!(moment, Moment::Held { .. }) {
+            recall::release(images_dir).map_err(|error| format!("{error:#}"))?;
+        }
+        beside(moment)
+    };
     let result = dump_and_hold(&Criu::at(&setup.criu), &request, &options, freezer, &aside, deadline, beside);
     if result.is_err() {
         join_cgroups(setup, &freezer.members())?;

@@ -36,6 +36,7 @@ use super::numbers::Cursor;
 use super::parent::{Link, ParentNews, ParentOrder};
 use super::proxies::Proxies;
 use super::readers::{self, Watch};
+use super::recall::{Recalls, Surroundings};
 use super::rest::Rest;
 use super::tree::Tree;
 use super::tty::{Heard, Terminal};
@@ -68,13 +69,14 @@ use news::News;
 use processes::Parent;
 use scene::{Ends, open_ends, set_scene, start_files, start_keeper, watch_children};
 
-pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Trees) -> Result<()> {
+pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Trees, surroundings: Surroundings) -> Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     setsid()?;
     set_scene(&setup)?;
     let children = watch_children()?;
     // Before anything is looked for in these folders.
     let (files, ends_of_files) = start_files(&mut setup, trees, home)?;
+    let (recalls, filter_socket) = Recalls::start(&setup, surroundings)?;
     let terminal = setup.tty.clone().map(Terminal::open).transpose()?;
     let Ends { channels, listeners, datagrams, of_guest: mut guest_ends } = open_ends(&mut setup)?;
     if let Some(terminal) = &terminal {
@@ -83,6 +85,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     let freezer = Freezer::create(&setup.freezer)?;
     let keeper = start_keeper(&setup)?;
     guest_ends.extend(ends_of_files);
+    guest_ends.extend(filter_socket);
     let link = family::start(&setup, terminal.as_ref(), guest_ends)?;
     let mut agent = Agent {
         setup,
@@ -119,6 +122,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
         limits: None,
         proxies: Proxies::default(),
         parent: Parent::default(),
+        recalls,
     };
     agent.reserve([]);
     // Else it is ready when CRIU waits.
@@ -202,6 +206,7 @@ struct Agent {
     proxies: Proxies,
     /// The one of them that is the guest's parent.
     parent: Parent,
+    recalls: Recalls,
 }
 
 /// What poll(2) found ready.
@@ -214,6 +219,7 @@ struct Ready {
     rest: bool,
     files: bool,
     proxies: bool,
+    recalls: bool,
     /// By their places in the agent's list.
     channels: Vec<usize>,
 }
@@ -239,6 +245,9 @@ impl Agent {
         if ready.proxies {
             self.tell_signals()?;
         }
+        if ready.recalls {
+            self.ask_for_recall()?;
+        }
         self.look_around()?;
         self.move_data(ready.terminal, &ready.channels)?;
         self.look_for_readers()?;
@@ -261,6 +270,7 @@ impl Agent {
         let proxies = self.proxies.reports().map(|reports| push(&mut fds, PollFd::new(reports, PollFlags::POLLIN)));
         let is_running = self.phase == Phase::Running;
         let rest = self.rest.as_ref().filter(|_| is_running).map(|rest| push(&mut fds, PollFd::new(rest.as_fd(), PollFlags::POLLIN)));
+        let recalls = self.recalls.bell().filter(|_| is_running).map(|bell| push(&mut fds, PollFd::new(bell, PollFlags::POLLIN)));
         let mut channels = Vec::new();
         if is_running {
             let interests = self.channels.iter().enumerate().filter_map(|(place, channel)| Some((place, channel.interest()?)));
@@ -283,6 +293,7 @@ impl Agent {
             rest: rest.is_some_and(is_ready),
             files: files.is_some_and(is_ready),
             proxies: proxies.is_some_and(is_ready),
+            recalls: recalls.is_some_and(is_ready),
             channels: channels.into_iter().filter_map(|(place, index)| is_ready(index).then_some(place)).collect(),
         })
     }
@@ -387,8 +398,10 @@ impl Agent {
             // The dump had failed: it runs anyway.
             ToAgent::Thaw if self.phase == Phase::Running => Ok(()),
             ToAgent::Release => self.end(),
+            ToAgent::Stays => self.fail_held_calls(),
             other @ (ToAgent::Setup(_)
             | ToAgent::SetupWithTrees(..)
+            | ToAgent::Site(_)
             | ToAgent::Memory(_)
             | ToAgent::Restore { .. }
             | ToAgent::Commit
@@ -497,6 +510,7 @@ impl Agent {
 
     /// The guest is complete and still: last things before it may run.
     fn settle(&mut self) -> Result<()> {
+        self.recalls.check(self.setup.pid)?;
         self.places.clear();
         self.unnamed.clear();
         self.tree = Tree::below(self.setup.pid)?;

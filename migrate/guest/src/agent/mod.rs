@@ -24,6 +24,7 @@ mod part;
 mod place;
 mod proxies;
 mod readers;
+mod recall;
 mod rest;
 mod standin;
 mod streams;
@@ -38,7 +39,7 @@ use std::fs::File;
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result};
-use mosix_guest::{Setup, Trees};
+use mosix_guest::{Setup, Site, Trees};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::waitpid;
 
@@ -52,16 +53,17 @@ pub(crate) struct Home {
 }
 
 /// Starts pid 1 of the guest's namespaces and waits for it.
-pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees) -> Result<()> {
+pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees, site: Option<Site>) -> Result<()> {
     if let Some(spec) = &setup.part {
         return part::start(control, &setup, spec);
     }
     sys::forget_keys();
     clocks::set(setup.clocks).context("cannot set the guest's clocks")?;
+    let surroundings = recall::Surroundings { site, network: File::open("/proc/self/ns/net").context("this node's network namespace")? };
     enter_network(&setup)?;
-    match sys::clone_into_namespaces().context("cannot make the guest's namespaces")? {
+    match sys::clone_into_namespaces(surroundings.is_home()).context("cannot make the guest's namespaces")? {
         Fork::Child => {
-            let code = match init::run(control, home, setup, trees) {
+            let code = match init::run(control, home, setup, trees, surroundings) {
                 Ok(()) => 0,
                 Err(error) => {
                     eprintln!("mosix-agent: {error:#}");

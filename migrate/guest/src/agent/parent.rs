@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::family::Ends;
 use super::proxies::sent_signal;
+use super::recall::supervisor;
 use super::{streams, sys, tty};
 
 /// Largest packet: a reason in words.
@@ -116,6 +117,7 @@ pub(crate) fn run(setup: &Setup, link: Link, ends: Ends, group: Option<i32>) -> 
 
 /// Sets `resumes` when CRIU begins to let it go.
 fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, resumes: &mut bool) -> Result<()> {
+    supervisor::before_restore(&ends.pipes)?;
     let inherit: Vec<(String, BorrowedFd<'_>)> = ends.pipes.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).collect();
     let request = RestoreRequest {
         images_dir: Path::new(&setup.images_dir),
@@ -134,6 +136,9 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
             ask(link, |group| ends.terminal.iter().for_each(|terminal| tty::give_to(terminal, group, setup.sid)))
         }
         Stage::PreResume => {
+            if let Err(error) = supervisor::before_resume(&ends.pipes) {
+                return Reply::Veto(format!("{error:#}"));
+            }
             *resumes = true;
             streams::hand_over(setup.pid, ends.terminal.as_ref().map(AsFd::as_fd));
             Reply::Continue

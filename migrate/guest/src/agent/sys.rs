@@ -16,9 +16,9 @@ pub(crate) enum Fork {
     Parent(Pid),
 }
 
-/// Forks pid 1 of fresh pid, mount, host name and IPC namespaces. The child is killed if its parent ends.
-pub(crate) fn clone_into_namespaces() -> io::Result<Fork> {
-    let flags = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
+/// Forks pid 1 of fresh pid, mount and host name namespaces. A guest at home uses the node's IPC objects, any other gets a namespace for these, too.
+pub(crate) fn clone_into_namespaces(is_home: bool) -> io::Result<Fork> {
+    let flags = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWUTS | if is_home { 0 } else { libc::CLONE_NEWIPC };
     clone(flags as u64, None)
 }
 

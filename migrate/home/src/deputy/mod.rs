@@ -7,6 +7,7 @@
 //!
 //! - [`moving`] executes the actions of the state machine, with [`offer`] and [`outcome`];
 //! - [`relay`] relays signals, input and output;
+//! - [`mod@recall`] brings the group home when it needs something that only home has;
 //! - [`remote_fork`] handles processes that the group starts remotely;
 //! - [`peer_channel`] connects the group with other guests directly, without home;
 //! - [`split_off`] and [`split`] handle processes that leave the group to move independently.
@@ -18,6 +19,7 @@ mod offer;
 mod outcome;
 mod peer_channel;
 mod pending_messages;
+mod recall;
 mod relay;
 mod remote_fork;
 mod split;
@@ -48,6 +50,7 @@ use mosix_transfer::send::Sent;
 use mosix_wire::control::{Downtime, MemoryMode};
 use peer_channel::{PeerChannels, PeerMessage};
 use pending_messages::PendingMessages;
+pub(crate) use recall::recall;
 use split::{Origin, Relative};
 pub(crate) use split::{SplitRequest, Start, split_and_move};
 use split_off::SplitOff;
@@ -134,6 +137,8 @@ pub enum Event {
     Fenced(MigrationId),
     /// This shim ends, and the process with it.
     Stop,
+    /// Step of a recall.
+    Recall(recall::Step),
 }
 
 struct DeputyTask {
@@ -384,6 +389,7 @@ impl DeputyTask {
     async fn take(&mut self, event: Event) {
         match event {
             Event::Move(order) => self.begin(order).await,
+            Event::Recall(step) => self.recall_step(step).await,
             Event::Link(stamp, LinkNews::Message(message)) => self.message(stamp, message).await,
             Event::Link(stamp, LinkNews::Lost { why }) => self.link_lost(stamp, why).await,
             Event::Sent(stamp, sent) => self.sent(stamp, sent.since, sent.record).await,

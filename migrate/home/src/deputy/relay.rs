@@ -112,6 +112,7 @@ impl DeputyTask {
             | FromAgent::DumpFailed { .. }
             | FromAgent::Lends(_)
             | FromAgent::Recalls
+            | FromAgent::Held(_)
             | FromAgent::Sent(_) => tracing::warn!("a message that is meant for the holder's shim only"),
         }
     }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use mosix_engine::commit::{DestinationAction as Do, DestinationEvent as On, DestinationState};
-use mosix_guest::{FromAgent, PartSpec, Setup, Supply, ToAgent, Trees};
+use mosix_guest::{FromAgent, PartSpec, Setup, Site, Supply, ToAgent, Trees};
 use mosix_home::checkpoint;
 use mosix_link::peer::{FromHolder, Lease};
 use mosix_node::agent::{Agent, OwnFiles};
@@ -154,7 +154,9 @@ impl GuestTask {
         self.own_files = if setup.served.is_empty() { OwnFiles::new() } else { mosix_home::own_files(&self.host.home, self.stamp).await };
         let (events, shortcut, loans) = (self.events.clone(), self.shortcut.clone(), self.loans.clone());
         let trees = Trees { folders: self.trees.clone(), is_root: self.process.uid == 0 };
-        let (agent, files) = Agent::start(&node.agent_program, setup, trees, &self.own_files, async move |news| match news {
+        let criu_installs_filter = node.criu.features().is_ok_and(|features| features.filter());
+        let site = Some(Site { is_home: self.home == node.identity.name(), criu_installs_filter });
+        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &self.own_files, async move |news| match news {
             Some(FromAgent::Lends(loan)) => loans.begin(loan, &shortcut).await,
             Some(FromAgent::Recalls) => loans.give_back(),
             news => {

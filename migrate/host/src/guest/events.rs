@@ -121,6 +121,8 @@ pub enum Event {
     },
     /// The time limit of this state of the commit protocol has expired.
     Timeout(DestinationState),
+    /// The guest waits in a call that needs its home, and cannot go there.
+    RecallFailed,
 }
 
 impl GuestTask {
@@ -211,6 +213,7 @@ impl GuestTask {
                 let clocks = Reading::of_guest(self.clocks);
                 self.tell_home(FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks }).await
             }
+            Event::RecallFailed => self.tell_agent(ToAgent::Stays).await,
             Event::Timeout(state) => {
                 if self.machine.state() == state {
                     self.step(On::Timeout).await;
@@ -296,6 +299,9 @@ impl GuestTask {
                     self.info.borrow_mut().running = false;
                 }
                 self.tell_home(FromHolder::Agent(news)).await;
+            }
+            FromAgent::Held(call) => {
+                tokio::task::spawn_local(super::recall::run(self.node.clone(), self.home.clone(), self.stamp, call, self.events.clone()));
             }
             FromAgent::Sent(signal) => self.replies.iter().for_each(|replies| replies.send(signal)),
             FromAgent::Took { pid } => {

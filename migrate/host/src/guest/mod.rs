@@ -7,6 +7,7 @@ mod arrival;
 mod attributes;
 mod departure;
 mod events;
+mod recall;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -293,6 +293,17 @@ pub enum FromShim {
         /// The program that was looked at; `None`: any.
         program: Option<String>,
     },
+    /// A group of this home comes home for a call that cannot run elsewhere.
+    Recalled {
+        /// Its first process.
+        pid: i32,
+        /// Of the admission request for its move.
+        request: u64,
+        /// The call, in words.
+        call: String,
+        /// The process must not leave again.
+        is_for_good: bool,
+    },
     /// For `explain`.
     Note {
         /// Kind of event.

@@ -111,6 +111,13 @@ pub enum Opening {
         /// Process at home and descriptor; [`super::MAX_WATCHED_FILES`] at most.
         files: Vec<(i32, i32)>,
     },
+    /// To home: a guest waits in a call that only home can run. The answer, a `Result<(), String>`, comes when it is at home or must stay.
+    Recall {
+        /// The guest's group and epoch.
+        stamp: MigrationId,
+        /// The call.
+        call: mosix_guest::HeldCall,
+    },
 }
 
 /// What home says after the answer to an [`Opening::Trees`].

@@ -6,6 +6,7 @@ use mosix_guest::Direction;
 use mosix_ptrace::procfs::highest_thread;
 
 use super::*;
+use crate::agent::recall::anchors;
 
 /// Unread input that a hop takes along: it must fit into a message.
 const MAX_UNREAD_BYTES: usize = mosix_guest::MAX_MESSAGE_BYTES - (256 << 10);
@@ -21,7 +22,7 @@ impl Agent {
         }
         self.recall_outputs()?;
         let (setup, freezer) = (self.setup.clone(), self.freezer.clone());
-        if let Err(error) = self.find_partners().and_then(|()| self.datagrams.check()) {
+        if let Err(error) = self.find_partners().and_then(|()| self.datagrams.check()).and_then(|()| self.check_anchors()) {
             return self.tell(&FromAgent::DumpFailed { why: format!("{error:#}") });
         }
         let mut external = self.files.as_ref().map(Files::external).unwrap_or_default();
@@ -51,6 +52,32 @@ impl Agent {
         }
     }
 
+    /// A guest at home may have acquired objects that exist only here.
+    fn check_anchors(&self) -> Result<()> {
+        if !self.recalls.is_home() {
+            return Ok(());
+        }
+        let sockets = self.channels.iter().filter_map(Channel::open_socket).chain(self.listeners.iter().map(|listener| listener.inode));
+        let relayed = sockets.chain(self.datagrams.sockets().map(|(_, inode)| inode)).map(u64::from).collect();
+        anchors::check(&self.freezer.members(), &relayed, self.setup.network.is_some())
+    }
+
+    /// Has the shim bring the guest home if one of its calls is held.
+    pub(super) fn ask_for_recall(&mut self) -> Result<()> {
+        self.recalls.next().map_or(Ok(()), |call| self.tell(&FromAgent::Held(call)))
+    }
+
+    /// The guest cannot go home.
+    pub(super) fn fail_held_calls(&mut self) -> Result<()> {
+        // The images of a frozen guest have these calls already.
+        if self.phase == Phase::Running {
+            self.recalls.fail();
+        } else {
+            self.recalls.ask_again();
+        }
+        self.ask_for_recall()
+    }
+
     /// What was taken for the next node, and is still wanted here.
     fn give_back_typed(&mut self) -> Result<()> {
         let typed = std::mem::take(&mut self.typed);
@@ -68,6 +95,7 @@ impl Agent {
             Moment::Stopped => DumpStep::Stopped { waits: self.setup.network.is_some() },
             Moment::Held { since } => {
                 hop::all_are_dumped(&self.freezer, images_dir).map_err(text)?;
+                self.check_anchors().map_err(text)?;
                 let carried = self.carried().map_err(text)?;
                 DumpStep::Held { carried, frozen_us: u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX) }
             }

@@ -99,6 +99,8 @@ pub(super) fn tells_something(order: &ToAgent) -> bool {
         | ToAgent::Kill
         | ToAgent::Processes(_)
         | ToAgent::SetupWithTrees(..)
+        | ToAgent::Site(_)
+        | ToAgent::Stays
         | ToAgent::Beat
         | ToAgent::Borrow
         | ToAgent::BorrowWithSockets

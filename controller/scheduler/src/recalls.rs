@@ -1,0 +1,67 @@
+//! Processes that came home for a system call that only home can run. Balancing leaves them, and for a while others of their program, at home.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use mosix_probe::Comm;
+
+use super::Scheduler;
+use super::programs::{LIFETIME, Program, Programs, Slowdown};
+
+/// The slowdown that the policy is told: no node is that much faster than home.
+const KAPPA: f64 = 1000.0;
+
+#[derive(Debug, Default)]
+pub(crate) struct Recalls {
+    /// The call and the end of its effect, by PID at home. An entry is removed when its process exits.
+    processes: BTreeMap<i32, (Slowdown, Option<Instant>)>,
+    programs: Programs,
+}
+
+impl Recalls {
+    fn learn(&mut self, pid: i32, program: Program, call: String, is_for_good: bool, now: Instant) {
+        let slowdown = Slowdown { kappa: KAPPA, why: call };
+        if self.processes.get(&pid).is_none_or(|(_, until)| until.is_some()) {
+            self.processes.insert(pid, (slowdown.clone(), (!is_for_good).then(|| now + LIFETIME)));
+        }
+        // The workers of a pool are recalled together, which is one finding.
+        if self.programs.get(&program, now).is_none() {
+            self.programs.learn(program, slowdown, now);
+        }
+    }
+
+    pub(crate) fn forget(&mut self, pid: i32) {
+        self.processes.remove(&pid);
+    }
+
+    /// The recall that keeps this process at home: its own, or one of its program.
+    pub(crate) fn of(&self, pid: i32, comm: Option<Comm>, now: Instant) -> Option<&Slowdown> {
+        let own = self.processes.get(&pid).filter(|(_, until)| until.is_none_or(|until| until > now));
+        own.map(|(slowdown, _)| slowdown).or_else(|| self.programs.of_process(pid.cast_unsigned(), comm?, now))
+    }
+}
+
+/// Handles a shim's report that the group of this process is recalled by `call`, in the move with this admission request.
+pub(crate) fn heard(scheduler: &Scheduler, pid: i32, request: u64, call: String, is_for_good: bool) {
+    scheduler.recorder.because(request, format!("{call} needs its home"));
+    scheduler.remember("recall", Some(pid as u64), format!("comes home for {call}, which cannot run on another node"));
+    let Some(comm) = scheduler.migrator.processes().get(&pid).map(|process| Comm::from(process.comm.as_str())) else { return };
+    let program = Program::of(pid.cast_unsigned(), comm);
+    scheduler.results.borrow_mut().recalls.learn(pid, program, call, is_for_good, Instant::now());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recall_keeps_the_process_and_its_program_at_home_for_a_while() {
+        let (mut recalls, now, comm) = (Recalls::default(), Instant::now(), Comm::from("solver"));
+        recalls.learn(7, Program::of(7, comm), "shmget(2)".into(), false, now);
+        recalls.learn(8, Program::of(8, comm), "semget(2)".into(), true, now);
+        recalls.learn(8, Program::of(8, comm), "flock(2)".into(), false, now);
+        let call = |pid, comm, at| recalls.of(pid, Some(comm), at).map(|slowdown| slowdown.why.as_str());
+        assert_eq!([call(7, comm, now), call(9, comm, now), call(9, "other".into(), now)], [Some("shmget(2)"), Some("shmget(2)"), None]);
+        assert_eq!([7, 8, 9].map(|pid| call(pid, comm, now + LIFETIME)), [None, Some("semget(2)"), None]);
+    }
+}

@@ -1,0 +1,83 @@
+//! The listener of a seccomp filter with user notification: see seccomp_unotify(2).
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+
+use nix::errno::Errno;
+
+nix::ioctl_readwrite!(receive, b'!', 0, libc::seccomp_notif);
+nix::ioctl_readwrite!(send, b'!', 1, libc::seccomp_notif_resp);
+nix::ioctl_write_ptr!(add_descriptor, b'!', 3, libc::seccomp_notif_addfd);
+
+/// Makes the kernel repeat a call when its thread has handled a stop or a signal. Without one pending, the thread would see this number.
+pub(super) const ERESTARTNOINTR: i32 = 513;
+
+/// A call that waits for its answer. Only SIGKILL interrupts it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Held {
+    id: u64,
+    pub(super) tid: i32,
+    pub(super) arch: u32,
+    pub(super) number: u32,
+    pub(super) arguments: [u64; 6],
+}
+
+pub(super) struct Notifier(pub(super) OwnedFd);
+
+impl Notifier {
+    /// Installs a program on the calling thread and all its future children. Patch 0024 of CRIU does the same.
+    pub(super) fn install(program: &[u8]) -> io::Result<Self> {
+        let flags =
+            libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+        let len = u16::try_from(program.len() / size_of::<libc::sock_filter>()).map_err(io::Error::other)?;
+        let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
+        // SAFETY: the kernel only reads `program` and the `len` instructions to which it points.
+        let fd = Errno::result(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) })?;
+        // SAFETY: the kernel has just made this descriptor, and nobody else has it.
+        Ok(Self(unsafe { OwnedFd::from_raw_fd(fd as i32) }))
+    }
+
+    /// Waits for the next call. `None`: its thread was interrupted meanwhile, or no process has the filter any more.
+    pub(super) fn next(&self) -> io::Result<Option<Held>> {
+        // SAFETY: the structure is all integers, and the kernel wants it zeroed.
+        let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+        // SAFETY: the kernel writes one structure, which lives through the call.
+        match unsafe { receive(self.0.as_raw_fd(), &raw mut call) } {
+            Ok(_) => {
+                let libc::seccomp_data { nr, arch, args, .. } = call.data;
+                Ok(Some(Held { id: call.id, tid: call.pid.cast_signed(), arch, number: nr.cast_unsigned(), arguments: args }))
+            }
+            Err(Errno::ENOENT | Errno::EINTR) => Ok(None),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Lets the call run.
+    pub(super) fn run(&self, call: &Held) {
+        self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: 0, flags: libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 });
+    }
+
+    /// Lets the call fail without running.
+    pub(super) fn fail(&self, call: &Held, errno: i32) {
+        self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: -errno, flags: 0 });
+    }
+
+    fn answer(&self, mut answer: libc::seccomp_notif_resp) {
+        // SAFETY: the kernel reads one structure, which lives through the call. It fails only if the thread was killed.
+        let _ = unsafe { send(self.0.as_raw_fd(), &raw mut answer) };
+    }
+
+    /// Puts `file` in the place of the caller's descriptor `number`, as dup3(2) does.
+    pub(super) fn replace(&self, call: &Held, number: i32, file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
+        let request = libc::seccomp_notif_addfd {
+            id: call.id,
+            flags: libc::SECCOMP_ADDFD_FLAG_SETFD as u32,
+            srcfd: file.as_raw_fd().cast_unsigned(),
+            newfd: number.cast_unsigned(),
+            newfd_flags: if close_on_exec { libc::O_CLOEXEC as u32 } else { 0 },
+        };
+        // SAFETY: the kernel reads one structure, which lives through the call.
+        unsafe { add_descriptor(self.0.as_raw_fd(), &raw const request) }?;
+        Ok(())
+    }
+}

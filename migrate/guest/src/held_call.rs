@@ -1,0 +1,33 @@
+//! Recall, as the agent and the shims speak of it.
+
+use serde::{Deserialize, Serialize};
+
+/// Longer descriptions of calls are cut.
+const MAX_CHARACTERS: usize = 300;
+
+/// Where a guest is about to run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    /// This node is the guest's home.
+    pub is_home: bool,
+    /// This node's CRIU can give restored processes a seccomp filter. Otherwise they inherit it from CRIU.
+    pub criu_installs_filter: bool,
+}
+
+/// A system call that only the guest's home can run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldCall {
+    /// The call and its object, for users: `flock(2) of /srv/queue`.
+    pub text: String,
+    /// After it the process has state that no move carries.
+    pub is_for_good: bool,
+}
+
+impl HeldCall {
+    /// `object` may be empty. Control characters in it are escaped.
+    #[must_use]
+    pub fn new(call: &str, object: &str, is_for_good: bool) -> Self {
+        let object: String = object.escape_debug().take(MAX_CHARACTERS).collect();
+        Self { text: if object.is_empty() { call.to_owned() } else { format!("{call} of {object}") }, is_for_good }
+    }
+}

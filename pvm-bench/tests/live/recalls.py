@@ -1,0 +1,153 @@
+"""Calls that only home can run. `recalls.py guest DIR` makes each one when it is told to; `recalls.py home DIR` is their partner at home.
+
+Both read the names of cases from standard input, and answer each with a line. A timer without SA_RESTART fires all the time in the guest
+while it is parked, so that a held call would end with EINTR if its thread handled signals.
+"""
+import ctypes, errno, fcntl, mmap, os, signal, socket, struct, sys, threading, time
+
+libc = ctypes.CDLL(None, use_errno=True)
+libc.shmat.restype = ctypes.c_void_p
+os.chdir(sys.argv[2])
+KEY, CREATE, REMOVE = os.stat(".").st_ino % 2**30 + 1, 0o1600, 0
+ABSTRACT = f"\0recalls-{KEY}"
+kept = {}
+
+
+def checked(result):
+    if result == -1:
+        raise OSError(ctypes.get_errno(), "C call")
+    return result
+
+
+def serve(name, family, address):
+    server = socket.socket(family)
+    server.bind(address)
+    server.listen()
+    threading.Thread(target=lambda: server.accept()[0].sendall(name.encode()), daemon=True).start()
+    return server.getsockname()
+
+
+def hear(family, address):
+    with socket.socket(family) as client:
+        client.connect(address)
+        return client.recv(100).decode()
+
+
+class Home:
+    def system_v():
+        kept["memory"] = checked(libc.shmget(KEY, 4096, CREATE))
+        ctypes.memmove(libc.shmat(kept["memory"], None, 0), b"system_v", 8)
+
+    def fifo():
+        os.mkfifo("fifo")
+        threading.Thread(target=lambda: open("fifo", "w").write("fifo"), daemon=True).start()
+
+    def directory_lock():
+        kept["directory"] = os.open(".", os.O_RDONLY)
+        fcntl.flock(kept["directory"], fcntl.LOCK_EX)
+
+    def mapping():
+        with open("mapped", "w+b") as file:
+            file.truncate(4096)
+            kept["mapping"] = mmap.mmap(file.fileno(), 0)
+        kept["mapping"][:7] = b"mapping"
+
+    def unix_path():
+        serve("unix_path", socket.AF_UNIX, "socket")
+
+    def unix_abstract():
+        serve("unix_abstract", socket.AF_UNIX, ABSTRACT)
+
+    def loopback():
+        with open("port", "w") as file:
+            file.write(str(serve("loopback", socket.AF_INET, ("127.0.0.1", 0))[1]))
+
+    def inotify():
+        def touch():
+            while not os.path.exists("watching"):
+                time.sleep(0.01)
+            open("watched/inotify", "w").close()
+
+        os.mkdir("watched")
+        threading.Thread(target=touch, daemon=True).start()
+
+
+class Guest:
+    def system_v():
+        memory = checked(libc.shmget(KEY, 0, 0))
+        address = libc.shmat(memory, None, 0)
+        text = ctypes.string_at(address).decode()
+        libc.shmdt(ctypes.c_void_p(address)), libc.shmctl(memory, REMOVE, None)
+        return text
+
+    def fifo():
+        fd = checked(libc.open(b"fifo", os.O_RDWR))
+        try:
+            return os.read(fd, 100).decode()
+        finally:
+            os.close(fd)
+
+    def directory_lock():
+        fd = os.open(".", os.O_RDONLY)
+        is_taken = libc.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB) == -1 and ctypes.get_errno() == errno.EWOULDBLOCK
+        os.close(fd)
+        return "directory_lock" if is_taken else "both have the lock"
+
+    def mapping():
+        with open("mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+            return memory[:7].decode()
+
+    def unix_path():
+        return hear(socket.AF_UNIX, "socket")
+
+    def unix_abstract():
+        return hear(socket.AF_UNIX, ABSTRACT)
+
+    def loopback():
+        with open("port") as file:
+            return hear(socket.AF_INET, ("127.0.0.1", int(file.read())))
+
+    def inotify():
+        kept["watch"] = checked(libc.inotify_init1(0))
+        checked(libc.inotify_add_watch(kept["watch"], b"watched", 0x100))
+        open("watching", "w").close()
+        return os.read(kept["watch"], 4096)[struct.calcsize("iIII"):].rstrip(b"\0").decode()
+
+    def in_a_thread():
+        found = []
+        thread = threading.Thread(target=lambda: found.append(libc.msgget(KEY, 0) == -1 and ctypes.get_errno()))
+        thread.start(), thread.join()
+        return "in_a_thread" if found == [errno.ENOENT] else found
+
+    def abandoned():
+        """A process whose parent has left the tree cannot come home: its call must fail, not run on the holder."""
+        reader, writer = os.pipe()
+        if (child := os.fork()) == 0:
+            if os.fork() == 0:
+                time.sleep(0.5)
+                os.write(writer, b"abandoned" if libc.shmget(KEY, 4096, CREATE) == -1 else b"the call has run")
+            os._exit(0)
+        os.waitpid(child, 0)
+        return os.read(reader, 100).decode()
+
+
+def with_timer(case):
+    signal.signal(signal.SIGALRM, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGUSR1])
+    signal.setitimer(signal.ITIMER_REAL, 0.1, 0.01)
+    try:
+        result = case()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+    return result if blocked == {signal.SIGUSR1} else f"blocked signals: {blocked}"
+
+
+for line in sys.stdin:
+    try:
+        if sys.argv[1] == "home":
+            print(getattr(Home, line.strip(), lambda: None)(), flush=True)
+        else:
+            print(with_timer(getattr(Guest, line.strip(), lambda: "ready")), flush=True)
+    except OSError as error:
+        print(repr(error), flush=True)

@@ -1,0 +1,85 @@
+//! A guest makes calls that only its home can run: it comes home, and notices nothing.
+
+use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
+
+use mosix_lab::Child;
+
+use crate::bed::{Bed, eventually};
+use crate::home_trees::separate;
+use crate::members::ctl;
+
+/// One side of `recalls.py`.
+struct Side {
+    child: Child,
+    orders: PipeWriter,
+    answers: BufReader<PipeReader>,
+}
+
+impl Side {
+    fn start(bed: &Bed, role: &str) -> Self {
+        let ((stdin, orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+        let words = ["python3", "-c", include_str!("recalls.py"), role, "/srv/job"].map(Into::into);
+        let child = bed.start(bed.program(role, words.into()).stdin(stdin).stdout(stdout));
+        let mut side = Self { child, orders, answers: BufReader::new(answers) };
+        side.run("nothing");
+        side
+    }
+
+    fn run(&mut self, case: &str) -> String {
+        writeln!(self.orders, "{case}").unwrap();
+        let mut answer = String::new();
+        self.answers.read_line(&mut answer).unwrap();
+        answer.trim_end().to_owned()
+    }
+}
+
+fn start(bed: &Bed) -> (Side, Side) {
+    separate(bed);
+    (Side::start(bed, "home"), Side::start(bed, "guest"))
+}
+
+/// Sends the guest away, has it run the case, and expects it at home with the right result.
+fn assert_recalled(bed: &Bed, (home, guest): &mut (Side, Side), case: &str) {
+    let pid = guest.child.pid();
+    bed.must_move(pid, "node2");
+    assert_eq!(home.run(case), "None");
+    assert_eq!(guest.run(case), case);
+    eventually(case, || if bed.place_of(pid) == "node1" && !bed.is_moving(pid) { Ok(()) } else { Err(bed.place_of(pid)) });
+}
+
+#[test]
+fn lab_calls_that_need_home_run_there() {
+    let Some(bed) = Bed::boot("recalls", 3, false) else { return };
+    let mut sides = start(&bed);
+    for case in ["system_v", "fifo", "directory_lock", "mapping", "unix_path", "unix_abstract", "loopback", "in_a_thread", "inotify"] {
+        assert_recalled(&bed, &mut sides, case);
+    }
+    let pid = sides.1.child.pid();
+    let refusal = bed.migrate(pid, "node2").unwrap_err();
+    assert!(refusal.contains("inotify"), "{refusal}");
+    let explained = ctl(&bed, 0, &["explain", &pid.to_string()]).unwrap();
+    assert!(explained.contains("had to come home for inotify_init1(2)") && explained.contains("flock(2) of /srv/job"), "{explained}");
+}
+
+#[test]
+fn lab_a_guest_with_the_addresses_of_home_reaches_its_abstract_sockets() {
+    let Some(bed) = Bed::boot_for_sockets("abstract", 3, &["moving.home_network=true"]) else { return };
+    let mut sides = start(&bed);
+    assert_recalled(&bed, &mut sides, "unix_abstract");
+    let (home, guest) = &mut sides;
+    bed.must_move(guest.child.pid(), "node3");
+    assert_eq!((home.run("loopback"), guest.run("loopback")), ("None".into(), "loopback".into()));
+    assert_eq!(bed.place_of(guest.child.pid()), "node3");
+}
+
+#[test]
+fn lab_a_call_fails_if_its_process_cannot_come_home() {
+    let Some(bed) = Bed::boot("stranded", 3, false) else { return };
+    let (_, mut guest) = start(&bed);
+    bed.must_move(guest.child.pid(), "node2");
+    assert_eq!(guest.run("abandoned"), "abandoned");
+    eventually("an event names the call", || {
+        let events = ctl(&bed, 0, &["events"])?;
+        if events.contains("shmget(2) has failed") { Ok(()) } else { Err(events) }
+    });
+}
