@@ -6,6 +6,7 @@ mod dist;
 mod doctests;
 mod junit;
 mod release;
+mod selection;
 mod setup;
 mod steplog;
 mod test;
@@ -17,6 +18,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use selection::Selection;
 use workspace::Workspace;
 
 #[derive(Debug, Parser)]
@@ -36,6 +38,12 @@ enum Task {
     },
     /// Run all tests; the last line is `N passed, N failed, N skipped`
     Test {
+        /// Only unit tests, the policy and the commit model
+        #[arg(long)]
+        quick: bool,
+        /// The quick tests, and one lab test for each subsystem
+        #[arg(long, conflicts_with_all = ["quick", "nextest"])]
+        smoke: bool,
         /// Further arguments for `cargo nextest run`, e.g. a name to filter by
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         nextest: Vec<OsString>,
@@ -87,7 +95,9 @@ fn main() -> ExitCode {
             let scopes = [setup::Scope::Everything, setup::Scope::Zdtm, setup::Scope::Suites];
             scopes.into_iter().try_for_each(|scope| setup::run(&workspace, scope)).map(|()| ExitCode::SUCCESS)
         }
-        Task::Test { nextest } => test::run(&workspace, &nextest),
+        Task::Test { quick: true, nextest, .. } => test::run(&workspace, Selection::Quick, &nextest),
+        Task::Test { smoke: true, nextest, .. } => test::run(&workspace, Selection::Smoke, &nextest),
+        Task::Test { nextest, .. } => test::run(&workspace, Selection::All, &nextest),
         Task::Zdtm(zdtm) => release::zdtm(&workspace, &zdtm),
         Task::Suites(suites) => release::suites(&workspace, &suites),
         Task::Services(services) => release::services(&workspace, &services),

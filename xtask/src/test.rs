@@ -1,4 +1,4 @@
-//! `cargo xtask test`: set-up, then every test, then one line with the result.
+//! `cargo xtask test`: set-up, then the tests, then one line with the result.
 //!
 //! nextest runs them (see `.config/nextest.toml`); its output is shown as it comes and kept in `target/xtask/`.
 //! The counts are taken from the JUnit file that it writes, see [`crate::junit`].
@@ -7,21 +7,28 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, IsTerminal, Write};
 use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, bail};
 
 use crate::doctests;
 use crate::junit::{self, Counts};
+use crate::selection::Selection;
 use crate::setup;
 use crate::workspace::Workspace;
 
-/// Runs all tests, or those that `arguments` (for nextest) select; exit code 1 if any failed.
-pub(crate) fn run(workspace: &Workspace, arguments: &[OsString]) -> Result<ExitCode> {
+/// Exit code of nextest if no test was selected.
+const NO_TESTS: i32 = 4;
+
+/// Runs the tests of `selection`, or those of them that `arguments` (for nextest) select; exit code 1 if any failed, or none was selected.
+pub(crate) fn run(workspace: &Workspace, selection: Selection, arguments: &[OsString]) -> Result<ExitCode> {
     setup::ensure(workspace, setup::Scope::Everything)?;
-    build_programs(workspace)?;
-    let mut counts = run_nextest(workspace, arguments)?;
-    if arguments.is_empty()
+    if let Some(targets) = selection.programs() {
+        build_programs(workspace, targets)?;
+    }
+    let mut counts = run_nextest(workspace, selection, arguments)?;
+    if selection == Selection::All
+        && arguments.is_empty()
         && let Some(doctests) = doctests::run(workspace)?
     {
         counts.add(doctests);
@@ -30,24 +37,24 @@ pub(crate) fn run(workspace: &Workspace, arguments: &[OsString]) -> Result<ExitC
     Ok(if counts.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Integration tests start the daemon, the agent, the lab and so on: cargo would only build those of their own package. The tests come along, or
-/// libraries would be compiled twice, without and with the features that only tests need.
-fn build_programs(workspace: &Workspace) -> Result<()> {
-    let status = workspace.cargo().args(["build", "--workspace", "--bins", "--tests"]).status().context("cannot start cargo")?;
+/// Integration tests start the daemon, the agent, the lab and so on: cargo would only build those of their own package.
+fn build_programs(workspace: &Workspace, targets: &[&str]) -> Result<()> {
+    let status = workspace.cargo().args(["build", "--workspace"]).args(targets).status().context("cannot start cargo")?;
     if !status.success() {
         bail!("the programs could not be built; cargo's messages above say why");
     }
     Ok(())
 }
 
-fn run_nextest(workspace: &Workspace, arguments: &[OsString]) -> Result<Counts> {
+fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsString]) -> Result<Counts> {
     // Whatever cargo's own folder is.
     let report = workspace.root().join("target/nextest/default/junit.xml");
     // A report of an earlier run must not be taken for this one's.
     let _ = fs::remove_file(&report);
 
     let mut nextest = own_session(workspace.cargo());
-    nextest.args(["nextest", "run", "--workspace", "--profile", "default", "--no-tests", "pass"]);
+    nextest.args(["nextest", "run", "--workspace", "--profile", "default", "--no-tests", "fail"]);
+    nextest.args(selection.arguments(workspace.root())?);
     // Two more than there are CPUs: the tests of the group `lab-waits` mostly wait, and others in labs wait for half of their time.
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) + 2;
     nextest.args(["--test-threads", &threads.to_string()]);
@@ -55,14 +62,22 @@ fn run_nextest(workspace: &Workspace, arguments: &[OsString]) -> Result<Counts> 
     nextest.args(arguments);
     let logs = workspace.target().join("xtask");
     fs::create_dir_all(&logs).with_context(|| format!("cannot make the folder {}", logs.display()))?;
-    let (said, success) = show_and_keep(&mut nextest, &logs.join("nextest.log"))?;
+    let (said, status) = show_and_keep(&mut nextest, &logs.join("nextest.log"))?;
+    if status.code() == Some(NO_TESTS) {
+        let filter = arguments.join(" ".as_ref());
+        bail!("no test matches `{}`: `cargo nextest list --workspace` shows the names", filter.display());
+    }
 
+    let success = status.success();
     let mut counts = match fs::read_to_string(&report) {
-        Ok(xml) => junit::count(&xml),
+        Ok(xml) => match selection.missing(&xml).as_slice() {
+            [] => junit::count(&xml),
+            missing => bail!("these smoke tests did not run: {}; if they were renamed, edit xtask/src/selection.rs", missing.join(", ")),
+        },
         Err(_) if success => Counts::default(),
         Err(_) => bail!("the tests did not run: nextest's messages above say why"),
     };
-    if arguments.is_empty() {
+    if selection == Selection::All && arguments.is_empty() {
         counts.skipped += junit::ignored(&said);
     }
     if !success && counts.failed == 0 {
@@ -98,8 +113,8 @@ fn session_in(stat: &str) -> Option<&str> {
 }
 
 /// Runs `command` with its standard error (where nextest reports) both shown and kept in the file `log`.
-/// Returns the text without colours, and whether it exited with 0.
-fn show_and_keep(command: &mut Command, log: &Path) -> Result<(String, bool)> {
+/// Returns the text without colours, and its exit status.
+fn show_and_keep(command: &mut Command, log: &Path) -> Result<(String, ExitStatus)> {
     let mut file = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
     let mut child = command.stderr(Stdio::piped()).spawn().context("cannot start cargo nextest")?;
     let pipe = child.stderr.take().context("cargo nextest has no standard error")?;
@@ -117,7 +132,7 @@ fn show_and_keep(command: &mut Command, log: &Path) -> Result<(String, bool)> {
         line.clear();
     }
     let status = child.wait().context("cannot wait for cargo nextest")?;
-    Ok((text, status.success()))
+    Ok((text, status))
 }
 
 /// Removes terminal escapes of the form `ESC [ ... letter`.
@@ -177,8 +192,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         let script = "echo noise >&2; printf '\\033[1mSummary [ 1s] 1 tests run: 1 passed, 4 skipped\\n' >&2; exit 1";
-        let (text, success) = show_and_keep(Command::new("sh").args(["-c", script]), &log).unwrap();
-        assert!(!success);
+        let (text, status) = show_and_keep(Command::new("sh").args(["-c", script]), &log).unwrap();
+        assert_eq!(status.code(), Some(1));
         assert_eq!(junit::ignored(&text), 4);
         assert_eq!(fs::read_to_string(log).unwrap().lines().count(), 2);
     }

@@ -1,0 +1,116 @@
+//! Which tests `cargo xtask test` builds and runs.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+/// Integration tests of the policy; all of them are quick.
+const POLICY_TESTS: &str = "controller/policy/tests";
+/// Test target of the commit protocol's model.
+const COMMIT_MODEL: &str = "commit_model";
+/// Test target of the lab tests, in `pvm-bench/tests`.
+const LIVE: &str = "live";
+
+/// One short lab test for each subsystem.
+const SMOKE: [(&str, &str); 13] = [
+    ("balancing", "balancing::lab_balancing_can_observe_before_it_moves"),
+    ("checkpoints", "checkpoints::lab_a_saved_process_goes_on_from_where_it_was"),
+    ("exit statuses", "endings::lab_a_parent_sees_the_true_exit_status"),
+    ("forks", "forks::lab_a_job_started_away_is_at_home_with_its_number"),
+    ("home's directories", "home_trees::lab_a_process_finds_its_files_on_nodes_that_have_none_of_them"),
+    ("membership", "members::lab_a_third_node_joins_and_takes_a_process"),
+    ("memory", "plain::lab_a_plain_and_a_patched_criu_understand_each_other"),
+    ("network", "network::lab_a_server_moves_and_its_clients_notice_nothing"),
+    ("pipes", "pipes::lab_every_line_comes_back_from_cat"),
+    ("restarts", "renewal::lab_a_daemon_that_is_killed_costs_nothing"),
+    ("served files", "served::lab_locks_are_kept_while_their_holder_hops_around"),
+    ("terminals", "trees::lab_keys_reach_what_was_started_away"),
+    ("Unix sockets", "sockets::lab_a_child_talks_with_its_parent_at_home"),
+];
+
+/// A set of tests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Selection {
+    /// Unit tests, the policy and the commit model.
+    Quick,
+    /// Also the lab tests of [`SMOKE`].
+    Smoke,
+    /// Everything.
+    All,
+}
+
+impl Selection {
+    /// Targets for `cargo build`, if the tests start the project's programs. A test target is among them, or libraries would be compiled
+    /// twice, without and with the features that only tests need.
+    pub(crate) fn programs(self) -> Option<&'static [&'static str]> {
+        match self {
+            Self::Quick => None,
+            Self::Smoke => Some(&["--bins", "--test", LIVE]),
+            Self::All => Some(&["--bins", "--tests"]),
+        }
+    }
+
+    /// Arguments for `cargo nextest run --workspace`. They select targets, not packages: other packages would compile the dependencies again
+    /// with other features.
+    pub(crate) fn arguments(self, root: &Path) -> Result<Vec<String>> {
+        if self == Self::All {
+            return Ok(Vec::new());
+        }
+        let mut arguments = vec!["--lib".to_owned(), "--bins".to_owned()];
+        let mut targets = test_targets(&root.join(POLICY_TESTS))?;
+        targets.push(COMMIT_MODEL.into());
+        if self == Self::Smoke {
+            targets.push(LIVE.into());
+            // Other packages have a target of this name, too.
+            let named: String = SMOKE.iter().map(|(_, test)| format!(" | test(={test})")).collect();
+            arguments.extend(["-E".into(), format!("not binary({LIVE}){named}")]);
+        }
+        arguments.extend(targets.into_iter().flat_map(|target| ["--test".into(), target]));
+        Ok(arguments)
+    }
+
+    /// The named tests that are not in nextest's report `junit`, each with its subsystem.
+    pub(crate) fn missing(self, junit: &str) -> Vec<String> {
+        let named = SMOKE.iter().filter(|_| self == Self::Smoke);
+        named
+            .filter(|(_, test)| !junit.contains(&format!("name=\"{test}\"")))
+            .map(|(subsystem, test)| format!("{test} ({subsystem})"))
+            .collect()
+    }
+}
+
+fn test_targets(dir: &Path) -> Result<Vec<String>> {
+    let entries = fs::read_dir(dir).with_context(|| format!("cannot list the tests in {}", dir.display()))?;
+    Ok(entries.flatten().filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".rs")?.to_owned())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workspace::Workspace;
+
+    #[test]
+    fn each_smoke_test_exists() {
+        let live = Workspace::find().unwrap().root().join("pvm-bench/tests").join(LIVE);
+        for (subsystem, test) in SMOKE {
+            let (module, name) = test.split_once("::").unwrap();
+            let source = fs::read_to_string(live.join(module).with_extension("rs")).unwrap_or_default();
+            assert!(source.contains(&format!("#[test]\nfn {name}()")), "there is no test {test}: name another one for {subsystem}");
+        }
+    }
+
+    #[test]
+    fn a_smoke_test_that_did_not_run_is_named() {
+        let junit: String = SMOKE[1..].iter().map(|(_, test)| format!("<testcase name=\"{test}\"/>")).collect();
+        assert_eq!(Selection::Smoke.missing(&junit), [format!("{} (balancing)", SMOKE[0].1)]);
+        assert!(Selection::Quick.missing("").is_empty());
+    }
+
+    #[test]
+    fn quick_tests_need_no_lab() {
+        let arguments = Selection::Quick.arguments(Workspace::find().unwrap().root()).unwrap();
+        let has = |target: &str| arguments.iter().any(|argument| argument == target);
+        assert!(has("--lib") && has("decide") && has(COMMIT_MODEL) && !has(LIVE), "{arguments:?}");
+    }
+}
