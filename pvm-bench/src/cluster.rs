@@ -15,7 +15,7 @@ use mosix_lab::{Child, Exec, Lab, Node, StopFlag, find_beside};
 use mosix_wire::control::{Reply, Request, Stats, Status};
 use nix::sys::signal::Signal;
 
-use crate::{BenchError, Result, failed};
+use crate::{BenchError, Result, failed, folders};
 
 /// TCP and UDP port of every daemon; each has its own address.
 const PORT: u16 = 7660;
@@ -172,8 +172,8 @@ impl Cluster {
     pub fn boot(lab: &Lab, spec: &ClusterSpec, stop: &StopFlag) -> Result<Self> {
         let dir = lab.dir().join("cluster");
         make_keys(lab, &dir, spec.only_ipv6)?;
-        let program = find_beside("mosixd")?;
-        let criu = find_criu()?;
+        let program = folders::install(lab, &find_beside("mosixd")?)?;
+        let criu = folders::install(lab, &find_criu()?)?;
         let daemons = lab.nodes().iter().map(|node| start(lab, node, &dir, spec, &program, &criu)).collect::<Result<Vec<_>>>()?;
         let cluster = Self { daemons };
         cluster.wait_until_all_know_all(stop)?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use mosix_lab::{Lab, LabSpec, SlowNodes, default_run_dir};
+use mosix_lab::{Folders, Lab, LabSpec, SlowNodes, default_run_dir};
 
 use crate::up;
 
@@ -19,6 +19,9 @@ pub(crate) struct LabArgs {
     /// Slower workstations, e.g. 13-16:1/3
     #[arg(long)]
     slow: Vec<SlowNodes>,
+    /// All nodes have the machine's /tmp, /var/tmp, /dev/shm, /home, /srv and /opt [default: only the first one]
+    #[arg(long)]
+    shared: bool,
     /// Which lab; two at once need two ids
     #[arg(long, default_value = "bench")]
     id: String,
@@ -31,7 +34,8 @@ impl LabArgs {
     /// Starts it.
     pub(crate) fn up(self, keep: bool) -> mosix_lab::Result<Lab> {
         let run_dir = self.run_dir.unwrap_or_else(default_run_dir);
-        let Self { nodes, speed, slow, id, .. } = self;
-        Ok(Lab::up(&LabSpec { id, run_dir, nodes, speed, slow, keep, ..LabSpec::default() })?.with_failure_logs())
+        let Self { nodes, speed, slow, shared, id, .. } = self;
+        let spec = LabSpec { id, run_dir, nodes, speed, slow, keep, ..LabSpec::default() };
+        Ok(Lab::up_with(&spec, Folders::chosen(shared))?.with_failure_logs())
     }
 }

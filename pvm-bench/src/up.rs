@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir, parse_fraction};
+use mosix_lab::{Folders, Lab, LabSpec, StopFlag, default_run_dir, parse_fraction};
 
 use crate::Result;
 use crate::cluster::{Cluster, ClusterSpec, ConfigItem};
@@ -20,6 +20,9 @@ pub struct UpArgs {
     /// Setting of the daemons, as in their configuration: `table.key=value`, for one of them `node2:table.key=value`
     #[arg(long, value_name = "SETTING")]
     set: Vec<ConfigItem>,
+    /// All nodes have the machine's /tmp, /var/tmp, /dev/shm, /home, /srv and /opt [default: only the first one]
+    #[arg(long)]
+    shared: bool,
     /// Which lab; two at once need two ids
     #[arg(long, default_value = "bench")]
     id: String,
@@ -39,8 +42,9 @@ pub fn speed(text: &str) -> std::result::Result<f64, String> {
 /// If the lab or a daemon does not come up; nothing is left then.
 pub fn command(args: UpArgs) -> Result<()> {
     let stop = StopFlag::install()?;
-    let UpArgs { nodes, speed, set, id, run_dir } = args;
-    let lab = Lab::up(&LabSpec { id, run_dir: run_dir.unwrap_or_else(default_run_dir), nodes, speed, keep: true, ..LabSpec::default() })?;
+    let UpArgs { nodes, speed, set, shared, id, run_dir } = args;
+    let spec = LabSpec { id, run_dir: run_dir.unwrap_or_else(default_run_dir), nodes, speed, keep: true, ..LabSpec::default() };
+    let lab = Lab::up_with(&spec, Folders::chosen(shared))?;
     boot(&lab, set, &stop).inspect_err(|_| drop(lab.down()))
 }
 

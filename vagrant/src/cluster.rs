@@ -46,14 +46,10 @@ impl Cluster {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         // The machines have quotas of their own, if any.
         let speed = (0.8 * cpus as f64 / spec.machines.len() as f64).min(1.0);
-        let lab = Lab::up(&LabSpec {
-            id: ID.into(),
-            nodes: spec.machines.len(),
-            speed,
-            name_prefix: "machine".into(),
-            keep,
-            ..LabSpec::default()
-        })?;
+        let lab_spec =
+            LabSpec { id: ID.into(), nodes: spec.machines.len(), speed, name_prefix: "machine".into(), keep, ..LabSpec::default() };
+        // The nodes only run qemu, which needs the machine's files.
+        let lab = Lab::up_with(&lab_spec, mosix_lab::Folders::Shared)?;
         let machines: Vec<Machine> =
             spec.machines.iter().zip(lab.nodes()).map(|(machine, node)| Machine::new(machine.clone(), node, system)).collect();
         let running = machines.iter().map(|machine| machine.start(system, None)).collect::<Result<_>>()?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use comfy_table::{Table, presets};
-use mosix_lab::{Exec, Lab, LabSpec, Node, SlowNodes, StopFlag, default_run_dir, holder, rsh, selftest};
+use mosix_lab::{Exec, Folders, Lab, LabSpec, Node, SlowNodes, StopFlag, default_run_dir, holder, rsh, selftest};
 use nix::sys::signal::Signal;
 use nix::unistd::User;
 use signal_hook::iterator::Signals;
@@ -95,6 +95,9 @@ struct UpArgs {
     /// What nodes are called, before their number
     #[arg(long, default_value = "node")]
     prefix: String,
+    /// All nodes have the machine's /tmp, /var/tmp, /dev/shm, /home, /srv and /opt [default: only the first one]
+    #[arg(long)]
+    shared: bool,
     /// Leave the lab up and return
     #[arg(long)]
     keep: bool,
@@ -154,9 +157,9 @@ fn attach(spec: &LabSpec) -> anyhow::Result<Lab> {
 }
 
 fn up(spec: LabSpec, args: UpArgs) -> anyhow::Result<()> {
-    let UpArgs { nodes, speed, slow, prefix, keep } = args;
+    let UpArgs { nodes, speed, slow, prefix, shared, keep } = args;
     let stop = StopFlag::install()?;
-    let lab = Lab::up(&LabSpec { nodes, speed, slow, name_prefix: prefix, keep, ..spec })?;
+    let lab = Lab::up_with(&LabSpec { nodes, speed, slow, name_prefix: prefix, keep, ..spec }, Folders::chosen(shared))?;
     println!("lab {} is up: {} nodes, files in {}", lab.id(), lab.nodes().len(), lab.dir().display());
     if keep {
         return Ok(());

@@ -14,6 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 
 use crate::error::{LabError, Result, failed};
+use crate::folders::View;
 use crate::proto::{self, ExecRequest, Reader, Received, Reply, Request, RunAs};
 use crate::state::Node;
 use crate::sys;
@@ -23,10 +24,12 @@ const START_PATIENCE: Duration = Duration::from_secs(30);
 /// Most output that [`Node::output`] keeps, bytes.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
-/// A program to run in a node. By default: the caller's environment and folder, inside the quota, no streams.
+/// A program to run in a node. By default: the caller's environment and folder, inside the quota, no streams. If one of the node's own
+/// directories hides the caller's folder, the program starts at the top of that directory.
 #[derive(Debug)]
 pub struct Exec {
     request: ExecRequest,
+    inherits_cwd: bool,
     stdin: Option<OwnedFd>,
     stdout: Option<OwnedFd>,
     stderr: Option<OwnedFd>,
@@ -48,7 +51,7 @@ impl Exec {
             signal_on_disconnect: None,
             run_as: None,
         };
-        Self { request, stdin: None, stdout: None, stderr: None }
+        Self { request, inherits_cwd: true, stdin: None, stdout: None, stderr: None }
     }
 
     /// Sets one environment variable.
@@ -64,6 +67,7 @@ impl Exec {
     #[must_use]
     pub fn cwd(mut self, dir: impl Into<PathBuf>) -> Self {
         self.request.cwd = dir.into();
+        self.inherits_cwd = false;
         self
     }
 
@@ -184,11 +188,15 @@ fn null(write: bool) -> Result<OwnedFd> {
     file.map(OwnedFd::from).map_err(failed("opening /dev/null"))
 }
 
-fn spawn(node: &str, node_dir: &Path, exec: Exec) -> Result<Child> {
+fn spawn(node: &str, node_dir: &Path, mut exec: Exec) -> Result<Child> {
     let stream = proto::connect(node_dir).map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused => LabError::NodeGone(node.into()),
         _ => failed(format!("reaching node {node}"))(error),
     })?;
+    // A caller in the same node has the same directories.
+    if exec.inherits_cwd && std::env::var_os("MOSIX_LAB_NODE").is_none_or(|own| own != node) {
+        exec.request.cwd = View::load(node_dir)?.start_dir(&exec.request.cwd).to_owned();
+    }
     let or_null = |fd: Option<OwnedFd>, write: bool| fd.map_or_else(|| null(write), Ok);
     let stdio = [or_null(exec.stdin, false)?, or_null(exec.stdout, true)?, or_null(exec.stderr, true)?];
     let fds: Vec<_> = stdio.iter().map(AsFd::as_fd).collect();

@@ -2,7 +2,7 @@
 //!
 //! `mosix-lab init FOLDER` is started by [`crate::Lab::up`] with the life-line as stdin and a report pipe as stdout. It
 //! makes new namespaces and forks; the child is pid 1 of the new pid namespace and does the rest:
-//! 1. mounts: everything private, a new `/proc`, `/etc/hosts`, `/etc/hostname`, the `private` folder, and a `/run` in memory, the only place
+//! 1. mounts: everything private, a new `/proc`, the node's own directories, `/etc/hosts`, `/etc/hostname`, the `private` folder, and a `/run` in memory, the only place
 //!    where CRIU caches the features of the kernel: without, it probes for them at each start;
 //! 2. the socket; then `ready` on the report pipe, which is closed;
 //! 3. a loop over: the life-line (end of file = exit, and the kernel kills the node; a byte = the lab is to be kept, stop
@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::child_side::Plan;
 use crate::error::{LabError, Result, failed};
+use crate::folders::View;
 use crate::proto::{self, ExecRequest, Reader, Received, Reply, Request, RunAs};
 use crate::sys;
 
@@ -315,6 +316,7 @@ fn make_view(config: &HolderConfig, node_dir: &Path) -> Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), "/proc", Some("proc"), flags, none).map_err(failed("mounting the node's /proc"))?;
     unistd::sethostname(&config.name).map_err(failed("setting the host name"))?;
+    View::load(node_dir)?.mount()?;
     // A workstation has a /run of its own, in memory; unless the lab's files are there, which all nodes must see.
     if !node_dir.starts_with("/run") && !config.private_dir.starts_with("/run") {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::clean;
 use crate::error::{Result, failed};
+use crate::folders::Folders;
 use crate::lock::{self, LabLock};
 use crate::logs;
 use crate::network;
@@ -39,6 +40,14 @@ impl Lab {
     /// Without root, without a cpu controller, for an impossible `spec`, if the id is in use, or if a step fails; then
     /// everything made so far has been removed.
     pub fn up(spec: &LabSpec) -> Result<Self> {
+        Self::up_with(spec, Folders::chosen(false))
+    }
+
+    /// As [`Self::up`], with the nodes' own or with shared directories.
+    ///
+    /// # Errors
+    /// As [`Self::up`].
+    pub fn up_with(spec: &LabSpec, folders: Folders) -> Result<Self> {
         let state = start::plan(spec)?;
         let program = start::find_program(spec.lab_program.as_deref())?;
         let mut lock = LabLock::try_take(&spec.id)?.ok_or_else(|| lock::busy(&spec.id, "its owner runs"))?;
@@ -52,6 +61,9 @@ impl Lab {
         let mut lab = Self { state, owned: Mutex::new(Some(owned)) };
         // From here on, an error drops `lab`, which takes down what was made.
         start::make_files(&lab.state, spec, &program)?;
+        if folders == Folders::Own {
+            start::plan_folders(&lab.state, spec, &program)?;
+        }
         start::start_holders(&mut lab.state, &program, &reader)?;
         drop(reader);
         network::connect(&lab.state)?;

@@ -1,8 +1,9 @@
 //! Workstations on one machine: what the benchmark needs of sixteen 1996 workstations, made of namespaces.
 //!
 //! A *lab* is a set of *nodes* on one private Ethernet. A node has its own pid, network, uts, mount and ipc namespaces,
-//! its own name and address, and a CPU of a fixed speed: a share of one core, held by a CFS quota. The file tree is
-//! shared by all nodes, as if over NFS, but for `/proc`, `/etc/hosts`, `/etc/hostname` and one `private` folder.
+//! its own name and address, and a CPU of a fixed speed: a share of one core, held by a CFS quota. All nodes have the
+//! machine's system directories. Each has its own `/proc`, `/run`, `/etc/hosts`, `/etc/hostname` and one `private` folder, and by default its own
+//! directories for users' files ([`Folders`]).
 //!
 //! How it works:
 //! * [`Lab::up`] starts one *holder* ([`holder`]) per node. It is pid 1 of the node, serves *exec requests* on a Unix socket
@@ -29,6 +30,7 @@ mod clean;
 mod client;
 mod dynmods;
 mod error;
+mod folders;
 pub mod holder;
 mod lab;
 mod lock;
@@ -48,6 +50,7 @@ mod usage;
 pub use beside::find_beside;
 pub use client::{Child, Exec};
 pub use error::{LabError, Result};
+pub use folders::{DATA_DISK, Folders};
 pub use lab::Lab;
 pub use quota::Quota;
 pub use spec::{LabSpec, SlowNodes, default_run_dir, parse_fraction};

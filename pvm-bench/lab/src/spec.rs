@@ -91,8 +91,12 @@ impl Default for LabSpec {
 /// `.lab` in the workspace that contains the current folder, else in the current folder itself.
 pub fn default_run_dir() -> PathBuf {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/run/mosix"));
-    let is_workspace = |dir: &Path| std::fs::read_to_string(dir.join("Cargo.toml")).is_ok_and(|text| text.contains("[workspace]"));
-    here.ancestors().find(|dir| is_workspace(dir)).unwrap_or(&here).join(".lab")
+    workspace_around(&here).unwrap_or(&here).join(".lab")
+}
+
+/// The top of the cargo workspace that contains `path`.
+pub(crate) fn workspace_around(path: &Path) -> Option<&Path> {
+    path.ancestors().find(|dir| std::fs::read_to_string(dir.join("Cargo.toml")).is_ok_and(|text| text.contains("[workspace]")))
 }
 
 impl LabSpec {

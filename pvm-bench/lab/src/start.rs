@@ -13,6 +13,7 @@ use crate::cgroup::Hierarchy;
 use crate::client::append_to;
 use crate::dynmods;
 use crate::error::{LabError, Result, failed};
+use crate::folders::{self, View};
 use crate::holder::HolderConfig;
 use crate::quota::Quota;
 use crate::spec::{LabSpec, address, check_id};
@@ -95,6 +96,12 @@ pub(crate) fn make_files(state: &State, spec: &LabSpec, program: &Path) -> Resul
         write(&node.dir.join(HolderConfig::FILE), text)?;
     }
     Ok(())
+}
+
+/// Tells each node which directories it has for itself.
+pub(crate) fn plan_folders(state: &State, spec: &LabSpec, program: &Path) -> Result<()> {
+    let needed = folders::needed(&absolute(&spec.run_dir)?, &state.dir, program);
+    state.nodes.iter().try_for_each(|node| View::plan(node.index, &needed).save(&node.dir))
 }
 
 /// A program that PVM, mpirun and parallel can call as their `rsh`.

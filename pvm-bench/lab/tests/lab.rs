@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use mosix_lab::{Exec, Lab, LabError, LabSpec};
+use mosix_lab::{DATA_DISK, Exec, Folders, Lab, LabError, LabSpec};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -168,6 +168,46 @@ fn a_node_is_a_machine_of_its_own() {
     assert_eq!(links.lines().count(), NODES, "{links}");
     lab.down().unwrap();
     lab.down().unwrap();
+    place.assert_nothing_remains();
+}
+
+#[test]
+fn only_the_first_node_has_the_machines_directories() {
+    need_lab!();
+    let place = Place::new("own");
+    let lab = Lab::up_with(&place.spec(), Folders::Own).unwrap();
+    let succeeds = |node: usize, line: &str| lab.nodes()[node].output(sh(line)).unwrap().0.success();
+    for dir in ["/tmp", "/var/tmp", "/dev/shm", "/home", "/srv", "/opt"].into_iter().filter(|dir| Path::new(dir).is_dir()) {
+        let machines = tempfile::NamedTempFile::new_in(dir).unwrap();
+        let is_there = format!("test -e {}", machines.path().display());
+        assert_eq!([0, 1].map(|node| succeeds(node, &is_there)), [true, false], "{dir}");
+        let own = format!("{dir}/{}", place.id);
+        assert!(succeeds(1, &format!("touch {own}")) && !succeeds(2, &format!("test -e {own}")) && !Path::new(&own).exists(), "{dir}");
+    }
+    for node in 0..NODES {
+        assert!(succeeds(node, &format!("mountpoint {DATA_DISK} && mkdir {DATA_DISK}/first")), "each node has an empty data disk");
+        // The lab's files are in the machine's /tmp.
+        assert!(succeeds(node, &format!("test -x {PROGRAM} && test -e {}/state.json", lab.dir().display())));
+    }
+    assert!(!Path::new(DATA_DISK).exists());
+    let hidden = tempfile::tempdir_in("/var/tmp").unwrap();
+    let started = place.command(&["exec", "node2", "pwd"]).current_dir(hidden.path()).output().unwrap();
+    assert_eq!(Path::new(text(&started).trim()), fs::canonicalize("/var/tmp").unwrap());
+    fs::write(hidden.path().join("file"), "").unwrap();
+    lab.nodes()[1].show(hidden.path(), Path::new("/srv/shown")).unwrap();
+    assert_eq!([1, 2].map(|node| succeeds(node, "test -e /srv/shown/file")), [true, false]);
+    lab.down().unwrap();
+    place.assert_nothing_remains();
+}
+
+#[test]
+fn nodes_share_the_machines_directories_on_request() {
+    need_lab!();
+    let place = Place::new("shared");
+    let machines = tempfile::NamedTempFile::new_in("/var/tmp").unwrap();
+    assert!(place.run(&["up", "--nodes", "2", "--shared", "--keep"]).status.success());
+    assert!(place.run(&["exec", "node2", "test", "-e", machines.path().to_str().unwrap()]).status.success());
+    assert!(place.run(&["down"]).status.success());
     place.assert_nothing_remains();
 }
 

@@ -56,6 +56,15 @@ struct End {
 /// The folder of the images; removed when dropped.
 struct Images(PathBuf);
 
+/// The images are in the machine's memory, so that no copy between the nodes is measured.
+const MEMORY: &str = "/dev/shm";
+/// Where the nodes see it: each has a `/dev/shm` of its own.
+const MEMORY_IN_NODES: &str = "/run/lab-images";
+
+fn images_name(lab: &Lab) -> String {
+    format!("mosix-bench-{}", lab.id())
+}
+
 impl<'a> ByCriu<'a> {
     /// Starts the process on the first node.
     ///
@@ -63,7 +72,8 @@ impl<'a> ByCriu<'a> {
     /// If it cannot be started.
     pub(crate) fn start(lab: &'a Lab, tools: &'a Tools, load: Load) -> Result<(Self, Subject)> {
         let home = lab.nodes().first().ok_or_else(|| bad("the lab has no nodes"))?;
-        let images = Images(PathBuf::from(format!("/dev/shm/mosix-bench-{}", lab.id())));
+        let images = Images(Path::new(MEMORY).join(images_name(lab)));
+        lab.nodes().iter().try_for_each(|node| node.show(MEMORY.as_ref(), MEMORY_IN_NODES.as_ref()))?;
         raise_pids(home)?;
         let (subject, stdin, stdout) = Subject::open(load.program.report_signal())?;
         let exec = Exec::new(tools.programs.argv(load)).cwd("/").stdin(copy(&stdin)?).stdout(copy(&stdout)?);
@@ -80,7 +90,8 @@ impl<'a> ByCriu<'a> {
         let side = if side == Side::Dump { "dump" } else { "restore" };
         let pid = self.pid.to_string();
         let words = ["copy-end", "--side", side, "--pid", &pid].into_iter().map(std::ffi::OsString::from);
-        let paths = ["--criu".into(), self.tools.criu.path().into(), "--images".into(), self.images.0.clone().into_os_string()];
+        let images = Path::new(MEMORY_IN_NODES).join(images_name(self.lab));
+        let paths = ["--criu".into(), self.tools.criu.path().into(), "--images".into(), images.into_os_string()];
         let exec = Exec::new([self.tools.bench.clone().into_os_string()].into_iter().chain(words).chain(paths)).cwd("/");
         let exec = exec.stdin(copy(&self.stdin)?).stdout(copy(&self.stdout)?).stderr(theirs);
         Ok(End { child: node.spawn(exec)?, socket, lines })

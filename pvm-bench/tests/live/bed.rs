@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mosix_criu::Criu;
-use mosix_lab::{Child, Exec, Lab, LabSpec, Node, StopFlag};
+use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Node, StopFlag};
 use mosix_wire::control::{Moved, Reply, Request, Stance};
 use nix::sys::signal::Signal;
 use pvm_bench::cluster::{Cluster, ClusterSpec, find_criu, obstacle};
@@ -23,6 +23,11 @@ const MARK: &str = "MOSIX_TEST_MARK";
 
 /// A lab without daemons, and the folder with its files; `None` if that is impossible here, which has been said then.
 pub(crate) fn lab(name: &str, nodes: usize) -> Option<(Lab, TempDir)> {
+    lab_with(name, nodes, Folders::chosen(false))
+}
+
+/// The same with own or shared directories.
+pub(crate) fn lab_with(name: &str, nodes: usize, folders: Folders) -> Option<(Lab, TempDir)> {
     if let Some(why) = obstacle(&["burn", "listen"]) {
         println!("skipped: {why}");
         return None;
@@ -30,7 +35,7 @@ pub(crate) fn lab(name: &str, nodes: usize) -> Option<(Lab, TempDir)> {
     let dir = tempfile::tempdir().unwrap();
     let id = format!("l-{name}-{}", std::process::id());
     let spec = LabSpec { id, run_dir: dir.path().join("run"), nodes, speed: 0.2, ..LabSpec::default() };
-    Some((Lab::up(&spec).unwrap(), dir))
+    Some((Lab::up_with(&spec, folders).unwrap(), dir))
 }
 
 /// A lab, its daemons and a folder; all gone when dropped.
@@ -58,6 +63,18 @@ impl Bed {
         let (lab, dir) = lab(name, nodes)?;
         let settings = settings(&lab);
         Some(Self::boot_in(lab, dir, ClusterSpec { balance, ..ClusterSpec::default() }, settings))
+    }
+
+    /// One whose nodes share all directories, as if from one file server, and that does not balance.
+    pub(crate) fn boot_shared(name: &str, nodes: usize) -> Option<Self> {
+        Self::boot_shared_with(name, nodes, &[])
+    }
+
+    /// The same with more settings of the daemons.
+    pub(crate) fn boot_shared_with(name: &str, nodes: usize, settings: &[&str]) -> Option<Self> {
+        let settings = settings.iter().copied().map(str::to_owned).collect();
+        let (lab, dir) = lab_with(name, nodes, Folders::Shared)?;
+        Some(Self::boot_in(lab, dir, ClusterSpec { balance: false, ..ClusterSpec::default() }, settings))
     }
 
     /// One whose members know each other by IPv6 alone, and that does not balance.
@@ -94,9 +111,14 @@ impl Bed {
         &self.lab.nodes()[index]
     }
 
-    /// A file of this test, the same on all nodes.
+    /// A file of this test and of `node1`. Processes of `node1` see it wherever they run; those of other homes do not.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    /// A file of this test that all nodes have, for processes of other homes than `node1`.
+    pub(crate) fn common_file(&self, name: &str) -> PathBuf {
+        self.lab.dir().with_file_name(name)
     }
 
     /// Starts the node's daemon again, after killing what is left of it.

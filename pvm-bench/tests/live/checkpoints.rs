@@ -71,7 +71,8 @@ fn lab_a_saved_process_goes_on_from_where_it_was() {
 
 #[test]
 fn lab_a_lost_process_goes_on_from_its_last_checkpoint() {
-    let Some(bed) = Bed::boot("lost", 3, false) else { return };
+    // The node with the copy needs the job's file when its home is gone.
+    let Some(bed) = Bed::boot_shared("lost", 3) else { return };
     let file = bed.file("job");
     let mut job = bed.start(alone(&bed, &file));
     let pid = job.pid().to_string();

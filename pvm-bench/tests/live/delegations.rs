@@ -96,7 +96,8 @@ fn can_delegate(bed: &Bed) -> bool {
 
 #[test]
 fn lab_nobody_notices_that_the_locks_of_a_served_file_are_delegated() {
-    let Some(bed) = Bed::boot("delegated", 3, false).filter(can_delegate) else { return };
+    // The file is served because of its lock, not as a part of a tree.
+    let Some(bed) = Bed::boot_shared("delegated", 3).filter(can_delegate) else { return };
     let file = bed.file("sum.db");
     others_come_and_go(&bed, &file, &file, "locked");
 }

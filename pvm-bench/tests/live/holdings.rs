@@ -104,7 +104,8 @@ fn lab_some_of_crius_own_tests_pass_moved() {
         println!("skipped: CRIU's own tests are not built (cargo xtask setup)");
         return;
     };
-    let Some((lab, dir)) = bed::lab("zdtm", 3) else { return };
+    // As `cargo xtask zdtm` without `--apart`: all nodes have the tests' folder.
+    let Some((lab, dir)) = bed::lab_with("zdtm", 3, mosix_lab::Folders::Shared) else { return };
     let only = ["pthread0", "cow0", "proc-self", "unhashed_proc", "pidfd_child"].map(|name| format!("static/{name}")).to_vec();
     let options = Options { suite, hops: 3, only, jobs: 2, work: dir.path().join("work"), config: Vec::new() };
     let report = run(&lab, &options, &mosix_lab::StopFlag::default()).unwrap();

@@ -73,7 +73,7 @@ fn lab_a_node_leaves_and_no_job_ends() {
     bed.must_move(guest.pid(), "node3");
     bed.must_move(other.pid(), "node2");
     // One of its own is away.
-    let (own, stop) = (bed.file("own"), bed.file("own.stop"));
+    let (own, stop) = (bed.common_file("own"), bed.common_file("own.stop"));
     let mut child = bed.start_on(2, bed.script("own", crate::counter::SCRIPT, &[&own]));
     bed::migrate(bed.socket(2).unwrap(), child.pid(), "node2").unwrap();
     let daemon = bed.shim_of(2, child.pid());
@@ -137,7 +137,7 @@ fn lab_a_node_that_leaves_by_force_keeps_who_cannot_come_home() {
         return println!("skipped: no /dev/fuse");
     }
     let Some(bed) = boot("force") else { return };
-    let file = bed.file("own");
+    let file = bed.common_file("own");
     let mut child = bed.start_on(2, bed.script("own", CLINGS, &[&file]));
     bed::migrate(bed.socket(2).unwrap(), child.pid(), "node2").unwrap();
     fs::write(file.with_extension("cling"), "").unwrap();
@@ -227,7 +227,9 @@ fn lab_a_node_with_a_wrong_clock_does_not_join() {
     let Some(bed) = boot("clock") else { return };
     leave(&bed);
     let argv = [vec![find_beside("mosixctl").unwrap().display().to_string()], invitation(&bed)].concat();
-    let (status, said) = bed.node(2).output(Exec::new(argv).env("LD_PRELOAD", library.path()).throttled(false)).unwrap();
+    let preloaded = bed.common_file("ahead.so");
+    fs::copy(library.path(), &preloaded).unwrap();
+    let (status, said) = bed.node(2).output(Exec::new(argv).env("LD_PRELOAD", preloaded).throttled(false)).unwrap();
     assert!(!status.success() && said.contains("clock is 1") && said.contains("s ahead. Synchronise"), "{said}");
     assert!(!folder(&bed, 2).join("members.toml").exists());
     wait_for_members(&bed, 0, &["node1", "node2"]);

@@ -127,7 +127,7 @@ fn lab_what_a_guest_starts_spreads_by_itself() {
     bed.must_move(parent, "node2");
     let jobs: Vec<i32> = (0..3)
         .map(|number| {
-            shell.order(&format!("perl -e '1 while !-e q({}/stop); exit {number}' &", dir.display()));
+            shell.order(&format!("perl -e 'until (-e q({}/stop)) {{ 1 for 1 .. 200000 }} exit {number}' &", dir.display()));
             shell.ask_number("echo $!")
         })
         .collect();
@@ -179,7 +179,7 @@ fn lab_the_jobs_of_make_spread_from_where_it_is() {
     let dir = bed.file("partmake");
     fs::create_dir(&dir).unwrap();
     let path = dir.display();
-    let rule = format!("%.done:\n\t@perl -e '1 while !-e q({path}/stop)'; echo $* >$@\n");
+    let rule = format!("%.done:\n\t@perl -e 'until (-e q({path}/stop)) {{ 1 for 1 .. 200000 }}'; echo $* >$@\n");
     fs::write(dir.join("Makefile"), format!("all: 1.done 2.done 3.done\n{rule}")).unwrap();
     let mut shell = Shell::start(&bed, "partmake", "dash");
     let parent = shell.ask_number("echo $$");

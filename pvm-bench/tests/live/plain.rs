@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use mosix_lab::{Exec, Lab};
+use mosix_lab::Lab;
 use mosix_wire::control::{MemoryMode, Reply, Request};
 use nix::sys::signal::Signal;
 use pvm_bench::cluster::find_criu;
@@ -28,14 +28,9 @@ pub(crate) fn boot(name: &str, programs: &[&str], settings: &[&str]) -> Option<B
     };
     let settings = |lab: &Lab| {
         // The same name on all nodes, which have mount namespaces of their own.
-        let name = lab.dir().join("criu-of-this-node");
-        std::fs::write(&name, "").unwrap();
-        for (node, path) in lab.nodes().iter().zip(&paths) {
-            let words: [PathBuf; 4] = ["mount".into(), "--bind".into(), path.clone(), name.clone()];
-            let (status, said) = node.output(Exec::new(words)).unwrap();
-            assert!(status.success(), "{said}");
-        }
-        let program = format!("programs.criu={}", name.display());
+        let names: Vec<PathBuf> =
+            lab.nodes().iter().zip(&paths).map(|(node, path)| node.install(path, "criu-of-this-node").unwrap()).collect();
+        let program = format!("programs.criu={}", names[0].display());
         // Large processes on a busy machine: a lease that ends would be another test.
         settings.iter().copied().chain(["timing.lease_ms=30000", &program]).map(str::to_owned).collect()
     };

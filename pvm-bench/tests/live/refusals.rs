@@ -81,7 +81,8 @@ fn lab_who_has_restricted_itself_is_never_less_so() {
 
 #[test]
 fn lab_a_restore_that_fails_is_explained_at_home() {
-    let Some(bed) = Bed::boot("lacks", 2, false) else { return };
+    // The destination must open the file itself: by default home would serve a mount that differs.
+    let Some(bed) = Bed::boot_shared_with("lacks", 2, &["files.home_trees=[]"]) else { return };
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("written-here");
     std::fs::write(&file, "").unwrap();

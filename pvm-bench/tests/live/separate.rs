@@ -22,7 +22,7 @@ fn wait_for_loss(bed: &Bed, node: usize, words: &str) {
 
 /// A process of `node2` that is on `node3`.
 fn other_home(bed: &Bed) -> mosix_lab::Child {
-    let child = bed.start_on(1, bed.script("other", counter::SCRIPT, &[&bed.file("other")]));
+    let child = bed.start_on(1, bed.script("other", counter::SCRIPT, &[&bed.common_file("other")]));
     bed::migrate(bed.socket(1).unwrap(), child.pid(), "node3").unwrap();
     child
 }
@@ -43,7 +43,7 @@ fn lab_a_killed_shim_of_a_guest_costs_that_guest_alone() {
         bed.must_move(other.pid(), target);
     }
     other.finish(&bed, End::Asked);
-    std::fs::write(bed.file("other.stop"), "").unwrap();
+    std::fs::write(bed.common_file("other.stop"), "").unwrap();
     assert_eq!(bed::status(&mut own).code(), Some(counter::STATUS));
     bed.assert_nothing_left();
 }
@@ -55,7 +55,7 @@ fn lab_a_killed_shim_of_a_session_costs_that_session_alone() {
     [&lost, &other, &back].into_iter().for_each(|job| drop(bed.must_move(job.pid(), "node2")));
     bed.must_move(back.pid(), "home");
     // A guest of this node, of another home.
-    let mut guest = bed.start_on(1, bed.script("guest", counter::SCRIPT, &[&bed.file("guest")]));
+    let mut guest = bed.start_on(1, bed.script("guest", counter::SCRIPT, &[&bed.common_file("guest")]));
     bed::migrate(bed.socket(1).unwrap(), guest.pid(), "node1").unwrap();
     let (node, daemon, own) = (bed.shim(0), bed.daemon(0), bed.shim_of(0, lost.pid()));
     let others = [&other, &back].map(|job| bed.shim_of(0, job.pid()));
@@ -72,7 +72,7 @@ fn lab_a_killed_shim_of_a_session_costs_that_session_alone() {
         bed.must_move(job.pid(), "node3");
         job.finish(&bed, End::Asked);
     }
-    std::fs::write(bed.file("guest.stop"), "").unwrap();
+    std::fs::write(bed.common_file("guest.stop"), "").unwrap();
     assert_eq!(bed::status(&mut guest).code(), Some(counter::STATUS));
     bed.assert_nothing_left();
 }
@@ -145,7 +145,7 @@ fn lab_a_killed_shim_of_a_node_costs_neither_guests_nor_sessions() {
     assert_eq!(bed.places("other"), ["node3"]);
     bed::migrate(bed.socket(1).unwrap(), own.pid(), "home").unwrap();
     assert_eq!(bed.places("other"), ["node2"]);
-    std::fs::write(bed.file("other.stop"), "").unwrap();
+    std::fs::write(bed.common_file("other.stop"), "").unwrap();
     assert_eq!(bed::status(&mut own).code(), Some(counter::STATUS));
     bed.assert_nothing_left();
 }

@@ -105,7 +105,8 @@ fn lab_who_works_in_a_deleted_folder_leaves_the_next_of_its_name_alone() {
     if !bed::criu_has("mosix-folders") {
         return println!("skipped: no patched CRIU");
     }
-    let Some(bed) = Bed::boot("next", 3, false) else { return };
+    // The destination's CRIU must find the new folder under the name of the deleted one.
+    let Some(bed) = Bed::boot_shared("next", 3) else { return };
     let (dir, ready) = (bed.file("work"), bed.file("ready"));
     let script = "mkdir -p \"$1/inner\"; cd \"$1/inner\"; rm -r \"$1\"; mkdir \"$1\"; touch \"$2\"; while :; do sleep 0.05; done";
     let mut child = bed.start(bed.script("next", script, &[&dir, &ready]));

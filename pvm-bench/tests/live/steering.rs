@@ -84,15 +84,18 @@ fn lab_rules_hold_wherever_a_process_runs() {
 
 #[test]
 fn lab_an_owner_gets_an_empty_node() {
-    let keyboard = tempfile::NamedTempFile::new().unwrap();
-    fs::write(keyboard.path(), "a key").unwrap();
-    let device = format!("node2:guests.console=[{:?}]", keyboard.path());
-    let Some(bed) = Bed::boot_with("owner", 3, false, &[&device, "node2:guests.idle_min=1"]) else { return };
+    let mut keyboard = std::path::PathBuf::new();
+    let settings = |lab: &mosix_lab::Lab| {
+        keyboard = lab.dir().join("keyboard");
+        fs::write(&keyboard, "a key").unwrap();
+        vec![format!("node2:guests.console=[{keyboard:?}]"), "node2:guests.idle_min=1".to_owned()]
+    };
+    let Some(bed) = Bed::boot_prepared("owner", 3, false, settings) else { return };
     let jobs: Vec<Counter> = (0..5).map(|number| Counter::start(&bed, &format!("guest{number}"))).collect();
     let left = || jobs.iter().filter(|job| bed.place_of(job.pid()) == "node2").count();
     jobs.iter().for_each(|job| drop(bed.must_move(job.pid(), "node2")));
     // Somebody types.
-    fs::read(keyboard.path()).unwrap();
+    fs::read(&keyboard).unwrap();
     eventually("all five have left", || if left() == 0 { Ok(()) } else { Err(format!("{} are there", left())) });
     let why = bed.migrate(jobs[0].pid(), "node2").unwrap_err();
     assert!(why.contains("takes no guests"), "{why}");

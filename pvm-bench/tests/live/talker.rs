@@ -218,7 +218,7 @@ impl Talker {
     }
 
     fn start(bed: &Bed, node: usize, mark: &str, role: &str) -> Self {
-        let file = bed.file(mark);
+        let file = bed.common_file(mark);
         let argv: Vec<OsString> =
             vec![std::env::current_exe().unwrap().into(), "--exact".into(), "talker::talker_program".into(), "--nocapture".into()];
         let exec = bed.program(mark, argv).env(ROLE, role).env(FILE, &file);

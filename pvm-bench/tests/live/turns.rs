@@ -114,7 +114,8 @@ fn lab_two_who_add_to_a_database_lose_nothing_while_one_hops_around() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("adders", 3, false) else { return };
+    // The file is served because of its lock, not as a part of a tree.
+    let Some(bed) = Bed::boot_shared("adders", 3) else { return };
     let folder = bed.file("base");
     fs::create_dir(&folder).unwrap();
     two_who_add(&bed, &folder, &folder.join("sum.db"), "locked");
