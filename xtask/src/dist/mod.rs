@@ -12,6 +12,8 @@ mod check;
 mod config_manual;
 mod notices;
 mod package;
+#[cfg(test)]
+mod scripts;
 mod tree;
 
 use std::fs;

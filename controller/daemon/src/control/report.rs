@@ -23,6 +23,7 @@ pub(crate) fn status(daemon: &Daemon) -> Status {
     if !missing.is_empty() {
         health.push_str(&format!("; not heard of: {}", missing.join(", ")));
     }
+    // The package's prerm looks for these words.
     match daemon.scheduler.stance() {
         Stance::Open => {}
         Stance::Evict => health.push_str("; this node sends its guests away"),
