@@ -10,6 +10,10 @@ use crate::sys::{self, Query, Region, category};
 
 /// Memory scanned in one call: the kernel holds the lock of the mappings meanwhile, and the program (or CRIU's parasite) may want it.
 const SLICE_BYTES: u64 = 64 << 20;
+/// Minimum size of a range in which unused addresses are skipped.
+const SPARSE_BYTES: u64 = 1 << 30;
+/// Maximum size of a range that is read entry by entry, on a kernel without PAGEMAP_SCAN. Each look at so much takes seconds.
+const MAX_UNSCANNED_BYTES: u64 = 2 << 40;
 /// Most regions fetched in one call.
 const REGIONS: u64 = 1024;
 /// Entries read at once.
@@ -65,15 +69,16 @@ impl Pagemap {
         Ok(Pagemap { file: File::open(format!("/proc/{pid}/pagemap"))? })
     }
 
-    /// Hands each run of matching pages to `found`, with its categories. Where nothing is mapped, nothing is found.
+    /// Hands each run of matching pages to `found`, with its categories. Where nothing is mapped, nothing is found. In a large range, page
+    /// tables without any page may be left out.
     ///
     /// # Errors
     /// EPERM as [`Query::check`] says; then pages may have been protected without being reported.
     pub(crate) fn scan(&self, range: Range, query: Query, found: &mut dyn FnMut(Range, u64)) -> io::Result<()> {
         // for a short range a short list: the kernel makes one of the same length for each call
         let mut regions = vec![Region::default(); range.pages().clamp(1, REGIONS) as usize];
-        for slice in range.chunks(SLICE_BYTES) {
-            let mut rest = slice;
+        for slice in self.used(range, SLICE_BYTES, query.check) {
+            let mut rest = slice?;
             while !rest.is_empty() {
                 let (count, walked) = sys::pagemap_scan(&self.file, rest, query, &mut regions)?;
                 for region in regions.get(..count).unwrap_or_default() {
@@ -86,6 +91,37 @@ impl Pagemap {
             }
         }
         Ok(())
+    }
+
+    /// Cuts a range into pieces of at most `bytes`, a multiple of what a page table covers. Of a large range, pieces without any page are left
+    /// out: the kernel passes over missing page tables at once. `check` is as in [`Query`].
+    fn used(&self, range: Range, bytes: u64, check: bool) -> impl Iterator<Item = io::Result<Range>> {
+        let mut rest = range;
+        let mut next = move || {
+            if range.bytes() >= SPARSE_BYTES && can_scan() {
+                let Some(first) = self.first_page(rest, check)? else { return Ok(None) };
+                let start = first / bytes * bytes;
+                let piece = Range::new(start, start + bytes).overlap(rest);
+                rest.start = start + bytes;
+                return Ok(piece);
+            }
+            if range.bytes() > MAX_UNSCANNED_BYTES {
+                return Err(too_large(range));
+            }
+            Ok(rest.chunks(bytes).next().inspect(|piece| rest.start = piece.end))
+        };
+        std::iter::from_fn(move || next().transpose())
+    }
+
+    /// Address of the first page that is in memory or swap space.
+    fn first_page(&self, range: Range, check: bool) -> io::Result<Option<u64>> {
+        if range.is_empty() {
+            return Ok(None);
+        }
+        let query = Query { any_of: category::PRESENT | category::SWAPPED, check, max_pages: 1, ..Query::default() };
+        let mut first = [Region::default()];
+        let (count, _) = sys::pagemap_scan(&self.file, range, query, &mut first)?;
+        Ok((count > 0).then_some(first[0].start))
     }
 
     /// Reads entry by entry.
@@ -159,7 +195,9 @@ impl Ahead<'_> {
     /// # Errors
     /// As [`Pagemap::entries`].
     pub(crate) fn own_pages(&mut self, range: Range, shared: bool, each: &mut dyn FnMut(u64, Entry)) -> io::Result<()> {
-        for chunk in range.chunks(ENTRIES as u64 * PAGE_BYTES) {
+        let pagemap = self.pagemap;
+        for chunk in pagemap.used(range, ENTRIES as u64 * PAGE_BYTES, false) {
+            let chunk = chunk?;
             for (index, word) in self.words(chunk)?.iter().enumerate() {
                 let entry = Entry(u64::from_ne_bytes(*word));
                 if entry.own() || (shared && entry.present()) {
@@ -181,6 +219,21 @@ impl Ahead<'_> {
         let from = (first - self.first) as usize;
         known.get(from..from + count).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
+}
+
+fn too_large(range: Range) -> io::Error {
+    let why = format!(
+        "it has reserved {} GiB of addresses, and this kernel cannot tell quickly which of them are used: that needs Linux 6.7",
+        range.bytes() >> 30
+    );
+    io::Error::new(io::ErrorKind::Unsupported, why)
+}
+
+/// The kernel has PAGEMAP_SCAN (6.7).
+fn can_scan() -> bool {
+    static KNOWN: OnceLock<bool> = OnceLock::new();
+    let first_page = |own: Pagemap| own.first_page(Range::new(PAGE_BYTES, 2 * PAGE_BYTES), false);
+    *KNOWN.get_or_init(|| File::open("/proc/self/pagemap").and_then(|file| first_page(Pagemap { file })).is_ok())
 }
 
 /// The kernel can tell guard pages from swapped ones (6.15).

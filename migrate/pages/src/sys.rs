@@ -137,6 +137,8 @@ pub(crate) struct Query {
     pub(crate) protect: bool,
     /// Fail with EPERM where a mapping is not registered with a userfaultfd for WP_ASYNC.
     pub(crate) check: bool,
+    /// Maximum number of matching pages; 0: all.
+    pub(crate) max_pages: u64,
 }
 
 fn check(result: c_long) -> io::Result<c_long> {
@@ -182,7 +184,7 @@ pub(crate) fn pagemap_scan(pagemap: &File, range: Range, query: Query, regions: 
         walk_end: 0,
         vec: regions.as_mut_ptr() as u64,
         vec_len: regions.len() as u64,
-        max_pages: 0,
+        max_pages: query.max_pages,
         inverted: query.inverted,
         mask: query.mask,
         any_of: query.any_of,

@@ -1,4 +1,5 @@
-//! Tracking without help of userfaultfd: soft-dirty bits, and contents. Both read the page map entry by entry, as any kernel lets.
+//! Tracking without help of userfaultfd: soft-dirty bits, and contents. Both read the page map entry by entry, as any kernel lets; of large
+//! mappings only the parts that are in use.
 
 use std::io;
 use std::sync::OnceLock;
