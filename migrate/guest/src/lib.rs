@@ -63,6 +63,9 @@ pub use setup::{
 
 /// Output that may be under way to home for each channel. Each message takes [`message_cost`] of it.
 pub const OUTPUT_WINDOW_BYTES: usize = 256 << 10;
+/// Output that a guest may send beyond its window when it is frozen for a hop: what the largest ordinary pipe holds. So a slow reader at home
+/// does not keep it from moving.
+pub const OVERDRAFT_BYTES: usize = 5 * OUTPUT_WINDOW_BYTES;
 /// Input that home may send for each pipe or socket without being asked again. Each message takes [`message_cost`] of it.
 pub const INPUT_WINDOW_BYTES: usize = 256 << 10;
 /// Most data bytes in one message.

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::Write;
 use std::rc::Rc;
 
-use mosix_guest::{Modes, OUTPUT_WINDOW_BYTES, in_lines, message_cost};
+use mosix_guest::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, in_lines, message_cost};
 use mosix_node::deferred_drop::Shared;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
@@ -195,9 +195,9 @@ impl Backlog {
         self.credit.get() > MAX_BACKLOG_BYTES / 2
     }
 
-    /// Whether a guest that gets new credit could exceed the limit.
+    /// Whether a guest that empties its pipes and gets new credit could exceed the limit.
     pub(super) fn is_full(&self) -> bool {
-        self.credit.get() > MAX_BACKLOG_BYTES - 2 * OUTPUT_WINDOW_BYTES
+        self.credit.get() > MAX_BACKLOG_BYTES - 3 * OUTPUT_WINDOW_BYTES - OVERDRAFT_BYTES
     }
 
     /// Pauses writing: some of the next `parts` pieces may have to be dropped.

@@ -276,6 +276,10 @@ impl Channel {
         self.credit.grant(bytes);
     }
 
+    pub(crate) fn credit(&mut self) -> &mut Credit {
+        &mut self.credit
+    }
+
     pub(crate) fn was_busy(&mut self) -> bool {
         std::mem::take(&mut self.was_busy)
     }

@@ -136,11 +136,24 @@ impl Agent {
         }
     }
 
+    /// Sends all output of the frozen guest, also beyond home's credit; false if there is too much even for that.
+    fn drain_frozen(&mut self) -> Result<bool> {
+        self.recall_outputs()?;
+        self.credits().for_each(Credit::overdraw);
+        let drained = self.drain();
+        self.credits().for_each(Credit::repay);
+        drained
+    }
+
+    fn credits(&mut self) -> impl Iterator<Item = &mut Credit> {
+        self.channels.iter_mut().map(Channel::credit).chain([&mut self.terminal_credit])
+    }
+
     /// What the frozen guest was given and has not read.
     pub(super) fn carried(&mut self) -> Result<Carried> {
         // The next node takes it that home knows them all.
         self.tell_births(Look::Everything)?;
-        if !self.drain()? {
+        if !self.drain_frozen()? {
             bail!("its output waits for a slow reader at home; try again later");
         }
         // The next node does not know them.
