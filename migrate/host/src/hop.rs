@@ -79,7 +79,7 @@ pub(super) struct Hop {
 }
 
 /// Last check before the dump. Descriptors need none: a guest can only open what it could open at home, too, and home judges only processes
-/// that it sends itself. But the guest may have started a program that uses more CPU features than the target has.
+/// that it sends itself. But the guest may have started a program or loaded a library that uses more CPU features than the target has.
 struct HopCheck {
     needs: Needs,
     asked: Features,
@@ -88,10 +88,15 @@ struct HopCheck {
 }
 
 impl Check for HopCheck {
+    fn beforehand(&self) -> Result<()> {
+        self.needs.inspect_libraries(self.asked);
+        Ok(())
+    }
+
     fn before(&self) -> Result<()> {
         let now = self.needs.now();
-        if !self.asked.covers(now) {
-            bail!("it has just started a program, which may use more of this CPU than the target was asked for: try again");
+        if !self.asked.covers(now) || self.needs.has_new_libraries(self.asked) {
+            bail!("it has started a program or loaded a library, which may use more of this CPU than the target was asked for: try again");
         }
         Ok(())
     }

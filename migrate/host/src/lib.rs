@@ -15,6 +15,7 @@ mod files;
 mod guest;
 mod hop;
 mod input;
+mod libraries;
 mod loans;
 mod network;
 pub mod open_files;
