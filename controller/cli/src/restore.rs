@@ -15,7 +15,7 @@ use clap::{Args, ValueHint};
 use mosix_attributes::cpu_time;
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::{Timens, Timespec};
-use mosix_criu::images::{descriptors_of, written};
+use mosix_criu::images::{descriptors_of, fpu, written};
 use mosix_criu::{Criu, Reply as Answer, RestoreOptions, RestoreRequest, Stage};
 use mosix_wire::checkpoint::{Checkpoint, SavedFile, newest};
 use mosix_wire::control::{Reply, Request};
@@ -253,6 +253,7 @@ fn prepare(dir: &Path, time_ms: u64) -> Result<tempfile::TempDir> {
             symlink(entry.path(), link)?;
         }
     }
+    fpu::fit(new.path(), fpu::Cpu::own())?;
     Ok(new)
 }
 

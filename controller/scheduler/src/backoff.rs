@@ -14,6 +14,8 @@ use super::{Pinned, Scheduler, troubles};
 const MISSING_FILE_BACKOFF: Duration = Duration::from_secs(3600);
 /// How long a process avoids a node that had no room for its memory.
 const NO_ROOM_BACKOFF: Duration = Duration::from_secs(60);
+/// How long a process avoids a node that cannot restore it: until the process ends.
+const UNFIT_BACKOFF: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Number of pins at which expired ones are removed.
 const MAX_PINS: usize = 10_000;
 
@@ -25,6 +27,9 @@ pub(crate) fn failed(scheduler: &Scheduler, key: u64, target: NodeId, error: &Mo
         scheduler.backoff.refused_by.borrow_mut().push((target, Instant::now()));
     } else if !note_if_unfit(scheduler, key, target, error) {
         pin(scheduler, ProcessRef::of(scheduler, key), error.why.clone());
+        scheduler.backoff.node_failures.borrow_mut().add(target, key, Instant::now());
+    } else if error.cause == Cause::Unfit {
+        // The node may be unable to restore any process.
         scheduler.backoff.node_failures.borrow_mut().add(target, key, Instant::now());
     }
     answered(scheduler, key);
@@ -38,7 +43,7 @@ pub(crate) fn split_failed(scheduler: &Scheduler, key: u64, target: NodeId, erro
     answered(scheduler, key);
 }
 
-/// Records that the target lacks a file of the process or room for it, and returns whether the target is unfit for the process. In that case neither needs a
+/// Records that the target lacks a file of the process or room for it, or cannot restore it, and returns whether the target is unfit for the process. In that case neither needs a
 /// back-off: the process can go elsewhere, and the target can take others. CRIU reports a missing file late in the move if the target could not be asked
 /// beforehand.
 fn note_if_unfit(scheduler: &Scheduler, key: u64, target: NodeId, error: &MoveError) -> bool {
@@ -46,6 +51,7 @@ fn note_if_unfit(scheduler: &Scheduler, key: u64, target: NodeId, error: &MoveEr
     match error.cause {
         Cause::MissesFile => scheduler.backoff.unfit.borrow_mut().add(who, target, MISSING_FILE_BACKOFF, now),
         Cause::NoRoom => scheduler.backoff.unfit.borrow_mut().add(who, target, NO_ROOM_BACKOFF, now),
+        Cause::Unfit => scheduler.backoff.unfit.borrow_mut().add(who, target, UNFIT_BACKOFF, now),
         _ => {}
     }
     let is_unfit = scheduler.backoff.unfit.borrow().nodes(who, now).contains(&target);

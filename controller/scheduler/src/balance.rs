@@ -59,12 +59,14 @@ fn decide_once(scheduler: &Rc<Scheduler>) {
         let own = scheduler.node.id();
         local.candidates.retain(|candidate| local.stance == Stance::Drain || candidate.home != own);
     }
+    let lives = |key: u64| scheduler.migrator.guests().contains_key(&key) || Path::new("/proc").join(key.to_string()).exists();
+    scheduler.backoff.unfit.borrow_mut().retain(lives);
     let (window, after) = (window_without_failing_nodes(scheduler), RefCell::new(Window::new(scheduler.node.id())));
     let mut window = window.as_ref().map_or_else(|| scheduler.peers.window.borrow(), |window| window.borrow());
     if observes {
         after.replace(Window::restore(scheduler.node.id(), window.entries().cloned().collect()));
         let mut observed = scheduler.log.observed.borrow_mut();
-        observed.retain(|key| scheduler.migrator.guests().contains_key(&key) || Path::new("/proc").join(key.to_string()).exists());
+        observed.retain(lives);
         observed.apply(&mut local, &mut after.borrow_mut());
         window = after.borrow();
     }

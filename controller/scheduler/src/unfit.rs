@@ -61,8 +61,14 @@ impl Unfit {
             self.processes.retain(|_, (_, until)| *until > now);
         }
         if self.processes.len() < MAX_ENTRIES {
-            self.processes.insert((who.key, node), (who.program, until));
+            let known = self.processes.get(&(who.key, node)).filter(|(program, _)| *program == who.program);
+            self.processes.insert((who.key, node), (who.program, known.map_or(until, |(_, known)| until.max(*known))));
         }
+    }
+
+    /// Forgets the processes that have ended.
+    pub(crate) fn retain(&mut self, lives: impl Fn(u64) -> bool) {
+        self.processes.retain(|(key, _), _| lives(*key));
     }
 
     /// Records that these files of a process are missing on `node`.
@@ -157,6 +163,17 @@ mod tests {
         assert_eq!(unfit.nodes(ONE, now), [NodeId(2), NodeId(3)]);
         assert_eq!(unfit.nodes(ProcessRef { program: Some(Comm::default()), ..ONE }, now), [], "another program with this pid");
         assert_eq!(unfit.nodes(ONE, now + LIFETIME), []);
+    }
+
+    #[test]
+    fn a_lasting_entry_ends_only_with_its_process() {
+        let (mut unfit, now) = (Unfit::default(), Instant::now());
+        unfit.add(ONE, NodeId(2), 1000 * LIFETIME, now);
+        unfit.note_missing(ONE, NodeId(2), &files(&["/tmp/a"]), now);
+        unfit.retain(|key| key == ONE.key);
+        assert_eq!(unfit.nodes(ONE, now + 999 * LIFETIME), [NodeId(2)]);
+        unfit.retain(|key| key != ONE.key);
+        assert_eq!(unfit.nodes(ONE, now), []);
     }
 
     #[test]

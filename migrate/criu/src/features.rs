@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use crate::swrk::CriuError;
@@ -88,7 +87,7 @@ pub(crate) fn of(path: &Path) -> Result<Features, CriuError> {
             return Ok(features.clone());
         }
     }
-    let output = Command::new(path).arg("--version").output().map_err(start_error)?;
+    let output = crate::spawn::criu(path).arg("--version").output().map_err(start_error)?;
     let text = String::from_utf8_lossy(&output.stdout);
     let features = parse(&text).ok_or_else(|| CriuError::Protocol(format!("{} --version printed {text:?}", path.display())))?;
     if let Some(identity) = identity {

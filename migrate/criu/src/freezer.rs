@@ -13,6 +13,7 @@ use mosix_ptrace::waits::repeat_waits;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
+use crate::images::partial::PartialCalls;
 use crate::swrk::{CriuError, Reply, Stage};
 use crate::{Criu, DumpOptions, DumpRequest};
 
@@ -225,7 +226,8 @@ pub enum Moment {
 /// started the copy by then, so the original must not run.
 ///
 /// # Errors
-/// The process runs on: the freezer is thawed. If CRIU failed before the freeze, calls in which threads waited may end with EINTR: CRIU lets go of them by itself.
+/// The process runs on: the freezer is thawed. If CRIU is killed, or fails and lacks our patch `mosix-failed`, it lets go of the threads before the freeze:
+/// calls in which they waited may then end with EINTR or a short count.
 pub fn dump_and_hold(
     criu: &Criu,
     request: &DumpRequest<'_>,
@@ -240,6 +242,7 @@ pub fn dump_and_hold(
         let _ = mosix_ptrace::forget_terminal_stop(pid, deadline);
     }
     let (mut since, mut is_held) = (Instant::now(), false);
+    let mut partial = PartialCalls::default();
     let result = criu.dump_with(request, options, deadline, &mut |stage| {
         let done = match stage {
             Stage::PreDump => beside(Moment::Before),
@@ -247,12 +250,22 @@ pub fn dump_and_hold(
                 since = Instant::now();
                 let enter = |dir: &PathBuf| freezer.members().into_iter().try_for_each(|pid| enter_or_gone(dir, pid));
                 let entered = dump_cgroups.iter().try_for_each(enter);
-                entered.map_err(|error| error.to_string()).and_then(|()| beside(Moment::Stopped))
+                partial = PartialCalls::prepare(&freezer.members());
+                let agreed = entered.map_err(|error| error.to_string()).and_then(|()| beside(Moment::Stopped));
+                // The thaw repairs the calls that the stop has ended.
+                agreed.inspect_err(|_| drop(freezer.freeze()))
             }
             Stage::PostDump => {
-                let held = freezer.freeze().map_err(|error| error.to_string()).and_then(|()| beside(Moment::Held { since }));
+                let frozen = freezer.freeze().map_err(|error| error.to_string());
+                let complete = frozen.and_then(|()| partial.update_images(request.images_dir).map_err(|error| error.to_string()));
+                let held = complete.and_then(|()| beside(Moment::Held { since }));
                 is_held = held.is_ok();
                 held
+            }
+            Stage::DumpFailed => {
+                // CRIU's own reason is the one to report.
+                let _ = freezer.freeze();
+                Ok(())
             }
             _ => Ok(()),
         };

@@ -7,7 +7,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use crate::Criu;
 use crate::spawn;
@@ -31,7 +30,7 @@ const FLAGS_BYTES: usize = 4;
 /// CRIU's own words when the kernel lacks something it needs.
 pub fn prepare(criu: &Criu, file: &Path) -> Result<(), CriuError> {
     remove_unfinished(file);
-    let mut command = Command::new(criu.path());
+    let mut command = spawn::criu(criu.path());
     command.arg("check").env("CRIU_KERNDAT", file);
     crate::run_check(criu, command)
 }
@@ -47,7 +46,7 @@ pub fn prepare_plain(criu: &Criu, dir: &Path) -> Result<(), CriuError> {
         return Ok(());
     }
     remove_unfinished(&file);
-    let mut command = Command::new(criu.path());
+    let mut command = spawn::criu(criu.path());
     command.arg("check");
     spawn::with_run_folder(&mut command, dir).map_err(|source| CriuError::Start { program: criu.path().to_owned(), source })?;
     crate::run_check(criu, command)?;
@@ -85,7 +84,7 @@ fn claim_tracking(file: &Path) -> Result<(), CriuError> {
 
 /// CRIU itself is asked whether the byte was the right one.
 fn believes(criu: &Criu, dir: &Path) -> Result<(), CriuError> {
-    let mut command = Command::new(criu.path());
+    let mut command = spawn::criu(criu.path());
     command.args(["check", "--unprivileged", "--feature", "mem_dirty_track"]).env("XDG_RUNTIME_DIR", dir);
     crate::run_check(criu, command)
 }

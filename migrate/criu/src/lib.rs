@@ -110,7 +110,7 @@ impl Criu {
     /// # Errors
     /// The program or a library is missing, or it prints something else.
     pub fn version(&self) -> Result<Version, CriuError> {
-        let output = Command::new(&self.path).arg("--version").output().map_err(|source| self.unstartable(source))?;
+        let output = spawn::criu(&self.path).arg("--version").output().map_err(|source| self.unstartable(source))?;
         let text = String::from_utf8_lossy(&output.stdout);
         parse_version(&text).ok_or_else(|| {
             let said = String::from_utf8_lossy(&output.stderr);
@@ -132,7 +132,7 @@ impl Criu {
     /// # Errors
     /// CRIU's own words when this kernel lacks something it needs.
     pub fn check(&self) -> Result<(), CriuError> {
-        let mut command = Command::new(&self.path);
+        let mut command = spawn::criu(&self.path);
         command.arg("check");
         run_check(self, command)
     }

@@ -15,6 +15,14 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigHandler, Signal, signal};
 
+/// A command for CRIU that reads no configuration file. CRIU would read `/etc/criu/default.conf`, `~/.criu/default.conf` and the file that
+/// `CRIU_CONFIG_FILE` names, also as a worker. Their options, such as `tcp-close`, would apply to each move.
+pub(crate) fn criu(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.arg("--no-default-config").env_remove("CRIU_CONFIG_FILE");
+    command
+}
+
 /// Lets `command` inherit the descriptors `fds` under their own numbers, and gives it every signal's default action: CRIU ends its
 /// helpers by SIGTERM and waits for them for ever if it has inherited that signal ignored.
 pub(crate) fn inherit(command: &mut Command, fds: Vec<RawFd>) {

@@ -5,7 +5,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -17,16 +17,8 @@ use crate::spawn;
 use crate::stop::kill_dumping;
 
 /// Switches that a worker must not inherit from our own environment.
-const SWITCHES: [&str; 8] = [
-    "CRIU_SKELETON",
-    "CRIU_SKELETON_TRUST",
-    "CRIU_SMAPS",
-    "CRIU_PREMEM",
-    "CRIU_KERNDAT",
-    "CRIU_NO_BREAKPOINTS",
-    "CRIU_FAULT",
-    "CRIU_CONFIG_FILE",
-];
+const SWITCHES: [&str; 7] =
+    ["CRIU_SKELETON", "CRIU_SKELETON_TRUST", "CRIU_SMAPS", "CRIU_PREMEM", "CRIU_KERNDAT", "CRIU_NO_BREAKPOINTS", "CRIU_FAULT"];
 
 /// CRIU's largest message; responses are far smaller.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -106,6 +98,8 @@ pub enum Stage {
     PostResume,
     /// Any other.
     Other,
+    /// The dump has failed, tasks are still stopped by CRIU. Needs our patch.
+    DumpFailed,
 }
 
 impl Stage {
@@ -114,6 +108,7 @@ impl Stage {
             "pre-dump" => Self::PreDump,
             "query-ext-files" => Self::QueryExtFiles,
             "post-dump" => Self::PostDump,
+            "dump-failed" => Self::DumpFailed,
             "pre-restore" => Self::PreRestore,
             "post-restore" => Self::PostRestore,
             "pre-resume" => Self::PreResume,
@@ -165,7 +160,7 @@ impl Worker {
         let start_error = |source: io::Error| CriuError::Start { program: setup.program.to_owned(), source };
         let (ours, theirs) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).map_err(|e| start_error(e.into()))?;
-        let mut command = Command::new(setup.program);
+        let mut command = spawn::criu(setup.program);
         command.arg("swrk").arg(theirs.as_raw_fd().to_string());
         command.stdin(match setup.stdin {
             Some(fd) => Stdio::from(fd.try_clone_to_owned().map_err(start_error)?),

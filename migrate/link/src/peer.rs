@@ -36,7 +36,8 @@
 //!   `mosix_files::protocol` follows; the holder's shim only relays it to and from the agent. Loss of this stream counts as loss of home.
 //! * *File check* (`Opening::Sees`): before the holder of a group copies it, it asks the target whether the group's files exist there.
 //!   Older nodes do not answer.
-//!   With `Opening::SeesFor` the target looks as the offered group will, which may see folders of its home there.
+//!   With `Opening::SeesFor` the target looks as the offered group will, which may see folders of its home there. With `Opening::CompareFiles` it also
+//!   sends the build IDs or hashes of mapped files.
 //! * *Group stream with a tree comparison* (`Opening::Trees`): before the offer, home asks the target which of home's folder trees it has itself. The
 //!   target answers a [`TreeMark`] for each. Where these do not tell, home makes a file in the tree, and asks whether the target sees it
 //!   ([`AfterTrees::Files`]). Home serves the other trees by the file stream, and says so in the offer ([`AfterTrees::Offer`]). Older nodes close the stream,
@@ -81,7 +82,7 @@ use serde::{Deserialize, Serialize};
 pub use advance::{AdvanceAnswer, AdvanceRequest};
 pub use beside::{ImageFrame, OnBridge, ProcessReply, Settings, SettingsNews, Trusted};
 pub use group::{Crossing, FromHolder, Offer, Part, PartSignal, Process, Share, ToHolder};
-pub use opening::{AfterTrees, Inlet, Notice, Opening, PartOrder, TreeMark, Whom};
+pub use opening::{AfterTrees, FileVersion, Inlet, Notice, Opening, PartOrder, TreeMark, Whom};
 
 /// Maximum message size on these streams: an agent message with its wrapping.
 pub const MAX_MESSAGE_BYTES: usize = mosix_guest::MAX_MESSAGE_BYTES + 1024;

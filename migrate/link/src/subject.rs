@@ -28,6 +28,7 @@ impl Subject {
             | Opening::NeverRan { stamp }
             | Opening::Processes { stamp }
             | Opening::SeesFor { stamp, .. }
+            | Opening::CompareFiles { stamp, .. }
             | Opening::Files { stamp }
             | Opening::Recall { stamp, .. }
             | Opening::Direct { to: Whom::Guest(stamp), .. } => stamp.group,

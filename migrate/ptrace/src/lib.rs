@@ -1,18 +1,20 @@
 //! Other processes made to stop, and to run system calls for us.
 //!
-//! * [`sys`]: the system calls on tracees, each wrapped once. All `unsafe` is there.
+//! * [`sys`]: the system calls on tracees, each wrapped once. All `unsafe` calls are there.
 //! * [`tracee`]: [`Injector`](tracee::Injector), by which a stopped process runs system calls.
 //! * [`mod@visit`]: the short visit: stop a running process, make some calls, let it go on as if nothing had happened.
 //! * [`waits`]: calls that a stop has ended are made again.
 //! * [`park`]: a thread waits for its move before it makes a call.
+//! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: what must be known of a process before.
 //!
-//! No byte of the program's text is changed, so its other threads may run meanwhile.
+//! No instruction of the program is changed, so its other threads may run meanwhile.
 
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
 compile_error!("mosix-ptrace injects x86_64 Linux system calls and runs nowhere else");
 
 pub mod park;
+pub mod partial;
 pub mod procfs;
 mod stop_signal;
 pub mod sys;

@@ -4,7 +4,7 @@
 //!
 //! The time (some 100 us). Calls in which it waits go on: registers are put back as they were at the stop, and the kernel decides about the
 //! restart only when the thread leaves it. Those that it would not restart (`epoll_wait`, `semop`, `sigtimedwait`, see signal(7)) are made again
-//! by [`crate::waits`], with their whole time limit.
+//! by [`crate::waits`], with their whole time limit. Those that are partly done are completed by [`crate::partial`].
 //! Signals are held back meanwhile and delivered afterwards. A restartable sequence (rseq) that was interrupted is aborted as
 //! by any preemption. A group-stopped process is stopped again afterwards.
 //!
@@ -16,10 +16,9 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use crate::procfs;
 use crate::sys::{self, End, Stop, SyscallDispatch};
 use crate::tracee::{self, Failure, Injector, ignore_gone};
-use crate::waits;
+use crate::{partial, procfs, waits};
 
 /// `user_regs_struct::cs` of 64-bit user code.
 pub(crate) const CS_64: u64 = 0x33;
@@ -132,6 +131,10 @@ impl Stopped {
         self.dispatch.is_some()
     }
 
+    pub(crate) fn injector(&mut self) -> &mut Injector {
+        &mut self.injector
+    }
+
     /// Makes the process run one system call. The inner result is the call's own.
     ///
     /// # Errors
@@ -155,11 +158,16 @@ pub fn visit<T: Send>(
         // found before the stop: reading memory needs none
         let at = tracee::find_syscall(pid).map_err(os(pid, "reading its memory"))?;
         let at = at.ok_or(VisitError::Unsuitable { pid, why: "has no syscall instruction that could be used" })?;
-        let mut stopped = stop(pid, at, threads, Instant::now() + limit)?;
+        let mut stopped = stop(pid, at, threads, Instant::now() + limit).inspect_err(|_| repeat_in_stopped(pid))?;
         let result = work(&mut stopped);
         let left = leave(stopped);
         result.and_then(|value| left.map(|()| value))
     })
+}
+
+/// After a failed stop: the threads that did stop must not notice it either. The others refuse the request.
+fn repeat_in_stopped(pid: i32) {
+    procfs::threads(pid).unwrap_or_default().into_iter().for_each(|tid| drop(waits::repeat(tid)));
 }
 
 /// Runs this on a thread of its own: it ends with this, and the kernel lets go of everything that it still traces.
@@ -255,6 +263,9 @@ fn interrupted_sequence(tid: i32) -> Option<(u64, u64)> {
 fn leave(mut stopped: Stopped) -> Result<(), VisitError> {
     let (pid, first) = (stopped.pid, stopped.injector.pid);
     stopped.injector.come_to_rest().map_err(|failure| failed(pid, failure))?;
+    if partial::make_room_if_needed(&mut stopped.injector).is_err() {
+        stopped.injector.come_to_rest().map_err(|failure| failed(pid, failure))?;
+    }
     let put_back = || -> io::Result<()> {
         if let Some((place, value)) = stopped.rseq {
             sys::write_memory(first, place, &value.to_le_bytes())?;
@@ -262,7 +273,7 @@ fn leave(mut stopped: Stopped) -> Result<(), VisitError> {
         if let Some(dispatch) = stopped.dispatch {
             sys::set_syscall_dispatch(first, dispatch)?;
         }
-        sys::set_registers(first, waits::repeated(stopped.injector.base))?;
+        sys::set_registers(first, partial::continued(first, waits::repeated(stopped.injector.base)))?;
         sys::set_blocked(first, stopped.mask)
     };
     let done = put_back().or_else(ignore_gone).map_err(os(pid, "putting it back"));

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use libc::user_regs_struct;
 
+use crate::partial;
 use crate::sys::{self, Stop};
 use crate::tracee::{ignore_gone, wait_stop};
 use crate::visit::{CS_64, VisitError, as_tracer, failed, os, seize_others};
 
 const EINTR: u64 = -(libc::EINTR as i64) as u64;
 /// The kernel makes the call again, unless a handler is to run: then the program gets EINTR, as without us.
-const ERESTARTNOHAND: u64 = -514_i64 as u64;
+pub(crate) const ERESTARTNOHAND: u64 = -514_i64 as u64;
 const ERESTART_RESTARTBLOCK: u64 = -516_i64 as u64;
 
 /// Calls that have done nothing when they fail with EINTR, and that the kernel makes again after a signal whose function was set up with `SA_RESTART` (signal(7)).
@@ -43,6 +44,8 @@ const RESTARTED: &[i64] = &[
     libc::SYS_recvmmsg,
     libc::SYS_sendto,
     libc::SYS_sendmsg,
+    libc::SYS_sendfile,
+    libc::SYS_splice,
     libc::SYS_futex,
 ];
 
@@ -77,7 +80,7 @@ pub fn can_be_repeated(call: i64, arguments: [u64; 4]) -> bool {
     }
 }
 
-/// Has the threads of a process that stands still make such calls again when it goes on.
+/// Has the threads of a process that stands still make such calls again when it goes on, and complete those that are [partly done](crate::partial).
 ///
 /// # Errors
 /// The process is as it was, but for threads that were seen already.
@@ -101,7 +104,7 @@ pub fn repeat_waits(pid: i32, limit: Duration) -> Result<(), VisitError> {
 /// The same for one stopped thread.
 pub(crate) fn repeat(tid: i32) -> io::Result<()> {
     let registers = sys::registers(tid)?;
-    let repeated = repeated(registers);
+    let repeated = partial::continued(tid, repeated(registers));
     if repeated.rax == registers.rax { Ok(()) } else { sys::set_registers(tid, repeated) }
 }
 

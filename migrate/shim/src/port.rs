@@ -214,6 +214,10 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             let agent = host.guests.borrow().get(&stamp.group).and_then(|guest| guest.info.borrow().agent_pid);
             same_files::answer(stream, files, agent).await
         }
+        Opening::CompareFiles { stamp, files } => {
+            let agent = host.guests.borrow().get(&stamp.group).and_then(|guest| guest.info.borrow().agent_pid);
+            same_files::compare(&host.node, stream, files, agent).await
+        }
         Opening::Files { stamp } => match mosix_home::has(&host.home, stamp) {
             true => mosix_home::serve_files(&host.home, stamp, peer.name, Box::new(stream)).await,
             false => handover::serve_files(&host.node, stamp, peer.name, stream).await,

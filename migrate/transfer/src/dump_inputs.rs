@@ -22,6 +22,10 @@ const CLAIMED: &str = "aside/claimed";
 const PROTECTED: &str =
     "it has memory with protection keys (pkey_mprotect), which CRIU cannot carry: it can move when it has given them up";
 
+/// CRIU dumps neither the pages that a userfaultfd has not supplied yet nor the registration, so the restored program would read zeros.
+const SUPPLIED: &str =
+    "it has memory whose pages another process supplies (userfaultfd), which cannot be carried: it can move when it has unmapped that";
+
 /// The input files, by kind of CRIU.
 pub(super) enum DumpInputs {
     Patched {
@@ -72,10 +76,8 @@ impl DumpInputs {
     /// round. Returns the private memory that CRIU will not scan.
     ///
     /// # Errors
-    /// A file cannot be written, or a process uses memory protection keys.
+    /// A file cannot be written, or a process has mappings that CRIU cannot carry.
     pub(super) fn complete(&self, source: &Source) -> Result<Vec<Trusted>> {
-        // A process that has just exited has no mappings.
-        let mappings = |pid: i32| fs::read(format!("/proc/{pid}/smaps")).unwrap_or_default();
         match self {
             Self::Patched { trust, smaps, .. } => {
                 let trusted = trusted(source);
@@ -84,7 +86,7 @@ impl DumpInputs {
                 write_trusted(trust, &ranges).context("cannot tell CRIU which memory is taken care of")?;
                 for (pid, own_pid) in source.members() {
                     let text = mappings(pid);
-                    ensure!(!has_protection_keys(&text), PROTECTED);
+                    check_mappings(&text)?;
                     fs::write(smaps.join(own_pid.to_string()), ranges_and_flags(&text)).context("cannot copy its mappings")?;
                 }
                 Ok(trusted)
@@ -92,7 +94,7 @@ impl DumpInputs {
             Self::Plain { claimed, reset_marks, .. } => {
                 let pids: Vec<i32> = source.members().map(|(_, own_pid)| own_pid).collect();
                 parent::write(claimed, &pids, parent::Contents::None)?;
-                ensure!(!source.members().any(|(pid, _)| has_protection_keys(&mappings(pid))), PROTECTED);
+                source.members().try_for_each(|(pid, _)| check_mappings_of(pid))?;
                 for (pid, _) in source.members().filter(|_| *reset_marks) {
                     // CRIU then dumps only pages that are written from now on.
                     fs::write(format!("/proc/{pid}/clear_refs"), "4").context("cannot reset the kernel's marks of written pages")?;
@@ -101,6 +103,29 @@ impl DumpInputs {
             }
         }
     }
+}
+
+/// A process that has just exited has no mappings.
+fn mappings(pid: i32) -> Vec<u8> {
+    fs::read(format!("/proc/{pid}/smaps")).unwrap_or_default()
+}
+
+/// Fails if a process has mappings that CRIU would dump without complaint and restore wrongly.
+pub(super) fn check_mappings_of(pid: i32) -> Result<()> {
+    check_mappings(&mappings(pid))
+}
+
+fn check_mappings(smaps: &[u8]) -> Result<()> {
+    ensure!(!has_protection_keys(smaps), PROTECTED);
+    ensure!(!has_supplied_pages(smaps), SUPPLIED);
+    Ok(())
+}
+
+/// Whether a mapping is registered with a userfaultfd for missing pages (`um`) or minor faults (`ui`). Write protection (`uw`) supplies no
+/// contents, and is how changes are tracked.
+fn has_supplied_pages(smaps: &[u8]) -> bool {
+    let flags = smaps.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"VmFlags:"));
+    flags.flat_map(|flags| flags.split(|byte| *byte == b' ')).any(|flag| matches!(flag, b"um" | b"ui"))
 }
 
 /// Whether the program has assigned a protection key (pkeys(7)) to a mapping. The kernel's own key for execute-only memory does not count.
@@ -147,6 +172,12 @@ mod tests {
         };
         let has = |access, key| has_protection_keys(smaps(access, key).as_bytes());
         assert_eq!((has("rw-p", 0), has("rw-p", 1), has("--xp", 1), has_protection_keys(b"")), (false, true, false, false));
+    }
+
+    #[test]
+    fn only_a_userfaultfd_that_supplies_pages_counts() {
+        let has = |flag: &str| has_supplied_pages(format!("7f00-7f10 rw-p 0 08:01 7 /a um b\nVmFlags: rd wr {flag} \n").as_bytes());
+        assert_eq!(["um", "ui", "uw", "sd"].map(has), [true, true, false, false]);
     }
 
     #[test]

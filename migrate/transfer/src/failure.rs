@@ -2,6 +2,7 @@
 //!
 //! Errors of this shim have types ([`classify`]). Those of CRIU, agents and other nodes arrive as text, and get their type here ([`failure`]).
 
+use mosix_criu::images::fpu;
 use mosix_criu::{CriuError, misses_file};
 use mosix_engine::judging::JudgeError;
 use mosix_link::local::{Cause, MoveError, is_passing};
@@ -64,9 +65,17 @@ pub fn failure(target: &str, why: String, refused: bool) -> MoveError {
     let cause = match error.cause {
         Cause::Failed if refused => Cause::Refused,
         Cause::Failed if target_reason.is_some_and(misses_file) => Cause::MissesFile,
+        Cause::Failed if !error.is_transient && target_reason.is_some_and(is_lasting) => Cause::Unfit,
         cause => cause,
     };
     MoveError { cause, ..error }
+}
+
+/// Whether a target's reason says that it cannot restore the process, other than for a shortage or a Unix connection, which may end.
+fn is_lasting(reason: &str) -> bool {
+    const PASSING: [&str; 5] =
+        ["Cannot allocate memory", "Too many open files", "Resource temporarily unavailable", "killed by signal", "sk-unix.c"];
+    reason.contains(fpu::LACKS) || reason.contains("CRIU could not restore") && !PASSING.iter().any(|words| reason.contains(words))
 }
 
 #[cfg(test)]
@@ -81,6 +90,15 @@ mod tests {
         let other = "node2: CRIU could not restore: Can't open file a: No such file or directory";
         let error = failure("node2", other.to_owned(), false);
         assert_eq!((error.why.as_str(), error.cause), (other, Cause::MissesFile));
+    }
+
+    #[test]
+    fn a_target_that_cannot_restore_a_process_is_unfit() {
+        let cause = |reason: &str| failure("node2", format!("node2: {reason}"), false).cause;
+        assert_eq!(cause(&fpu::FitError::Lacks { thread: 7, what: "a shadow stack" }.to_string()), Cause::Unfit);
+        assert_eq!(cause("CRIU could not restore: FPU xsave area present, but host cpu doesn't support it"), Cause::Unfit);
+        assert_eq!(cause("CRIU could not restore: Unable to map: Cannot allocate memory"), Cause::Failed);
+        assert_eq!(cause("the body broke off"), Cause::Failed);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use mosix_config::Moving;
 use mosix_criu::images::processes_in;
 use mosix_criu::images::restarts::Restarts;
 use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
+use mosix_deputy::stub_image::is_stub;
 use mosix_engine::eligible::restraints;
 use mosix_engine::facts::descendants;
 use mosix_guest::{Carried, Placed};
@@ -29,7 +30,7 @@ use mosix_wire::control::{Downtime, MemoryMode, Round};
 
 use super::cpu_limit::CpuLimited;
 use super::descriptors::RaisedLimits;
-use super::dump_inputs::DumpInputs;
+use super::dump_inputs::{DumpInputs, check_mappings_of};
 use super::{Form, Precopy, files, follow, remote_flush};
 
 /// Size of the send buffer: one TLS record and one system call carry many small frames.
@@ -152,7 +153,10 @@ struct Copying {
 /// # Errors
 /// The process continues here, and the receiver has nothing that it could start. No error occurs after `announce`.
 pub fn send(parcel: Parcel, dumper: &mut dyn Dumper, check: &dyn Check, announce: &mut dyn FnMut(Sent)) -> Result<Option<Source>> {
-    let raised_limits = RaisedLimits::make(&descendants(parcel.pid)?)?;
+    let pids = descendants(parcel.pid)?;
+    // Early, so that a thread is back in its wait when `Restarts::among` looks.
+    prepare_partial_calls(&pids);
+    let raised_limits = RaisedLimits::make(&pids)?;
     let result = send_with(parcel, &raised_limits, dumper, check, announce);
     raised_limits.restore(result.is_err());
     result
@@ -215,7 +219,12 @@ fn send_images(
         Ok(())
     };
     dump(dumper, &options(), |stage| match stage {
-        DumpStage::Ready => check.beforehand().and_then(|()| inspect_running(pid, attributes)).map(|found| live_state = found.1),
+        DumpStage::Ready => {
+            check.beforehand()?;
+            let (pids, found) = inspect_running(pid, attributes)?;
+            live_state = found;
+            pids.into_iter().try_for_each(check_mappings_of)
+        }
         DumpStage::Quiet => check.before().and_then(|()| descendants(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
         DumpStage::Stopped => Ok(()),
         DumpStage::Held { since, carried } => send(since, carried, &live_state),
@@ -236,6 +245,7 @@ fn dump(dumper: &mut dyn Dumper, options: &DumpOptions<'_>, mut on_stage: impl F
 /// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
 fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)> {
     let pids = descendants(pid)?;
+    prepare_partial_calls(&pids);
     remote_flush::flush(&pids)?;
     attributes.examine(&pids);
     let live_state = LiveState { limited: CpuLimited::among(&pids)?, restarts: Restarts::among(&pids) };
@@ -246,6 +256,16 @@ fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)
     }
     attributes.know(inside);
     Ok((pids, live_state))
+}
+
+/// Gives the processes room for the code that completes system calls which the stop shortens.
+fn prepare_partial_calls(pids: &[i32]) {
+    for pid in pids.iter().filter(|pid| !is_stub(**pid)) {
+        // A process that cannot be visited has ended, or cannot be dumped either.
+        if let Err(error) = mosix_ptrace::partial::make_room(*pid) {
+            tracing::debug!("{error}");
+        }
+    }
 }
 
 /// State that the copies need and that can only be read while the processes run.

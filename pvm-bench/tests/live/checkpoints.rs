@@ -10,7 +10,7 @@ use crate::bed::{self, Bed, eventually};
 use crate::counter::{SCRIPT, STATUS, assert_no_gap};
 use crate::processes;
 
-fn mosixctl(words: &[&str], dir: &Path) -> Exec {
+pub(crate) fn mosixctl(words: &[&str], dir: &Path) -> Exec {
     let program = find_beside("mosixctl").unwrap().into_os_string();
     let argv = std::iter::once(program).chain(words.iter().map(Into::into)).chain([dir.as_os_str().to_owned()]);
     Exec::new(argv).throttled(false)

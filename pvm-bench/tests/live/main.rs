@@ -34,6 +34,7 @@ mod holdings;
 mod home_names;
 mod home_trees;
 mod hostile;
+mod images;
 mod keepers;
 mod leaves;
 mod members;

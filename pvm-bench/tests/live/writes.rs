@@ -50,7 +50,7 @@ fn lab_what_a_process_writes_is_told() {
 fn lab_what_slow_moves_cost_is_learnt() {
     let slow_criu = |lab: &Lab| {
         let program = lab.dir().join("slow-criu");
-        let script = format!("#!/bin/sh\n[ \"$1\" = swrk ] && sleep 2\nexec {} \"$@\"\n", find_criu().unwrap().display());
+        let script = format!("#!/bin/sh\n[ \"$2\" = swrk ] && sleep 2\nexec {} \"$@\"\n", find_criu().unwrap().display());
         fs::write(&program, script).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         vec![format!("programs.criu={}", program.display())]

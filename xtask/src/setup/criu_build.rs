@@ -42,6 +42,8 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0022-elapsed.patch", include_str!("../../../migrate/criu/patches/0022-elapsed.patch")),
     ("0023-folders.patch", include_str!("../../../migrate/criu/patches/0023-folders.patch")),
     ("0024-filter.patch", include_str!("../../../migrate/criu/patches/0024-filter.patch")),
+    ("0025-failed.patch", include_str!("../../../migrate/criu/patches/0025-failed.patch")),
+    ("0026-sparse.patch", include_str!("../../../migrate/criu/patches/0026-sparse.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

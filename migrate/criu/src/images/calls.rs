@@ -17,13 +17,13 @@ use super::signals::{Interruption, interruption};
 use super::{ImageError, limits};
 
 /// `thread_info` of a core image, and `gpregs` of that.
-const THREAD_INFO: u32 = 2;
-const REGISTERS: u32 = 2;
+pub(super) const THREAD_INFO: u32 = 2;
+pub(super) const REGISTERS: u32 = 2;
 const EINTR: u64 = -(libc::EINTR as i64) as u64;
 /// Length of the instruction.
 const SYSCALL_BYTES: u64 = 2;
 /// A thread of a 32-bit program has other numbers.
-const COMPAT: i32 = 2;
+pub(super) const COMPAT: i32 = 2;
 
 /// Calls that CRIU itself has made again, and that any signal with a function ends.
 const ENDED: [i64; 2] = [libc::SYS_pause, libc::SYS_select];

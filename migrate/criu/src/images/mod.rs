@@ -7,19 +7,22 @@
 //! ones, [`tcp`] sets the clocks of connections, [`verify`] tells the destination what came of its regions, [`terminals`] which terminals there are,
 //! [`seccomp`] what filters do, [`signals`] what was sent and not taken. [`calls`] has waits begin again, [`limits`] with the time that they have left. [`restarts`] tells which they were. [`open_files`] gives limits back that a dump had raised. [`orphans`] has a copy outlive
 //! the process that restored it, and [`cpu_time`] its limit on CPU time go on. [`reserve`] keeps it from
-//! claiming memory that it never uses. [`written`] lets it find files larger than they were.
+//! claiming memory that it never uses. [`written`] lets it find files larger than they were. [`fpu`] fits its registers to the CPU, and `partial` completes
+//! calls that were partly done.
 
 pub mod calls;
 mod cores;
 pub mod cpu_time;
 pub mod external;
 pub mod file;
+pub mod fpu;
 pub mod limits;
 pub mod messages;
 pub mod open_files;
 pub mod orphans;
 pub mod pagemap;
 pub mod parent;
+pub(crate) mod partial;
 pub mod reserve;
 pub mod restarts;
 pub mod seccomp;

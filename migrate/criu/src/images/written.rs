@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::ImageError;
@@ -34,9 +35,24 @@ fn is_regular(file: &RegFile) -> bool {
     file.mode.is_none_or(|mode| mode & nix::libc::S_IFMT == nix::libc::S_IFREG)
 }
 
-/// Data, not a program or library: of those another size means another version.
-fn is_data(file: &RegFile) -> bool {
-    is_written(file) || is_regular(file) && file.mode.is_some_and(|mode| mode & 0o111 == 0)
+/// `file_entry`, in part.
+#[derive(Clone, PartialEq, Message)]
+struct Entry {
+    #[prost(message, optional, tag = "3")]
+    reg: Option<Build>,
+}
+
+/// `reg_file_entry`, in part.
+#[derive(Clone, PartialEq, Message)]
+struct Build {
+    #[prost(uint32, repeated, packed = "false", tag = "11")]
+    id: Vec<u32>,
+}
+
+/// Data, not a program or library: of those another size means another version, and CRIU compares build IDs only of files with a size.
+/// Libraries need no execute permission.
+fn is_data(file: &RegFile, has_build_id: bool) -> bool {
+    is_written(file) || is_regular(file) && !has_build_id && file.mode.is_some_and(|mode| mode & 0o111 == 0)
 }
 
 /// Where a file of the images is.
@@ -53,9 +69,13 @@ pub fn path_of(file: &RegFile) -> PathBuf {
 pub fn accept_growth(dir: &Path) -> Result<(), ImageError> {
     let mut image = Image::open(&dir.join("files.img"), Kind::Files)?;
     let mut grown = BTreeSet::new();
-    while let Some(file) = image.record::<File>()? {
+    while let Some(record) = image.raw_record()? {
+        let (Ok(file), Ok(entry)) = (File::decode(record), Entry::decode(record)) else {
+            return Err(image.malformed("a file of it is malformed".into()));
+        };
+        let has_build_id = entry.reg.is_some_and(|build| !build.id.is_empty());
         let is_there = |file: &RegFile| std::fs::metadata(path_of(file)).is_ok_and(|now| file.size.is_some_and(|size| now.len() >= size));
-        grown.extend(file.reg.filter(is_data).filter(is_there).map(|file| file.id));
+        grown.extend(file.reg.filter(|file| is_data(file, has_build_id)).filter(is_there).map(|file| file.id));
     }
     if grown.is_empty() { Ok(()) } else { rewrite(dir, dir, |file| grown.contains(&file.id).then_some(None)) }
 }
@@ -149,10 +169,14 @@ mod tests {
             let reg = RegFile { id, flags, pos: 4, name, size: Some(100), mode: Some(mode) };
             builder.add(&File { kind: 1, id, reg: Some(reg), pipe: None });
         }
+        // Messages that follow each other are merged.
+        let reg = RegFile { id: 6, flags: 0, pos: 0, name: make("library", 100), size: Some(100), mode: Some(0o100644) };
+        let library = File { kind: 1, id: 6, reg: Some(reg), pipe: None };
+        builder.add_raw(&[library.encode_to_vec(), Entry { reg: Some(Build { id: vec![1, 2] }) }.encode_to_vec()].concat());
         builder.write(&dir.path().join("files.img")).unwrap();
         accept_growth(dir.path()).unwrap();
         let mut image = Image::open(&dir.path().join("files.img"), Kind::Files).unwrap();
         let sizes: Vec<_> = std::iter::from_fn(|| image.record::<File>().unwrap()).map(|file| file.reg.unwrap().size).collect();
-        assert_eq!(sizes, [None, None, Some(100), Some(100), Some(100)]);
+        assert_eq!(sizes, [None, None, Some(100), Some(100), Some(100), Some(100)]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use nix::sys::stat::{FileStat, stat};
@@ -35,9 +35,15 @@ impl NamedFile {
     /// The same as seen by a process with this root folder (`/proc/PID/root`).
     #[must_use]
     pub fn objection_below(&self, root: &str) -> Option<String> {
+        self.differs(stat(&self.path_below(root)).map(|found| (is_dir(&found), length(&found))).map_err(|errno| errno.desc()))
+    }
+
+    /// Its path below this root folder.
+    #[must_use]
+    pub fn path_below(&self, root: &str) -> PathBuf {
         let mut path = OsString::from(root);
         path.push(path_of(&self.path));
-        self.differs(stat(path.as_os_str()).map(|found| (is_dir(&found), length(&found))).map_err(|errno| errno.desc()))
+        path.into()
     }
 
     /// Whether the file that has this name now was made after that time. False if its file system does not tell.

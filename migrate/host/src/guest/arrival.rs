@@ -245,6 +245,7 @@ impl GuestTask {
             if let Some(saved) = checkpoint_dir {
                 return Err(checkpoint::keep(&dir, &saved, &carried));
             }
+            mosix_criu::images::fpu::fit(&dir, mosix_criu::images::fpu::Cpu::own())?;
             clock::settle(&dir, clocks)?;
             mosix_criu::images::tcp::put_forward(&dir, TCP_TIMESTAMP_ADVANCE_MS)?;
             mosix_criu::images::calls::repeat_waits(&dir)?;

@@ -47,6 +47,8 @@ pub enum Cause {
     NoRoom,
     /// The process does not run any more.
     Gone,
+    /// The target cannot restore this process, and another try would fail in the same way.
+    Unfit,
     /// Anything else.
     #[serde(other)]
     Failed,

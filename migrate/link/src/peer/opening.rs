@@ -118,6 +118,26 @@ pub enum Opening {
         /// The call.
         call: mosix_guest::HeldCall,
     },
+    /// As [`Self::SeesFor`], and compares the contents of mapped files.
+    CompareFiles {
+        /// ID from the offer.
+        stamp: MigrationId,
+        /// Its files, with the sender's version of those that are mapped.
+        files: Vec<(NamedFile, Option<FileVersion>)>,
+    },
+}
+
+/// Identifies a file and its state on all nodes that have it from the same file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileVersion {
+    /// Inode number.
+    pub inode: u64,
+    /// Size.
+    pub bytes: u64,
+    /// Modification time: seconds and nanoseconds.
+    pub modified: (i64, i64),
+    /// Status change time, which no user can set.
+    pub changed: (i64, i64),
 }
 
 /// What home says after the answer to an [`Opening::Trees`].
