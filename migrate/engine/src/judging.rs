@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::eligible::{Channel, Plan, Refusal, Verdict, judge_again};
+use crate::eligible::{Channel, ChannelKind, Plan, Refusal, Verdict, judge_again};
 use crate::facts::{self, Facts, FactsError, Group, Own};
 
 /// Why a process cannot be moved.
@@ -102,7 +102,35 @@ fn append_by_path(group: &mut Group) {
     group.members_mut().flat_map(|member| member.fds.iter_mut().filter(appends)).for_each(|fd| fd.holders.clear());
 }
 
-fn judge_by(
+/// The processes of a running group are read one after the other. A connection between two of them that is made or closed meanwhile has only
+/// one end in the facts, and seems to lead outside. So new connections of a group that listens count only if two looks in a row find them.
+fn judge_by(pid: i32, own: &Own, stubs: &BTreeSet<i32>, before: &[Channel], but: impl Fn(&mut Group)) -> Result<(Plan, Facts), JudgeError> {
+    confirmed(|| judge_once(pid, own, stubs, before, &but), |(plan, _)| new_connections(&plan.channels, before))
+}
+
+/// Looks until nothing is `doubtful` that the previous look has not found as well.
+fn confirmed<T, E>(mut look: impl FnMut() -> Result<T, E>, doubtful: impl Fn(&T) -> BTreeSet<String>) -> Result<T, E> {
+    /// Maximum number of further looks.
+    const MAX_LOOKS: usize = 8;
+    let (mut found, mut previous) = (look()?, BTreeSet::new());
+    for _ in 0..MAX_LOOKS {
+        let now = doubtful(&found);
+        if now.is_subset(&previous) {
+            break;
+        }
+        (found, previous) = (look()?, now);
+    }
+    Ok(found)
+}
+
+/// Keys of the Unix connections that are not among `before`; none unless the group listens.
+fn new_connections(channels: &[Channel], before: &[Channel]) -> BTreeSet<String> {
+    let listens = channels.iter().any(|channel| matches!(channel.kind, ChannelKind::Listener(_)));
+    let connections = channels.iter().filter(|channel| listens && matches!(channel.kind, ChannelKind::Socket(_)));
+    connections.filter(|channel| before.iter().all(|known| known.key != channel.key)).map(|channel| channel.key.clone()).collect()
+}
+
+fn judge_once(
     pid: i32,
     own: &Own,
     stubs: &BTreeSet<i32>,
@@ -163,4 +191,21 @@ fn descends_from(mut pid: i32, root: i32) -> bool {
         pid = parent;
     }
     pid == root
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_counts_if_two_looks_find_it() {
+        let result = |looks: &[&'static str]| {
+            let mut looks = looks.iter().copied();
+            confirmed(|| looks.next().ok_or("one look too many"), |keys| keys.chars().map(String::from).collect())
+        };
+        assert_eq!(result(&[""]), Ok(""));
+        assert_eq!(result(&["a", ""]), Ok(""));
+        assert_eq!(result(&["a", "ab", "a"]), Ok("a"));
+        assert_eq!(result(&["a", "b", "c", "d", "e", "f", "g", "h", "i"]), Ok("i"), "the looks are bounded");
+    }
 }

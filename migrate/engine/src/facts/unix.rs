@@ -52,8 +52,9 @@ pub struct UnixSocket {
     pub leads_abroad: bool,
 }
 
-/// Fills in `Fd::unix` for all Unix sockets. Sockets of other network namespaces are not found.
-pub(super) fn read(proc: &Proc, fds: &mut [Fd]) -> Result<(), FactsError> {
+/// Fills in `Fd::unix` for all Unix sockets. Sockets of other network namespaces are not found. Those that have been
+/// closed meanwhile are removed.
+pub(super) fn read(proc: &Proc, fds: &mut Vec<Fd>) -> Result<(), FactsError> {
     let is_unix = |fd: &Fd| fd.socket.as_deref().is_some_and(|protocol| protocol.starts_with("UNIX"));
     if !fds.iter().any(is_unix) {
         return Ok(());
@@ -63,6 +64,7 @@ pub(super) fn read(proc: &Proc, fds: &mut [Fd]) -> Result<(), FactsError> {
     for fd in fds.iter_mut().filter(|fd| is_unix(fd)) {
         fd.unix = found.get(&fd.inode).cloned();
     }
+    fds.retain(|fd| !is_unix(fd) || fd.unix.is_some() || proc.link(&format!("fd/{}", fd.fd)).is_ok_and(|link| link == fd.link));
     Ok(())
 }
 
