@@ -32,15 +32,15 @@ fn run(bed: &Bed, node: usize, script: &str, path: &Path) {
 
 #[test]
 fn lab_a_mapped_file_must_have_the_same_contents() {
-    let Some(bed) = Bed::boot("builds", 3, false) else { return };
+    let Some(bed) = Bed::boot_with("builds", 3, false, &[r#"files.home_trees=["/home", "/tmp", "/var/tmp", "/srv"]"#]) else { return };
     let maps = fs::read_to_string("/proc/self/maps").unwrap();
     let original = fs::read(maps.split_ascii_whitespace().find(|word| word.contains("/libgcc_s.so")).unwrap()).unwrap();
     let mut rebuilt = original.clone();
     rebuilt[original.windows(8).position(|window| window == b"\x03\0\0\0GNU\0").unwrap() + 8] ^= 1;
-    // `/run` is each node's own.
+    // With this list of served directories `/run` is each node's own.
     let give = |node: usize, name: &str, bytes: &[u8]| {
-        fs::write(bed.file("new"), bytes).unwrap();
-        run(&bed, node, &format!("install -m 644 \"$1\" /run/{name}"), &bed.file("new"));
+        fs::write(bed.common_file("new"), bytes).unwrap();
+        run(&bed, node, &format!("install -m 644 \"$1\" /run/{name}"), &bed.common_file("new"));
     };
     for (node, library, table) in [(0, &original, b"one"), (1, &rebuilt, b"one"), (2, &original, b"two")] {
         give(node, "library.so", library);
