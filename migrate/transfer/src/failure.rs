@@ -10,12 +10,13 @@ use mosix_link::local::{Cause, MoveError, is_passing};
 use super::room::is_out_of_space;
 
 /// CRIU's messages for conditions that cannot be detected in advance, each with an explanation for users.
-const EXPLANATIONS: [(&str, &str); 5] = [
+const EXPLANATIONS: [(&str, &str); 6] = [
     (
         "Some file locks are hold",
         "it has just locked a file that was not locked when it was looked at: try again when it has given the lock back",
     ),
     ("Dangling connection", "somebody is just connecting to one of its Unix sockets: try again"),
+    ("in-flight socket", "a connection to one of its Unix sockets has not been accepted yet: try again"),
     (
         "Can't create link remap",
         "it has a file open whose name was deleted while the file has others: it moves when it has closed that, or opened it by one of these",
