@@ -10,12 +10,13 @@ use mosix_link::local::{Cause, MoveError, is_passing};
 use super::room::is_out_of_space;
 
 /// CRIU's messages for conditions that cannot be detected in advance, each with an explanation for users.
-const EXPLANATIONS: [(&str, &str); 6] = [
+const EXPLANATIONS: [(&str, &str); 7] = [
     (
         "Some file locks are hold",
         "it has just locked a file that was not locked when it was looked at: try again when it has given the lock back",
     ),
     ("Dangling connection", "somebody is just connecting to one of its Unix sockets: try again"),
+    ("unix: FATAL: Peer", "one of its processes has just connected to a Unix socket that does not move with it: try again"),
     ("in-flight socket", "a connection to one of its Unix sockets has not been accepted yet: try again"),
     (
         "Can't create link remap",
