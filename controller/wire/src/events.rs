@@ -190,7 +190,9 @@ impl Event {
     pub fn is_detail(&self) -> bool {
         match &self.what {
             What::Load { .. } | What::Unknown => true,
-            What::Decision { rule, .. } => !["admit", "checkpoint", "lost", "owner", "recall", "restored", "stub"].contains(&rule.as_str()),
+            What::Decision { rule, .. } => {
+                !["admit", "checkpoint", "lost", "owner", "recall", "recall_failed", "restored", "stub"].contains(&rule.as_str())
+            }
             _ => false,
         }
     }

@@ -88,7 +88,7 @@ impl DeputyTask {
             Step::Failed(HeldCall { text, .. }, why) => {
                 let text = format!("{text} has failed: it needs the home of the process, which cannot come home: {why}");
                 tracing::warn!(pid, "{text}");
-                self.node.scheduler.note("recall", pid as u64, text);
+                self.node.scheduler.note("recall_failed", pid as u64, text);
             }
         }
     }

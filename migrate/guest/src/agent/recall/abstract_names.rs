@@ -34,7 +34,7 @@ fn replace(notifier: &Notifier, call: &Held, fd: i32) -> Result<()> {
     }
     // One that has a name or a peer has been replaced before, or cannot be.
     let own = SocketAddrUnix::try_from(getsockname(&old)?)?;
-    if own.path().is_some() || own.abstract_name().is_some() || getpeername(&old).is_ok() {
+    if own.path_bytes().or(own.abstract_name()).is_some_and(|name| !name.is_empty()) || getpeername(&old).is_ok() {
         return Ok(());
     }
     let flags = examine::flags(call.tid, fd).context("it was closed meanwhile")?;
