@@ -101,7 +101,8 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
             if let Some(error) = (!options.force).then(look).and_then(Result::err) {
                 return Answer::Veto(format!("{error:#}"));
             }
-            cpu_time::restore(&saved.processes, &dir).iter().for_each(|why| eprintln!("mosixctl: {why}"));
+            let failures = [cpu_time::restore(&saved.processes, &dir), mosix_attributes::file_identity::restore(&saved.processes, &dir)];
+            failures.iter().flatten().for_each(|why| eprintln!("mosixctl: {why}"));
         }
         Answer::Continue
     };

@@ -13,7 +13,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use mosix_ptrace::procfs::{innermost_pid, text, threads};
 use serde::{Deserialize, Serialize};
 
-use crate::cpu_time::{self, CpuClocks};
+use crate::cpu_time::{self, CpuClocks, Libraries};
+use crate::file_identity::{self, StatCalls};
 use crate::inside::Inside;
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
@@ -60,6 +61,7 @@ struct State {
     /// What the processes have told of themselves, by pid on this node.
     inside: BTreeMap<i32, Inside>,
     cpu_clocks: CpuClocks,
+    stat_calls: StatCalls,
 }
 
 /// What came with a group's images.
@@ -108,8 +110,11 @@ impl Group {
 
     /// Prepares what takes too long for the blackout. The processes still run.
     pub fn examine(&self, processes: &[i32]) {
+        let mut libraries = Libraries::default();
+        let stat_calls = StatCalls::among(processes, &mut libraries, self.carries_cpu_clocks);
+        self.lock().stat_calls = stat_calls;
         if self.carries_cpu_clocks {
-            let clocks = CpuClocks::among(processes);
+            let clocks = CpuClocks::among_with(processes, &mut libraries);
             self.lock().cpu_clocks = clocks;
         }
     }
@@ -140,6 +145,7 @@ impl Group {
     pub fn store(&self, processes: &[i32], dir: &Path) -> io::Result<()> {
         let state = self.lock();
         state.cpu_clocks.store(dir)?;
+        state.stat_calls.store(dir)?;
         let mut text = String::new();
         for process in processes {
             // Who has just ended needs nothing.
@@ -189,6 +195,7 @@ impl Group {
     /// The file cannot be read. Without one nothing is to be done.
     pub fn restore(&self, processes: &[i32], dir: &Path) -> io::Result<Restored> {
         let mut restored = Restored { refused: cpu_time::restore(processes, dir), ..Restored::default() };
+        restored.refused.extend(file_identity::restore(processes, dir));
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(restored),
             text => text?,

@@ -28,9 +28,11 @@ use std::path::Path;
 use mosix_ptrace::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
-use self::hooks::{Hooks, Libraries};
+use self::hooks::Hooks;
+pub(crate) use self::hooks::{Libraries, jump};
 use self::table::Table;
 use self::usage::Usage;
+pub(crate) use self::usage::is_filtered;
 
 /// In the image folder: JSON, a [`Carried`] for each process, by its number at home.
 const FILE: &str = "cpu-times";
@@ -56,7 +58,10 @@ impl CpuClocks {
     /// Examines running processes. Leaves out those without glibc, and those whose seccomp filter might forbid the thunks' system calls.
     #[must_use]
     pub fn among(processes: &[i32]) -> Self {
-        let mut libraries = Libraries::default();
+        Self::among_with(processes, &mut Libraries::default())
+    }
+
+    pub(crate) fn among_with(processes: &[i32], libraries: &mut Libraries) -> Self {
         let examine = |&pid: &i32| {
             let hooks = libraries.hooks_of(pid)?;
             Some((pid, Examined { threads: usage::busiest(pid, hooks.accounts() - Usage::OF_PROCESS), hooks }))

@@ -8,6 +8,7 @@
 //! | timer slack, `coredump_filter` | [`store`](carried::store) | no | from outside |
 //! | personality, memory policy, `PR_SET_MDWE`, protection against speculation | [`store`](carried::store) | no | by the thread itself |
 //! | CPU clocks | [`cpu_time`] | no | added by the process itself |
+//! | device and inode numbers of files | [`file_identity`] | no | corrected by the process itself |
 //!
 //! [`inside`] finds what cannot be set again: Landlock, keys and the like.
 //!
@@ -18,6 +19,7 @@ mod attribute;
 pub mod carried;
 pub mod cpu_time;
 mod cpus;
+pub mod file_identity;
 pub mod inside;
 mod mirror;
 pub mod own;

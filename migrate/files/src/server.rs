@@ -179,9 +179,17 @@ pub struct ServedTrees {
 #[derive(Clone, Default)]
 pub struct Hooks {
     on_special_file: Option<OnSpecialFile>,
+    direct: Vec<String>,
 }
 
 impl Hooks {
+    /// Names directories of this node that stand for home's, and may have another device number there: see [`crate::trees::identity`].
+    #[must_use]
+    pub fn with_direct(mut self, directories: Vec<String>) -> Self {
+        self.direct = directories;
+        self
+    }
+
     /// Passes each lookup of a FIFO, socket or device file in a served tree to `callback`.
     #[must_use]
     pub fn on_special_file(mut self, callback: OnSpecialFile) -> Self {
@@ -307,6 +315,7 @@ fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTr
     std::thread::Builder::new().name("behind".into()).spawn(move || worker.keep_up(socket))?;
     trees.follow();
     trees.ask_abilities();
+    trees.ask_devices(hooks.direct);
     let _ = shared.trees.set(trees);
     Ok(())
 }

@@ -24,6 +24,7 @@ mod closing;
 mod filesystem;
 mod guest;
 mod home;
+pub mod identity;
 mod listing;
 mod locks;
 mod mappings;

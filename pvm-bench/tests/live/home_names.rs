@@ -1,7 +1,7 @@
 //! With the default configuration a moved process finds at every path what it finds at home.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use mosix_lab::Exec;
 
@@ -40,19 +40,20 @@ fn ask(dir: &Path, script: &str) -> String {
     said
 }
 
-/// Starts that shell in a new directory, on nodes with different mounts.
-fn start(bed: &Bed) -> (mosix_lab::Child, std::path::PathBuf) {
+/// Gives the nodes different mounts. Returns a new directory of home.
+fn separate(bed: &Bed) -> PathBuf {
     run(bed, 0, AT_HOME);
     (1..3).for_each(|node| drop(run(bed, node, ELSEWHERE)));
     let dir = bed.file("job");
     fs::create_dir(&dir).unwrap();
-    (bed.start(bed.script("names", OBEYS, &[&dir])), dir)
+    dir
 }
 
 #[test]
 fn lab_a_process_finds_homes_files_at_every_path_and_writes_nothing_elsewhere() {
     let Some(bed) = Bed::boot("names", 3, false) else { return };
-    let (mut shell, dir) = start(&bed);
+    let dir = separate(&bed);
+    let mut shell = bed.start(bed.script("names", OBEYS, &[&dir]));
     let at_home = ask(&dir, LOOKS);
     assert!(at_home.contains("home\nhome\nhome\nhome\n") && at_home.contains("through"), "{at_home}");
     for (node, target) in [(1, "node2"), (2, "node3")] {
@@ -70,4 +71,45 @@ fn lab_a_process_finds_homes_files_at_every_path_and_writes_nothing_elsewhere() 
     fs::write(dir.join("stop"), "").unwrap();
     assert!(bed::status(&mut shell).success());
     bed.assert_nothing_left();
+}
+
+/// Compares the numbers of files with those that it saw first, until there is a file `stop`, and counts its rounds in `rounds`. The roots of the two
+/// disks have the same inode number.
+const COMPARES: &str = r#"
+import ctypes, os, sys
+os.chdir(sys.argv[1])
+libc, found, kept = ctypes.CDLL(None), (ctypes.c_uint64 * 32)(), os.open("kept", os.O_CREAT)
+def numbers(path):
+    assert libc.statx(-100, path.encode(), 0, 0xfff, found) == 0
+    return os.stat(path)[1:3], os.lstat(path)[1:3], found[4], found[17], found[10], found[11]
+paths = "/ . kept /usr/bin /media /media/disk /media/disk/input /dev/shm/input /usr/local/input".split()
+look = lambda: [os.fstat(kept)[1:3], *map(numbers, paths)]
+first, log = look(), open("rounds", "wb", buffering=0)
+while not os.path.exists("stop"):
+    now = look()
+    if now != first: sys.exit(open("wrong", "w").write(f"{first}\n{now}"))
+    log.write(b".")
+"#;
+
+#[test]
+fn lab_files_keep_their_device_and_inode_numbers_across_moves() {
+    let Some(python) = crate::trees::python() else { return println!("skipped: no python3") };
+    let Some(bed) = Bed::boot("identity", 3, false) else { return };
+    let dir = separate(&bed);
+    let mut child = bed.start(bed.program("identity", vec![python.into(), "-c".into(), COMPARES.into(), dir.clone().into()]));
+    let goes_on = || {
+        let rounds = || fs::metadata(dir.join("rounds")).map_or(0, |found| found.len());
+        let before = rounds();
+        eventually("it compares", || {
+            assert_eq!(fs::read_to_string(dir.join("wrong")).unwrap_or_default(), "");
+            if rounds() > before + 3 { Ok(()) } else { Err(format!("{before} rounds")) }
+        });
+    };
+    goes_on();
+    for target in ["node2", "node3", "home", "node2"] {
+        bed.must_move(child.pid(), target);
+        goes_on();
+    }
+    fs::write(dir.join("stop"), "").unwrap();
+    assert!(bed::status(&mut child).success());
 }

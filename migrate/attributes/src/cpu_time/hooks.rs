@@ -4,7 +4,7 @@
 //! 32-bit jump. A jump replaces a single instruction, so no stopped thread or signal frame can point into the middle of it. It is not the function's
 //! first: uprobes are set there, and removing one writes the file's byte back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
 
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::table::{ACCOUNT_BYTES, Table};
 use super::thunks;
 use super::usage::Usage;
+use crate::file_identity::{self, CALL_WINDOW_BYTES, Call};
 
 /// The hooked functions. Others, such as `clock`, call these.
 pub(super) const FUNCTIONS: [&str; 3] = ["clock_gettime", "getrusage", "times"];
@@ -104,7 +105,8 @@ impl Function {
     }
 }
 
-fn jump(from: u64, to: u64) -> Option<Vec<u8>> {
+/// `jmp rel32`; `None` if the target is out of reach.
+pub(crate) fn jump(from: u64, to: u64) -> Option<Vec<u8>> {
     Some([[JMP].as_slice(), &relative(from.checked_add(5)?, to)?].concat())
 }
 
@@ -118,6 +120,7 @@ struct Library {
     padding: Range<u64>,
     /// Only the C library has them.
     functions: Option<[Function; 3]>,
+    stat_calls: BTreeSet<Call>,
 }
 
 impl Library {
@@ -133,6 +136,7 @@ impl Library {
         let end = start.checked_add(code.p_memsz(LittleEndian)).filter(|end| *end <= MAX_LIBRARY_BYTES)?;
         let symbols = library.dynamic_symbols().filter(|symbol| (start..end).contains(&symbol.address()));
         let mut found = [const { None }; FUNCTIONS.len()];
+        let mut stat_calls = BTreeSet::new();
         // Reading names one by one would take a system call for each.
         let names = library.section_by_name(".dynstr").and_then(|section| object::ObjectSection::data(&section).ok())?;
         for symbol in symbols {
@@ -141,29 +145,50 @@ impl Library {
             if let Some(index) = FUNCTIONS.iter().position(is_named) {
                 let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, PROLOGUE_BYTES).ok()?;
                 found[index] = Function::at(index, symbol.address(), bytes);
+            } else if file_identity::FUNCTIONS.iter().any(is_named) {
+                let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, symbol.size().min(CALL_WINDOW_BYTES)).ok()?;
+                stat_calls.extend(Call::find(symbol.address(), bytes));
             }
         }
         let functions = found.into_iter().collect::<Option<Vec<_>>>().and_then(|all| all.try_into().ok());
-        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), functions })
+        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), functions, stat_calls })
     }
 }
 
 /// Libraries that have been read, by device and inode: the processes of a group mostly share them.
 #[derive(Default)]
-pub(super) struct Libraries(BTreeMap<(String, String), Option<Library>>);
+pub(crate) struct Libraries(BTreeMap<(String, String), Option<Library>>);
 
 impl Libraries {
     /// `None`: the process has ended, or has no C library that can be hooked.
     pub(super) fn hooks_of(&mut self, pid: i32) -> Option<Hooks> {
+        self.hooks_in(pid, &text(pid, "maps").ok()?)
+    }
+
+    /// The system calls of the `stat` family in its C library, and the padding that the thunks of CPU clocks leave free.
+    pub(crate) fn stat_calls_of(&mut self, pid: i32) -> Option<(Vec<Call>, Vec<Range<u64>>)> {
         let maps = text(pid, "maps").ok()?;
         let libc = self.mapped(pid, &maps, LIBC)?;
+        let calls = libc.1.stat_calls.iter().map(|call| call.loaded_at(libc.0)).collect();
+        let clocks = self.hooks_in(pid, &maps);
+        let free = |(base, library): (u64, Library)| {
+            let start = base + library.padding.start;
+            let taken =
+                clocks.as_ref().filter(|hooks| hooks.area == start).map_or(0, |hooks| thunks::BYTES + Table::bytes(hooks.accounts()));
+            start + taken as u64..base + library.padding.end
+        };
+        Some((calls, [Some(libc), self.mapped(pid, &maps, LOADER)].into_iter().flatten().map(free).collect()))
+    }
+
+    fn hooks_in(&mut self, pid: i32, maps: &str) -> Option<Hooks> {
+        let libc = self.mapped(pid, maps, LIBC)?;
         let functions = libc.1.functions.clone()?.map(|function| Function { address: libc.0 + function.address, ..function });
         let in_padding = |(base, library): (u64, Library)| {
             let area_bytes = library.padding.end.saturating_sub(library.padding.start) as usize;
             Hooks { area: base + library.padding.start, area_bytes, functions: functions.clone() }
         };
         // The choice depends on the files and their places only, so it is the same on every node.
-        let choices = [Some(libc), self.mapped(pid, &maps, LOADER)].into_iter().flatten().map(in_padding);
+        let choices = [Some(libc), self.mapped(pid, maps, LOADER)].into_iter().flatten().map(in_padding);
         choices.filter(|hooks| hooks.patch().is_some()).max_by_key(|hooks| hooks.area_bytes)
     }
 

@@ -104,7 +104,7 @@ fn monotonic_offset_ns(pid: impl std::fmt::Display) -> i64 {
 }
 
 /// Whether a process has seccomp restrictions beyond those of this one, such as a container's.
-pub(super) fn is_filtered(pid: i32) -> bool {
+pub(crate) fn is_filtered(pid: i32) -> bool {
     mosix_ptrace::park::own_filters(pid) != mosix_ptrace::park::own_filters("self")
 }
 

@@ -18,9 +18,6 @@ use super::special::answer_lookup;
 use crate::filesystem::FOREVER;
 use crate::home::lock;
 
-/// Of reads and writes that programs are asked for.
-const LEAST_BLOCK_BYTES: u32 = 64 << 10;
-
 /// Does something with a result, or answers its error.
 macro_rules! some {
     ($result:expr, $reply:expr) => {
@@ -247,8 +244,7 @@ pub(super) fn attr(node: u64, attributes: &Attributes) -> FileAttr {
         uid: attributes.uid,
         gid: attributes.gid,
         rdev: attributes.device,
-        // Programs buffer so much: each write goes home.
-        blksize: attributes.block_size.max(LEAST_BLOCK_BYTES),
+        blksize: super::identity::block_bytes(node, attributes),
         flags: 0,
     }
 }

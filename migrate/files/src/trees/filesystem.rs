@@ -258,6 +258,9 @@ impl Filesystem for TreeSystem {
     }
 
     fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if let Some(value) = self.0.identity_attribute(name.as_bytes()) {
+            return sized(reply, size, Ok(Value::Bytes(value)));
+        }
         if name == LOCKED {
             return match (self.0.has_lock(node.0), size) {
                 (false, _) => reply.error(Errno::ENODATA),

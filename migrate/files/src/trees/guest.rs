@@ -31,6 +31,8 @@ pub(crate) struct Guest {
     /// Absolute paths of the trees.
     pub(super) folders: Vec<String>,
     pub(super) mount_points: MountPoints,
+    /// Home's numbers of devices that the guest uses directly, by this node's.
+    pub(super) direct_devices: Mutex<BTreeMap<u64, u64>>,
     /// Processes that are root's may become others, who know less: the kernel must ask each time.
     is_root: bool,
     pub(super) names: Mutex<Names>,
@@ -86,6 +88,7 @@ impl Guest {
             shared,
             folders,
             mount_points: MountPoints::default(),
+            direct_devices: Mutex::default(),
             is_root,
             names,
             files,

@@ -56,7 +56,7 @@ impl Files {
                 let (folders, is_root) = (layout.served(), trees.is_root);
                 let served_trees = tree_device.zip(system).zip(fenced);
                 let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
-                let code = match serve(device, served_trees, home, theirs, shown, own) {
+                let code = match serve(device, served_trees, home, theirs, shown, own, trees::direct(&layout)) {
                     Ok(()) => 0,
                     Err(error) => {
                         eprintln!("mosix-agent: {error:#}");
@@ -209,6 +209,7 @@ fn serve(
     agent: UnixStream,
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
+    direct: Vec<String>,
 ) -> Result<()> {
     // Held open here, the guest's ends of its pipes would never be seen closed.
     let systems = device.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
@@ -217,7 +218,7 @@ fn serve(
     // What the guest sends to its own group or session is not for us.
     setsid()?;
     ignore_terminal_signals()?;
-    let hooks = Hooks::default().on_special_file(super::recall::special::on_lookup());
+    let hooks = Hooks::default().with_direct(direct).on_special_file(super::recall::special::on_lookup());
     Ok(Server::run_with_hooks(device, trees, home, agent, shown, own, hooks)?)
 }
 

@@ -11,9 +11,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use mosix_files::Mount;
 use mosix_files::trees::declare_mount_points;
+use mosix_files::{Mount, is_local};
 use mosix_guest::Trees;
+use mosix_guest::paths::{Class, class_of};
 use nix::mount::{MntFlags, umount2};
 use nix::unistd::{chroot, fchdir};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, accessat, openat2, statx};
@@ -50,6 +51,17 @@ struct Detached<'a> {
 /// The layout for these trees on this node.
 pub(super) fn layout(trees: &Trees) -> Layout {
     Layout::new(&trees.folders, |path| fs::symlink_metadata(path).is_ok())
+}
+
+/// This node's directories in the layout whose device number may differ from home's.
+pub(super) fn direct(layout: &Layout) -> Vec<String> {
+    // A local file system that is proved to be home's has home's number: both nodes run on one kernel.
+    let may_differ = |(path, origin): &(&Path, &Origin)| {
+        let Origin::Holder { read_only, .. } = origin else { return false };
+        let opened = || rustix::fs::open(*path, OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+        class_of(path, libc::S_IFDIR) != Class::Local && opened().is_ok_and(|directory| *read_only || !is_local(directory))
+    };
+    layout.mounts().filter(may_differ).map(|(path, _)| path.to_string_lossy().into_owned()).collect()
 }
 
 /// Mounts the trees. The file system must be served by another process, and the workshop must exist.

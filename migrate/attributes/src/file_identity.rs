@@ -1,0 +1,157 @@
+//! Keeps `st_dev` and `st_ino` of files as they are at home, for programs such as `tar` and `find` that compare them over time.
+//!
+//! A served file has the device number of the guest's FUSE mount, and a file server's number differs from node to node. Results cannot be corrected
+//! from outside, for the reasons given in [`cpu_time`](crate::cpu_time). So the process corrects them itself, in the same way:
+//!
+//! 1. While it still runs, the source finds the system calls of the `stat` family in its C library, and padding for some code.
+//! 2. Before the copy runs, the destination writes a [`thunk`] and a table of device numbers there, and makes each call a jump to the thunk. On later
+//!    moves only the table changes; at home it is empty.
+//!
+//! Forked children inherit this, and execve(2) ends it. Programs that make these system calls directly see the numbers of the node that they run on.
+
+mod thunk;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use mosix_files::trees::identity::devices_of;
+use mosix_ptrace::procfs::innermost_pid;
+use serde::{Deserialize, Serialize};
+
+use crate::cpu_time::{Libraries, is_filtered};
+pub(crate) use thunk::{CALL_WINDOW_BYTES, Call, FUNCTIONS};
+use thunk::{Places, table};
+
+/// In the image directory: JSON, a [`Carried`] for each process, by its PID at home.
+const FILE: &str = "stat-calls";
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Carried {
+    places: Places,
+    /// If not, only a thunk that is there already gets the destination's table.
+    may_patch: bool,
+}
+
+/// The processes of a group whose `stat` calls can be corrected, by their PIDs at home.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StatCalls(BTreeMap<i32, Carried>);
+
+impl StatCalls {
+    /// Examines running processes. A process whose seccomp filter might forbid the thunk's getxattr(2) is not patched.
+    pub(crate) fn among(processes: &[i32], libraries: &mut Libraries, may_patch: bool) -> Self {
+        let examine = |&pid: &i32| {
+            let (calls, paddings) = libraries.stat_calls_of(pid)?;
+            let places = paddings.into_iter().find_map(|padding| Places::new(calls.clone(), padding))?;
+            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid) }))
+        };
+        Self(processes.iter().filter_map(examine).collect())
+    }
+
+    pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
+        if self.0.is_empty() { Ok(()) } else { fs::write(dir.join(FILE), serde_json::to_vec(&self.0)?) }
+    }
+}
+
+/// Gives the restored `processes`, which must not run yet, the device numbers for this node. Returns why some do not get them.
+#[must_use]
+pub fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
+    let all: BTreeMap<i32, Carried> = match fs::read(dir.join(FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+        Ok(all) => all,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
+        Err(error) => return vec![format!("device numbers of files change with this move: {FILE}: {error}")],
+    };
+    // The processes of a group have one mount namespace.
+    let mut devices = None;
+    let mut failure = |pid: &i32| {
+        let number = innermost_pid(*pid)?;
+        let carried = all.get(&number)?;
+        let error = patch(*pid, carried, devices.get_or_insert_with(|| devices_of(*pid))).err()?;
+        Some(format!("device numbers of files change for process {number}: {error}"))
+    };
+    processes.iter().filter_map(&mut failure).collect()
+}
+
+fn patch(pid: i32, Carried { places, may_patch }: &Carried, devices: &[(u64, u64)]) -> io::Result<()> {
+    let unexpected = || io::Error::other("the C library is not as expected");
+    let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
+    let read = |address: u64, length: usize| {
+        let mut bytes = vec![0; length];
+        memory.read_exact_at(&mut bytes, address).map(|()| bytes)
+    };
+    let (code, jumps) = places.patch().ok_or_else(unexpected)?;
+    let area = read(places.area, thunk::AREA_BYTES)?;
+    let is_new = area.iter().all(|byte| *byte == 0);
+    if is_new && (devices.is_empty() || !may_patch) {
+        return Ok(());
+    }
+    let (old_code, old_table) = area.split_at(code.len());
+    if !is_new && old_code != code {
+        return Err(unexpected());
+    }
+    let mut missing = Vec::new();
+    for (call, jump) in places.calls.iter().zip(&jumps) {
+        let found = read(call.address, call.instructions().len())?;
+        if found == call.instructions() {
+            missing.push((call.address, jump));
+        } else if !found.starts_with(jump) {
+            return Err(unexpected());
+        }
+    }
+    memory.write_all_at(&[code, table(old_table, devices)].concat(), places.area)?;
+    missing.into_iter().try_for_each(|(address, jump)| memory.write_all_at(jump, address))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::os::unix::fs::MetadataExt;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    /// For each line of input, prints the device of `/proc` by several functions, and that of `/`.
+    const DEVICES: &str = r#"
+import ctypes, errno, os, sys
+libc, found = ctypes.CDLL(None, use_errno=True), (ctypes.c_uint32 * 64)()
+for line in sys.stdin:
+    assert libc.statx(-100, b"/nowhere", 0, 0x7ff, found) == -1 and ctypes.get_errno() == errno.ENOENT
+    assert libc.statx(-100, b"/proc", 0, 0x7ff, found) == 0
+    by_statx = os.makedev(found[34], found[35])
+    assert libc.__xstat(1, b"/proc", found) == 0
+    print(os.stat("/proc").st_dev, os.fstat(os.open("/proc", 0)).st_dev, by_statx, found[0], os.lstat("/").st_dev, flush=True)
+"#;
+
+    #[test]
+    fn a_process_sees_the_devices_of_its_table() {
+        if !Path::new("/usr/bin/python3").exists() {
+            return println!("skipped: no python3");
+        }
+        let mut child =
+            Command::new("/usr/bin/python3").args(["-c", DEVICES]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (pid, mut input, mut output) =
+            (child.id().cast_signed(), child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
+        let mut ask = || {
+            writeln!(input).unwrap();
+            let mut line = String::new();
+            output.read_line(&mut line).unwrap();
+            line.split_whitespace().map(|word| word.parse().unwrap()).collect::<Vec<u64>>()
+        };
+        let [proc, root] = ["/proc", "/"].map(|path| fs::metadata(path).unwrap().dev());
+        assert_eq!(ask(), [proc, proc, proc, proc, root]);
+        let Some((_, carried)) = StatCalls::among(&[pid], &mut Libraries::default(), true).0.pop_first() else {
+            child.kill().and_then(|()| child.wait()).unwrap();
+            return println!("skipped: needs root to read the mapped C library");
+        };
+        let (homes, unused) = (libc::makedev(259, 300), libc::makedev(4000, 1));
+        for devices in [vec![(proc, homes)], vec![(unused, 1), (proc, homes)]] {
+            patch(pid, &carried, &devices).unwrap();
+            assert_eq!(ask(), [homes, homes, homes, homes, root]);
+        }
+        patch(pid, &carried, &[]).unwrap();
+        assert_eq!(ask(), [proc, proc, proc, proc, root]);
+        child.kill().and_then(|()| child.wait()).unwrap();
+    }
+}
