@@ -6,6 +6,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::channels::{self, ChannelsArgs};
 use crate::compile::{self, CompileArgs};
+use crate::differential::{self, command::DifferentialArgs};
 use crate::files::{self, FilesArgs};
 use crate::harm::{self, HarmArgs};
 use crate::idle::{self, IdleArgs};
@@ -73,6 +74,8 @@ enum Command {
     Channels(ChannelsArgs),
     Files(FilesArgs),
     Sqlite(SqliteArgs),
+    /// Random programs on files, mappings, locks, pipes and sockets: do moves change any result?
+    Differential(DifferentialArgs),
     /// CRIU's own tests, moved; beside it CRIU alone
     Zdtm(ZdtmArgs),
     /// Test suites of others (CPython's, stress-ng), run by programs that are moved all the time
@@ -118,6 +121,7 @@ pub fn main() -> ExitCode {
         Command::Channels(args) => channels::command(&args).map_err(anyhow::Error::from),
         Command::Files(args) => files::command(&args).map_err(anyhow::Error::from),
         Command::Sqlite(args) => sqlite::command(&args).map_err(anyhow::Error::from),
+        Command::Differential(args) => differential::command::command(args).map_err(anyhow::Error::from),
         Command::Zdtm(args) => zdtm::command::command(&args).map_err(anyhow::Error::from),
         Command::Suites(args) => suites::command::command(&args).map_err(anyhow::Error::from),
         Command::Services(args) => services::command::command(&args).map_err(anyhow::Error::from),

@@ -17,6 +17,7 @@
 //! * [`trips`]: how the last two tell.
 //! * [`files`]: what the use of home's folders costs where they are not. [`sqlite`]: what a locked file costs.
 //! * [`soak`]: a thousand moves under load: is anything lost, doubled, damaged or left behind?
+//! * [`differential`]: random programs must give the same results with moves as at home.
 //! * [`zdtm`]: CRIU's own test suite, moved. [`suites`]: CPython's tests and stress-ng, moved while they run.
 //! * [`services`]: well-known servers and clients, moved while they are used.
 //! * [`sim`]: scenarios for the simulator.
@@ -28,6 +29,7 @@ pub mod check;
 pub mod cli;
 pub mod cluster;
 pub mod compile;
+pub mod differential;
 pub mod files;
 mod folders;
 pub mod free;

@@ -8,7 +8,7 @@
 //! * [`pvm`]: the dozen calls of libpvm3 that the PVM programs need, loaded at run time.
 //! * [`tasks`]: what the PVM master and its workers say to each other.
 //!
-//! Programs: `burn`, `churn`, `shuffle`, `pvm-master`, `pvm-worker`, `pvm-ring`, `tcp-ring`, `listen`, `talk`; in `scripts`, small programs for python, node and java that
+//! Programs: `actor`, `burn`, `churn`, `shuffle`, `pvm-master`, `pvm-worker`, `pvm-ring`, `tcp-ring`, `listen`, `talk`; in `scripts`, small programs for python, node and java that
 //! tell the same lines. They are small on purpose: on a node with 5 % of a core every
 //! millisecond of start-up is 20 ms, and everything in their memory travels when they are migrated.
 

@@ -32,8 +32,8 @@ pub(super) const PACKAGES: [&str; 4] = ["mosixd", "mosix-shim", "mosix-guest", "
 pub(super) const BENCH_PACKAGES: [&str; 2] = ["pvm-bench", "mosix-workloads"];
 
 /// Programs of the comparison with PVM.
-pub(super) const BENCH_PROGRAMS: [&str; 9] =
-    ["burn", "churn", "listen", "pvm-bench", "pvm-master", "pvm-ring", "pvm-worker", "shuffle", "talk"];
+pub(super) const BENCH_PROGRAMS: [&str; 10] =
+    ["actor", "burn", "churn", "listen", "pvm-bench", "pvm-master", "pvm-ring", "pvm-worker", "shuffle", "talk"];
 const BENCH_FOLDER: &str = "usr/lib/mosix-bench";
 
 /// Files of the repository that are installed as they are.
