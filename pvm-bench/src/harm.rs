@@ -1,8 +1,11 @@
 //! `pvm-bench harm`: ordinary jobs, three at a time on one workstation, with balancing off and on. Balancing should make no kind of job slower.
 //!
 //! Most such jobs are no loops: they read and write, talk, start programs. A balancer that looks only at the load makes some of them much slower than they were.
+//! The everyday jobs, scripts of real programs, must also give the same output both times.
 
+mod everyday;
 mod kinds;
+mod scripts;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -11,13 +14,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mosix_lab::{Child, Exec, Lab, LabSpec, Node, StopFlag, default_run_dir};
+use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Node, StopFlag, default_run_dir};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, ClusterSpec, tool_folders};
-use crate::{BenchError, Result, failed, folders};
+use crate::{BenchError, Result, failed};
+use everyday::Everyday;
 pub use kinds::{KINDS, Kind};
+use scripts::SCRIPTS;
 
 /// At a time.
 const JOBS: usize = 3;
@@ -36,16 +41,19 @@ const QUICK: u32 = 40;
 const MOST_SLOWER: f64 = 0.05;
 /// A kind that seems to do so is run so often at least: single runs differ by more.
 const SURE: usize = 5;
-/// On all workstations a folder of their own.
-const SEPARATE: &str = "/srv";
+/// The jobs work below it. It is on a disk, and only the first workstation has the machine's.
+const WORK: &str = "/var/tmp";
+/// Names for `--only` that stand for all of [`KINDS`], and for all everyday jobs.
+const BASIC: &str = "basic";
+const EVERYDAY: &str = "everyday";
 /// All kinds together should take no more than this part of their time with balancing off.
 const WANTED_MEAN: f64 = 0.55;
 
 /// Ordinary jobs, three at a time on one workstation, with balancing off and on
 #[derive(Debug, Args)]
 pub struct HarmArgs {
-    /// Only these kinds, e.g. loop,sqlite
-    #[arg(long, value_delimiter = ',', value_name = "KINDS", value_parser = clap::builder::PossibleValuesParser::new(KINDS.map(|kind| kind.name)))]
+    /// Only these kinds, e.g. loop,sqlite; `basic` and `everyday` stand for a whole table
+    #[arg(long, value_delimiter = ',', value_name = "KINDS", value_parser = clap::builder::PossibleValuesParser::new(names()))]
     only: Vec<String>,
     /// How often each kind runs; the table then shows medians and spread
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
@@ -53,9 +61,15 @@ pub struct HarmArgs {
     /// Shorter jobs
     #[arg(long)]
     quick: bool,
-    /// Jobs work in a folder that only their home has, and that it serves to those that are moved
+    /// Jobs work in a folder that only their home has, and that it serves to those that are moved [default]
     #[arg(long)]
     separate: bool,
+    /// All workstations have the machine's folders, as if from one file server
+    #[arg(long, conflicts_with = "separate")]
+    shared: bool,
+    /// Folder with the environments `venv` and `conda` of the everyday jobs [default: .tools/jobs]
+    #[arg(long, value_name = "DIR")]
+    environments: Option<PathBuf>,
     /// Workstations
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(2..=64))]
     nodes: u16,
@@ -71,6 +85,10 @@ pub struct HarmArgs {
     /// Folder for its files [default: .lab in the workspace]
     #[arg(long)]
     run_dir: Option<PathBuf>,
+}
+
+fn names() -> Vec<&'static str> {
+    [BASIC, EVERYDAY].into_iter().chain(KINDS.map(|kind| kind.name)).chain(SCRIPTS.iter().map(|script| script.name)).collect()
 }
 
 /// How one kind of job got on. Times are until the last of the three had ended.
@@ -92,6 +110,10 @@ impl Row {
         let mut ratios: Vec<f64> = self.on_s.iter().zip(&self.off_s).map(|(on, off)| on / off).collect();
         ratios.sort_by(f64::total_cmp);
         Some((*ratios.get(ratios.len() / 2)?, *ratios.first()?, *ratios.last()?))
+    }
+
+    fn needs_run(&self, repeat: u32) -> bool {
+        self.off_s.len() < repeat as usize || (self.is_slower() && self.off_s.len() < SURE)
     }
 
     /// Whether balancing makes it slower than it may.
@@ -118,6 +140,11 @@ impl Report {
 
     /// As a table, with what follows from it.
     pub fn text(&self) -> String {
+        self.text_with(&format!(", wanted at most {WANTED_MEAN}"), "cargo xtask harm")
+    }
+
+    /// `goal` follows the mean; the command `install` gets missing programs.
+    fn text_with(&self, goal: &str, install: &str) -> String {
         let median = |times: &[f64]| {
             let mut sorted = times.to_vec();
             sorted.sort_by(f64::total_cmp);
@@ -134,17 +161,11 @@ impl Report {
         if let Some(mean) = self.mean() {
             let slower: Vec<&str> = self.rows.iter().filter(|row| row.is_slower()).map(|row| row.kind.as_str()).collect();
             let slower = if slower.is_empty() { "none".to_owned() } else { slower.join(", ") };
-            text += &format!(
-                "mean of all kinds {mean:.2}, wanted at most {WANTED_MEAN}; more than {:.0} % slower: {slower}\n",
-                MOST_SLOWER * 100.0
-            );
+            text += &format!("mean of all kinds {mean:.2}{goal}; more than {:.0} % slower: {slower}\n", MOST_SLOWER * 100.0);
         }
         if !self.skipped.is_empty() {
-            let all: Vec<String> = self
-                .skipped
-                .iter()
-                .map(|(kind, program)| format!("{kind} ({program} is not installed; `cargo xtask harm` gets it)"))
-                .collect();
+            let all: Vec<String> =
+                self.skipped.iter().map(|(kind, program)| format!("{kind} ({program} is not installed; `{install}` gets it)")).collect();
             text += &format!("{} of {} kinds skipped: {}\n", all.len(), all.len() + self.rows.len(), all.join(", "));
         }
         text
@@ -154,32 +175,42 @@ impl Report {
 /// Starts a lab, runs all kinds, prints, and takes it down.
 ///
 /// # Errors
-/// The lab or the cluster does not come up, or a job fails.
+/// The lab or the cluster does not come up, a job fails, or balancing changes the output of an everyday job.
 pub fn command(args: &HarmArgs) -> Result<()> {
     let stop = StopFlag::install()?;
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
-    let work = if args.separate { Path::new(SEPARATE).join("jobs") } else { run_dir.join(format!("{}-files", args.id)) };
+    let top = everyday::temporary(WORK)?;
+    let folders = if args.separate { Folders::Own } else { Folders::chosen(args.shared) };
     let spec = LabSpec { id: args.id.clone(), run_dir, nodes: args.nodes.into(), speed: args.speed, ..LabSpec::default() };
-    let lab = Lab::up(&spec)?.with_failure_logs();
+    let lab = Lab::up_with(&spec, folders)?.with_failure_logs();
     lab.set_quota(false)?;
-    if args.separate {
-        folders::make_private(lab.nodes(), SEPARATE.as_ref())?;
-    }
     let cluster = Cluster::boot(&lab, &ClusterSpec { period_ms: PERIOD_MS, balance: false, ..ClusterSpec::default() }, &stop)?;
     let amount = if args.quick { QUICK } else { FULL };
-    let bench = Bench { lab: &lab, cluster: &cluster, work: work.clone(), amount, python: find_python(&lab)?, stop: &stop };
-    let wanted = KINDS.iter().filter(|kind| args.only.is_empty() || args.only.iter().any(|name| name == kind.name));
-    let report = bench.run(wanted, args.repeat)?;
-    drop(cluster);
-    lab.nodes().first().map_or(Ok(()), |home| clear(home, &work))?;
-    lab.down()?;
-    let files = if args.separate { ", in a folder that only it has" } else { "" };
-    print!("{JOBS} jobs at a time on one of {} workstations{files}:\n{}", args.nodes, report.text());
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&report).map_err(|error| bad("the result", error.to_string()))?;
-        fs::write(path, text).map_err(failed(format!("writing {}", path.display())))?;
+    let bench = Bench { lab: &lab, cluster: &cluster, work: top.path().join("work"), amount, python: find_python(&lab)?, stop: &stop };
+    let is_wanted = |table: &str, name: &str| args.only.is_empty() || args.only.iter().any(|only| only == name || only == table);
+    let files = if folders == Folders::Own { ", in a folder that only it has" } else { "" };
+    let mut report = bench.run(KINDS.iter().filter(|kind| is_wanted(BASIC, kind.name)), args.repeat)?;
+    if report.rows.len() + report.skipped.len() > 0 {
+        print!("{JOBS} jobs at a time on one of {} workstations{files}:\n{}", args.nodes, report.text());
     }
-    Ok(())
+    let scripts: Vec<_> = SCRIPTS.iter().filter(|script| is_wanted(EVERYDAY, script.name)).collect();
+    let mut wrong = Vec::new();
+    if !scripts.is_empty() {
+        let everyday = Everyday::new(&bench, top.path(), args.environments.as_deref())?.run(&scripts, args.repeat, &mut wrong)?;
+        print!("Everyday jobs on one of {} workstations{files}:\n{}", args.nodes, everyday.text_with("", "cargo xtask setup --jobs"));
+        wrong.iter().for_each(|(kind, why)| println!("WRONG: {kind}: {why}"));
+        report.rows.extend(everyday.rows);
+        report.skipped.extend(everyday.skipped);
+    }
+    if let Some(path) = &args.json {
+        let all = serde_json::json!({ "rows": report.rows, "skipped": report.skipped, "wrong": wrong });
+        fs::write(path, format!("{all:#}")).map_err(failed(format!("writing {}", path.display())))?;
+    }
+    if !wrong.is_empty() {
+        return Err(bad("the everyday jobs", format!("{} failed or gave another output", wrong.len())));
+    }
+    drop(cluster);
+    Ok(lab.down()?)
 }
 
 struct Bench<'a> {
@@ -202,7 +233,7 @@ impl Bench<'_> {
             }
             let before = self.cluster.migrations()?;
             let mut row = Row { kind: kind.name.into(), off_s: Vec::new(), on_s: Vec::new(), moves: 0 };
-            while row.off_s.len() < repeat as usize || (row.is_slower() && row.off_s.len() < SURE) {
+            while row.needs_run(repeat) {
                 row.off_s.push(self.time(kind, false)?);
                 row.on_s.push(self.time(kind, true)?);
             }
@@ -272,7 +303,7 @@ impl Bench<'_> {
         Ok(self.home()?.spawn(self.exec(line, dir)?.signal_on_disconnect(Signal::SIGKILL))?)
     }
 
-    /// A line of the shell, with a folder for temporary files that all nodes have.
+    /// A line of the shell, with its own folder for temporary files.
     fn exec(&self, line: &str, dir: &Path) -> Result<Exec> {
         // The set-up unpacks some programs there.
         let unpacked = tool_folders().map(|tools| tools.join("services/usr/bin"));

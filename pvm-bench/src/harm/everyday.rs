@@ -1,0 +1,199 @@
+//! Runs the [everyday jobs](super::scripts) as an ordinary user, and compares their outputs with balancing off and on.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Instant;
+
+use mosix_lab::{DATA_DISK, Exec, Node};
+use nix::sys::signal::Signal;
+use tempfile::TempDir;
+
+use super::scripts::Script;
+use super::{Bench, PATIENCE, Report, Row, SETTLE, TICK, bad, prepare};
+use crate::cluster::tool_folders;
+use crate::{Result, failed};
+
+/// `nobody`: `mpirun` refuses root, and some programs need an entry in the user database.
+const USER: u32 = 65534;
+/// Kills the processes whose working directory is at or below `$1`: servers that a failed job has left.
+const KILL_REST: &str =
+    r#"for p in /proc/[0-9]*; do case $(readlink $p/cwd) in "$1" | "$1"/*) kill -9 ${p#/proc/} 2>/dev/null ;; esac; done; true"#;
+
+/// A new directory in `parent` that everybody may read.
+pub(super) fn temporary(parent: &str) -> Result<TempDir> {
+    let dir = tempfile::Builder::new().prefix("mosix-harm-").permissions(Permissions::from_mode(0o755)).tempdir_in(parent);
+    dir.map_err(failed(format!("making a folder in {parent}")))
+}
+
+/// Seconds and the last line of output, or why the job failed.
+type Run = std::result::Result<(f64, String), String>;
+
+pub(super) struct Everyday<'a> {
+    bench: &'a Bench<'a>,
+    top: &'a Path,
+    home: PathBuf,
+    data: PathBuf,
+    opt: TempDir,
+}
+
+impl<'a> Everyday<'a> {
+    /// Gives the user a home directory in `top`, with the environments and Rust's toolchain mounted in it.
+    pub(super) fn new(bench: &'a Bench<'a>, top: &'a Path, environments: Option<&Path>) -> Result<Self> {
+        let (home, opt) = (top.join("home"), temporary("/opt")?);
+        make_users(&home)?;
+        make_users(opt.path())?;
+        let places: Vec<PathBuf> =
+            environments.map_or_else(|| tool_folders().map(|tools| tools.join("jobs")).collect(), |dir| vec![dir.into()]);
+        let find = |name: &str| places.iter().map(|place| place.join(name)).find(|dir| dir.is_dir());
+        for (name, dir) in [("venv", find("venv")), ("conda", find("conda")), ("rust", rust_toolchain())] {
+            let Some(dir) = dir else { continue };
+            for node in bench.lab.nodes() {
+                if node.index == 0 || !node.has_own(&home)? {
+                    node.show(&dir, &home.join(name))?;
+                }
+            }
+        }
+        let data = if bench.home()?.has_own(DATA_DISK.as_ref())? { DATA_DISK.into() } else { home.clone() };
+        Ok(Self { bench, top, home, data, opt })
+    }
+
+    /// Jobs that fail or whose output differs are added to `wrong`, with the reason, and get no row.
+    pub(super) fn run(&self, scripts: &[&Script], repeat: u32, wrong: &mut Vec<(String, String)>) -> Result<Report> {
+        let mut report = Report { rows: Vec::new(), skipped: Vec::new() };
+        for script in scripts {
+            if let Some(missing) = self.missing(script)? {
+                eprintln!("{}: skipped, {missing} is not installed", script.name);
+                report.skipped.push((script.name.into(), missing.into()));
+                continue;
+            }
+            let changed = self.change_library(script)?;
+            let result = self.compare(script, repeat)?;
+            if let Some((node, library)) = changed {
+                prepare(node, ["umount".into(), "-l".into(), library.into()].into())?;
+            }
+            match result {
+                Ok(row) => {
+                    eprintln!("{}: {:.2} of the time with balancing off", script.name, row.ratio().unwrap_or_default().0);
+                    report.rows.push(row);
+                }
+                Err(why) => {
+                    eprintln!("{}: {why}", script.name);
+                    wrong.push((script.name.into(), why));
+                }
+            }
+        }
+        Ok(report)
+    }
+
+    fn missing(&self, script: &Script) -> Result<Option<&'static str>> {
+        for program in script.needs() {
+            if !self.bench.home()?.output(self.exec(&format!("command -v {program}"), Path::new("/")))?.0.success() {
+                return Ok(Some(program));
+            }
+        }
+        Ok(script.changed_library().map(|(library, _)| library).filter(|library| !Path::new(library).exists()))
+    }
+
+    /// Mounts another build of the script's library, if it has one, on the second node.
+    fn change_library(&self, script: &Script) -> Result<Option<(&Node, PathBuf)>> {
+        let (Some((library, change)), Some(node)) = (script.changed_library(), self.bench.lab.nodes().get(1)) else { return Ok(None) };
+        let library = fs::canonicalize(library).map_err(failed(format!("finding {library}")))?;
+        let original = fs::read(&library).map_err(failed(format!("reading {}", library.display())))?;
+        let changed = change.apply(original).ok_or_else(|| bad(script.name, format!("{} has no build ID", library.display())))?;
+        let copy = self.bench.lab.dir().join(script.name);
+        fs::write(&copy, changed).map_err(failed(format!("writing {}", copy.display())))?;
+        node.show(&copy, &library)?;
+        Ok(Some((node, library)))
+    }
+
+    fn compare(&self, script: &Script, repeat: u32) -> Result<std::result::Result<Row, String>> {
+        let before = self.bench.cluster.migrations()?;
+        let mut row = Row { kind: script.name.into(), off_s: Vec::new(), on_s: Vec::new(), moves: 0 };
+        while row.needs_run(repeat) {
+            match judge(self.time(script, false)?, self.time(script, true)?) {
+                Ok((off_s, on_s)) => {
+                    row.off_s.push(off_s);
+                    row.on_s.push(on_s);
+                }
+                Err(why) => return Ok(Err(why)),
+            }
+        }
+        Ok(Ok(Row { moves: self.bench.cluster.migrations()? - before, ..row }))
+    }
+
+    /// Runs the script in a new directory. That has the same name each time: outputs may contain it.
+    fn time(&self, script: &Script, balance: bool) -> Result<Run> {
+        let (Bench { lab, cluster, stop, .. }, home, dir) = (self.bench, self.bench.home()?, self.top.join(script.name));
+        lab.set_quota(false)?;
+        make_users(&dir)?;
+        fs::write(dir.join("job.sh"), script.text).map_err(failed(format!("writing to {}", dir.display())))?;
+        let (status, said) = home.output(self.exec("bash job.sh prepare", &dir))?;
+        if !status.success() {
+            return Err(bad(script.name, format!("cannot prepare the job: {status}: {}", said.trim())));
+        }
+        std::thread::sleep(SETTLE);
+        lab.set_quota(true)?;
+        cluster.set_balance(balance)?;
+        let started = Instant::now();
+        let mut job = home.spawn(self.exec("bash job.sh >stdout 2>stderr", &dir).signal_on_disconnect(Signal::SIGKILL))?;
+        let mut status = None;
+        while status.is_none() && started.elapsed() < PATIENCE {
+            stop.check()?;
+            status = job.wait_for(Some(TICK))?;
+        }
+        let seconds = started.elapsed().as_secs_f64();
+        cluster.set_balance(false)?;
+        prepare(home, ["sh".into(), "-c".into(), KILL_REST.into(), "sh".into(), dir.clone().into()].into())?;
+        let last_line = |name: &str| {
+            String::from_utf8_lossy(&fs::read(dir.join(name)).unwrap_or_default()).trim_end().lines().last().unwrap_or_default().to_owned()
+        };
+        let run = match status {
+            Some(status) if status.success() => Ok((seconds, last_line("stdout"))),
+            Some(status) => Err(format!("{status}: {}", last_line("stderr"))),
+            None => Err(format!("no end after {seconds:.0} s")),
+        };
+        fs::remove_dir_all(&dir).map_err(failed(format!("removing {}", dir.display())))?;
+        Ok(run)
+    }
+
+    /// A line of bash, in the environment of a login.
+    fn exec(&self, line: &str, dir: &Path) -> Exec {
+        let paths = [("HOME", self.home.as_path()), ("DATA", &self.data), ("OPT", self.opt.path())];
+        let paths = paths.map(|(name, path)| format!("{name}={}", path.display()));
+        // hwloc would look for an X server.
+        let fixed = ["PATH=/usr/local/bin:/usr/bin:/bin", "SHELL=/bin/bash", "LANG=C.UTF-8", "TERM=xterm", "HWLOC_COMPONENTS=-gl"];
+        let words = ["env", "-i"].into_iter().chain(fixed).map(str::to_owned).chain(paths).chain([format!("N={}", self.bench.amount)]);
+        Exec::new(words.chain(["bash", "-c", line].map(str::to_owned))).cwd(dir).run_as(USER, USER)
+    }
+}
+
+/// Both times, if both runs ended well with the same output.
+fn judge(off: Run, on: Run) -> std::result::Result<(f64, f64), String> {
+    let (off_s, wanted) = off.map_err(|why| format!("fails with balancing off: {why}"))?;
+    let (on_s, output) = on.map_err(|why| format!("fails with balancing on: {why}"))?;
+    if output == wanted { Ok((off_s, on_s)) } else { Err(format!("prints `{output}` with balancing on, and `{wanted}` with it off")) }
+}
+
+fn make_users(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir).and_then(|()| chown(dir, Some(USER), Some(USER))).map_err(failed(format!("making {}", dir.display())))
+}
+
+fn rust_toolchain() -> Option<PathBuf> {
+    let output = Command::new("rustc").args(["--print", "sysroot"]).output().ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_or_another_output_is_wrong() {
+        let run = |seconds, output: &str| Ok((seconds, output.to_owned()));
+        assert_eq!(judge(run(9.0, "sum"), run(4.0, "sum")), Ok((9.0, 4.0)));
+        assert!(judge(run(9.0, "sum"), run(4.0, "other")).unwrap_err().contains("`other` with balancing on"));
+        assert_eq!(judge(run(9.0, "sum"), Err("killed".into())), Err("fails with balancing on: killed".into()));
+    }
+}

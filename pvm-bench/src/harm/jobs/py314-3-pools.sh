@@ -1,0 +1,32 @@
+#!/bin/bash
+# Job: three programs of Python 3.14 at once, each with a ProcessPoolExecutor(2) (forkserver)
+# Needs: ~/conda/bin/python
+set -euo pipefail
+export SIZE=$((800 * ${N:-100} / 100))
+
+if [ ! -e prepared ]; then
+cat >futures_sweep.py <<'END'
+import os
+from concurrent.futures import ProcessPoolExecutor
+
+def walk(seed, steps=int(os.environ['SIZE']) * 1000):
+    x = seed
+    for _ in range(steps):
+        x = (x * 1103515245 + 12345) % 2147483648
+    return x
+
+if __name__ == '__main__':
+    with ProcessPoolExecutor(int(os.environ.get('WORKERS', 3))) as pool:
+        print(list(pool.map(walk, range(30))))
+END
+touch prepared
+fi
+[ "${1:-}" != prepare ] || exit 0
+
+pids=()
+for i in 1 2 3; do
+    WORKERS=2 ~/conda/bin/python futures_sweep.py >out$i &
+    pids+=($!)
+done
+for pid in "${pids[@]}"; do wait "$pid"; done
+cat out1 out2 out3 | md5sum
