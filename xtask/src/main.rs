@@ -1,4 +1,4 @@
-//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|up|demo|report|harm|zdtm|suites|services|lab|vm|dist`.
+//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|up|demo|report|harm|differential|zdtm|suites|services|lab|vm|dist`.
 //!
 //! Every command but `setup --check` and `vm` first makes sure that the set-up is done, so a fresh checkout needs no other step.
 
@@ -35,6 +35,9 @@ enum Task {
         /// Only report what is there and what is missing
         #[arg(long)]
         check: bool,
+        /// Install the programs of the everyday jobs of `cargo xtask harm` instead (some GB)
+        #[arg(long, conflicts_with = "check")]
+        jobs: bool,
     },
     /// Run all tests; the last line is `N passed, N failed, N skipped`
     Test {
@@ -68,9 +71,15 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
+    /// Run random programs at home and with moves: does any result differ?
+    Differential {
+        /// Arguments of `pvm-bench differential`: `--programs 10000`, `--seed 7`
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
     /// Run CRIU's own test suite, each test moved from node to node, beside CRIU alone
     Zdtm(release::Zdtm),
-    /// Run CPython's tests and stress-ng, moved from node to node while they work, and compare with unmoved runs
+    /// Run CPython's tests, stress-ng and fsx, moved from node to node while they work, and compare with unmoved runs
     Suites(release::Suites),
     /// Move redis, nginx and other well-known services from node to node while they are used
     Services(release::Services),
@@ -90,8 +99,9 @@ enum Task {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let done = Workspace::find().and_then(|workspace| match arguments.command {
-        Task::Setup { check: true } => setup::check(&workspace).map(|()| ExitCode::SUCCESS),
-        Task::Setup { check: false } => {
+        Task::Setup { check: true, .. } => setup::check(&workspace).map(|()| ExitCode::SUCCESS),
+        Task::Setup { jobs: true, .. } => setup::run(&workspace, setup::Scope::Jobs).map(|()| ExitCode::SUCCESS),
+        Task::Setup { .. } => {
             let scopes = [setup::Scope::Everything, setup::Scope::Zdtm, setup::Scope::Suites];
             scopes.into_iter().try_for_each(|scope| setup::run(&workspace, scope)).map(|()| ExitCode::SUCCESS)
         }
@@ -105,6 +115,7 @@ fn main() -> ExitCode {
         Task::Demo(demo) => release::demo(&workspace, &demo),
         Task::Report { arguments } => release::report(&workspace, arguments),
         Task::Harm { arguments } => release::harm(&workspace, arguments),
+        Task::Differential { arguments } => release::differential(&workspace, arguments),
         Task::Dist(dist) => dist::run(&workspace, &dist),
         Task::Vm(vm) => vm::run(&workspace, &vm),
         Task::Lab { arguments } => release::lab(&workspace, &arguments),

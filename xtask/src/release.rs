@@ -1,4 +1,4 @@
-//! `cargo xtask up`, `demo`, `report`, `harm`, `zdtm`, `suites`, `services` and `lab`: build in release mode, then become the program that does the work.
+//! `cargo xtask up`, `demo`, `report`, `harm`, `differential`, `zdtm`, `suites`, `services` and `lab`: build in release mode, then become the program that does the work.
 //!
 //! xtask replaces itself by it (`exec`), so Ctrl-C, the terminal and the exit status are that program's own.
 
@@ -239,6 +239,12 @@ pub(crate) fn harm(workspace: &Workspace, arguments: Vec<OsString>) -> Result<Ex
     setup::ensure(workspace, setup::Scope::Services)?;
     prepare(workspace)?;
     become_program(workspace, "pvm-bench", &[vec!["harm".into()], arguments].concat())
+}
+
+/// Builds and becomes `pvm-bench differential`.
+pub(crate) fn differential(workspace: &Workspace, arguments: Vec<OsString>) -> Result<ExitCode> {
+    prepare(workspace)?;
+    become_program(workspace, "pvm-bench", &[vec!["differential".into()], arguments].concat())
 }
 
 /// Builds and becomes `mosix-lab`.

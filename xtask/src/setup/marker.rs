@@ -36,6 +36,7 @@ fn file(scope: Scope) -> &'static str {
         Scope::Zdtm => "setup-zdtm.done",
         Scope::Suites => "setup-suites.done",
         Scope::Services => "setup-services.done",
+        Scope::Jobs => "setup-jobs.done",
         Scope::Report => "setup-report.done",
         Scope::Package => "setup-package.done",
         Scope::Machines => "setup-machines.done",
@@ -47,7 +48,7 @@ fn fingerprint(workspace: &Workspace, recipes: &str) -> String {
     text += &fs::read_to_string(KERNEL_RELEASE).unwrap_or_default();
     text += &fs::read_to_string(workspace.root().join("rust-toolchain.toml")).unwrap_or_default();
     describe(&mut text, Path::new(PACKAGE_DATABASE));
-    for tool in ["cargo-nextest", "bpf-linker", "criu", "criu-plain"] {
+    for tool in ["cargo-nextest", "bpf-linker", "criu", "criu-plain", "fsx"] {
         describe(&mut text, &workspace.tools_bin().join(tool));
     }
     describe(&mut text, &super::zdtm_folder(workspace).join("recipe"));

@@ -9,6 +9,8 @@ mod bpf_linker;
 mod criu;
 mod criu_build;
 mod criu_source;
+mod fsx;
+mod jobs;
 mod marker;
 mod nextest;
 pub(crate) mod packages;
@@ -71,6 +73,8 @@ pub(crate) enum Scope {
     Suites,
     /// To run, and well-known services. Nothing else needs them, so they come only when they are asked for.
     Services,
+    /// To run, and the programs of the everyday jobs: some GB, so they come only when they are asked for.
+    Jobs,
     /// To run, and the tools with which the report compares.
     Report,
     /// To build packages for installation.
@@ -102,6 +106,12 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
     }
     if scope == Scope::Suites {
         steps.push(Box::new(suites::Suites));
+        steps.push(Box::new(fsx::Fsx));
+    }
+    if scope == Scope::Jobs {
+        steps.push(Box::new(packages::FOR_JOBS));
+        steps.push(Box::new(jobs::Venv));
+        steps.push(Box::new(jobs::Conda));
     }
     if scope == Scope::Machines {
         steps.push(Box::new(packages::FOR_MACHINES));
@@ -132,7 +142,7 @@ pub(crate) fn run(workspace: &Workspace, scope: Scope) -> Result<()> {
 /// If anything is missing.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut missing = 0;
-    let last: [Box<dyn Step>; 2] = [Box::new(zdtm::Zdtm), Box::new(suites::Suites)];
+    let last: [Box<dyn Step>; 3] = [Box::new(zdtm::Zdtm), Box::new(suites::Suites), Box::new(fsx::Fsx)];
     for step in steps(Scope::Everything).into_iter().chain(last) {
         match step.check(workspace)? {
             State::Ready(what) => say(step.as_ref(), &format!("there: {what}")),

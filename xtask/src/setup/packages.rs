@@ -34,6 +34,31 @@ pub(super) const FOR_TESTS: Packages = Packages {
 pub(super) const FOR_REPORT: Packages =
     Packages { name: "Compared tools", log_name: "compared-tools", names: &["openmpi-bin", "parallel"] };
 
+/// Programs of the everyday jobs of `pvm-bench harm`.
+pub(super) const FOR_JOBS: Packages = Packages {
+    name: "Everyday jobs",
+    log_name: "jobs",
+    names: &[
+        "bubblewrap",
+        "cmake",
+        "default-jdk-headless",
+        "ffmpeg",
+        "g++",
+        "lammps",
+        "libmpich-dev",
+        "mpich",
+        "ninja-build",
+        "nodejs",
+        "openmpi-bin",
+        "parallel",
+        "python3-venv",
+        "r-base-core",
+        "time",
+        "tmux",
+        "xz-utils",
+    ],
+};
+
 /// They find out which packages have a program's libraries, and pack.
 pub(super) const FOR_PACKAGING: Packages =
     Packages { name: "Packaging tools", log_name: "packaging-tools", names: &["binutils", "dpkg-dev", "gzip", "tar"] };
@@ -52,7 +77,7 @@ impl Step for Packages {
     }
 
     fn plan(&self) -> String {
-        "installing them with apt-get (up to a minute)".into()
+        "installing them with apt-get".into()
     }
 
     fn advice(&self) -> String {
