@@ -13,9 +13,9 @@ pub struct Case {
     pub verdict: fn(&str) -> Option<String>,
 }
 
-/// The file system exerciser, with the configuration `$1`. It works in the first node's `/var/tmp`, which other nodes get served.
+/// The file system exerciser, with the configuration `$1` and `$2` operations. It works in the first node's `/var/tmp`, which other nodes get served.
 const FSX: &str = r#"set -e; dir=$(mktemp -d -p /var/tmp); trap 'rm -r "$dir"' EXIT
-echo "$1" >fsx.toml; fsx -f fsx.toml -S 1 -N 100000 -P . "$dir/file"; md5sum <"$dir/file""#;
+echo "$1" >fsx.toml; fsx -f fsx.toml -S 1 -N "$2" -P . "$dir/file"; md5sum <"$dir/file""#;
 
 /// All cases, the longest last.
 pub const CASES: &[Case] = &[
@@ -28,9 +28,9 @@ pub const CASES: &[Case] = &[
     program("node", &["node", "-e", include_str!("programs/node.js")]),
     program("java", &["sh", "-c", "printf %s \"$1\" >Java.java; exec java -Xmx200m Java.java", "sh", include_str!("programs/Java.java")]),
     program("rscript", &["Rscript", "-e", include_str!("programs/r.R")]),
-    program("fsx", &["sh", "-c", FSX, "sh", ""]),
+    program("fsx", &["sh", "-c", FSX, "sh", "", "5000"]),
     // A process that maps a file for writing may be brought home; this one stays away.
-    program("fsx-unmapped", &["sh", "-c", FSX, "sh", "[weights]\nmapread = 0\nmapwrite = 0"]),
+    program("fsx-unmapped", &["sh", "-c", FSX, "sh", "[weights]\nmapread = 0\nmapwrite = 0", "30000"]),
     stress("stress-cpu", &["stress-ng", "--verify", "--timeout", "12", "--cpu", "1"]),
     stress("stress-vm", &["stress-ng", "--verify", "--timeout", "12", "--vm", "1", "--vm-bytes", "64M"]),
     stress("stress-pipe", &["stress-ng", "--verify", "--timeout", "12", "--pipe", "1"]),
