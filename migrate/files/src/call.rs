@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::protocol::Owner;
 
-/// A thread that has just asked may still be on its way to sleep; then the file says `running`.
-const LOOKS: u32 = 200;
-const PAUSE: Duration = Duration::from_micros(20);
+/// A thread that has just asked may still be on its way to sleep, or wait for a CPU; then the file says `running`. The pause between looks doubles.
+const SHORTEST_PAUSE: Duration = Duration::from_micros(20);
+const LONGEST_PAUSE: Duration = Duration::from_millis(2);
 
 /// A system call with its arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,16 +19,17 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// That of a thread; `None` if it is in none (a page fault), or cannot be seen.
+    /// That of a thread which waits for an answer, and so is certain to sleep; `None` if it is in none (a page fault), or cannot be seen.
     pub(crate) fn of(tid: u32) -> Option<Self> {
-        for _ in 0..LOOKS {
+        let mut pause = SHORTEST_PAUSE;
+        loop {
             let line = fs::read_to_string(format!("/proc/{tid}/syscall")).ok()?;
             if !line.starts_with("running") {
                 return Self::parse(&line);
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(pause);
+            pause = (pause * 2).min(LONGEST_PAUSE);
         }
-        None
     }
 
     fn parse(line: &str) -> Option<Self> {
@@ -69,6 +70,8 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering::SeqCst;
+
     use super::*;
 
     fn call(number: i64, arguments: [u64; 4]) -> Call {
@@ -93,6 +96,24 @@ mod tests {
         }
         assert_eq!(Call::parse("-1 0x7ffd 0x7f00"), None, "a page fault");
         assert_eq!(Call::parse(""), None);
+    }
+
+    #[test]
+    fn a_thread_that_takes_long_to_fall_asleep_is_waited_for() {
+        let (reader, writer) = std::io::pipe().unwrap();
+        let tid = std::sync::atomic::AtomicI32::new(0);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                tid.store(rustix::thread::gettid().as_raw_pid(), SeqCst);
+                let started = std::time::Instant::now();
+                while started.elapsed() < Duration::from_millis(300) {}
+                rustix::io::read(&reader, &mut [0u8; 1]).unwrap();
+            });
+            while tid.load(SeqCst) == 0 {}
+            let call = Call::of(tid.load(SeqCst).cast_unsigned());
+            drop(writer);
+            assert_eq!(call.map(|call| call.number), Some(libc::SYS_read));
+        });
     }
 
     #[test]

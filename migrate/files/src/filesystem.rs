@@ -18,9 +18,11 @@ use crate::call::Call;
 use crate::delegation::{Description, Key, LockCall, Route};
 use crate::handles::{Bound, node_of};
 use crate::home::lock;
-use crate::protocol::{CHUNK_BYTES, Done, Lock, Place, Stat, What};
+use crate::protocol::{CHUNK_BYTES, Done, Lock, NO_FILE, Place, Stat, What};
 use crate::server::Shown;
 use crate::shared::{Patience, Shared};
+use crate::trees::protocol::{Call as TreeCall, Changes, Outcome, SETS_SERVED, User, Value};
+use crate::trees::{time, user_of};
 
 /// Names and their files never change; what fstat(2) says does, and is never kept.
 pub(crate) const FOREVER: Duration = Duration::from_secs(1 << 20);
@@ -64,14 +66,14 @@ impl Filesystem for FileSystem {
 
     fn setattr(
         &self,
-        _request: &Request,
+        request: &Request,
         node: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
         size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
         _ctime: Option<SystemTime>,
         handle: Option<FileHandle>,
         _crtime: Option<SystemTime>,
@@ -81,7 +83,6 @@ impl Filesystem for FileSystem {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        // Home's daemon may do more than the guest: so only what an open file allows by itself.
         let result = match (size, handle) {
             (Some(bytes), Some(handle)) => self.0.with(handle, |bound| bound.file).and_then(|file| {
                 self.0.writes(file);
@@ -90,7 +91,7 @@ impl Filesystem for FileSystem {
                 result.map_err(Errno::from_i32)?;
                 self.0.attributes(node)
             }),
-            _ => Err(Errno::EPERM),
+            _ => self.set(user_of(request), node, Changes { mode, uid, gid, size, accessed: atime.map(time), modified: mtime.map(time) }),
         };
         match result {
             Ok(attributes) => reply.attr(&Duration::ZERO, &attributes),
@@ -132,7 +133,8 @@ impl Filesystem for FileSystem {
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (file, at) = match self.0.place(request, handle, offset, false, flags) {
+        // Without an owner the kernel fills its cache, and the thread may not wait for that.
+        let (file, at) = match self.0.place(owner.map(|_| request.pid()), handle, offset, false, flags) {
             Ok(place) => place,
             Err(error) => return reply.error(error),
         };
@@ -177,7 +179,7 @@ impl Filesystem for FileSystem {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (file, at) = match self.0.place(request, handle, offset, true, flags) {
+        let (file, at) = match self.0.place(Some(request.pid()), handle, offset, true, flags) {
             Ok(place) => place,
             Err(error) => return reply.error(error),
         };
@@ -381,6 +383,21 @@ impl Filesystem for FileSystem {
 }
 
 impl FileSystem {
+    /// Changes attributes with the user's rights at home.
+    fn set(&self, user: User, node: INodeNo, changes: Changes) -> Result<FileAttr, Errno> {
+        let shown = self.0.shown(node).filter(|shown| !shown.stream && self.0.is_running()).ok_or(Errno::EPERM)?;
+        let abilities = self.0.home.ask(NO_FILE, &What::Tree(user, Box::new(TreeCall::Root(Vec::new()))));
+        if !matches!(abilities, Ok(Done::Tree(Outcome { result: Ok(Value::Count(SETS_SERVED..)), .. }))) {
+            return Err(Errno::EPERM);
+        }
+        let file = self.0.open_description(&shown);
+        self.0.writes(file);
+        let result = self.0.ask(file, &What::Tree(user, Box::new(TreeCall::SetServed(changes))));
+        self.0.writes(file);
+        result.map_err(Errno::from_i32)?;
+        self.0.attributes(node)
+    }
+
     fn write_behind(&self, file: u16, handle: FileHandle, at: Place, offset: u64, data: &[u8], reply: ReplyWrite) {
         let (shared, length) = (self.0.clone(), data.len() as u32);
         if matches!(at, Place::Here(_)) {

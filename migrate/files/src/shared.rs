@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use fuser::{BackingId, Errno, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, PollNotifier, Request};
+use fuser::{BackingId, Errno, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, PollNotifier};
 
 use crate::cache::Cache;
 use crate::call::Call;
@@ -331,17 +331,20 @@ impl Shared {
             Some(Err(moment)) => Some(moment),
             None => None,
         };
-        let handles = self.handles.all();
-        let same_file =
-            |handle: &Arc<Handle>| (handle.node == shown.node).then(|| lock(&handle.bound).as_ref().map(|bound| bound.file)).flatten();
-        let file = handles.iter().find_map(same_file).unwrap_or(shown.file);
-        match self.ask(file, &What::Stat).map_err(Errno::from_i32)? {
+        match self.ask(self.open_description(&shown), &What::Stat).map_err(Errno::from_i32)? {
             Done::Stat(stat) => {
                 asked.into_iter().for_each(|asked| self.cache.learn(asked, stat));
                 Ok(attributes(node, FileType::RegularFile, &stat))
             }
             _ => Err(Errno::EIO),
         }
+    }
+
+    /// A description of this file that the guest still has open.
+    pub(crate) fn open_description(&self, shown: &Shown) -> u16 {
+        let same_file =
+            |handle: &Arc<Handle>| (handle.node == shown.node).then(|| lock(&handle.bound).as_ref().map(|bound| bound.file)).flatten();
+        self.handles.all().iter().find_map(same_file).unwrap_or(shown.file)
     }
 
     /// Does something with the description of a handle.
@@ -358,7 +361,7 @@ impl Shared {
     /// The file, and where a call at `offset` reads or writes.
     pub(crate) fn place(
         &self,
-        request: &Request,
+        caller: Option<u32>,
         handle: FileHandle,
         offset: u64,
         writes: bool,
@@ -373,7 +376,7 @@ impl Shared {
         if self.is_stream(file) || appends {
             return Ok((file, Place::Here(None)));
         }
-        let goes_on = Call::of(request.pid()).is_some_and(|call| call.goes_on(writes));
+        let goes_on = caller.and_then(Call::of).is_some_and(|call| call.goes_on(writes));
         Ok((file, if goes_on { self.with(handle, |bound| bound.place(offset))? } else { Place::At(offset) }))
     }
 

@@ -127,7 +127,7 @@ pub(crate) fn unwatch(group: BorrowedFd<'_>, object: BorrowedFd<'_>, is_folder: 
     change_mark(group, object, libc::FAN_MARK_REMOVE, if is_folder { FOLDER_EVENTS } else { FILE_EVENTS })
 }
 
-const FILE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB;
+const FILE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB | libc::FAN_CLOSE_WRITE;
 const FOLDER_EVENTS: u64 = FILE_EVENTS
     | libc::FAN_CREATE
     | libc::FAN_DELETE

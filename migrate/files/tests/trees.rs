@@ -479,3 +479,6 @@ fn an_open_file_keeps_its_path_while_others_work_beside_it() {
     refresh();
     assert!(!guest.join("mine").exists() && path() != guest.join("mine"));
 }
+
+#[path = "trees/faults.rs"]
+mod faults;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mosix_engine::eligible::Plan;
 use mosix_files::protocol::Done;
-use mosix_files::trees::protocol::{Call, User};
+use mosix_files::trees::protocol::{Call, Changes, User};
 use mosix_files::trees::{Held, Rights, Trees, has_news};
 use mosix_guest::paths::{Class, class_of};
 use mosix_node::sys;
@@ -24,6 +24,8 @@ const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Delay between a change and its report, to batch changes. It doubles while the changes turn out to be the guest's own.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
+/// Poll interval while deleted files wait to be closed.
+const LINGER_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval without change notifications from the kernel: then nothing is cached, and there is nothing to report.
 const PAUSE: Duration = LONGEST_WAIT;
 
@@ -87,13 +89,21 @@ impl Connected {
             if has_news(&answer) || Instant::now() >= until {
                 return answer;
             }
+            let wake = if trees.is_lingering() { until.min(Instant::now() + LINGER_INTERVAL) } else { until };
             match trees.events().ok().flatten().and_then(|events| sys::watch(events.into()).ok()) {
-                Some(events) => drop(tokio::time::timeout_at(until.into(), events.readable()).await),
+                Some(events) => drop(tokio::time::timeout_at(wake.into(), events.readable()).await),
                 None => tokio::time::sleep(PAUSE).await,
             }
             tokio::time::sleep(batch_delay).await;
             batch_delay = (batch_delay * 2).min(MAX_BATCH_DELAY);
         }
+    }
+
+    /// Changes attributes of a served description, with the user's permissions.
+    pub(super) async fn set_served(&self, user: User, file: File, changes: Changes) -> Result<Done, i32> {
+        let (tell, told) = oneshot::channel();
+        self.trees.get_or_try_init(|| self.open()).await?.set_served(user, file, changes, move |result| drop(tell.send(result)));
+        told.await.unwrap_or(Err(libc::EIO))
     }
 
     /// The file of a handle, and the threads that make the guest's calls.

@@ -201,6 +201,7 @@ impl Served {
                     trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await?;
                     trees.answer(user, Call::Check(after)).await
                 }
+                Call::SetServed(changes) => trees.set_served(user, self.copy_of(file).ok_or(libc::EPERM)?.into(), changes).await,
                 call => trees.answer(user, call).await,
             },
             What::Poll if file == NO_FILE => Ok(Done::Nothing),

@@ -195,7 +195,7 @@ pub(super) fn ttl(guest: &Guest, is_kept: bool) -> Duration {
     if is_kept && guest.keeps() { FOREVER } else { Duration::ZERO }
 }
 
-pub(super) fn time(time: TimeOrNow) -> Time {
+pub(crate) fn time(time: TimeOrNow) -> Time {
     match time {
         TimeOrNow::Now => Time::Now,
         TimeOrNow::SpecificTime(time) => match time.duration_since(UNIX_EPOCH) {

@@ -8,32 +8,34 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
-use nix::sys::stat::umask;
 use rustix::fs::{
-    Access, AtFlags, CWD, FallocateFlags, FileType, Gid, Mode, OFlags, RawDir, RenameFlags, ResolveFlags, SeekFrom, Statx, StatxFlags,
-    Timespec, Timestamps, Uid, XattrFlags, openat, openat2, statx,
+    Access, AtFlags, CWD, FallocateFlags, FileType, Gid, Mode, OFlags, RawDir, RenameFlags, ResolveFlags, SeekFrom, StatxFlags, Timestamps,
+    Uid, XattrFlags, openat, openat2, statx,
 };
-use rustix::io::{Errno, ReadWriteFlags, Result};
+use rustix::io::{Errno, Result};
 
 use super::home::Held;
+use super::kept::Kept;
 use super::protocol::{
-    Attributes, Call, Changes, Entry, Inode, Listing, MAX_CONTENTS_BYTES, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, Outcome, Place,
-    STORES_ALL, Space, Step, Time, User, Value,
+    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, Outcome, Place, Step, User,
+    Value,
 };
 use super::rights::{Rights, assume, assume_root};
+use super::syscalls::{
+    at, attributes, contents, flags_of, inode, link, look_at, name_of, open_with, opening, read, space, time, with_umask, write, write_all,
+};
 use super::watch::Watch;
 use crate::execute::{self, execute};
 use crate::home::lock;
 use crate::originals::is_local;
 use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, What};
 
-/// Descriptors that are kept for inodes of each kind.
-const MAX_KEPT: usize = 1024;
 /// Files that a guest has open.
 const MAX_HANDLES: usize = 16_384;
 /// Largest value of an extended attribute, and longest list of them (XATTR_SIZE_MAX, XATTR_LIST_MAX).
@@ -57,44 +59,6 @@ pub(super) struct Calls {
     lockers: Mutex<BTreeMap<(i32, Inode), Arc<File>>>,
 }
 
-/// Descriptors of the inodes that were used last (O_PATH), each with the time of its last use. A deleted file keeps its space as long as it has one: so they go
-/// with its name. Those of folders stay: the guest may work in one that was renamed. So do those of named pipes and symbolic links, which the guest's kernel
-/// opens without telling.
-#[derive(Debug, Default)]
-struct Kept {
-    files: Recent,
-    folders: Recent,
-    others: Recent,
-    now: u64,
-}
-
-type Recent = HashMap<Inode, (Arc<OwnedFd>, u64)>;
-
-impl Kept {
-    fn get(&mut self, inode: &Inode) -> Option<Arc<OwnedFd>> {
-        self.now += 1;
-        let (fd, used) = [&mut self.files, &mut self.folders, &mut self.others].into_iter().find_map(|recent| recent.get_mut(inode))?;
-        *used = self.now;
-        Some(fd.clone())
-    }
-
-    fn keep(&mut self, inode: Inode, mode: u32, fd: Arc<OwnedFd>) {
-        let recent = match mode & libc::S_IFMT {
-            libc::S_IFDIR => &mut self.folders,
-            libc::S_IFIFO | libc::S_IFLNK => &mut self.others,
-            _ => &mut self.files,
-        };
-        if recent.len() >= MAX_KEPT {
-            let mut times: Vec<u64> = recent.values().map(|(_, used)| *used).collect();
-            let (_, median, _) = times.select_nth_unstable(MAX_KEPT / 2);
-            let oldest = *median;
-            recent.retain(|_, (_, used)| *used > oldest);
-        }
-        self.now += 1;
-        recent.insert(inode, (fd, self.now));
-    }
-}
-
 /// A descriptor by which an inode was found.
 enum Found {
     Open(Arc<File>),
@@ -108,11 +72,6 @@ impl AsFd for Found {
             Self::Path(path) => path.as_fd(),
         }
     }
-}
-
-/// The way to an inode by a descriptor, for calls that take a path.
-fn link(fd: &impl AsFd) -> String {
-    format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())
 }
 
 impl Calls {
@@ -137,6 +96,18 @@ impl Calls {
         handles.into_iter().for_each(|handle| self.close_one(handle));
         lock(&self.lockers).clear();
         *lock(&self.kept) = Kept::default();
+        self.watch.close();
+    }
+
+    /// Descriptors of deleted files are kept for a moment; a later call closes them.
+    pub(super) fn is_lingering(&self) -> bool {
+        self.watch.has_retired() || lock(&self.kept).expects_retry()
+    }
+
+    /// Changes attributes of a file that is served outside the trees.
+    pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
+        assume(&self.rights.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        self.set(&Found::Open(Arc::new(file)), changes).map(|_| Done::Nothing).map_err(Errno::raw_os_error)
     }
 
     /// Makes a call on the calling thread, which belongs to this guest.
@@ -154,15 +125,16 @@ impl Calls {
             }
             call => {
                 let as_of = self.watch.newest();
-                if self.watch.has_lost_names() {
-                    lock(&self.kept).files.clear();
-                }
+                let has_lost_names = self.watch.has_lost_names();
+                lock(&self.kept).expire(has_lost_names, Instant::now());
                 let result = self.dispatch(user, call).map_err(Errno::raw_os_error);
+                if result == Err(libc::ESTALE) {
+                    lock(&self.kept).expect_retry(Instant::now());
+                }
                 // Each moment costs those who work there.
                 if self.watch.has_left() && assume_root().is_ok() {
                     // A tree may span several file systems.
-                    let of_devices: BTreeMap<_, _> =
-                        lock(&self.kept).folders.iter().map(|(inode, (fd, _))| (inode.device, fd.clone())).collect();
+                    let of_devices: BTreeMap<_, _> = lock(&self.kept).folders();
                     let roots = self.roots.iter().map(|(_, root)| root.as_fd());
                     self.watch.unmark_left(&of_devices.values().map(AsFd::as_fd).chain(roots).collect::<Vec<_>>());
                 }
@@ -174,10 +146,10 @@ impl Calls {
     fn dispatch(&self, user: User, call: Call) -> Result<Value> {
         let nothing = |result: Result<()>| result.map(|()| Value::Nothing);
         match call {
-            Call::Root(path) if path.is_empty() => Ok(Value::Count(STORES_ALL)),
+            Call::Root(path) if path.is_empty() => Ok(Value::Count(ABILITIES)),
             Call::Root(path) if path == MAY_LEAVE => {
                 self.watch.may_leave();
-                Ok(Value::Count(STORES_ALL))
+                Ok(Value::Count(ABILITIES))
             }
             Call::Root(path) => self.root(&path).map(Value::Attributes),
             Call::Look(entry) => self.look(&entry).map(Value::Attributes),
@@ -213,10 +185,11 @@ impl Calls {
             }
             Call::Open { file, flags, handle, is_new } => self.open(user, &file, flags, (handle, is_new)),
             Call::Create { entry, flags, mode, umask, handle } => {
-                let flags = opening(flags) | OFlags::CREATE | OFlags::NOFOLLOW | (flags_of(flags) & OFlags::EXCL);
-                let folder = self.find(&entry.folder)?;
-                let file = with_umask(umask, || openat(folder, name_of(&entry)?, flags, Mode::from_raw_mode(mode)))?;
-                if user.uid == 0 && flags.contains(OFlags::EXCL) {
+                let creating = OFlags::CREATE | OFlags::NOFOLLOW | (flags_of(flags) & OFlags::EXCL);
+                let (folder, name) = (self.find(&entry.folder)?, name_of(&entry)?);
+                let create = |flags| openat(&folder, name, flags | creating, Mode::from_raw_mode(mode));
+                let file = with_umask(umask, || open_with(flags, create))?;
+                if user.uid == 0 && creating.contains(OFlags::EXCL) {
                     self.held.add_made(inode(&look_at(&file)?));
                 }
                 self.opened(file, (handle, false))
@@ -279,7 +252,7 @@ impl Calls {
             }
             Call::StoreAll(steps) => Ok(Value::Stored(self.store_all(steps))),
             Call::Check(after) | Call::Await(after) => Ok(Value::News(self.watch.since(after))),
-            Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } => Err(Errno::NOSYS),
+            Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) => Err(Errno::NOSYS),
         }
     }
 
@@ -297,7 +270,8 @@ impl Calls {
         if let Some(file) = place.handle.and_then(|handle| lock(&self.handles).get(&handle).cloned()) {
             return Ok(Found::Open(file));
         }
-        if let Some(kept) = lock(&self.kept).get(&place.inode) {
+        let kept = lock(&self.kept).get(&place.inode);
+        if let Some(kept) = kept.or_else(|| self.watch.retained(&place.inode)) {
             return Ok(Found::Path(kept));
         }
         let opened = self.by_path(place).or_else(|error| self.beside_the_path(place).ok_or(error))?;
@@ -322,8 +296,8 @@ impl Calls {
     /// A folder on the way may have been renamed while the guest works in it. Then that is a known one.
     fn beside_the_path(&self, place: &Place) -> Option<OwnedFd> {
         let name = Path::new(OsStr::from_bytes(&place.path)).file_name()?;
-        let folders: Vec<Arc<OwnedFd>> = lock(&self.kept).folders.values().map(|(folder, _)| folder.clone()).collect();
-        let folder = folders.into_iter().find(|folder| at(folder, name.as_bytes()) == Some(place.inode))?;
+        let folders: Vec<_> = lock(&self.kept).folders();
+        let folder = folders.into_iter().map(|(_, folder)| folder).find(|folder| at(folder, name.as_bytes()) == Some(place.inode))?;
         let opened = openat(&folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?;
         (inode(&look_at(&opened).ok()?) == place.inode).then_some(opened)
     }
@@ -338,7 +312,8 @@ impl Calls {
     /// A name of this inode has gone.
     fn let_go(&self, gone: Option<Inode>) {
         if let Some(gone) = gone {
-            lock(&self.kept).files.remove(&gone);
+            lock(&self.kept).remove(&gone);
+            self.watch.unlinked(&gone);
         }
     }
 
@@ -483,7 +458,7 @@ impl Calls {
         if flags & EXECUTES != 0 {
             rustix::fs::accessat(CWD, link(&found), Access::EXEC_OK, AtFlags::EACCESS)?;
         }
-        let open = || openat(CWD, link(&found), opening(flags), Mode::empty());
+        let open = || open_with(flags, |flags| openat(CWD, link(&found), flags, Mode::empty()));
         let file = match open() {
             // CRIU: see `Held`.
             Err(Errno::ACCESS | Errno::PERM)
@@ -548,107 +523,6 @@ impl Calls {
     }
 }
 
-fn look_at(fd: impl AsFd) -> Result<Statx> {
-    statx(fd, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS | StatxFlags::BTIME)
-}
-
-/// What a name leads to.
-fn at(folder: &impl AsFd, name: &[u8]) -> Option<Inode> {
-    let found = statx(folder, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT, StatxFlags::BASIC_STATS | StatxFlags::BTIME);
-    found.ok().map(|found| inode(&found))
-}
-
-fn inode(found: &Statx) -> Inode {
-    let born = found.stx_btime;
-    Inode {
-        device: libc::makedev(found.stx_dev_major, found.stx_dev_minor),
-        number: found.stx_ino,
-        born_ns: born.tv_sec.saturating_mul(1_000_000_000).saturating_add(born.tv_nsec.into()),
-    }
-}
-
-fn attributes(found: &Statx, watch: u32) -> Attributes {
-    Attributes {
-        inode: inode(found),
-        size: found.stx_size,
-        blocks: found.stx_blocks,
-        mode: found.stx_mode.into(),
-        links: found.stx_nlink,
-        uid: found.stx_uid,
-        gid: found.stx_gid,
-        device: libc::makedev(found.stx_rdev_major, found.stx_rdev_minor) as u32,
-        block_size: found.stx_blksize,
-        times: [found.stx_atime, found.stx_mtime, found.stx_ctime].map(|time| (time.tv_sec, time.tv_nsec)),
-        watch,
-    }
-}
-
-fn name_of(entry: &Entry) -> Result<&[u8]> {
-    let name = entry.name.as_slice();
-    let is_name = !name.is_empty() && !name.contains(&b'/') && name != b"." && name != b"..";
-    if is_name { Ok(name) } else { Err(Errno::INVAL) }
-}
-
-fn flags_of(flags: i32) -> OFlags {
-    OFlags::from_bits_retain(flags.cast_unsigned())
-}
-
-/// Flags that concern home's end of an open file. It never waits for the other end of a named pipe.
-fn opening(flags: i32) -> OFlags {
-    let passed = OFlags::ACCMODE | OFlags::APPEND | OFlags::TRUNC | OFlags::SYNC | OFlags::DSYNC | OFlags::NOATIME;
-    flags_of(flags) & passed | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY
-}
-
-/// Each thread has a umask of its own.
-fn with_umask<T>(mask: u32, act: impl FnOnce() -> T) -> T {
-    umask(nix::sys::stat::Mode::from_bits_truncate(mask));
-    act()
-}
-
-fn read(file: &File, offset: u64, most: u32) -> Result<Vec<u8>> {
-    let mut bytes = vec![0; most as usize];
-    let count = execute::read_all(file, &mut bytes, offset)?;
-    bytes.truncate(count);
-    Ok(bytes)
-}
-
-/// Of a small file that was opened to be read only.
-fn contents(file: &File, found: &Statx) -> Option<Vec<u8>> {
-    let is_small = FileType::from_raw_mode(found.stx_mode.into()).is_file() && (1..=MAX_CONTENTS_BYTES as u64).contains(&found.stx_size);
-    let is_read = is_small && (rustix::fs::fcntl_getfl(file).ok()? & OFlags::ACCMODE) == OFlags::RDONLY;
-    // It may have grown: a whole answer is one that is shorter than it could be.
-    let bytes = is_read.then(|| read(file, 0, MAX_CONTENTS_BYTES as u32 + 1).ok())??;
-    (bytes.len() <= MAX_CONTENTS_BYTES).then_some(bytes)
-}
-
-/// What does not fit is an error only if nothing does, as for a program at home.
-fn write(file: &File, offset: Option<u64>, bytes: &[u8]) -> Result<u32> {
-    let mut written = 0;
-    while written < bytes.len() {
-        let rest = &bytes[written..];
-        let result = match offset {
-            Some(offset) => rustix::io::pwrite(file, rest, offset + written as u64),
-            None => rustix::io::pwritev2(file, &[io::IoSlice::new(rest)], 0, ReadWriteFlags::APPEND),
-        };
-        match result {
-            Ok(count) => written += count,
-            Err(Errno::INTR) => {}
-            Err(error) if written == 0 => return Err(error),
-            Err(_) => break,
-        }
-    }
-    Ok(written as u32)
-}
-
-/// The error tells why the rest was not written.
-fn write_all(file: &File, offset: Option<u64>, bytes: &[u8]) -> Result<()> {
-    let mut written = 0;
-    while written < bytes.len() {
-        written += write(file, offset.map(|offset| offset + written as u64), &bytes[written..])? as usize;
-    }
-    Ok(())
-}
-
 fn truncate(found: &Found, path: &str, size: u64) -> Result<()> {
     if let Found::Open(file) = found
         && rustix::fs::fcntl_getfl(&**file)?.intersects(OFlags::WRONLY | OFlags::RDWR)
@@ -656,22 +530,4 @@ fn truncate(found: &Found, path: &str, size: u64) -> Result<()> {
         return rustix::fs::ftruncate(&**file, size);
     }
     rustix::fs::ftruncate(openat(CWD, path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?, size)
-}
-
-fn time(time: Option<Time>) -> Timespec {
-    match time {
-        None => Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT },
-        Some(Time::Now) => Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW },
-        Some(Time::At(seconds, nanoseconds)) => Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() },
-    }
-}
-
-fn space(fd: impl AsFd) -> Result<Space> {
-    let found = rustix::fs::fstatvfs(fd)?;
-    Ok(Space {
-        block_sizes: (found.f_bsize, found.f_frsize),
-        blocks: (found.f_blocks, found.f_bfree, found.f_bavail),
-        inodes: (found.f_files, found.f_ffree),
-        name_bytes: found.f_namemax,
-    })
 }

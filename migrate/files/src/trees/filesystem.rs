@@ -337,6 +337,9 @@ impl Filesystem for TreeSystem {
         self.0.change(user, changed, call, move |guest, moment, result| match result {
             Ok(Value::Opened { attributes, is_watched, contents }) => {
                 let mut names = lock(&guest.names);
+                if flags.0 & libc::O_TRUNC == 0 {
+                    names.compare(node.0, &attributes);
+                }
                 names.refresh(node.0, moment, attributes);
                 if reads && is_watched {
                     names.read_by(node.0, user.uid, moment);
@@ -444,7 +447,7 @@ impl Filesystem for TreeSystem {
             Answer::AskHome => {}
         }
         // Others may have appended, too: only home knows the end.
-        let offset = (flags.0 & libc::O_APPEND == 0).then_some(offset);
+        let offset = (is_mapped || flags.0 & libc::O_APPEND == 0).then_some(offset);
         let call = Call::Write { handle: handle.0, offset, bytes: bytes.to_vec() };
         self.0.change(user_of(request), vec![node.0], call, move |guest, moment, result| match result {
             Ok(Value::Written { count, attributes }) => {

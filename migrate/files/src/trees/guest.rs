@@ -155,6 +155,11 @@ impl Guest {
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
     ) {
         let last = self.last_before(&call);
+        // A new name publishes a file: others may run or lock it at once.
+        if matches!(call, Call::Rename { .. } | Call::Link { .. }) {
+            let guest = self.clone();
+            return self.store_then(last, move || guest.clone().when_closed(move || guest.ask(user, call, then)));
+        }
         if last == 0 {
             return self.ask(user, call, then);
         }
@@ -164,12 +169,17 @@ impl Guest {
 
     fn ask(self: &Arc<Self>, user: User, call: Call, then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static) {
         let (guest, asked) = (self.clone(), lock(&self.names).now());
+        let inodes = call.inodes();
         self.shared.home.ask_then(NO_FILE, &What::Tree(user, Box::new(call)), move |result| {
             let (as_of, result) = match result {
                 Ok(Done::Tree(Outcome { as_of, result })) => (as_of, result.map_err(Errno::from_i32)),
                 Ok(_) => (0, Err(Errno::EIO)),
                 Err(error) => (0, Err(Errno::from_i32(error))),
             };
+            if matches!(&result, Err(error) if error.code() == libc::ESTALE) {
+                let mut names = lock(&guest.names);
+                inodes.iter().flatten().for_each(|inode| names.doubt(inode));
+            }
             then(&guest, Moment { as_of, asked }, result);
         });
     }
@@ -329,6 +339,6 @@ impl FolderTrees for Guest {
 /// For calls that need no rights.
 pub(super) const NOBODY: User = User { uid: 0, gid: 0 };
 
-pub(super) fn user_of(request: &Request) -> User {
+pub(crate) fn user_of(request: &Request) -> User {
     User { uid: request.uid().unwrap_or(0), gid: request.gid().unwrap_or(0) }
 }

@@ -13,7 +13,7 @@ use std::thread;
 use nix::sched::{CloneFlags, unshare};
 
 use super::calls::Calls;
-use super::protocol::{Call, Inode, News, Outcome, User, Value};
+use super::protocol::{Call, Changes, Inode, News, Outcome, User, Value};
 use super::rights::Rights;
 use crate::handles::numbers;
 use crate::home::lock;
@@ -75,10 +75,18 @@ impl Trees {
     /// Makes a call, and gives `then` the outcome, on a thread that must not wait. [`Call::Await`] does not wait here.
     pub fn call(&self, user: User, call: Call, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
         let calls = self.calls.clone();
-        if let Some(jobs) = &mut *lock(&self.queue.jobs) {
-            jobs.push_back(Box::new(move || then(calls.make(user, call))));
-        }
-        self.queue.news.notify_one();
+        self.queue.push(Box::new(move || then(calls.make(user, call))));
+    }
+
+    /// The same for a [`Call::SetServed`] on `file`.
+    pub fn set_served(&self, user: User, file: File, changes: Changes, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
+        let calls = self.calls.clone();
+        self.queue.push(Box::new(move || then(calls.set_served(user, file, &changes))));
+    }
+
+    /// Whether deleted files still take space because the guest may be about to open them. A [`Call::Check`] a moment later releases them.
+    pub fn is_lingering(&self) -> bool {
+        self.calls.is_lingering()
     }
 
     /// The file that the guest has open by a handle.
@@ -121,6 +129,13 @@ impl Drop for Trees {
 }
 
 impl Queue {
+    fn push(&self, job: Job) {
+        if let Some(jobs) = &mut *lock(&self.jobs) {
+            jobs.push_back(job);
+        }
+        self.news.notify_one();
+    }
+
     fn work(&self) {
         let mut jobs = lock(&self.jobs);
         while let Some(waiting) = &mut *jobs {

@@ -26,13 +26,15 @@ pub(super) struct Reading {
     folder: u64,
     /// Once something has been read.
     names: Option<Arc<Vec<Named>>>,
+    /// The position after which they begin; 0: they are all.
+    start: u64,
     /// Where the last answer began among them.
     place: usize,
 }
 
 impl Reading {
     pub(super) fn new(folder: u64) -> Self {
-        Self { folder, names: None, place: 0 }
+        Self { folder, names: None, start: 0, place: 0 }
     }
 }
 
@@ -84,35 +86,39 @@ pub(super) fn read_then(
     offset: u64,
     then: impl FnOnce(&Arc<Guest>, Result<Vec<Item>, Errno>) + Send + 'static,
 ) {
-    let Some(Reading { folder, names, place }) = lock(&guest.listings).get(&handle).cloned() else {
+    let Some(Reading { folder, names, start, place }) = lock(&guest.listings).get(&handle).cloned() else {
         return then(guest, Err(Errno::EBADF));
     };
     // Who begins again sees what is there now.
-    let known = match names {
-        Some(names) if offset != 0 => Some(names),
-        _ if guest.trusts(user) => lock(&guest.names).listing(folder),
-        _ => None,
+    let goes_on = names.filter(|_| offset != 0).and_then(|names| Some((begin(&names, start, offset, place)?, names)));
+    // Positions are opaque: only home knows what follows one that was taken before a move.
+    let (start, place) = goes_on.as_ref().map_or((if offset > AFTER_DOTS[1] { offset } else { 0 }, 0), |(place, _)| (start, *place));
+    let known = match goes_on {
+        Some((_, names)) => Some(names),
+        None if start == 0 && guest.trusts(user) => lock(&guest.names).listing(folder),
+        None => None,
     };
     let answer = move |guest: &Arc<Guest>, result: Names| {
         let names = match result {
             Ok(names) => names,
             Err(error) => return then(guest, Err(error)),
         };
-        let place = begin(&names, offset, place);
         let items = items(guest, folder, &names, offset, place);
-        lock(&guest.listings).entry(handle).and_modify(|reading| (reading.names, reading.place) = (Some(names), place));
+        lock(&guest.listings)
+            .entry(handle)
+            .and_modify(|reading| (reading.names, reading.start, reading.place) = (Some(names), start, place));
         then(guest, Ok(items));
     };
     match known {
         Some(names) => answer(guest, Ok(names)),
-        None if !guest.trusts(user) => all_then(guest, user, folder, (Vec::new(), None), Box::new(answer)),
+        None if start != 0 || !guest.trusts(user) => all_then(guest, user, (folder, start), (Vec::new(), None), Box::new(answer)),
         None => {
             let then = move |guest: &Arc<Guest>, names: Option<Arc<Vec<Named>>>| {
                 let known = names.or_else(|| lock(&guest.names).listing(folder));
                 match known {
                     Some(names) => answer(guest, Ok(names)),
                     // It is long, or others change it.
-                    None => all_then(guest, user, folder, (Vec::new(), None), Box::new(answer)),
+                    None => all_then(guest, user, (folder, 0), (Vec::new(), None), Box::new(answer)),
                 }
             };
             let ahead = lock(&guest.names).ahead(folder);
@@ -122,13 +128,13 @@ pub(super) fn read_then(
     }
 }
 
-/// Asks for the names that follow these, of which the first are of this moment.
-fn all_then(guest: &Arc<Guest>, user: User, folder: u64, (mut names, first): (Vec<Named>, Option<Moment>), then: Then) {
+/// Asks for the names that follow these, which begin after position `start`, and of which the first are of this moment.
+fn all_then(guest: &Arc<Guest>, user: User, (folder, start): (u64, u64), (mut names, first): (Vec<Named>, Option<Moment>), then: Then) {
     let place = match guest.place(folder, None) {
         Ok(place) => place,
         Err(error) => return then(guest, Err(error)),
     };
-    let after = names.last().map_or(0, |last| last.next);
+    let after = names.last().map_or(start, |last| last.next);
     guest.call(user, Call::List { folder: place, after }, move |guest, moment, result| {
         let listing = match result {
             Ok(Value::Listing(listing)) => listing,
@@ -141,22 +147,23 @@ fn all_then(guest: &Arc<Guest>, user: User, folder: u64, (mut names, first): (Ve
             return then(guest, Err(Errno::EOVERFLOW));
         }
         if listing.has_more {
-            return all_then(guest, user, folder, (names, Some(first)), then);
+            return all_then(guest, user, (folder, start), (names, Some(first)), then);
         }
         let names = Arc::new(names);
-        lock(&guest.names).complete(folder, first, &names);
+        if start == 0 {
+            lock(&guest.names).complete(folder, first, &names);
+        }
         then(guest, Ok(names));
     });
 }
 
-/// The first name after a position; most look for one behind the last answer.
-fn begin(names: &[Named], offset: u64, last: usize) -> usize {
-    if offset <= AFTER_DOTS[1] {
-        return 0;
+/// The first name after a position, among those that follow `start`; most look for one behind the last answer.
+fn begin(names: &[Named], start: u64, offset: u64, last: usize) -> Option<usize> {
+    if offset == start || start == 0 && offset <= AFTER_DOTS[1] {
+        return Some(0);
     }
     let before = |from: usize| names.get(from..)?.iter().position(|named| named.next == offset).map(|place| from + place + 1);
-    // The one before it may have been removed since the position was taken. In most file systems positions rise.
-    before(last).or_else(|| before(0)).or_else(|| names.iter().position(|named| named.next > offset)).unwrap_or(names.len())
+    before(last).or_else(|| before(0))
 }
 
 fn items(guest: &Guest, folder: u64, names: &[Named], offset: u64, place: usize) -> Vec<Item> {
@@ -263,8 +270,9 @@ mod tests {
     fn a_reader_goes_on_where_it_was() {
         let named = |next| Named { name: Vec::new(), next, attributes: Attributes::default() };
         let names = [10, 40, 30, 90].map(named);
-        assert_eq!([0, 2, 10, 30, 90].map(|offset| begin(&names, offset, 0)), [0, 0, 1, 3, 4]);
-        assert_eq!(begin(&names, 40, 3), 2, "it went back");
-        assert_eq!(begin(&names, 35, 0), 1, "that one has gone");
+        assert_eq!([0, 2, 10, 30, 90].map(|offset| begin(&names, 0, offset, 0)), [0, 0, 1, 3, 4].map(Some));
+        assert_eq!(begin(&names, 0, 40, 3), Some(2), "it went back");
+        assert_eq!(begin(&names, 0, 35, 0), None, "that one has gone: home must be asked");
+        assert_eq!([35, 2].map(|offset| begin(&names, 35, offset, 0)), [Some(0), None]);
     }
 }

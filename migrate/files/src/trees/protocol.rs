@@ -127,13 +127,19 @@ pub const CHECKS_LOCKS: u64 = 2;
 /// The same if it also knows [`Call::StoreAll`].
 pub const STORES_ALL: u64 = 3;
 
+/// The same if it also knows [`Call::SetServed`].
+pub const SETS_SERVED: u64 = 4;
+
+/// The answer of this version.
+pub const ABILITIES: u64 = SETS_SERVED;
+
 /// Asked for instead of a path by a guest's end that understands [`Change::ends_watch`].
 pub const MAY_LEAVE: &[u8] = b"may leave";
 
 /// A system call. Handles are chosen by the guest's end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// Attributes of a tree's first folder, by its absolute path: [`Value::Attributes`]. Without a path, or for [`MAY_LEAVE`]: [`STORES_ALL`] as a
+    /// Attributes of a tree's first folder, by its absolute path: [`Value::Attributes`]. Without a path, or for [`MAY_LEAVE`]: [`ABILITIES`] as a
     /// [`Value::Count`].
     Root(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Attributes of what a name leads to.
@@ -350,6 +356,33 @@ pub enum Call {
     /// These in order, each by its open file, together at most [`CHUNK_BYTES`](crate::protocol::CHUNK_BYTES). After one has failed the others by the same open file
     /// are left out. Returns [`Value::Stored`].
     StoreAll(Vec<(u64, Step)>),
+    /// Changes attributes of the served description that the [`Ask`](crate::Ask) names: [`Done::Nothing`](crate::protocol::Done::Nothing).
+    SetServed(Changes),
+}
+
+impl Call {
+    /// The inodes that home must find for it.
+    pub(super) fn inodes(&self) -> [Option<Inode>; 2] {
+        match self {
+            Self::Rename { from, to, .. } => [Some(from.folder.inode), Some(to.folder.inode)],
+            Self::Link { file, entry } => [Some(file.inode), Some(entry.folder.inode)],
+            Self::Look(entry) | Self::Make { entry, .. } | Self::Remove { entry, .. } | Self::Create { entry, .. } => {
+                [Some(entry.folder.inode), None]
+            }
+            Self::List { folder: file, .. }
+            | Self::Unnamed { folder: file, .. }
+            | Self::Stat(file)
+            | Self::ReadLink(file)
+            | Self::Space(file)
+            | Self::ListAttributes(file)
+            | Self::Set { file, .. }
+            | Self::Access { file, .. }
+            | Self::Open { file, .. }
+            | Self::GetAttribute { file, .. }
+            | Self::SetAttribute { file, .. } => [Some(file.inode), None],
+            _ => [None, None],
+        }
+    }
 }
 
 /// What came of a [`Call`].

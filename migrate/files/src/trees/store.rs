@@ -126,6 +126,12 @@ impl Guest {
         }
     }
 
+    /// Does something when home has closed the files that the guest has closed, as far as that keeps others from running or locking them.
+    pub(super) fn when_closed(&self, then: impl FnOnce() + Send + 'static) {
+        let ready = lock(&self.behind).closing.when_closed(Box::new(then));
+        ready.into_iter().for_each(|then| then());
+    }
+
     /// The guest has closed a descriptor. If it was the last one somebody may want to run or lock the file.
     pub(super) fn may_close(&self, node: u64, handle: u64) {
         let is_written = lock(&self.files).get(&handle).is_some_and(|file| file.is_written);
@@ -171,6 +177,7 @@ impl Guest {
             | Call::Rename { .. }
             | Call::Link { .. }
             | Call::Set { .. }
+            | Call::SetServed(_)
             | Call::SetAttribute { .. }
             | Call::Write { .. }
             | Call::Copy { .. }
@@ -225,10 +232,7 @@ impl Guest {
     fn store_all(self: &Arc<Self>) -> bool {
         let (tell, done) = sync_channel(1);
         let (guest, last) = (self.clone(), lock(&self.behind).last());
-        self.store_then(last, move || {
-            let then = lock(&guest.behind).closing.when_closed(Box::new(move || tell.send(()).unwrap_or(())));
-            then.into_iter().for_each(|then| then());
-        });
+        self.store_then(last, move || guest.when_closed(move || tell.send(()).unwrap_or(())));
         while done.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
             self.look();
         }

@@ -3,16 +3,24 @@
 //! The kernel queues a fanotify event before the system call that causes it returns. So whoever reads the queue after it has received a message, a signal or
 //! a lock knows all that its sender did before. The guest's own calls are made by threads whose events are left out.
 //!
+//! A file keeps its mark after it is closed ([`retained`](super::retained)): only that reports changes by a name in another folder. A write through a mapping
+//! raises no event; it counts when the writer closes and unmaps the file.
+//!
 //! Only what the guest knows is marked, since each event costs those who cause it some us. A folder in which others change much after the guest has looked at it
 //! loses its mark: then the guest knows nothing of it until it looks again. If it soon does, both work there, and it keeps the mark for longer.
 
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::protocol::{Change, MAX_LISTING_BYTES, News};
+use rustix::fs::{Mode, OFlags};
+
+use super::events::{Event, reported};
+use super::protocol::{Change, Inode, MAX_LISTING_BYTES, News};
+use super::retained::Retained;
+use super::syscalls::{inode, link, look_at};
 use crate::home::lock;
 use crate::originals::is_local;
 use crate::sys;
@@ -44,8 +52,10 @@ pub(super) struct Watch {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// By their file handles. Two file systems can have the same one: then a change of either counts for both.
+    /// By their [keys](key).
     objects: HashMap<Vec<u8>, Object>,
+    /// Closed files that are still watched, with their keys.
+    retained: Retained<(Vec<u8>, Arc<OwnedFd>)>,
     /// Last number given to an object.
     last: u32,
     /// Names have gone since [`Watch::has_lost_names`].
@@ -55,7 +65,7 @@ struct Known {
     buffer: Vec<u8>,
     /// The guest's end can be told that a folder is not watched any more.
     may_leave: bool,
-    /// Such folders, by their handles.
+    /// Such folders, by their keys.
     left: HashMap<Vec<u8>, Left>,
     /// Some of them still have their marks.
     has_marks: bool,
@@ -72,6 +82,7 @@ struct Left {
 #[derive(Debug)]
 struct Object {
     number: u32,
+    inode: Inode,
     /// How often the guest has it open; a folder stays.
     opens: u32,
     is_folder: bool,
@@ -100,9 +111,13 @@ impl Watch {
     fn mark(&self, object: BorrowedFd<'_>, is_folder: bool) -> Option<u32> {
         // Of other file systems the kernel reports only what is done by this node.
         let events = self.events.as_ref().filter(|_| is_local(object))?;
-        let handle = sys::handle(object).ok()?;
+        let (handle, inode) = (key(object).ok()?, inode(&look_at(object).ok()?));
         let mut known = lock(&self.known);
         if let Some(object) = known.objects.get_mut(&handle) {
+            // Copies of one disk image have the same ID, and their events cannot be told apart.
+            if object.inode.device != inode.device {
+                return None;
+            }
             (object.opens, object.unseen) = (object.opens + 1, 0);
             return Some(object.number);
         }
@@ -114,27 +129,84 @@ impl Watch {
         let number = known.last;
         let left = known.left.remove(&handle).filter(|left| left.at.elapsed() < RETURN);
         let max_unseen = left.map_or(MAX_UNSEEN, |left| left.max_unseen.saturating_mul(2).min(MOST_UNSEEN));
-        known.objects.insert(handle, Object { number, opens: 1, is_folder, unseen: 0, max_unseen });
+        known.objects.insert(handle, Object { number, inode, opens: 1, is_folder, unseen: 0, max_unseen });
         Some(number)
     }
 
     /// The guest looks for a name in a folder.
     pub(super) fn is_used(&self, folder: BorrowedFd<'_>) {
-        let Ok(handle) = sys::handle(folder) else { return };
+        let Ok(handle) = key(folder) else { return };
         lock(&self.known).objects.entry(handle).and_modify(|object| object.unseen = 0);
     }
 
     /// The guest has closed a file.
     pub(super) fn release(&self, file: BorrowedFd<'_>) {
-        let (Some(events), Ok(handle)) = (&self.events, sys::handle(file)) else { return };
-        let mut known = lock(&self.known);
-        let Some(object) = known.objects.get_mut(&handle) else { return };
+        let (Ok(handle), Ok(found)) = (key(file), look_at(file)) else { return };
+        let (inode, mut known) = (inode(&found), lock(&self.known));
+        let Some(object) = known.objects.get_mut(&handle).filter(|object| object.inode == inode && object.opens > 0) else { return };
         object.opens -= 1;
-        if object.opens == 0 {
-            known.objects.remove(&handle);
-            // An error means that the mark has gone with the file.
-            let _ = sys::unwatch(events.as_fd(), file, false);
+        if object.opens > 0 {
+            return;
         }
+        let path = known.retained.take(&inode).map(|(_, path)| path);
+        let path = path.or_else(|| rustix::fs::open(link(&file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok().map(Arc::new));
+        // Checked under the lock: the event of a later deletion finds the file retained.
+        let is_deleted = look_at(file).is_ok_and(|found| found.stx_nlink == 0);
+        let is_written = rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::ACCMODE != OFlags::RDONLY);
+        match path {
+            Some(path) if !is_deleted => {
+                if let Some((oldest, file)) = known.retained.add(inode, (handle, path)) {
+                    self.retire(&mut known, oldest, file);
+                }
+            }
+            Some(path) if !is_written => self.retire(&mut known, inode, (handle, path)),
+            // A temporary file must give back its space at once.
+            _ if is_deleted => drop(self.unmark(&mut known, &handle, file)),
+            _ => {
+                let number = self.unmark(&mut known, &handle, file);
+                number.into_iter().for_each(|number| known.log.add(number, b"", false, true));
+            }
+        }
+    }
+
+    /// Ends the watch over a file that is not open. Returns its number.
+    fn unmark(&self, known: &mut Known, key: &[u8], file: BorrowedFd<'_>) -> Option<u32> {
+        let number = known.objects.get(key).filter(|object| object.opens == 0)?.number;
+        known.objects.remove(key);
+        // An error means that the mark has gone with the file.
+        let _ = sys::unwatch(self.events.as_ref()?.as_fd(), file, false);
+        Some(number)
+    }
+
+    /// The same, and makes the guest drop the contents.
+    fn retire(&self, known: &mut Known, inode: Inode, (key, path): (Vec<u8>, Arc<OwnedFd>)) {
+        if let Some(number) = self.unmark(known, &key, path.as_fd()) {
+            known.log.add(number, b"", false, true);
+            known.retained.retire(inode, (key, path), known.log.newest);
+        }
+    }
+
+    /// A file that the guest has closed, and may be about to open again.
+    pub(super) fn retained(&self, inode: &Inode) -> Option<Arc<OwnedFd>> {
+        lock(&self.known).retained.get(inode).map(|(_, path)| path.clone())
+    }
+
+    /// Some of them are only kept until the guest knows of a change.
+    pub(super) fn has_retired(&self) -> bool {
+        lock(&self.known).retained.has_retired()
+    }
+
+    /// The guest has removed a name of this inode.
+    pub(super) fn unlinked(&self, inode: &Inode) {
+        let mut known = lock(&self.known);
+        if let Some((key, path)) = known.take_if_deleted(inode) {
+            self.unmark(&mut known, &key, path.as_fd());
+        }
+    }
+
+    /// The guest has gone.
+    pub(super) fn close(&self) {
+        lock(&self.known).retained = Retained::default();
     }
 
     /// The guest understands [`Change::ends_watch`].
@@ -153,7 +225,9 @@ impl Watch {
         known.has_marks = false;
         for (handle, left) in known.left.iter_mut().filter(|(_, left)| left.has_mark) {
             left.has_mark = false;
-            let folder = places.iter().find_map(|place| sys::open_by_handle(*place, handle).ok());
+            let Some((system, handle)) = handle.split_first_chunk() else { continue };
+            let mut places = places.iter().filter(|place| system_of(**place).is_ok_and(|other| other == *system));
+            let folder = places.find_map(|place| sys::open_by_handle(*place, handle).ok());
             if let (Some(events), Some(folder)) = (&self.events, folder) {
                 let _ = sys::unwatch(events.as_fd(), folder.as_fd(), true);
             }
@@ -179,6 +253,7 @@ impl Watch {
     pub(super) fn since(&self, after: u64) -> News {
         let mut known = lock(&self.known);
         self.hear(&mut known);
+        known.retained.acknowledge(after, Instant::now());
         known.log.since(after)
     }
 
@@ -197,6 +272,9 @@ impl Watch {
         {
             for event in reported(&buffer[..count]).filter(|event| !self.own.contains(&event.thread)) {
                 known.note(&event);
+                for inode in known.may_be_deleted(&event) {
+                    known.take_if_deleted(&inode).into_iter().for_each(|file| self.retire(known, inode, file));
+                }
             }
             reads += 1;
         }
@@ -207,7 +285,31 @@ impl Watch {
     }
 }
 
+/// The ID of the file system and the file's handle, as events have them.
+fn key(object: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
+    Ok([&system_of(object)?[..], &sys::handle(object)?].concat())
+}
+
+fn system_of(object: BorrowedFd<'_>) -> io::Result<[u8; 8]> {
+    // The first of its two 32-bit words is the low half.
+    Ok(rustix::fs::fstatvfs(object)?.f_fsid.to_le_bytes())
+}
+
 impl Known {
+    /// The kernel reports a change of the link count as one of attributes.
+    fn may_be_deleted(&self, event: &Event<'_>) -> Vec<Inode> {
+        if event.mask & libc::FAN_Q_OVERFLOW != 0 {
+            return self.retained.inodes();
+        }
+        let objects = event.objects.iter().filter(|_| event.mask & libc::FAN_ATTRIB != 0).filter_map(|(key, _)| self.objects.get(*key));
+        objects.filter(|object| !object.is_folder).map(|object| object.inode).collect()
+    }
+
+    fn take_if_deleted(&mut self, inode: &Inode) -> Option<(Vec<u8>, Arc<OwnedFd>)> {
+        let (_, path) = self.retained.get(inode)?;
+        if look_at(path).is_ok_and(|found| found.stx_nlink > 0) { None } else { self.retained.take(inode) }
+    }
+
     fn note(&mut self, event: &Event<'_>) {
         let loses = libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO | libc::FAN_Q_OVERFLOW;
         self.has_lost_names |= event.mask & loses != 0;
@@ -215,7 +317,7 @@ impl Known {
             return self.log.lose();
         }
         let names = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO;
-        let (is_renamed, is_written) = (event.mask & names != 0, event.mask & libc::FAN_MODIFY != 0);
+        let (is_renamed, is_written) = (event.mask & names != 0, event.mask & (libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE) != 0);
         for (handle, name) in &event.objects {
             let Some(object) = self.objects.get_mut(*handle) else { continue };
             object.unseen += 1;
@@ -279,49 +381,6 @@ impl Log {
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct Event<'a> {
-    mask: u64,
-    thread: i32,
-    /// File handles, each with a name if it is the folder in which that is.
-    objects: Vec<(&'a [u8], &'a [u8])>,
-}
-
-/// `struct fanotify_event_metadata`, each followed by `struct fanotify_event_info_fid`s.
-fn reported(mut bytes: &[u8]) -> impl Iterator<Item = Event<'_>> {
-    std::iter::from_fn(move || {
-        let length = number::<4>(bytes, 0).map(u32::from_ne_bytes)? as usize;
-        let event = bytes.get(..length)?;
-        let head = usize::from(number::<2>(event, 6).map(u16::from_ne_bytes)?);
-        let mask = number::<8>(event, 8).map(u64::from_ne_bytes)?;
-        let thread = number::<4>(event, 20).map(i32::from_ne_bytes)?;
-        bytes = &bytes[length..];
-        Some(Event { mask, thread, objects: objects(event.get(head..).unwrap_or_default()) })
-    })
-}
-
-fn objects(mut records: &[u8]) -> Vec<(&[u8], &[u8])> {
-    /// Type, length, and the file system's number.
-    const HEAD: usize = 12;
-    let mut objects = Vec::new();
-    while let Some(length) = number::<2>(records, 2).map(|length| usize::from(u16::from_ne_bytes(length))).filter(|length| *length >= HEAD)
-    {
-        let Some(record) = records.get(..length) else { break };
-        records = &records[length..];
-        let Some(handle) = record.get(HEAD..).and_then(sys::whole_handle) else { continue };
-        let has_name = record.first() == Some(&libc::FAN_EVENT_INFO_TYPE_DFID_NAME);
-        let name = record.get(HEAD + handle.len()..).filter(|_| has_name).unwrap_or_default();
-        let name = name.split(|byte| *byte == 0).next().unwrap_or_default();
-        // So the kernel calls the folder itself.
-        objects.push((handle, if name == b"." { &[] } else { name }));
-    }
-    objects
-}
-
-fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at + N)?.try_into().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs::{self, File};
@@ -345,14 +404,6 @@ mod tests {
         assert_eq!(told(&log, 4), Some(vec![(5, vec![])]));
         (0..=MAX_CHANGES).for_each(|name| log.add(1, name.to_string().as_bytes(), false, true));
         assert_eq!(told(&log, 5), None);
-    }
-
-    #[test]
-    fn malformed_events_are_none() {
-        for length in 0..200 {
-            assert!(reported(&vec![0xff; length]).count() == 0 && reported(&vec![0; length]).count() == 0);
-        }
-        assert!(objects(&[2, 0, 60, 0, 1]).is_empty());
     }
 
     #[test]
@@ -388,7 +439,9 @@ mod tests {
         assert_eq!(changes(), [(file, vec![], false, true)]);
         watch.release(old.as_fd());
         fs::write(other.path().join("old"), "4").unwrap();
-        assert_eq!(changes(), []);
+        assert_eq!(changes(), [(file, vec![], false, true)], "the guest still has its contents");
+        fs::remove_file(other.path().join("old")).unwrap();
+        assert!(changes() == [(file, vec![], false, true)] && watch.has_retired());
         let own = Watch::new(vec![rustix::thread::gettid().as_raw_pid()]);
         own.folder(open(dir.path()).as_fd());
         fs::write(dir.path().join("by this thread"), "").unwrap();

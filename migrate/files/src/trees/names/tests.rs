@@ -1,5 +1,6 @@
 use super::super::protocol::Change;
 use super::*;
+use crate::trees::protocol::News;
 
 const HOME: u64 = 10;
 
