@@ -169,6 +169,9 @@ impl Freezer {
     }
 }
 
+/// Name of the cgroup below a guest's whose processes must not run when CRIU detaches from them. The agent freezes it, if it exists.
+pub const WAITING_ROOM: &str = "waiting";
+
 /// The cgroup was removed: before its file was opened, or after.
 fn is_gone(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV))

@@ -1,6 +1,6 @@
 //! The record locks of one owner on one file, as the kernel would keep them. Without I/O.
 
-use crate::protocol::Lock;
+use crate::protocol::{Lock, Owner};
 
 /// Of one owner on one file.
 const MAX_RANGES: usize = 64;
@@ -41,6 +41,12 @@ impl Ranges {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// The calls by which `owner` would take these.
+    pub(crate) fn locks(&self, owner: Owner) -> impl Iterator<Item = Lock> {
+        let length = |range: &Range| if range.last == END { 0 } else { range.last - range.first + 1 };
+        self.0.iter().map(move |range| Lock { owner, kind: range.kind, start: range.first, length: length(range) })
     }
 
     /// The calls that turn a lock on the whole file into these. None of them can be refused.

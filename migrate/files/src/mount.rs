@@ -91,9 +91,17 @@ impl Mount {
     /// # Errors
     /// This node's `/sys` does not allow it.
     pub fn read_ahead(&self, kib: u32) -> io::Result<()> {
-        let device = rustix::fs::fstat(&self.tree)?.st_dev;
+        let device = self.device()?;
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), kib.to_string())
+    }
+
+    /// The device number of its files. The file system must be served.
+    ///
+    /// # Errors
+    /// Nobody serves it any more.
+    pub fn device(&self) -> io::Result<u64> {
+        Ok(rustix::fs::fstat(&self.tree)?.st_dev)
     }
 
     /// The kernel's number of the mount, by which CRIU knows its files.

@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
@@ -21,7 +22,7 @@ use crate::home::{Home, Own, lock};
 use crate::kernel::Kernel;
 use crate::protocol::{Placed, receive, send};
 use crate::shared::Shared;
-use crate::trees::{Guest, OnSpecialFile, TreeSystem};
+use crate::trees::{Descriptor, Guest, OnSpecialFile, TreeSystem, locked_descriptors, locked_file};
 
 /// Requests of the guest that are worked on at a time, but for those that wait for somebody.
 const THREADS: usize = 4;
@@ -59,6 +60,8 @@ enum Order {
     List,
     /// It is about to hear from others, and must see what they have changed before.
     Refresh,
+    /// It is frozen, and its copy needs the locks of these descriptors.
+    HandOver(Vec<Descriptor>),
 }
 
 /// To the agent.
@@ -66,6 +69,7 @@ enum Order {
 enum Report {
     Done,
     Open(Vec<Placed>),
+    Refused(String),
 }
 
 /// The agent's way to its server. Readable when that has ended.
@@ -119,8 +123,22 @@ impl Orders {
     pub fn list(&mut self) -> io::Result<Vec<Placed>> {
         match self.order(&Order::List)? {
             Report::Open(placed) => Ok(placed),
-            Report::Done => Err(io::Error::other("the server of home's files is out of step")),
+            Report::Done | Report::Refused(_) => Err(io::Error::other("the server of home's files is out of step")),
         }
+    }
+
+    /// Asks home to give the locks that these frozen processes have in its trees to their copies. That is possible on a move home only.
+    ///
+    /// # Errors
+    /// They must not move now; the message names a file and the reason.
+    pub fn hand_over_locks(&mut self, pids: &[i32]) -> io::Result<()> {
+        let descriptors = locked_descriptors(pids)?;
+        if descriptors.is_empty() {
+            return Ok(());
+        }
+        let Report::Refused(why) = self.order(&Order::HandOver(descriptors))? else { return Ok(()) };
+        let path = locked_file(pids).unwrap_or_default();
+        Err(io::Error::other(format!("it has locked {path}, which stays at home: {why}")))
     }
 
     /// Has the guest see all changes that others have made until now. Does not wait: the answer makes this readable, and [`Self::is_refreshed`] takes it.
@@ -256,9 +274,7 @@ impl Server {
         if let Some(device) = device {
             serve_files(device, &shared)?;
         }
-        if let Some(trees) = trees {
-            serve_trees(trees, hooks, &shared)?;
-        }
+        let trees = trees.map(|trees| serve_trees(trees, hooks, &shared)).transpose()?;
         while let Ok(order) = receive(&mut agent) {
             let report = match order {
                 Order::Expect(Placed { file, pid, anew, locks, .. }, copy) => {
@@ -275,6 +291,15 @@ impl Server {
                 Order::Refresh => {
                     wait_for(|done| shared.refresh_then(done));
                     Report::Done
+                }
+                Order::HandOver(descriptors) => {
+                    let (tell, told) = channel();
+                    if let Some(trees) = &trees {
+                        trees.hand_over_then(&descriptors, move |result| drop(tell.send(result)));
+                    } else {
+                        drop(tell);
+                    }
+                    told.recv().unwrap_or_else(|_| Err("its home does not answer".into())).map_or_else(Report::Refused, |()| Report::Done)
                 }
                 Order::List => {
                     shared.write_back();
@@ -301,7 +326,11 @@ fn serve_files(device: OwnedFd, shared: &Arc<Shared>) -> io::Result<()> {
     Ok(())
 }
 
-fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTrees, hooks: Hooks, shared: &Arc<Shared>) -> io::Result<()> {
+fn serve_trees(
+    ServedTrees { device, system, folders, is_root, fence }: ServedTrees,
+    hooks: Hooks,
+    shared: &Arc<Shared>,
+) -> io::Result<Arc<Guest>> {
     let kernel = Kernel::open(device.as_fd(), Some(system))?;
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
     if let Some(callback) = hooks.on_special_file {
@@ -316,8 +345,8 @@ fn serve_trees(ServedTrees { device, system, folders, is_root, fence }: ServedTr
     trees.follow();
     trees.ask_abilities();
     trees.ask_devices(hooks.direct);
-    let _ = shared.trees.set(trees);
-    Ok(())
+    let _ = shared.trees.set(trees.clone());
+    Ok(trees)
 }
 
 fn config() -> Config {

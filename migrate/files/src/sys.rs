@@ -18,6 +18,15 @@ pub(crate) fn is_same(one: (i32, i32), other: (i32, i32)) -> bool {
 
 /// Takes a write lease and gives it back. `EAGAIN` if the file has another description.
 pub(crate) fn try_write_lease(file: BorrowedFd<'_>) -> io::Result<()> {
+    try_lease(file, libc::F_WRLCK)
+}
+
+/// The same with a read lease. `EAGAIN` if the file is open for writing.
+pub(crate) fn try_read_lease(file: BorrowedFd<'_>) -> io::Result<()> {
+    try_lease(file, libc::F_RDLCK)
+}
+
+fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> io::Result<()> {
     const F_SETSIG: libc::c_int = 10;
     let set = |command: libc::c_int, value: libc::c_int| {
         // SAFETY: both commands take an integer.
@@ -26,8 +35,19 @@ pub(crate) fn try_write_lease(file: BorrowedFd<'_>) -> io::Result<()> {
     };
     // A truncate(2) at this moment breaks the lease. SIGIO would end this process; SIGURG is ignored.
     set(F_SETSIG, libc::SIGURG)?;
-    set(libc::F_SETLEASE, libc::F_WRLCK)?;
+    set(libc::F_SETLEASE, kind)?;
     set(libc::F_SETLEASE, libc::F_UNLCK)
+}
+
+/// `_IOR('m', 0xf1, u64)`, answered by the server of home's trees.
+pub(crate) const GET_HANDLE: u32 = 0x8008_6df1;
+
+/// The number by which home knows a description of a file in its trees.
+pub(crate) fn handle_at_home(file: BorrowedFd<'_>) -> io::Result<u64> {
+    let mut handle = 0u64;
+    // SAFETY: the kernel writes at most the eight bytes that the command names, and they live through the call.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), GET_HANDLE as libc::Ioctl, &raw mut handle) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(handle) }
 }
 
 /// A second way to the file system of a FUSE device. What is read from the first is answered or ended there.

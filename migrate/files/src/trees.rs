@@ -16,22 +16,31 @@
 //! What the guest changes is at home when its system call returns, but for what it writes to files: that is there when it closes or synchronizes the file, and
 //! before anybody hears of the guest by home, or sees what it changes later ([`behind`]). What it writes through a shared mapping is there when it unmaps, synchronizes
 //! or closes the file, gives back a lock, or moves on.
+//!
+//! A file that the guest has mapped shared is closed to other processes; one that opens it waits until the guest has come home ([`guards`]). The guest's locks
+//! come home with it ([`homecoming`]).
 
 mod answers;
+mod attributes;
 mod behind;
 mod calls;
+mod claims;
 mod closing;
 mod events;
 mod filesystem;
+mod guards;
 mod guest;
 mod home;
+mod homecoming;
 pub mod identity;
 mod kept;
+mod leaving;
 mod listing;
 mod locks;
 mod mappings;
 mod mount_points;
 mod names;
+mod openers;
 pub mod protocol;
 mod retained;
 mod rights;
@@ -39,27 +48,17 @@ mod special;
 mod statx;
 mod store;
 mod syscalls;
+mod visitor;
 mod watch;
-
-use crate::handles::numbers;
 
 pub(crate) use answers::time;
 pub(crate) use filesystem::TreeSystem;
 pub(crate) use guest::{Guest, user_of};
 pub use home::{Held, Trees, has_news};
-pub use mappings::claim_mapping;
+pub use homecoming::Homecoming;
+pub use leaving::locked_file;
+pub(crate) use leaving::{Descriptor, locked_descriptors};
+pub use mappings::{claim_mapping, claim_mappings_of};
 pub use mount_points::declare_mount_points;
 pub use rights::Rights;
 pub use special::{OnSpecialFile, SpecialKind, SpecialLookup};
-
-/// A file of such a tree on which one of these processes has a lock, in words. The lock would end if they moved on: home has it for this node.
-pub fn locked_file(pids: &[i32]) -> Option<String> {
-    // The kernel says of a handle on a process that each attribute is there, and empty.
-    let is_locked = |path: &String| rustix::fs::getxattr(path, filesystem::LOCKED, &mut [0u8; 1]).is_ok_and(|length| length > 0);
-    let of = |pid: &i32| {
-        let pid = *pid;
-        numbers(&format!("/proc/{pid}/fd")).into_iter().map(move |fd| format!("/proc/{pid}/fd/{fd}"))
-    };
-    let file = pids.iter().flat_map(of).find(is_locked)?;
-    Some(std::fs::read_link(&file).map_or(file, |path| path.display().to_string()))
-}

@@ -35,6 +35,10 @@ struct Served {
 
 /// With the rights of a process.
 fn serve_for(pid: i32, is_root: bool) -> Option<Served> {
+    serve_group(pid, is_root, Arc::default())
+}
+
+fn serve_group(pid: i32, is_root: bool, held: Arc<Held>) -> Option<Served> {
     let skip = |why: String| println!("skipped: {why}");
     if !nix::unistd::geteuid().is_root() {
         return {
@@ -79,7 +83,7 @@ fn serve_for(pid: i32, is_root: bool) -> Option<Served> {
         }
         ForkResult::Parent { .. } => drop((device, questions, theirs, fenced)),
     }
-    let trees = Arc::new(Trees::open(std::slice::from_ref(&home), Rights::of(&[pid]).unwrap(), Arc::new(Held::default())).unwrap());
+    let trees = Arc::new(Trees::open(std::slice::from_ref(&home), Rights::of(&[pid]).unwrap(), held).unwrap());
     let writer = Arc::new(Mutex::new(answers.try_clone().unwrap()));
     std::thread::spawn(move || {
         while let Ok(Ask { id, what, .. }) = receive(&mut answers) {
@@ -482,3 +486,5 @@ fn an_open_file_keeps_its_path_while_others_work_beside_it() {
 
 #[path = "trees/faults.rs"]
 mod faults;
+#[path = "trees/mappings.rs"]
+mod mappings;

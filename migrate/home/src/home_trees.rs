@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 use mosix_engine::eligible::Plan;
 use mosix_files::protocol::Done;
 use mosix_files::trees::protocol::{Call, Changes, User};
-use mosix_files::trees::{Held, Rights, Trees, has_news};
+use mosix_files::trees::{Held, Homecoming, Rights, Trees, has_news};
+use mosix_guest::HeldCall;
 use mosix_guest::paths::{Class, class_of};
 use mosix_node::sys;
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::{OnceCell, mpsc, oneshot};
 
+use super::deputy::{Event, recall};
 use super::lock_turns::Turns;
 
 /// Long-poll timeout: the holder is then told that nothing has changed, and asks again.
@@ -32,26 +34,47 @@ const PAUSE: Duration = LONGEST_WAIT;
 /// The trees served to one group.
 pub(super) struct HomeTrees {
     folders: Vec<PathBuf>,
+    group: Rc<Group>,
+    connected: RefCell<Vec<Weak<Connected>>>,
+}
+
+/// What all connections of a group share.
+struct Group {
     /// The group's processes, whose permissions apply.
     pids: Vec<i32>,
-    held: Rc<OnceCell<Arc<Held>>>,
-    connected: RefCell<Vec<Weak<Connected>>>,
+    deputy: mpsc::Sender<Event>,
+    held: OnceCell<Arc<Held>>,
+}
+
+impl Group {
+    async fn held(&self) -> Result<Arc<Held>, i32> {
+        let (pids, deputy, runtime) = (self.pids.clone(), self.deputy.clone(), tokio::runtime::Handle::current());
+        let fetch = move |text| {
+            let deputy = deputy.clone();
+            runtime.spawn(async move { recall(&deputy, HeldCall { text, is_for_good: false }).await.is_ok() });
+        };
+        let new = move || {
+            let held = Held::by(&pids);
+            held.on_opener(fetch);
+            Ok(Arc::new(held))
+        };
+        self.held.get_or_try_init(|| blocking(new)).await.cloned()
+    }
 }
 
 /// The trees as served on one holder's connection.
 pub(super) struct Connected {
     folders: Vec<PathBuf>,
-    pids: Vec<i32>,
-    held: Rc<OnceCell<Arc<Held>>>,
+    group: Rc<Group>,
     /// Opened on first use.
     trees: OnceCell<Arc<Trees>>,
     pub(super) turns: Turns,
 }
 
 impl HomeTrees {
-    pub(super) fn new(plan: &Plan, folders: Vec<PathBuf>) -> Self {
+    pub(super) fn new(plan: &Plan, deputy: mpsc::Sender<Event>, folders: Vec<PathBuf>) -> Self {
         let pids = plan.members().map(|member| member.pid).collect();
-        Self { folders, pids, held: Rc::default(), connected: RefCell::default() }
+        Self { folders, group: Rc::new(Group { pids, deputy, held: OnceCell::new() }), connected: RefCell::default() }
     }
 
     pub(super) fn contain(&self, path: &Path) -> bool {
@@ -59,10 +82,25 @@ impl HomeTrees {
         self.folders.iter().any(|folder| path.starts_with(folder) && is_served(folder))
     }
 
+    /// See [`Held::has_exclusive_mappings`].
+    pub(super) fn has_exclusive_mappings(&self) -> bool {
+        self.group.held.get().is_some_and(|held| held.has_exclusive_mappings())
+    }
+
+    /// The agent with this PID is about to restore the group at home. Without a reply the group's locks keep it away.
+    pub(super) fn expect(&self, agent: i32, reply: oneshot::Sender<Homecoming>) {
+        let group = self.group.clone();
+        tokio::task::spawn_local(async move {
+            if let Ok(Ok(homecoming)) = group.held().await.map(|held| held.expect(agent)) {
+                let _ = reply.send(homecoming);
+            }
+        });
+    }
+
     /// Creates the state for a new connection.
     pub(super) fn connected(&self) -> Rc<Connected> {
-        let (folders, pids, held) = (self.folders.clone(), self.pids.clone(), self.held.clone());
-        let new = Rc::new(Connected { folders, pids, held, trees: OnceCell::new(), turns: Turns::default() });
+        let (folders, group) = (self.folders.clone(), self.group.clone());
+        let new = Rc::new(Connected { folders, group, trees: OnceCell::new(), turns: Turns::default() });
         let mut connected = self.connected.borrow_mut();
         connected.retain(|one| one.strong_count() > 0);
         connected.push(Rc::downgrade(&new));
@@ -106,6 +144,11 @@ impl Connected {
         told.await.unwrap_or(Err(libc::EIO))
     }
 
+    /// The holder has gone.
+    pub(super) fn end_claims(&self) {
+        self.trees.get().into_iter().for_each(|trees| trees.end_claims());
+    }
+
     /// The file of a handle, and the threads that make the guest's calls.
     pub(super) fn file(&self, handle: u64) -> Option<(Arc<File>, Vec<i32>)> {
         let trees = self.trees.get()?;
@@ -113,9 +156,8 @@ impl Connected {
     }
 
     async fn open(&self) -> Result<Arc<Trees>, i32> {
-        let pids = self.pids.clone();
-        let held = self.held.get_or_try_init(|| blocking(move || Ok(Arc::new(Held::by(&pids))))).await?.clone();
-        let (folders, pids) = (self.folders.clone(), self.pids.clone());
+        let held = self.group.held().await?;
+        let (folders, pids) = (self.folders.clone(), self.group.pids.clone());
         blocking(move || Ok(Arc::new(Trees::open(&folders, Rights::of(&pids)?, held)?))).await
     }
 }

@@ -322,6 +322,17 @@ pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_guest::HeldCall
     Ok(deputy::recall(&deputy_of(home, stamp)?, call).await)
 }
 
+/// Tells home's end of the served trees that the agent with this PID is about to restore a group here. `None` if this shim does not have its deputy, or the
+/// deputy does not answer in time.
+pub async fn homecoming(home: &Home, stamp: MigrationId, agent: i32) -> Option<mosix_files::trees::Homecoming> {
+    let (deputy, (reply, answer)) = (deputy_of(home, stamp).ok()?, oneshot::channel());
+    let ask = async {
+        deputy.send(Event::Homecoming(agent, reply)).await.ok()?;
+        answer.await.ok()
+    };
+    tokio::time::timeout(FILES_TIMEOUT, ask).await.ok().flatten()
+}
+
 /// Whether this shim has the deputy of a group.
 pub fn has(home: &Home, stamp: MigrationId) -> bool {
     deputy_of(home, stamp).is_ok()

@@ -103,7 +103,7 @@ impl Served {
         // Watching must start before the guest reads anything.
         let watched: Vec<_> = watched.iter().map(|(id, file)| (*id, file.as_fd())).collect();
         let originals = if watched.is_empty() { None } else { Some(Originals::watch(&watched).context("cannot watch its files")?) };
-        let trees = HomeTrees::new(plan, node.config.files.served_roots());
+        let trees = HomeTrees::new(plan, events.clone(), node.config.files.served_roots());
         let originals = RefCell::new(originals.map(Shared::new));
         let turns = Turns::default();
         Ok(Self { files: RefCell::new(files), originals, watcher: node.watcher.clone(), events, calls, trees, turns })
@@ -135,6 +135,10 @@ impl Served {
             Io::File(file) if !needs_proxy => Some(file.clone()),
             _ => None,
         }
+    }
+
+    pub(super) fn trees(&self) -> &HomeTrees {
+        &self.trees
     }
 
     /// Whether a served file has its name in one of home's trees.
@@ -189,6 +193,7 @@ impl Served {
             });
         }
         delegations.abandon();
+        trees.end_claims();
         drop(answers);
         let _ = writing.await;
     }

@@ -69,5 +69,6 @@ mod turns;
 mod units;
 mod unread;
 mod waits;
+mod way_home;
 mod windows;
 mod writes;

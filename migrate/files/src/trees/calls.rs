@@ -8,9 +8,10 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -20,8 +21,10 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, Result};
 
+use super::guards::{Claimant, Excludes};
 use super::home::Held;
 use super::kept::Kept;
+use super::openers::id_of;
 use super::protocol::{
     ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, Outcome, Place, Step, User,
     Value,
@@ -52,6 +55,8 @@ pub(super) struct Calls {
     roots: Vec<(PathBuf, OwnedFd)>,
     rights: Rights,
     held: Arc<Held>,
+    /// Of this connection among the group's.
+    number: u64,
     watch: Watch,
     kept: Mutex<Kept>,
     handles: Mutex<HashMap<u64, Arc<File>>>,
@@ -84,7 +89,9 @@ impl Calls {
         // The innermost first.
         roots.sort_by_key(|(folder, _)| std::cmp::Reverse(folder.as_os_str().len()));
         let (kept, handles, lockers) = Default::default();
-        Self { roots, rights, held, watch: Watch::new(own), kept, handles, lockers }
+        let number = held.numbers.fetch_add(1, Ordering::Relaxed);
+        held.guards.set_threads(number, Some(own.clone()));
+        Self { roots, rights, held, number, watch: Watch::new(own), kept, handles, lockers }
     }
 
     pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
@@ -97,6 +104,18 @@ impl Calls {
         lock(&self.lockers).clear();
         *lock(&self.kept) = Kept::default();
         self.watch.close();
+        self.end_claims();
+    }
+
+    pub(super) fn end_claims(&self) {
+        self.held.guards.end(Claimant::Connection(self.number), None);
+    }
+
+    /// Those of all files that are open for the guest.
+    pub(super) fn descriptors(&self) -> Vec<RawFd> {
+        let mut all: Vec<RawFd> = lock(&self.handles).values().map(AsRawFd::as_raw_fd).collect();
+        all.extend(lock(&self.lockers).values().map(AsRawFd::as_raw_fd));
+        all
     }
 
     /// Descriptors of deleted files are kept for a moment; a later call closes them.
@@ -251,6 +270,13 @@ impl Calls {
                 self.attributes(&*self.handle(handle)?).map(Value::Attributes)
             }
             Call::StoreAll(steps) => Ok(Value::Stored(self.store_all(steps))),
+            Call::Claim { handle, is_writable, after } => {
+                Ok(self.claim(&*self.handle(handle)?, is_writable)?.map_or_else(Value::Refused, |()| Value::News(self.watch.since(after))))
+            }
+            Call::HandOver(descriptors) => {
+                let with_files = descriptors.into_iter().map(|one| self.handle(one.handle).map(|file| (one, file)));
+                Ok(self.held.plan_handover(with_files.collect::<Result<_>>()?).map_or_else(Value::Refused, |()| Value::Nothing))
+            }
             Call::Check(after) | Call::Await(after) => Ok(Value::News(self.watch.since(after))),
             Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) => Err(Errno::NOSYS),
         }
@@ -498,7 +524,32 @@ impl Calls {
         if let Some(file) = file {
             self.watch.release(file.as_fd());
             self.held.remove(&file);
+            if !self.held.guards.is_empty()
+                && let Ok(id) = id_of(&*file)
+            {
+                drop(file);
+                // Under the lock: a claim by a new handle comes later.
+                let handles = lock(&self.handles);
+                if !handles.values().any(|other| id_of(&**other).is_ok_and(|other| other == id)) {
+                    self.held.guards.end(Claimant::Connection(self.number), Some(id));
+                }
+            }
         }
+    }
+
+    /// The inner error says why the guest must not map the file on its node.
+    fn claim(&self, file: &File, is_writable: bool) -> Result<std::result::Result<(), String>> {
+        let found = look_at(file)?;
+        let inode = inode(&found);
+        // CRIU has restored a deleted file, which nobody else can reach.
+        if found.stx_nlink == 0 && self.held.has_made(&inode) {
+            return Ok(Ok(()));
+        }
+        // Such a database is made for several processes, and each lock would be a round trip.
+        if is_writable && lock(&self.lockers).keys().any(|(_, locked)| *locked == inode) {
+            return Ok(Err("it has record locks on it".into()));
+        }
+        Ok(self.held.claim(file, Claimant::Connection(self.number), if is_writable { Excludes::All } else { Excludes::Writers }))
     }
 
     /// Locks of descriptions and of flock(2) are those of the handle. For each process with record locks another description stands.
@@ -520,6 +571,13 @@ impl Calls {
             lock(&self.lockers).remove(&(pid, inode));
         }
         execute(&locker, &what(Lock { owner: Owner::Description, ..asked }))
+    }
+}
+
+impl Drop for Calls {
+    fn drop(&mut self) {
+        self.end_claims();
+        self.held.guards.set_threads(self.number, None);
     }
 }
 

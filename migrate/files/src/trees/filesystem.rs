@@ -18,8 +18,9 @@ use fuser::{
 };
 
 use super::answers::{
-    answer, attr, attributes_are, created, data, entry_is, find, found, kind, look, made, opened, remove, sized, some, time, ttl,
+    answer, attr, attributes_are, created, data, entry_is, find, found, kind, look, made, opened, remove, some, time, ttl,
 };
+use super::attributes;
 use super::behind::Answer;
 use super::guest::{Guest, user_of};
 use super::listing::{self, Item, read_plus, read_then};
@@ -30,6 +31,7 @@ use crate::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holde
 use crate::home::lock;
 use crate::protocol::CHUNK_BYTES;
 use crate::shared::Patience;
+use crate::sys::GET_HANDLE;
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 11] = [
@@ -52,9 +54,6 @@ const WANTED: [InitFlags; 11] = [
 const IGNORED: i32 = libc::O_CLOEXEC | libc::O_LARGEFILE | LARGE_FILE | libc::O_NOATIME | libc::O_NONBLOCK | libc::O_NOFOLLOW;
 /// O_LARGEFILE as the kernel has it: the C library's is 0, since it is always set.
 const LARGE_FILE: i32 = 0o100_000;
-
-/// Extended attribute of files on which the guest has a lock.
-pub(super) const LOCKED: &str = "trusted.mosix.locked";
 
 pub(crate) struct TreeSystem(pub(crate) Arc<Guest>);
 
@@ -258,32 +257,11 @@ impl Filesystem for TreeSystem {
     }
 
     fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if let Some(value) = self.0.identity_attribute(name.as_bytes()) {
-            return sized(reply, size, Ok(Value::Bytes(value)));
-        }
-        if name == LOCKED {
-            return match (self.0.has_lock(node.0), size) {
-                (false, _) => reply.error(Errno::ENODATA),
-                (true, 0) => reply.size(1),
-                (true, _) => reply.data(b"1"),
-            };
-        }
-        // The kernel asks for capabilities with each program; access lists hold, but are home's.
-        if !name.as_bytes().starts_with(b"user.") && !name.as_bytes().starts_with(b"trusted.") {
-            return reply.error(if name.as_bytes().starts_with(b"security.") { Errno::ENODATA } else { Errno::EOPNOTSUPP });
-        }
-        let file = some!(self.0.place(node.0, None), reply);
-        let call = Call::GetAttribute { file, name: name.as_bytes().to_vec() };
-        self.0.call(user_of(request), call, move |_, _, result| sized(reply, size, result));
+        attributes::get(&self.0, user_of(request), node.0, name, size, reply);
     }
 
     fn listxattr(&self, request: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
-        let file = some!(self.0.place(node.0, None), reply);
-        self.0.call(user_of(request), Call::ListAttributes(file), move |_, _, result| {
-            let is_shown = |name: &&[u8]| name.starts_with(b"user.") || name.starts_with(b"trusted.");
-            let shown = |names: &[u8]| names.split_inclusive(|byte| *byte == 0).filter(is_shown).collect::<Vec<_>>().concat();
-            sized(reply, size, result.map(|value| if let Value::Bytes(names) = value { Value::Bytes(shown(&names)) } else { value }));
-        });
+        attributes::list(&self.0, user_of(request), node.0, size, reply);
     }
 
     fn setxattr(&self, request: &Request, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
@@ -592,14 +570,14 @@ impl Filesystem for TreeSystem {
         &self,
         _request: &Request,
         _node: INodeNo,
-        _handle: FileHandle,
+        handle: FileHandle,
         _flags: IoctlFlags,
-        _command: u32,
+        command: u32,
         _data: &[u8],
         _size: u32,
         reply: ReplyIoctl,
     ) {
-        reply.error(Errno::ENOTTY);
+        if command == GET_HANDLE { reply.ioctl(0, &handle.0.to_ne_bytes()) } else { reply.error(Errno::ENOTTY) }
     }
 
     // --- folders ---------------------------------------------------------------------------------------------------------

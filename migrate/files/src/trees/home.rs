@@ -6,13 +6,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 
 use nix::sched::{CloneFlags, unshare};
 
 use super::calls::Calls;
+use super::guards::Guards;
+use super::homecoming::Plan;
 use super::protocol::{Call, Changes, Inode, News, Outcome, User, Value};
 use super::rights::Rights;
 use crate::handles::numbers;
@@ -69,7 +72,11 @@ impl Trees {
         }
         drop(tell);
         let own = started.into_iter().collect::<nix::Result<Vec<i32>>>()?;
-        Ok(Self { calls: Arc::new(Calls::new(folders, rights, held, own.clone())), queue, threads: own })
+        let calls = Arc::new(Calls::new(folders, rights, held.clone(), own.clone()));
+        let mut connections = lock(&held.connections);
+        connections.retain(|calls| calls.strong_count() > 0);
+        connections.push(Arc::downgrade(&calls));
+        Ok(Self { calls, queue, threads: own })
     }
 
     /// Makes a call, and gives `then` the outcome, on a thread that must not wait. [`Call::Await`] does not wait here.
@@ -105,6 +112,11 @@ impl Trees {
     /// There can be no more descriptors.
     pub fn events(&self) -> io::Result<Option<OwnedFd>> {
         self.calls.events()
+    }
+
+    /// The guest's node can write nothing back any more: others may open the files that it has mapped.
+    pub fn end_claims(&self) {
+        self.calls.end_claims();
     }
 
     /// Lets go of all that is open, though the guest's node may still be connected.
@@ -156,6 +168,12 @@ pub struct Held {
     files: Mutex<Vec<HeldFile>>,
     /// What CRIU has made last. It restores a deleted file anew, and opens it as the group had it: perhaps one that nobody may write.
     made: Mutex<VecDeque<Inode>>,
+    pub(super) guards: Guards,
+    pub(super) connections: Mutex<Vec<Weak<Calls>>>,
+    /// The move home that is under way.
+    pub(super) homecoming: Mutex<Weak<Plan>>,
+    /// Counts connections and moves home.
+    pub(super) numbers: AtomicU64,
 }
 
 /// Files that are restored at a time.
@@ -196,7 +214,7 @@ impl Held {
             let pid = *pid;
             numbers(&format!("/proc/{pid}/fd")).into_iter().filter_map(move |fd| HeldFile::at(pid, fd))
         };
-        Self { files: Mutex::new(pids.iter().flat_map(of).collect()), made: Mutex::default() }
+        Self { files: Mutex::new(pids.iter().flat_map(of).collect()), guards: Guards::of(pids), ..Self::default() }
     }
 
     /// The guest has opened this file.

@@ -130,8 +130,17 @@ pub const STORES_ALL: u64 = 3;
 /// The same if it also knows [`Call::SetServed`].
 pub const SETS_SERVED: u64 = 4;
 
+/// The same if it also knows [`Call::Claim`] and [`Call::HandOver`].
+pub const GUARDS: u64 = 5;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = SETS_SERVED;
+pub const ABILITIES: u64 = GUARDS;
+
+/// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
+pub const MAX_HANDED_LOCKS: usize = 8192;
+
+/// Why locks cannot be handed to another node than home.
+pub(super) const ONLY_HOME: &str = "it can move when it has given that back";
 
 /// Asked for instead of a path by a guest's end that understands [`Change::ends_watch`].
 pub const MAY_LEAVE: &[u8] = b"may leave";
@@ -358,6 +367,30 @@ pub enum Call {
     StoreAll(Vec<(u64, Step)>),
     /// Changes attributes of the served description that the [`Ask`](crate::Ask) names: [`Done::Nothing`](crate::protocol::Done::Nothing).
     SetServed(Changes),
+    /// The guest is about to map a file shared. [`Value::News`] if home keeps others from opening it until the guest has closed it; else [`Value::Refused`].
+    Claim {
+        /// An open file of it.
+        handle: u64,
+        /// Readers must be kept out, too.
+        is_writable: bool,
+        /// The last change that is known.
+        after: u64,
+    },
+    /// The guest is frozen for a move. [`Value::Nothing`] if its copy will get these locks; else [`Value::Refused`].
+    HandOver(Vec<LockedDescriptor>),
+}
+
+/// A descriptor of a file on which the guest has locks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockedDescriptor {
+    /// The process.
+    pub pid: i32,
+    /// The descriptor's number.
+    pub fd: i32,
+    /// Its description.
+    pub handle: u64,
+    /// Locks of that description, and of the process on the file.
+    pub locks: Vec<Lock>,
 }
 
 impl Call {
@@ -431,6 +464,8 @@ pub enum Value {
     News(News),
     /// For each open file its attributes, or why a step has failed.
     Stored(Vec<(u64, Result<Attributes, i32>)>),
+    /// Why not, in words.
+    Refused(String),
 }
 
 /// What statx(2) says.

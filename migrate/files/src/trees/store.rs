@@ -169,7 +169,7 @@ impl Guest {
         let of = |handle: u64| lock(&self.files).get(&handle).map(|file| file.node);
         let file = match call {
             Call::Root(_) | Call::Unnamed { .. } | Call::Close(_) | Call::Space(_) | Call::Check(_) | Call::Await(_) => return 0,
-            Call::Store { .. } | Call::StoreAll(_) => return 0,
+            Call::Store { .. } | Call::StoreAll(_) | Call::Claim { .. } => return 0,
             // Whoever sees this sees all that the guest did before.
             Call::Make { .. }
             | Call::Create { .. }
@@ -177,6 +177,7 @@ impl Guest {
             | Call::Rename { .. }
             | Call::Link { .. }
             | Call::Set { .. }
+            | Call::HandOver(_)
             | Call::SetServed(_)
             | Call::SetAttribute { .. }
             | Call::Write { .. }

@@ -33,6 +33,8 @@ pub(crate) struct Files {
     served: Vec<ServedSpec>,
     /// If folders are served.
     fence: Option<Fence>,
+    /// Device number of their file system.
+    trees_device: Option<u64>,
     orders: Orders,
     system_mounts: SystemMounts,
     /// CRIU's names of them at the next dump, by number.
@@ -67,9 +69,10 @@ impl Files {
             }
             Fork::Parent(_) => drop((device, tree_device, system, home, theirs, own, fenced)),
         }
+        let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = mount.map_or(Ok(Default::default()), |mount| open_all(&mount, &served, &shown))?;
-        Ok((Self { served, fence, orders: Orders::new(ours), system_mounts, keys }, guest_ends))
+        Ok((Self { served, fence, trees_device, orders: Orders::new(ours), system_mounts, keys }, guest_ends))
     }
 
     /// For [`mosix_guest::FromAgent::Ready`].
@@ -97,6 +100,16 @@ impl Files {
     pub(crate) fn settle(&mut self, placed: &[Placed]) -> Result<()> {
         self.system_mounts.protect()?;
         self.orders.settle(placed).context("home's files")
+    }
+
+    /// The guest is restored, and still: it may run only if home guards all files that it has mapped shared.
+    pub(crate) fn claim_mappings(&self, pids: &[i32]) -> Result<()> {
+        Ok(self.trees_device.map_or(Ok(()), |device| mosix_files::trees::claim_mappings_of(pids, device))?)
+    }
+
+    /// See [`Orders::hand_over_locks`].
+    pub(crate) fn hand_over_locks(&mut self, pids: &[i32]) -> Result<()> {
+        Ok(if self.fence.is_some() { self.orders.hand_over_locks(pids) } else { Ok(()) }?)
     }
 
     /// The frozen guest goes on here.

@@ -66,6 +66,11 @@ pub(crate) fn all_are_dumped(freezer: &Freezer, images_dir: &str) -> Result<()> 
     if here != dumped {
         bail!("{here} processes are here, and {dumped} descend from the one with which it began: what has left the tree cannot move");
     }
+    Ok(())
+}
+
+/// Home has the locks in its trees for this node; a process that is split off cannot take them along.
+pub(crate) fn has_no_locks(freezer: &Freezer) -> Result<()> {
     if let Some(path) = locked_file(&freezer.members()) {
         bail!("it has locked {path}, which stays at home: it can move when it has given that back");
     }

@@ -522,6 +522,7 @@ impl Agent {
         self.rest.as_ref().map_or(Ok(()), Rest::begin)?;
         hop::join_cgroups(&self.setup, &pids)?;
         hop::pin(&self.setup, &pids)?;
+        self.files.as_ref().map_or(Ok(()), |files| files.claim_mappings(&pids))?;
         self.proxies.await_names()?;
         self.datagrams.arrived(self.setup.pid);
         self.census = Census::of(pids);

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use mosix_criu::freezer::{Freezer, WAITING_ROOM};
 use mosix_criu::{Criu, CriuError, Region, Reply, RestoreOptions, RestoreRequest, Stage, WaitingRestore};
 use mosix_guest::{MemoryOrder, SentSignal, Setup, Supply};
 use nix::errno::Errno;
@@ -140,6 +141,8 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
                 return Reply::Veto(format!("{error:#}"));
             }
             *resumes = true;
+            // It exists only if processes must get their file locks before they run.
+            let _ = Freezer::known(Path::new(&setup.freezer).join(WAITING_ROOM)).freeze();
             streams::hand_over(setup.pid, ends.terminal.as_ref().map(AsFd::as_fd));
             Reply::Continue
         }

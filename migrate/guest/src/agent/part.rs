@@ -79,7 +79,7 @@ fn dump(
             Moment::Before => DumpStep::Before,
             Moment::Stopped => DumpStep::Stopped { waits: false },
             Moment::Held { since } => {
-                hop::all_are_dumped(freezer, images_dir).map_err(|error| format!("{error:#}"))?;
+                hop::all_are_dumped(freezer, images_dir).and_then(|()| hop::has_no_locks(freezer)).map_err(|error| format!("{error:#}"))?;
                 let pids = freezer.members();
                 let served = served(&pids, &setup.served).map_err(|error| format!("its open files: {error:#}"))?;
                 let carried = Carried { max_tid: highest_thread(&pids), served, sockets: spec.sockets.clone(), ..Carried::default() };

@@ -116,6 +116,8 @@ pub enum Event {
     Files(MigrationId, String, Box<dyn Connection>),
     /// The guest is about to come home, and asks for its files.
     OwnFiles(oneshot::Sender<OwnFiles>),
+    /// The agent with this PID is about to restore the guest at home.
+    Homecoming(i32, oneshot::Sender<mosix_files::trees::Homecoming>),
     /// The shim that carries the group's network connections has ended.
     NetworkLost,
     /// The guest has closed a file that is served from home. The sender is answered when the stubs have closed it, too.
@@ -426,6 +428,9 @@ impl DeputyTask {
                 if let Some(served) = self.served.clone() {
                     tokio::task::spawn_local(async move { drop(reply.send(served.own_files().await)) });
                 }
+            }
+            Event::Homecoming(agent, reply) => {
+                self.served.iter().zip([reply]).for_each(|(served, reply)| served.trees().expect(agent, reply))
             }
             Event::NetworkLost => self.network_lost().await,
             Event::Delegating(inode, done) => {

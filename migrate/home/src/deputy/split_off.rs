@@ -131,6 +131,11 @@ impl DeputyTask {
         if self.order.is_some() || self.body.is_some() || !self.machine.at_rest() || self.is_splitting() {
             return Err(MoveError::transient("it is being moved already: try again in a moment"));
         }
+        if self.served.as_ref().is_some_and(|served| served.trees().has_exclusive_mappings()) {
+            return Err(MoveError::failed(
+                "its tree has a writable shared mapping of a file of its home, and moves only as a whole until that is unmapped",
+            ));
+        }
         let (Some(holder), Some(stdio)) = (&self.holder, &self.stdio) else {
             return Err(MoveError::failed("the node where it runs is gone"));
         };

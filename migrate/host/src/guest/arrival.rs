@@ -175,6 +175,7 @@ impl GuestTask {
         }
         tokio::task::spawn_local(forward_heartbeats(agent.sender().downgrade(), self.lease, self.heard.clone()));
         self.info.borrow_mut().agent_pid = Some(agent.pid());
+        self.begin_return(agent.pid()).await;
         self.agent = Some(agent);
         Ok(())
     }

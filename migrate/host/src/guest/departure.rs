@@ -66,6 +66,7 @@ impl GuestTask {
 
     pub(super) async fn clean_up(mut self, writer_task: tokio::task::JoinHandle<()>) {
         self.dismiss_agent();
+        self.returning = None;
         self.reap_peer_channels().await;
         let hop_dir = self.hop_dir();
         if let Some(origin) = self.origin.take().filter(|_| !self.has_been_sent()) {

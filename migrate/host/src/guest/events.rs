@@ -266,9 +266,13 @@ impl GuestTask {
             FromAgent::Prepared => {
                 self.info.borrow_mut().needs.record_programs();
                 self.restore_attributes().await;
-                self.step(On::Restored).await;
+                let held = self.hold_for_locks();
+                self.step(held.map_or_else(|error| On::RestoreFailed { why: format!("{error:#}") }, |()| On::Restored)).await;
             }
             FromAgent::Running { inputs } => {
+                if let Err(error) = self.finish_return().await {
+                    tracing::error!(group = self.stamp.group, comm = self.process.comm, "{error:#}; it is killed");
+                }
                 if let Some(pid) = self.agent.as_ref().and_then(Agent::init) {
                     self.inputs.take(pid, &inputs);
                 }

@@ -7,6 +7,7 @@ mod arrival;
 mod attributes;
 mod departure;
 mod events;
+mod homecoming;
 mod recall;
 
 use std::cell::Cell;
@@ -77,6 +78,8 @@ pub(super) struct GuestTask {
     pub(super) agent: Option<Agent>,
     /// Files of a process that has returned home; kept open until the agent has taken them.
     own_files: OwnFiles,
+    /// Set while a process returns home.
+    returning: Option<homecoming::Return>,
     pub(super) peer_channels: PeerChannels,
     pub(super) inputs: Rc<Inputs>,
     pub(super) loans: Rc<Loans>,
@@ -281,6 +284,7 @@ impl GuestTask {
             info,
             agent: None,
             own_files: OwnFiles::new(),
+            returning: None,
             peer_channels: PeerChannels::default(),
             inputs: Rc::default(),
             loans: Rc::default(),

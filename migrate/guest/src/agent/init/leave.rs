@@ -96,6 +96,7 @@ impl Agent {
             Moment::Held { since } => {
                 hop::all_are_dumped(&self.freezer, images_dir).map_err(text)?;
                 self.check_anchors().map_err(text)?;
+                self.files.as_mut().map_or(Ok(()), |files| files.hand_over_locks(&self.freezer.members())).map_err(text)?;
                 let carried = self.carried().map_err(text)?;
                 DumpStep::Held { carried, frozen_us: u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX) }
             }

@@ -1,0 +1,47 @@
+//! Extended attributes of files in home's trees, and those by which the agent talks to the server.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+
+use fuser::{Errno, ReplyXattr};
+
+use super::answers::{sized, some};
+use super::guest::Guest;
+use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
+use super::protocol::{Call, User, Value};
+
+/// Exists on files on which the guest has a lock.
+pub(super) const LOCKED: &str = "trusted.mosix.locked";
+
+fn is_served(name: &[u8]) -> bool {
+    name.starts_with(b"user.") || name.starts_with(b"trusted.")
+}
+
+pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size: u32, reply: ReplyXattr) {
+    if let Some(value) = guest.identity_attribute(name.as_bytes()) {
+        return sized(reply, size, Ok(Value::Bytes(value)));
+    }
+    if name == LOCKED {
+        return sized(reply, size, if guest.has_lock(node) { Ok(Value::Bytes(b"1".into())) } else { Err(Errno::ENODATA) });
+    }
+    if name == CLAIM_TO_READ || name == CLAIM_TO_WRITE {
+        return guest.claim_then(node, name == CLAIM_TO_WRITE, move |result| {
+            sized(reply, size, Ok(Value::Bytes(result.err().unwrap_or_else(|| GRANTED.into()).into_bytes())));
+        });
+    }
+    // The kernel asks for capabilities with each program; access lists hold, but are home's.
+    if !is_served(name.as_bytes()) {
+        return reply.error(if name.as_bytes().starts_with(b"security.") { Errno::ENODATA } else { Errno::EOPNOTSUPP });
+    }
+    let file = some!(guest.place(node, None), reply);
+    guest.call(user, Call::GetAttribute { file, name: name.as_bytes().to_vec() }, move |_, _, result| sized(reply, size, result));
+}
+
+pub(super) fn list(guest: &Arc<Guest>, user: User, node: u64, size: u32, reply: ReplyXattr) {
+    let file = some!(guest.place(node, None), reply);
+    guest.call(user, Call::ListAttributes(file), move |_, _, result| {
+        let shown = |names: &[u8]| names.split_inclusive(|byte| *byte == 0).filter(|name| is_served(name)).collect::<Vec<_>>().concat();
+        sized(reply, size, result.map(|value| if let Value::Bytes(names) = value { Value::Bytes(shown(&names)) } else { value }));
+    });
+}

@@ -1,0 +1,82 @@
+//! The guest's end of a move with locks on files in home's trees: tells home which descriptor has which lock ([`homecoming`](super::homecoming)).
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::attributes::LOCKED;
+use super::guest::{Guest, NOBODY};
+use super::mappings::refusal;
+use super::protocol::{Call, GUARDS, LockedDescriptor, MAX_HANDED_LOCKS, ONLY_HOME, Value};
+use crate::handles::numbers;
+use crate::home::lock;
+use crate::protocol::{Lock, Owner};
+use crate::sys;
+
+/// A descriptor of a file on which the guest has a lock.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Descriptor {
+    pid: i32,
+    fd: i32,
+    handle: u64,
+}
+
+/// The processes and numbers of all such descriptors.
+fn locked(pids: &[i32]) -> impl Iterator<Item = (i32, i32)> {
+    // The kernel says of a handle on a process that each attribute is there, and empty.
+    let is_locked = |(pid, fd): &(i32, i32)| rustix::fs::getxattr(link(*pid, *fd), LOCKED, &mut [0u8; 1]).is_ok_and(|length| length > 0);
+    pids.iter().flat_map(|pid| numbers(&format!("/proc/{pid}/fd")).into_iter().map(|fd| (*pid, fd))).filter(is_locked)
+}
+
+fn link(pid: i32, fd: i32) -> String {
+    format!("/proc/{pid}/fd/{fd}")
+}
+
+/// A file of a served tree on which one of these processes has a lock, in words. The lock would end if they moved on: home has it for this node.
+pub fn locked_file(pids: &[i32]) -> Option<String> {
+    let file = locked(pids).map(|(pid, fd)| link(pid, fd)).next()?;
+    Some(std::fs::read_link(&file).map_or(file, |path| path.display().to_string()))
+}
+
+/// The descriptors of locked files in these frozen processes. The caller must not be the server.
+pub(crate) fn locked_descriptors(pids: &[i32]) -> io::Result<Vec<Descriptor>> {
+    let mut found = Vec::new();
+    for (pid, fd) in locked(pids) {
+        match sys::handle_at_home(mosix_ptrace::sys::fd_of(pid, fd)?.as_fd()) {
+            Ok(handle) => found.push(Descriptor { pid, fd, handle }),
+            // A mere path has no locks.
+            Err(error) if error.raw_os_error() == Some(libc::EBADF) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+impl Guest {
+    /// Asks home to give the locks of these descriptors to the guest's copy. The error says why it cannot.
+    pub(crate) fn hand_over_then(self: &Arc<Self>, descriptors: &[Descriptor], then: impl FnOnce(Result<(), String>) + Send + 'static) {
+        if !self.home_can(GUARDS) {
+            return then(Err(ONLY_HOME.into()));
+        }
+        let all: Option<Vec<LockedDescriptor>> = descriptors.iter().map(|descriptor| self.with_locks(*descriptor)).collect();
+        let fits = |all: &Vec<LockedDescriptor>| all.iter().map(|one| one.locks.len() + 1).sum::<usize>() <= MAX_HANDED_LOCKS;
+        let Some(all) = all.filter(fits) else { return then(Err("it has too many locks to take along: try again".into())) };
+        self.call(NOBODY, Call::HandOver(all), |_, _, result| {
+            then(if result == Ok(Value::Nothing) { Ok(()) } else { Err(refusal(result)) })
+        });
+    }
+
+    /// `None`: they are not all known.
+    fn with_locks(&self, Descriptor { pid, fd, handle }: Descriptor) -> Option<LockedDescriptor> {
+        let node = lock(&self.files).get(&handle)?.node;
+        let (held, mut locks) = (lock(&self.locks), Vec::<Lock>::new());
+        for holder @ (_, _, owner) in [(node, 0, Owner::Process(pid)), (node, handle, Owner::Description), (node, handle, Owner::Flock)] {
+            if let Some(ranges) = held.get(&holder) {
+                locks.extend(ranges.as_ref()?.locks(owner));
+            }
+        }
+        Some(LockedDescriptor { pid, fd, handle, locks })
+    }
+}

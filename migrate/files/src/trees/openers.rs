@@ -1,0 +1,119 @@
+//! Finds the processes of this node that have a file open or mapped, in `/proc`.
+
+use std::collections::BTreeSet;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::{fs, io};
+
+use mosix_ptrace::procfs;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+use crate::handles::numbers;
+
+/// Maximum number of looks for processes that were forked during the search.
+const MAX_ROUNDS: usize = 8;
+
+/// Device and inode number.
+pub(super) type FileId = (u64, u64);
+
+pub(super) fn id_of(file: impl AsFd) -> io::Result<FileId> {
+    let found = rustix::fs::fstat(file)?;
+    Ok((found.st_dev, found.st_ino))
+}
+
+/// A reference to an open file description.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Opener {
+    pub(super) pid: i32,
+    /// `None`: a mapping.
+    pub(super) fd: Option<i32>,
+    pub(super) writes: bool,
+}
+
+/// All descriptors and mappings of a file, but for mere paths. Takes some ms for each hundred processes.
+pub(super) fn openers(file: FileId) -> Vec<Opener> {
+    let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
+    for _ in 0..MAX_ROUNDS {
+        let new: Vec<i32> = numbers("/proc").into_iter().filter(|pid| seen.insert(*pid)).collect();
+        if new.is_empty() {
+            break;
+        }
+        for pid in new {
+            // Descriptors first: a file is mapped before it is closed.
+            let fds = numbers(&format!("/proc/{pid}/fd")).into_iter();
+            found.extend(fds.filter_map(|fd| opener(file, &format!("/proc/{pid}/fd/{fd}"), pid, Some(fd))));
+            let maps = procfs::text(pid, "maps").unwrap_or_default();
+            let mapped = maps.lines().filter_map(Mapping::parse).filter(|mapping| mapping.inode == file.1);
+            found.extend(mapped.filter_map(|mapping| opener(file, &mapping.link(pid), pid, None)));
+        }
+    }
+    found
+}
+
+fn opener(file: FileId, link: &str, pid: i32, fd: Option<i32>) -> Option<Opener> {
+    // No file server is asked.
+    let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+    let is_it = (libc::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino) == file;
+    Some(Opener { pid, fd, writes: is_it.then(|| is_written(link))?? })
+}
+
+/// Whether the description behind a link in `/proc` is open for writing, which the link's mode shows. `None`: it is a mere path, or has gone.
+pub(super) fn is_written(link: &str) -> Option<bool> {
+    let mode = fs::symlink_metadata(link).ok()?.mode();
+    (mode & (libc::S_IRUSR | libc::S_IWUSR) != 0).then_some(mode & libc::S_IWUSR != 0)
+}
+
+/// A line of `/proc/PID/maps`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Mapping {
+    range: (u64, u64),
+    pub(super) is_shared: bool,
+    pub(super) device: u64,
+    pub(super) inode: u64,
+}
+
+impl Mapping {
+    pub(super) fn parse(line: &str) -> Option<Self> {
+        let pair = |field: &str, separator: char| {
+            let (one, other) = field.split_once(separator)?;
+            u64::from_str_radix(one, 16).ok().zip(u64::from_str_radix(other, 16).ok())
+        };
+        let mut fields = line.split_ascii_whitespace();
+        let (range, is_shared) = (pair(fields.next()?, '-')?, fields.next()?.ends_with('s'));
+        let (major, minor) = pair(fields.nth(1)?, ':')?;
+        let device = libc::makedev(major.try_into().ok()?, minor.try_into().ok()?);
+        Some(Self { range, is_shared, device, inode: fields.next()?.parse().ok()? })
+    }
+
+    /// The way to its file.
+    pub(super) fn link(&self, pid: i32) -> String {
+        format!("/proc/{pid}/map_files/{:x}-{:x}", self.range.0, self.range.1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use rustix::fs::{Mode, OFlags};
+
+    use super::*;
+
+    #[test]
+    fn descriptors_are_found_with_their_access_mode() {
+        let writer = tempfile::NamedTempFile::new().unwrap();
+        let reader = fs::File::open(writer.path()).unwrap();
+        let _path = rustix::fs::open(writer.path(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).unwrap();
+        let pid = std::process::id().cast_signed();
+        let own = openers(id_of(&reader).unwrap()).into_iter().filter(|opener| opener.pid == pid);
+        let found: BTreeSet<_> = own.map(|opener| (opener.fd, opener.writes)).collect();
+        assert_eq!(found, [(Some(writer.as_raw_fd()), true), (Some(reader.as_raw_fd()), false)].into());
+    }
+
+    #[test]
+    fn a_mapping_has_its_link_without_leading_zeros() {
+        let mapping = Mapping::parse("00400000-00401000 r--s 00000000 103:2f 5    /a file").unwrap();
+        assert_eq!((mapping.is_shared, mapping.device, mapping.inode), (true, libc::makedev(0x103, 0x2f), 5));
+        assert_eq!(mapping.link(7), "/proc/7/map_files/400000-401000");
+    }
+}

@@ -1,0 +1,169 @@
+//! Keeps a process stopped under ptrace, and makes it take locks and descriptors.
+
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::mem::offset_of;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use mosix_ptrace::sys::{fd_of, read_memory, write_memory};
+use mosix_ptrace::{Stopped, Threads, VisitError, visit};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use rustix::fs::{SeekFrom, fcntl_getfl, fcntl_setfl, seek, tell};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use crate::protocol::{Lock, Owner};
+
+/// For the threads to stop, and for each call.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a lock may still be held for the guest by a call that is just ending.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(1);
+
+type Job = Box<dyn FnOnce(&mut Stopped) + Send>;
+
+/// The process runs again when this is dropped.
+pub(super) struct Visitor {
+    pid: i32,
+    jobs: Option<Sender<Job>>,
+    tracer: Option<JoinHandle<Result<(), VisitError>>>,
+}
+
+impl Visitor {
+    /// Stops all threads of a process, which may be frozen.
+    pub(super) fn stop(pid: i32) -> io::Result<Self> {
+        let (jobs, queue) = channel::<Job>();
+        let work = move |stopped: &mut Stopped| {
+            queue.into_iter().for_each(|job| job(stopped));
+            stopped.extend(TIMEOUT);
+            Ok(())
+        };
+        let tracer = std::thread::Builder::new().name("visitor".into()).spawn(move || visit(pid, Threads::All, TIMEOUT, work))?;
+        let mut visitor = Self { pid, jobs: Some(jobs), tracer: Some(tracer) };
+        match visitor.run(|_| Ok(())) {
+            Ok(()) => Ok(visitor),
+            Err(error) => Err(visitor.end().map_or(error, io::Error::other)),
+        }
+    }
+
+    fn end(&mut self) -> Option<VisitError> {
+        self.jobs = None;
+        self.tracer.take()?.join().ok()?.err()
+    }
+
+    fn run(&self, work: impl FnOnce(&mut Stopped) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+        let (tell, told) = channel();
+        let job = move |stopped: &mut Stopped| {
+            stopped.extend(TIMEOUT);
+            drop(tell.send(work(stopped)));
+        };
+        let _ = self.jobs.as_ref().map(|jobs| jobs.send(Box::new(job)));
+        told.recv().unwrap_or_else(|_| Err(io::Error::other(format!("cannot stop PID {}", self.pid))))
+    }
+
+    /// The same with memory in the process, whose address `work` gets.
+    fn run_with_memory(&self, work: impl FnOnce(&mut Stopped, u64) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+        self.run(|stopped| stopped.with_scratch(|stopped, memory| Ok(work(stopped, memory))).map_err(io::Error::other)?)
+    }
+
+    /// A duplicate of one of its descriptors.
+    pub(super) fn descriptor(&self, fd: i32) -> io::Result<OwnedFd> {
+        fd_of(self.pid, fd)
+    }
+
+    /// Makes it take a lock that no other process can have.
+    pub(super) fn lock(&self, fd: i32, lock: Lock) -> io::Result<()> {
+        let (pid, fd) = (self.pid, fd as u64);
+        self.run_with_memory(move |stopped, memory| {
+            // `struct flock`: type, whence and padding, start, length, PID and padding.
+            write_words(pid, memory, &[lock.kind as u64, lock.start.cast_unsigned(), lock.length.cast_unsigned(), 0])?;
+            let operation = if i32::from(lock.kind) == libc::F_WRLCK { libc::LOCK_EX } else { libc::LOCK_SH };
+            let (number, arguments) = match lock.owner {
+                Owner::Process(_) => (libc::SYS_fcntl, [fd, libc::F_SETLK as u64, memory]),
+                Owner::Description => (libc::SYS_fcntl, [fd, libc::F_OFD_SETLK as u64, memory]),
+                Owner::Flock => (libc::SYS_flock, [fd, (operation | libc::LOCK_NB) as u64, 0]),
+            };
+            let started = Instant::now();
+            loop {
+                match call(stopped, number, &arguments) {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock && started.elapsed() < LOCK_TIMEOUT => {
+                        std::thread::sleep(PAUSE)
+                    }
+                    result => return result.map(drop),
+                }
+            }
+        })
+    }
+
+    /// Makes a descriptor refer to `file`, with the position and the flags that it has now.
+    pub(super) fn replace(&self, fd: i32, file: Arc<File>) -> io::Result<()> {
+        let old = self.descriptor(fd)?;
+        seek(&*file, SeekFrom::Start(tell(&old)?))?;
+        fcntl_setfl(&*file, fcntl_getfl(&old)?)?;
+        let pid = self.pid;
+        self.run_with_memory(move |stopped, memory| {
+            let closes = call(stopped, libc::SYS_fcntl, &[fd as u64, libc::F_GETFD as u64])? & libc::FD_CLOEXEC as u64 != 0;
+            let new = with_spare_descriptors(pid, || pass(stopped, pid, memory, &file))?;
+            call(stopped, libc::SYS_dup3, &[new, fd as u64, if closes { libc::O_CLOEXEC as u64 } else { 0 }])?;
+            call(stopped, libc::SYS_close, &[new]).map(drop)
+        })
+    }
+}
+
+impl Drop for Visitor {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+fn call(stopped: &mut Stopped, number: libc::c_long, arguments: &[u64]) -> io::Result<u64> {
+    stopped.call(number, arguments).map_err(io::Error::other)?
+}
+
+fn write_words(pid: i32, address: u64, words: &[u64]) -> io::Result<()> {
+    write_memory(pid, address, &words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<u8>>())
+}
+
+fn read_descriptor(pid: i32, address: u64) -> io::Result<u64> {
+    let mut bytes = [0; 4];
+    read_memory(pid, address, &mut bytes)?;
+    Ok(u32::from_ne_bytes(bytes).into())
+}
+
+/// Raises the process's limit of descriptors for [`pass`], as far as its hard limit allows.
+fn with_spare_descriptors<T>(pid: i32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let limits = mosix_ptrace::procfs::text(pid, "limits")?;
+    let hard = limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_ascii_whitespace().nth(1)?.parse().ok());
+    let before = prlimit(Pid::from_raw(pid), Resource::Nofile, Rlimit { current: hard, maximum: hard });
+    let result = work();
+    if let Ok(before) = before {
+        prlimit(Pid::from_raw(pid), Resource::Nofile, before)?;
+    }
+    result
+}
+
+/// Gives the process a descriptor of `file`, over a pair of sockets that it creates. Returns its number.
+fn pass(stopped: &mut Stopped, pid: i32, memory: u64, file: &File) -> io::Result<u64> {
+    const WORD: usize = size_of::<u64>();
+    let (header, control) = (memory + 64, memory + 256);
+    call(stopped, libc::SYS_socketpair, &[libc::AF_UNIX as u64, (libc::SOCK_DGRAM | libc::SOCK_CLOEXEC) as u64, 0, memory])?;
+    let (sender, receiver) = (read_descriptor(pid, memory)?, read_descriptor(pid, memory + 4)?);
+    let rights = [file.as_raw_fd()];
+    let socket = fd_of(pid, sender as i32)?;
+    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&[0])], &[ControlMessage::ScmRights(&rights)], MsgFlags::empty(), None)?;
+    call(stopped, libc::SYS_close, &[sender])?;
+    // Without a buffer the byte is discarded.
+    let mut message = [0; size_of::<libc::msghdr>() / WORD];
+    message[offset_of!(libc::msghdr, msg_control) / WORD] = control;
+    message[offset_of!(libc::msghdr, msg_controllen) / WORD] = (size_of::<libc::cmsghdr>() + WORD) as u64;
+    write_words(pid, header, &message)?;
+    call(stopped, libc::SYS_recvmsg, &[receiver, header, libc::MSG_DONTWAIT as u64])?;
+    call(stopped, libc::SYS_close, &[receiver])?;
+    if read_descriptor(pid, control + offset_of!(libc::cmsghdr, cmsg_type) as u64)? != libc::SCM_RIGHTS as u64 {
+        return Err(io::Error::other(format!("PID {pid} cannot receive a descriptor")));
+    }
+    read_descriptor(pid, control + size_of::<libc::cmsghdr>() as u64)
+}
