@@ -169,3 +169,31 @@ fn lab_a_process_comes_home_when_another_one_opens_its_mapped_file() {
     mapper.succeeds();
     bed.assert_nothing_left();
 }
+
+const WRITER: &str = r#"
+os.mkdir("work")
+log, gone = opened("log"), opened("gone")
+os.write(log, b"one ")
+os.write(gone, b"still there")
+os.chdir("work")
+print("open", flush=True)
+while not os.path.exists("/srv/job/open"): time.sleep(0.01)
+os.write(log, b"two")
+os.close(opened("result"))
+assert os.pread(gone, 99, 0) == b"still there"
+"#;
+
+#[test]
+fn lab_a_process_comes_home_though_its_files_were_renamed_or_deleted() {
+    let Some(bed) = Bed::boot("renamedhome", 3, false) else { return };
+    let job = separate(&bed);
+    let writer = Program::start(&bed, "writer", WRITER);
+    writer.reaches("open");
+    bed.must_move(writer.child.pid(), "node2");
+    Program::start(&bed, "rotate", "os.rename('log', 'log.1'); opened('log'); os.rename('work', 'done'); os.unlink('gone')").succeeds();
+    bed.must_move(writer.child.pid(), "node1");
+    fs::write(job.join("open"), "").unwrap();
+    writer.succeeds();
+    assert_eq!(["log.1", "log", "done/result"].map(|name| fs::read_to_string(job.join(name)).unwrap()), ["one two", "", ""]);
+    bed.assert_nothing_left();
+}

@@ -23,6 +23,7 @@ pub mod orphans;
 pub mod pagemap;
 pub mod parent;
 pub(crate) mod partial;
+pub mod renamed;
 pub mod reserve;
 pub mod restarts;
 pub mod seccomp;

@@ -9,10 +9,12 @@ use fuser::{Errno, ReplyXattr};
 use super::answers::{sized, some};
 use super::guest::Guest;
 use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
-use super::protocol::{Call, User, Value};
+use super::protocol::{Call, FINDS_PATHS, User, Value};
 
 /// Exists on files on which the guest has a lock.
 pub(super) const LOCKED: &str = "trusted.mosix.locked";
+/// The file's present path at home.
+pub(super) const PATH_AT_HOME: &str = "trusted.mosix.path";
 
 fn is_served(name: &[u8]) -> bool {
     name.starts_with(b"user.") || name.starts_with(b"trusted.")
@@ -29,6 +31,10 @@ pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size:
         return guest.claim_then(node, name == CLAIM_TO_WRITE, move |result| {
             sized(reply, size, Ok(Value::Bytes(result.err().unwrap_or_else(|| GRANTED.into()).into_bytes())));
         });
+    }
+    if name == PATH_AT_HOME {
+        let file = some!(if guest.home_can(FINDS_PATHS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
+        return guest.call(user, Call::Path(file), move |_, _, result| sized(reply, size, result));
     }
     // The kernel asks for capabilities with each program; access lists hold, but are home's.
     if !is_served(name.as_bytes()) {

@@ -178,6 +178,7 @@ impl Calls {
             Call::ReadLink(file) => {
                 rustix::fs::readlinkat(self.find(&file)?, "", Vec::new()).map(|target| Value::Bytes(target.into_bytes()))
             }
+            Call::Path(file) => rustix::fs::readlink(link(&self.find(&file)?), Vec::new()).map(|path| Value::Bytes(path.into_bytes())),
             Call::Access { file, mask } => {
                 nothing(rustix::fs::accessat(CWD, link(&self.find(&file)?), Access::from_bits_truncate(mask), AtFlags::EACCESS))
             }

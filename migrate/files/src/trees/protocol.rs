@@ -133,8 +133,11 @@ pub const SETS_SERVED: u64 = 4;
 /// The same if it also knows [`Call::Claim`] and [`Call::HandOver`].
 pub const GUARDS: u64 = 5;
 
+/// The same if it also knows [`Call::Path`].
+pub const FINDS_PATHS: u64 = 6;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = GUARDS;
+pub const ABILITIES: u64 = FINDS_PATHS;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;
@@ -378,6 +381,8 @@ pub enum Call {
     },
     /// The guest is frozen for a move. [`Value::Nothing`] if its copy will get these locks; else [`Value::Refused`].
     HandOver(Vec<LockedDescriptor>),
+    /// The present path of a file, as `/proc` shows it: [`Value::Bytes`].
+    Path(Place),
 }
 
 /// A descriptor of a file on which the guest has locks.

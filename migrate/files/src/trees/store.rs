@@ -191,7 +191,7 @@ impl Guest {
                 return lock(&self.behind).last_of(|node| names.parent(node) == folder);
             }
             Call::Look(entry) => names.named(names.number_of(&entry.folder.inode), &entry.name),
-            Call::Stat(file) | Call::ReadLink(file) | Call::ListAttributes(file) => at(file),
+            Call::Stat(file) | Call::Path(file) | Call::ReadLink(file) | Call::ListAttributes(file) => at(file),
             Call::Access { file, .. } | Call::Open { file, .. } | Call::Sync { file, .. } | Call::GetAttribute { file, .. } => at(file),
             Call::Read { handle, .. } | Call::Find { handle, .. } | Call::TestLock { handle, .. } => of(*handle),
         };

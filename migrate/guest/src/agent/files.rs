@@ -107,6 +107,11 @@ impl Files {
         Ok(self.trees_device.map_or(Ok(()), |device| mosix_files::trees::claim_mappings_of(pids, device))?)
     }
 
+    /// See [`mosix_files::trees::renamed_files`].
+    pub(crate) fn renamed(&self, pids: &[i32]) -> BTreeMap<String, std::path::PathBuf> {
+        self.trees_device.map(|device| mosix_files::trees::renamed_files(pids, device)).unwrap_or_default()
+    }
+
     /// See [`Orders::hand_over_locks`].
     pub(crate) fn hand_over_locks(&mut self, pids: &[i32]) -> Result<()> {
         Ok(if self.fence.is_some() { self.orders.hand_over_locks(pids) } else { Ok(()) }?)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mosix_criu::images::renamed::give_names;
 use mosix_guest::Direction;
 use mosix_ptrace::procfs::highest_thread;
 
@@ -26,6 +27,8 @@ impl Agent {
             return self.tell(&FromAgent::DumpFailed { why: format!("{error:#}") });
         }
         let mut external = self.files.as_ref().map(Files::external).unwrap_or_default();
+        let renamed = self.files.as_ref().map(|files| files.renamed(&freezer.members())).unwrap_or_default();
+        external.extend(renamed.keys().cloned());
         let sockets = self.channels.iter().filter_map(Channel::open_socket).chain(self.datagrams.sockets().map(|(_, inode)| inode));
         external.extend(sockets.map(|inode| format!("unix[{inode}]")));
         match self.external_terminals() {
@@ -33,7 +36,8 @@ impl Agent {
             Err(error) => return self.tell(&FromAgent::DumpFailed { why: format!("{error:#}") }),
         }
         let mut beside = |moment: Moment| {
-            let agreed = self.beside(moment, images_dir);
+            let named = if matches!(moment, Moment::Held { .. }) { give_names(Path::new(images_dir), &renamed) } else { Ok(()) };
+            let agreed = named.map_err(|error| error.to_string()).and_then(|()| self.beside(moment, images_dir));
             if agreed.is_err() && matches!(moment, Moment::Held { .. }) {
                 // It goes on here, and stands still for a last moment.
                 self.files.as_mut().map_or(Ok(()), Files::resume).map_err(|error| format!("{error:#}"))?;
