@@ -197,3 +197,29 @@ fn lab_a_process_comes_home_though_its_files_were_renamed_or_deleted() {
     assert_eq!(["log.1", "log", "done/result"].map(|name| fs::read_to_string(job.join(name)).unwrap()), ["one two", "", ""]);
     bed.assert_nothing_left();
 }
+
+/// As SQLite does with the index of a database in WAL mode.
+const INDEXER: &str = r#"
+step("away")
+fd = opened("db-shm")
+fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 120)
+os.ftruncate(fd, 4)
+mmap.mmap(fd, 0)[:] = b"head"
+step("written")
+"#;
+
+#[test]
+fn lab_a_process_comes_home_before_it_locks_the_index_of_a_database() {
+    let Some(bed) = Bed::boot("indexhome", 3, false) else { return };
+    let job = separate(&bed);
+    let (indexer, other) = (Program::start(&bed, "indexer", INDEXER), Program::start(&bed, "other", "opened('db-shm'); step('written')"));
+    indexer.reaches("away");
+    other.reaches("written");
+    bed.must_move(indexer.child.pid(), "node2");
+    fs::write(job.join("away"), "").unwrap();
+    indexer.reaches("written");
+    fs::write(job.join("written"), "").unwrap();
+    [indexer, other].into_iter().for_each(Program::succeeds);
+    assert_eq!(fs::read_to_string(job.join("db-shm")).unwrap(), "head");
+    bed.assert_nothing_left();
+}

@@ -24,6 +24,7 @@ use rustix::io::{Errno, Result};
 use super::guards::{Claimant, Excludes};
 use super::home::Held;
 use super::kept::Kept;
+use super::mappings::is_mapped_under_lock;
 use super::openers::id_of;
 use super::protocol::{
     ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, Outcome, Place, Step, User,
@@ -556,6 +557,14 @@ impl Calls {
     /// Locks of descriptions and of flock(2) are those of the handle. For each process with record locks another description stands.
     fn lock(&self, handle: u64, asked: Lock, what: fn(Lock) -> What) -> std::result::Result<Done, i32> {
         let file = self.handle(handle).map_err(Errno::raw_os_error)?;
+        if matches!(what(asked), What::Lock(_))
+            && i32::from(asked.kind) == libc::F_WRLCK
+            && let Ok(path) = std::fs::read_link(link(&*file))
+            && is_mapped_under_lock(path.as_os_str().as_bytes())
+        {
+            self.held.guards.fetch(format!("a write lock on {}", path.display()));
+            return Err(libc::EAGAIN);
+        }
         let Owner::Process(pid) = asked.owner else { return execute(&file, &what(asked)) };
         let inode = look_at(&*file).map(|found| inode(&found)).map_err(Errno::raw_os_error)?;
         let is_end = asked == Lock::none_of(pid);

@@ -558,7 +558,7 @@ impl Filesystem for TreeSystem {
     ) {
         let process = process_of(request.pid());
         let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
-        let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
+        let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
         self.0.shared.outputs.finish_all();
         self.0.lock_then((user_of(request), process), (node.0, handle.0), lock, patience, |result| match result {
             Ok(()) => reply.ok(),

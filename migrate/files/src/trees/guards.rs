@@ -73,6 +73,8 @@ struct State {
     /// The fanotify group, and a pipe whose closing ends its thread.
     gate: Option<(Arc<Fanotify>, PipeWriter)>,
     on_opener: Option<OnOpener>,
+    /// When [`Guards::fetch`] last called the guest.
+    fetched: Option<Instant>,
     own: Own,
 }
 
@@ -129,6 +131,19 @@ impl Guards {
         lock(&self.0).on_opener = Some(callback);
     }
 
+    /// Calls the guest home for a call of its own, unless that has just been done.
+    pub(super) fn fetch(&self, call: String) {
+        let mut state = lock(&self.0);
+        if state.fetched.is_none_or(|fetched| fetched.elapsed() > CALL_INTERVAL) {
+            state.fetched = Some(Instant::now());
+            let on_opener = state.on_opener.clone();
+            drop(state);
+            if let Some(on_opener) = on_opener {
+                on_opener(call);
+            }
+        }
+    }
+
     /// These threads make the calls of a connection; none: it has ended.
     pub(super) fn set_threads(&self, connection: u64, threads: Option<Vec<i32>>) {
         let own = &mut lock(&self.0).own;
@@ -148,7 +163,8 @@ impl Guards {
 
     /// It has done so.
     pub(super) fn set_restored(&self) {
-        lock(&self.0).own.is_restored = true;
+        let mut state = lock(&self.0);
+        (state.own.is_restored, state.fetched) = (true, None);
     }
 
     /// Whether a process is the group's.

@@ -69,7 +69,18 @@ fn is_for_monitors(path: &[u8]) -> bool {
         && parts.next().is_some_and(|folder| folder.starts_with(b"hsperfdata_"))
 }
 
+/// Whether a file is the index of an SQLite database in WAL mode. SQLite maps it while it has a write lock on it, which cannot come home if others have the
+/// file open. So home does not grant that lock, but fetches the guest, which waits in the call meanwhile.
+pub(super) fn is_mapped_under_lock(path: &[u8]) -> bool {
+    path.ends_with(b"-shm")
+}
+
 impl Guest {
+    /// Whether home answers a lock of this kind by fetching the guest.
+    pub(super) fn is_fetched_for(&self, node: u64, kind: i32) -> bool {
+        kind == libc::F_WRLCK && self.home_can(GUARDS) && self.place(node, None).is_ok_and(|place| is_mapped_under_lock(&place.path))
+    }
+
     /// Asks home for a claim on an open file. When it is granted, the kernel has dropped what others have changed before.
     pub(super) fn claim_then(self: &Arc<Self>, node: u64, is_writable: bool, then: impl FnOnce(Result<(), String>) + Send + 'static) {
         let Some((handle, path)) = self.place(node, None).ok().and_then(|place| Some((place.handle?, place.path))) else {
