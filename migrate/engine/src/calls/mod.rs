@@ -3,7 +3,7 @@
 //! [`TABLE`] gives each call of x86-64 a [`Class`]. There is no class in which a resource of the holder answers: a call without a row is a recall.
 //! [`filter`] turns the table into the seccomp program of a guest, and [`decide`] says what becomes of a call that the program has held.
 //!
-//! Calls that take a path are served as far as the path leads to home; the table of paths is that of the guest's mounts. They are never held: a
+//! Calls that take a path are served as far as the path leads to home; `mosix_guest::paths` has that table. They are never held: a
 //! signal whose handler lacks `SA_RESTART` ends a held call with EINTR until the supervisor has read it, and programs do not expect that of
 //! stat(2) or open(2).
 

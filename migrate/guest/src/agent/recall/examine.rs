@@ -10,13 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use mosix_guest::paths::{Class, class_of};
 use mosix_ptrace::{procfs, sys};
 use nix::sys::statfs::{self, FsType};
 
 use crate::agent::address::WORKSHOP;
-
-/// The system's own directories: each node has its own copy of their files.
-const SYSTEM: [&str; 6] = ["/usr", "/etc", "/bin", "/sbin", "/lib", "/lib64"];
 
 /// Who keeps a file coherent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +82,7 @@ pub(super) fn mapping(tid: i32, fd: i32) -> Option<String> {
 pub(super) fn lock(tid: i32, fd: i32) -> Option<String> {
     let link = link(tid, fd);
     let path = fs::read_link(&link).ok().filter(|path| path.is_absolute())?;
-    let is_own_copy = || SYSTEM.iter().any(|top| path.starts_with(top)) && Keeper::of(&link) == Some(Keeper::Kernel);
+    let is_own_copy = || class_of(&path, libc::S_IFREG) == Class::Identical && Keeper::of(&link) == Some(Keeper::Kernel);
     (!fs::metadata(&link).ok()?.is_file() || is_own_copy()).then(|| path.display().to_string())
 }
 
