@@ -40,8 +40,9 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<()> {
-    let home = Home { stream: home_socket()?, files: own_files() };
+    let (stream, files) = (home_socket()?, own_files());
     let mut control = control_socket()?;
+    let home = Home { stream, files, shim: control.try_clone()? };
     let (site, first) = site(&mut control)?;
     let (setup, trees) = first_message(first)?;
     agent::start(control, home, setup, trees, site)

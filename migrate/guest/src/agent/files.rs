@@ -15,6 +15,8 @@ use mosix_criu::images::external;
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
 use mosix_guest::{ServedSpec, Trees};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
 
 use super::family::ignore_terminal_signals;
@@ -43,7 +45,13 @@ pub(crate) struct Files {
 
 impl Files {
     /// Forks the server, and mounts home's folders. The caller must have one thread. For `own` see [`Server::run`].
-    pub(crate) fn start(served: Vec<ServedSpec>, trees: Trees, home: UnixStream, own: BTreeMap<u16, File>) -> Result<(Self, Replacements)> {
+    pub(crate) fn start(
+        served: Vec<ServedSpec>,
+        trees: Trees,
+        home: UnixStream,
+        own: BTreeMap<u16, File>,
+        shim: UnixStream,
+    ) -> Result<(Self, Replacements)> {
         let cannot = "cannot make a file system for home's files";
         let (mount, device) = if served.is_empty() { (None, None) } else { Mount::make().map(both).context(cannot)? };
         let has_trees = !trees.folders.is_empty();
@@ -58,7 +66,7 @@ impl Files {
                 let (folders, is_root) = (layout.served(), trees.is_root);
                 let served_trees = tree_device.zip(system).zip(fenced);
                 let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
-                let code = match serve(device, served_trees, home, theirs, shown, own, trees::direct(&layout)) {
+                let code = match serve(device, served_trees, [home, theirs, shim], shown, own, trees::direct(&layout)) {
                     Ok(()) => 0,
                     Err(error) => {
                         eprintln!("mosix-agent: {error:#}");
@@ -220,11 +228,26 @@ fn inode_of(key: &str) -> Option<u64> {
     }
 }
 
+/// Ends the server when the shim has given the guest up and init has not ended by itself. Init then waits for a file of a home that is gone, and
+/// not even SIGKILL ends that wait; the end of the server does.
+fn end_after(shim: &UnixStream) {
+    const GRACE: Duration = Duration::from_secs(2);
+    let mut fds = [PollFd::new(shim.as_fd(), PollFlags::from_bits_retain(libc::POLLRDHUP))];
+    loop {
+        match poll(&mut fds, PollTimeout::NONE) {
+            Ok(_) => break,
+            Err(Errno::EINTR) => {}
+            Err(_) => return,
+        }
+    }
+    std::thread::sleep(GRACE);
+    std::process::exit(1);
+}
+
 fn serve(
     device: Option<OwnedFd>,
     trees: Option<ServedTrees>,
-    home: UnixStream,
-    agent: UnixStream,
+    [home, agent, shim]: [UnixStream; 3],
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
     direct: Vec<String>,
@@ -232,10 +255,11 @@ fn serve(
     // Held open here, the guest's ends of its pipes would never be seen closed.
     let systems = device.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
-    sys::close_all_but(&systems.chain(files).chain([home.as_raw_fd(), agent.as_raw_fd()]).collect::<Vec<_>>())?;
+    sys::close_all_but(&systems.chain(files).chain([&home, &agent, &shim].map(AsRawFd::as_raw_fd)).collect::<Vec<_>>())?;
     // What the guest sends to its own group or session is not for us.
     setsid()?;
     ignore_terminal_signals()?;
+    std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
     let hooks = Hooks::default().with_direct(direct).on_special_file(super::recall::special::on_lookup());
     Ok(Server::run_with_hooks(device, trees, home, agent, shown, own, hooks)?)
 }

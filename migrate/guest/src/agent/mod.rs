@@ -50,6 +50,8 @@ pub(crate) struct Home {
     pub(crate) stream: Option<UnixStream>,
     /// Some of them, if the guest is at home.
     pub(crate) files: BTreeMap<u16, File>,
+    /// A duplicate of the control socket: the shim closes it when it gives the guest up.
+    pub(crate) shim: UnixStream,
 }
 
 /// Starts pid 1 of the guest's namespaces and waits for it.

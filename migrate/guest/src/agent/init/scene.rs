@@ -82,6 +82,6 @@ pub(super) fn start_files(setup: &mut Setup, trees: Trees, home: Home) -> Result
     if !trees.folders.is_empty() {
         node_files::keep(setup)?;
     }
-    let (files, ends) = Files::start(std::mem::take(&mut setup.served), trees, stream, home.files)?;
+    let (files, ends) = Files::start(std::mem::take(&mut setup.served), trees, stream, home.files, home.shim)?;
     Ok((Some(files), ends))
 }
