@@ -27,23 +27,39 @@ pub(super) async fn connect(host: Rc<Host>, home: String, stamp: MigrationId, mu
     let stream = stream.context("cannot reach it for its files")?;
     let (mut answers, mut questions) = tokio::io::split(stream);
     let (mut from_agent, mut to_agent) = agent.split();
+    // A failure at the agent's end is no loss of home: the agent has ended, and the guest's exit status may still be on its way.
     tokio::select! {
-        asked = pass_on(&mut from_agent, &mut questions) => {
-            asked.context("the connection for its files broke")?;
-            let _ = questions.shutdown().await;
-            Ok(())
+        end = pass_on(&mut from_agent, &mut questions) => {
+            if let End::Writer(error) = end {
+                return Err(error).context("the connection for its files broke");
+            }
         }
-        _ = pass_on(&mut answers, &mut to_agent) => bail!("the connection for its files was closed"),
+        end = pass_on(&mut answers, &mut to_agent) => {
+            if let End::Reader = end {
+                bail!("the connection for its files was closed");
+            }
+        }
     }
+    let _ = questions.shutdown().await;
+    Ok(())
 }
 
-async fn pass_on(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+/// The side that has ended a relay.
+enum End {
+    Reader,
+    Writer(io::Error),
+}
+
+async fn pass_on(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> End {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        match from.read(&mut buffer).await? {
-            0 => return Ok(()),
-            count => to.write_all(&buffer[..count]).await?,
+        let Ok(count @ 1..) = from.read(&mut buffer).await else { return End::Reader };
+        let written = async {
+            to.write_all(&buffer[..count]).await?;
+            to.flush().await
+        };
+        if let Err(error) = written.await {
+            return End::Writer(error);
         }
-        to.flush().await?;
     }
 }
