@@ -77,6 +77,8 @@ impl Agent {
 /// Whether the guest may learn from it that somebody has done something.
 pub(super) fn tells_something(order: &ToAgent) -> bool {
     match order {
+        // These keys reach a whole job. A shell must have its signal before it learns that a child on another node has died of it.
+        ToAgent::Signal { signo: libc::SIGINT | libc::SIGQUIT, .. } => false,
         ToAgent::Signal { .. }
         | ToAgent::Data { .. }
         | ToAgent::Connect { .. }
