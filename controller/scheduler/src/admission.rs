@@ -69,8 +69,8 @@ pub enum Feedback {
     Heard(Record),
     /// The member with this name cannot be reached.
     Unreachable(String),
-    /// A process of this home comes home for a system call; `is_for_good`: it must not leave again.
-    Recalled { pid: i32, request: u64, call: String, is_for_good: bool },
+    /// A process of this home comes home for a system call.
+    Recalled { pid: i32, request: u64, call: String, stay: mosix_link::local::Stay },
 }
 
 impl Admission for Rc<Scheduler> {
@@ -126,7 +126,7 @@ impl Admission for Rc<Scheduler> {
             Feedback::GivenUp => log::aborted(self),
             Feedback::MemoryMode(mode) => cost::set_memory_mode(self, mode),
             Feedback::Files { key, target, missing, present } => unfit::learn(self, key, target, &missing, &present),
-            Feedback::Recalled { pid, request, call, is_for_good } => super::recalls::heard(self, pid, request, call, is_for_good),
+            Feedback::Recalled { pid, request, call, stay } => super::recalls::heard(self, pid, request, call, stay),
             Feedback::Bound { pid, program } => balance::bind(self, pid, program.as_deref()),
             Feedback::Heard(record) => self.learn(record),
             Feedback::Unreachable(name) => self.mark_unreachable(&name),

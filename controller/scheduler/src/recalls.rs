@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use mosix_link::local::Stay;
 use mosix_probe::Comm;
 
 use super::Scheduler;
@@ -19,10 +20,14 @@ pub(crate) struct Recalls {
 }
 
 impl Recalls {
-    fn learn(&mut self, pid: i32, program: Program, call: String, is_for_good: bool, now: Instant) {
+    fn learn(&mut self, pid: i32, program: Program, call: String, stay: Stay, now: Instant) {
         let slowdown = Slowdown { kappa: KAPPA, why: call };
+        if stay == Stay::IfRepeated && !self.processes.contains_key(&pid) {
+            self.processes.insert(pid, (slowdown, Some(now)));
+            return;
+        }
         if self.processes.get(&pid).is_none_or(|(_, until)| until.is_some()) {
-            self.processes.insert(pid, (slowdown.clone(), (!is_for_good).then(|| now + LIFETIME)));
+            self.processes.insert(pid, (slowdown.clone(), (stay != Stay::ForGood).then(|| now + LIFETIME)));
         }
         // The workers of a pool are recalled together, which is one finding.
         if self.programs.get(&program, now).is_none() {
@@ -42,12 +47,12 @@ impl Recalls {
 }
 
 /// Handles a shim's report that the group of this process is recalled by `call`, in the move with this admission request.
-pub(crate) fn heard(scheduler: &Scheduler, pid: i32, request: u64, call: String, is_for_good: bool) {
+pub(crate) fn heard(scheduler: &Scheduler, pid: i32, request: u64, call: String, stay: Stay) {
     scheduler.recorder.because(request, format!("{call} needs its home"));
     scheduler.remember("recall", Some(pid as u64), format!("comes home for {call}, which cannot run on another node"));
     let Some(comm) = scheduler.migrator.processes().get(&pid).map(|process| Comm::from(process.comm.as_str())) else { return };
     let program = Program::of(pid.cast_unsigned(), comm);
-    scheduler.results.borrow_mut().recalls.learn(pid, program, call, is_for_good, Instant::now());
+    scheduler.results.borrow_mut().recalls.learn(pid, program, call, stay, Instant::now());
 }
 
 #[cfg(test)]
@@ -57,11 +62,20 @@ mod tests {
     #[test]
     fn a_recall_keeps_the_process_and_its_program_at_home_for_a_while() {
         let (mut recalls, now, comm) = (Recalls::default(), Instant::now(), Comm::from("solver"));
-        recalls.learn(7, Program::of(7, comm), "shmget(2)".into(), false, now);
-        recalls.learn(8, Program::of(8, comm), "semget(2)".into(), true, now);
-        recalls.learn(8, Program::of(8, comm), "flock(2)".into(), false, now);
+        recalls.learn(7, Program::of(7, comm), "shmget(2)".into(), Stay::ForAWhile, now);
+        recalls.learn(8, Program::of(8, comm), "semget(2)".into(), Stay::ForGood, now);
+        recalls.learn(8, Program::of(8, comm), "flock(2)".into(), Stay::ForAWhile, now);
         let call = |pid, comm, at| recalls.of(pid, Some(comm), at).map(|slowdown| slowdown.why.as_str());
         assert_eq!([call(7, comm, now), call(9, comm, now), call(9, "other".into(), now)], [Some("shmget(2)"), Some("shmget(2)"), None]);
         assert_eq!([7, 8, 9].map(|pid| call(pid, comm, now + LIFETIME)), [None, Some("semget(2)"), None]);
+    }
+
+    #[test]
+    fn a_call_of_the_start_counts_only_when_it_is_repeated() {
+        let (mut recalls, now, comm) = (Recalls::default(), Instant::now(), Comm::from("pool"));
+        for stays in [false, true] {
+            recalls.learn(7, Program::of(7, comm), "mmap(2)".into(), Stay::IfRepeated, now);
+            assert_eq!([7, 8].map(|pid| recalls.of(pid, Some(comm), now).is_some()), [stays; 2]);
+        }
     }
 }

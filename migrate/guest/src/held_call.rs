@@ -19,8 +19,20 @@ pub struct Site {
 pub struct HeldCall {
     /// The call and its object, for users: `flock(2) of /srv/queue`.
     pub text: String,
-    /// After it the process has state that no move carries.
-    pub is_for_good: bool,
+    /// How long balancing then leaves the process at home.
+    pub stay: Stay,
+}
+
+/// How long balancing leaves a recalled process at home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stay {
+    /// Programs often make this call only while they start: the first such recall of a process does not count.
+    IfRepeated,
+    /// For some minutes, with the other processes of its program.
+    ForAWhile,
+    /// The call gives the process state that no move carries.
+    ForGood,
 }
 
 impl HeldCall {
@@ -28,6 +40,9 @@ impl HeldCall {
     #[must_use]
     pub fn new(call: &str, object: &str, is_for_good: bool) -> Self {
         let object: String = object.escape_debug().take(MAX_CHARACTERS).collect();
-        Self { text: if object.is_empty() { call.to_owned() } else { format!("{call} of {object}") }, is_for_good }
+        Self {
+            text: if object.is_empty() { call.to_owned() } else { format!("{call} of {object}") },
+            stay: if is_for_good { Stay::ForGood } else { Stay::ForAWhile },
+        }
     }
 }

@@ -51,7 +51,7 @@ impl Group {
         let (pids, deputy, runtime) = (self.pids.clone(), self.deputy.clone(), tokio::runtime::Handle::current());
         let fetch = move |text| {
             let deputy = deputy.clone();
-            runtime.spawn(async move { recall(&deputy, HeldCall { text, is_for_good: false }).await.is_ok() });
+            runtime.spawn(async move { recall(&deputy, HeldCall { text, stay: mosix_guest::Stay::ForAWhile }).await.is_ok() });
         };
         let new = move || {
             let held = Held::by(&pids);

@@ -109,7 +109,7 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
         }
         FromShim::Files { key, target, missing, present } => scheduler.report(Feedback::Files { key, target, missing, present }),
         FromShim::Bound { pid, program } => scheduler.report(Feedback::Bound { pid: pid.unsigned_abs(), program }),
-        FromShim::Recalled { pid, request, call, is_for_good } => scheduler.report(Feedback::Recalled { pid, request, call, is_for_good }),
+        FromShim::Recalled { pid, request, call, stay } => scheduler.report(Feedback::Recalled { pid, request, call, stay }),
         FromShim::Heard { record } => scheduler.report(Feedback::Heard(record)),
         FromShim::Unreachable { name } => scheduler.report(Feedback::Unreachable(name)),
         FromShim::Members => daemon.membership.is_written(),

@@ -67,10 +67,10 @@ impl DeputyTask {
     pub(super) async fn recall_step(&mut self, step: Step) {
         let pid = self.plan.root.pid;
         match step {
-            Step::Begun(HeldCall { text, is_for_good }) => {
+            Step::Begun(HeldCall { text, stay }) => {
                 tracing::info!(pid, "is recalled by {text}");
                 let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch).id;
-                self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, is_for_good });
+                self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, stay });
             }
             // During a move the group's present node says nothing about its next one.
             Step::Attempt(reply) if self.has_ended() || self.order.is_none() && self.info.borrow().node == self.node.id() => {

@@ -301,8 +301,8 @@ pub enum FromShim {
         request: u64,
         /// The call, in words.
         call: String,
-        /// The process must not leave again.
-        is_for_good: bool,
+        /// How long balancing is to leave it here.
+        stay: super::Stay,
     },
     /// For `explain`.
     Note {

@@ -29,6 +29,7 @@ mod state;
 pub use error::{Cause, MoveError, is_passing};
 pub use lines::{MAX_LINE_BYTES, Receiver, parse, send};
 pub use messages::{Edition, FromShim, Hello, Introduction, ToShim, Took};
+pub use mosix_guest::Stay;
 pub use places::{guests_dir, pid_of_socket, sessions_dir, shim_dir};
 pub use state::{Guest, Moment, Process};
 

@@ -59,6 +59,15 @@ pub(super) fn create() -> io::Result<File> {
     open_bell()
 }
 
+/// The restore is complete: from now on threads may be parked.
+pub(super) fn open() -> io::Result<()> {
+    fs::write(path("open"), "")
+}
+
+pub(super) fn is_open() -> bool {
+    path("open").exists()
+}
+
 /// Parks the thread of a held call. `end` lets the call return, and is always called.
 pub(super) fn hold(tid: i32, call: HeldCall, errno: i32, end: impl FnOnce(Ending) + Send) {
     let mut end = Some(end);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use mosix_engine::calls;
 use mosix_files::trees::{OnSpecialFile, SpecialKind, SpecialLookup};
 use mosix_guest::HeldCall;
-use mosix_ptrace::{park, procfs};
+use mosix_ptrace::procfs;
 
 use super::register::{self, Ending};
 
@@ -33,12 +33,12 @@ pub(crate) fn on_lookup() -> OnSpecialFile {
 
 fn answer(lookup: SpecialLookup) {
     let tid = lookup.tid().cast_signed();
-    // The agent's own processes have no filter.
-    if !Path::new(park::REGISTER).exists() || !procfs::status(tid).is_ok_and(|status| status.seccomp) {
+    // The agent's own processes have no filter, but those that CRIU is restoring do.
+    if !register::is_open() || !procfs::status(tid).is_ok_and(|status| status.seccomp) {
         return lookup.proceed();
     }
     let Some((number, arguments)) = current_call(tid) else { return lookup.fail(libc::ENOMEM) };
-    if !reaches_object(lookup.kind(), number, arguments) {
+    if !reaches_object(lookup.kind(), number, arguments) || is_mount_point(tid, lookup.path()) {
         return lookup.proceed();
     }
     let call = HeldCall::new(&calls::name(number as u32), &lookup.path().display().to_string(), false);
@@ -47,6 +47,13 @@ fn answer(lookup: SpecialLookup) {
         Ending::Interrupted | Ending::Failed(libc::EIO) => lookup.fail(libc::EINTR),
         Ending::Failed(errno) => lookup.fail(errno),
     });
+}
+
+/// Whether the file is covered: the agent mounts its relays on the sockets of home for which they stand.
+fn is_mount_point(tid: i32, path: &Path) -> bool {
+    let escape = |path: String, (plain, escaped)| path.replace(plain, escaped);
+    let listed = [('\\', "\\134"), (' ', "\\040"), ('\t', "\\011"), ('\n', "\\012")].into_iter().fold(path.display().to_string(), escape);
+    procfs::text(tid, "mountinfo").is_ok_and(|mounts| mounts.lines().any(|mount| mount.split(' ').nth(4) == Some(&listed)))
 }
 
 /// Number and first three arguments of the call in which a thread sleeps.

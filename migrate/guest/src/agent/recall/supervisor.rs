@@ -12,7 +12,7 @@ use std::sync::mpsc;
 
 use anyhow::{Context, Result};
 use mosix_engine::calls::{self, Class, Decision, filter};
-use mosix_guest::{HeldCall, Setup, Site};
+use mosix_guest::{HeldCall, Setup, Site, Stay};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns};
 use rustix::net::{
@@ -61,6 +61,7 @@ pub(crate) fn before_restore(ends: &[(String, OwnedFd)]) -> Result<()> {
 /// For the same process, before CRIU lets the guest go: all later calls are the guest's own.
 pub(crate) fn before_resume(ends: &[(String, OwnedFd)]) -> Result<()> {
     for (_, socket) in ends.iter().filter(|(key, _)| key == FOR_CRIU || key == FOR_PARENT) {
+        register::open().context("cannot open the register of held calls")?;
         send(socket, &[1], SendFlags::NOSIGNAL).context("the supervisor of system calls has ended")?;
     }
     Ok(())
@@ -144,7 +145,11 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     let class = calls::find(call.number).map(|row| row.class);
     // Programs have a way around a call that the kernel lacks; other errors they report.
     let errno = if matches!(class, Some(Class::RecallIf(_))) { libc::EIO } else { libc::ENOSYS };
-    let held = HeldCall::new(&name, &object, class == Some(Class::RecallForGood));
+    let mut held = HeldCall::new(&name, &object, class == Some(Class::RecallForGood));
+    // A pool that is made by fork(2) removes the names of its semaphores at once, and can then move as a whole.
+    if object.starts_with("/dev/shm/sem.") {
+        held.stay = Stay::IfRepeated;
+    }
     register::hold(tid, held, errno, |ending| match ending {
         Ending::Interrupted => notifier.fail(call, ERESTARTNOINTR),
         Ending::Failed(errno) => notifier.fail(call, errno),
