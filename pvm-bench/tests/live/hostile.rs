@@ -93,7 +93,7 @@ const OWNER: &str =
 
 #[test]
 fn lab_a_user_gets_no_file_of_another_one_by_its_name() {
-    let Some(bed) = Bed::boot("owners", 3, false) else { return };
+    let Some(bed) = Bed::boot_shared_with("owners", 3, &["files.home_trees=[]"]) else { return };
     if !bed::criu_has("mosix-owners") {
         return println!("skipped: this CRIU does not compare owners");
     }

@@ -1,7 +1,7 @@
 //! Nodes leave and join while others work.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use mosix_lab::{Exec, find_beside};
@@ -122,20 +122,19 @@ fn lab_a_third_node_joins_and_takes_a_process() {
     bed.assert_nothing_left();
 }
 
-/// Counts, and from some time on has a device open that CRIU cannot carry.
+/// Counts, and from some time on has a descendant outside its tree, which no move carries.
 const CLINGS: &str = r#"exec >>"$1"; i=0
 while [ ! -e "$1.stop" ]; do
     echo $i; i=$((i+1)); j=0
     while [ $j -lt 200 ]; do j=$((j+1)); done
-    if [ -e "$1.cling" ] && [ ! -e "$1.clings" ]; then exec 5<>/dev/fuse; echo >"$1.clings"; fi
+    if [ -e "$1.cling" ] && [ ! -e "$1.clings" ]; then
+        (while [ ! -e "$1.stop" ]; do read -r _ </dev/null; done &); echo >"$1.clings"
+    fi
 done
 exit 7"#;
 
 #[test]
 fn lab_a_node_that_leaves_by_force_keeps_who_cannot_come_home() {
-    if !Path::new("/dev/fuse").exists() {
-        return println!("skipped: no /dev/fuse");
-    }
     let Some(bed) = boot("force") else { return };
     let file = bed.common_file("own");
     let mut child = bed.start_on(2, bed.script("own", CLINGS, &[&file]));

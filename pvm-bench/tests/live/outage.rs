@@ -68,7 +68,8 @@ fn set_deaf(bed: &Bed, from: usize, to: &str, is_deaf: bool) {
 
 #[test]
 fn lab_a_commit_that_does_not_arrive_costs_no_process() {
-    let Some(bed) = Bed::boot("unheard", 3, false) else { return };
+    // The target must not need home for any file of the restore.
+    let Some(bed) = Bed::boot_shared_with("unheard", 3, &["files.home_trees=[]"]) else { return };
     let counter = Counter::start(&bed, "unheard");
     let mut was_in_doubt = false;
     for _ in 0..10 {

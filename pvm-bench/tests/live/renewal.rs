@@ -178,7 +178,7 @@ fn lab_a_daemon_that_cannot_be_replaced_goes_on() {
     assert!(why.contains("has changed"), "{why}");
     // It starts, but its shim could not work: the one that is there stays.
     let (old, criu) = (bed.shim(0), bed.file("criu"));
-    fs::write(&criu, "#!/bin/sh\n[ \"$1\" = --version ] && echo Version: 4.2.1").unwrap();
+    fs::write(&criu, "#!/bin/sh\n[ \"$2\" = --version ] && echo Version: 4.2.1").unwrap();
     fs::set_permissions(&criu, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let other = |line: &str| if line.starts_with("criu = ") { format!("criu = {criu:?}\n") } else { format!("{line}\n") };
     fs::write(config, good.lines().map(other).collect::<String>()).unwrap();

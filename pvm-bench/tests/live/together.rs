@@ -24,6 +24,7 @@ fn lab_workers_that_share_memory_go_together_where_cpus_are_free() {
     let mut child = bed.start(bed.program("pool", vec![python.into(), program.into(), file.clone().into()]));
     wait_for(&bed, "pool", 4);
     assert_all_on(&bed, "pool", "node2", 4);
+    fs::write(file.with_extension("stop"), "").unwrap();
     assert!(bed::status(&mut child).success());
     assert_eq!(fs::read_to_string(&file).unwrap(), "True");
 }

@@ -216,7 +216,7 @@ fn find_child(bed: &Bed, pid: i32) -> i32 {
 }
 
 pub(crate) const POOL: &str = "
-import multiprocessing, sys
+import multiprocessing, os, sys
 def work(n):
     s = 0
     for i in range(20000): s += i * n % 7
@@ -224,8 +224,10 @@ def work(n):
 if __name__ == '__main__':
     multiprocessing.set_start_method('fork')
     with multiprocessing.Pool(3) as pool:
-        got = pool.map(work, range(800), chunksize=2)
-    open(sys.argv[1], 'w').write(str(got == [work(n) for n in range(800)]))
+        got = []
+        while not got or not os.path.exists(sys.argv[1] + '.stop'):
+            got.append(pool.map(work, range(200), chunksize=2))
+    open(sys.argv[1], 'w').write(str(got == [[work(n) for n in range(200)]] * len(got)))
 ";
 
 #[test]
@@ -240,6 +242,7 @@ fn lab_a_pool_of_workers_moves_with_its_semaphores() {
         eventually("the pool moves", || bed.migrate(child.pid(), target));
         assert_all_on(&bed, "pool", if target == "home" { "node1" } else { target }, 4);
     }
+    fs::write(file.with_extension("stop"), "").unwrap();
     assert!(child.wait_for(Some(std::time::Duration::from_secs(120))).unwrap().expect("the pool did not end").success());
     assert_eq!(fs::read_to_string(&file).unwrap(), "True");
     bed.assert_nothing_left();
