@@ -122,13 +122,13 @@ fn lab_a_third_node_joins_and_takes_a_process() {
     bed.assert_nothing_left();
 }
 
-/// Counts, and from some time on has a descendant outside its tree, which no move carries.
+/// Counts, and from some time on traces a child (`PTRACE_TRACEME`), which CRIU then cannot dump.
 const CLINGS: &str = r#"exec >>"$1"; i=0
 while [ ! -e "$1.stop" ]; do
     echo $i; i=$((i+1)); j=0
     while [ $j -lt 200 ]; do j=$((j+1)); done
-    if [ -e "$1.cling" ] && [ ! -e "$1.clings" ]; then
-        (while [ ! -e "$1.stop" ]; do read -r _ </dev/null; done &); echo >"$1.clings"
+    if [ -e "$1.cling" ] && [ -z "$!" ]; then
+        perl -e 'syscall(101, 0, 0, 0, 0); open(F, ">$ARGV[0].clings"); select(undef, undef, undef, 0.05) until -e "$ARGV[0].stop"' "$1" &
     fi
 done
 exit 7"#;

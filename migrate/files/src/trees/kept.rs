@@ -23,9 +23,10 @@ pub(super) struct Kept {
     others: Recent,
     now: u64,
     /// When a call last failed with `ESTALE`, and the inodes that were looked up since.
-    stale: Option<(Instant, VecDeque<(Inode, Arc<OwnedFd>)>)>,
+    stale: Option<(Instant, LookedUp)>,
 }
 
+type LookedUp = VecDeque<(Inode, Arc<OwnedFd>)>;
 type Recent = HashMap<Inode, (Arc<OwnedFd>, u64)>;
 
 impl Kept {

@@ -1,7 +1,7 @@
 //! Recalls a guest that opens a FIFO or a device in a served directory, or sends to a socket there. This node's kernel would do that by itself; the
 //! file server only sees the lookup of the name, and holds it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
@@ -37,11 +37,12 @@ fn answer(lookup: SpecialLookup) {
     if !register::is_open() || !procfs::status(tid).is_ok_and(|status| status.seccomp) {
         return lookup.proceed();
     }
+    let path: PathBuf = lookup.path().components().collect();
     let Some((number, arguments)) = current_call(tid) else { return lookup.fail(libc::ENOMEM) };
-    if !reaches_object(lookup.kind(), number, arguments) || is_mount_point(tid, lookup.path()) {
+    if !reaches_object(lookup.kind(), number, arguments) || is_mount_point(tid, &path) {
         return lookup.proceed();
     }
-    let call = HeldCall::new(&calls::name(number as u32), &lookup.path().display().to_string(), false);
+    let call = HeldCall::new(&calls::name(number as u32), &path.display().to_string(), false);
     register::hold(tid, call, libc::EIO, |ending| match ending {
         // After another error the kernel might repeat the lookup, and the thread would not stop.
         Ending::Interrupted | Ending::Failed(libc::EIO) => lookup.fail(libc::EINTR),

@@ -42,7 +42,7 @@ impl Parent {
             ("inspect", _) => {
                 let describe = |path: PathBuf| {
                     let found = fs::symlink_metadata(&path)?;
-                    let content = found.is_file().then(|| answer(fs::read(&path).map(|bytes| Some(summary(&bytes))))).unwrap_or_default();
+                    let content = if found.is_file() { answer(fs::read(&path).map(|bytes| Some(summary(&bytes)))) } else { String::new() };
                     Ok(format!("{}: {} {content}", path.strip_prefix(&self.dir).unwrap_or(&path).display(), status(&found)))
                 };
                 seen(tree(&self.dir)?.into_iter().map(describe).collect::<io::Result<Vec<_>>>()?.join("; "))
