@@ -24,6 +24,7 @@ mod cpus;
 mod crash_home;
 mod crash_target;
 mod delegations;
+mod differential;
 mod disks;
 mod endings;
 mod execs;
