@@ -92,8 +92,11 @@ fn lab_a_process_finds_its_files_on_nodes_that_have_none_of_them() {
         });
         fs::remove_file(job.join("seen")).unwrap();
     }
-    // The shell may just have a child.
-    assert!(bed.places("homes").iter().all(|place| place == "node3"), "{:?}", bed.places("homes"));
+    // The shell may just have a child, which is on no node while it exits.
+    eventually("it runs on node3", || {
+        let places = bed.places("homes");
+        if !places.is_empty() && places.iter().all(|place| place == "node3") { Ok(()) } else { Err(format!("{places:?}")) }
+    });
     fs::write(&stop, "").unwrap();
     assert!(bed::status(&mut shell).success());
     assert!(python.as_mut().is_none_or(|python| bed::status(python).success()));
