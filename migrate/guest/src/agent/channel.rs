@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 use mosix_criu::images::sockets::{Replaced, inherit_key};
@@ -22,6 +23,7 @@ use nix::unistd::pipe2;
 use super::address::Address;
 use super::credit::Credit;
 use super::pair;
+use super::turns::Turns;
 
 /// Init's end of one pipe or socket.
 pub(crate) struct Channel {
@@ -47,6 +49,8 @@ pub(crate) struct Channel {
     is_over: bool,
     /// Input: what has come since home was told that there is room. Before it was told for the first time, a whole window more.
     taken: usize,
+    /// Input: leaves room in the pipe for other writers.
+    turns: Turns,
     key: String,
 }
 
@@ -150,6 +154,7 @@ impl Channel {
             has_ended: false,
             is_over: false,
             taken: INPUT_WINDOW_BYTES,
+            turns: Turns::default(),
             key,
         }
     }
@@ -215,10 +220,26 @@ impl Channel {
         }
         let mut flags = PollFlags::empty();
         flags.set(PollFlags::POLLIN, self.spec.direction != Direction::Input && self.credit.left() > 0 && !self.wrote_all);
-        flags.set(PollFlags::POLLOUT, !self.backlog.is_empty());
+        flags.set(PollFlags::POLLOUT, !self.backlog.is_empty() && self.pause_end().is_none());
         // The kernel also tells, without being asked, when nobody can read any more. It would tell all the time while home takes no output.
         let waits_for_credit = self.waits_for_credit() && flags.is_empty();
         (!waits_for_credit).then(|| (end.as_fd(), flags))
+    }
+
+    /// poll(2) has reported room in the pipe. `members` returns the guest's processes, which may get it first.
+    pub(crate) fn has_room(&mut self, members: impl FnOnce() -> Vec<i32>) {
+        if self.spec.direction == Direction::Input && !self.backlog.is_empty() {
+            self.turns.has_room(Instant::now(), || pair::is_written_by(&members(), &self.key));
+        }
+    }
+
+    /// Until when input waits for the guest's own writers.
+    pub(crate) fn pause_end(&self) -> Option<Instant> {
+        self.turns.pause_end()
+    }
+
+    pub(crate) fn end_pause_if_due(&mut self, now: Instant) {
+        self.turns.advance(now);
     }
 
     /// There may be output that home cannot take yet.
@@ -372,7 +393,7 @@ impl Channel {
     /// Puts as much of the backlog into the pipe as fits.
     pub(crate) fn flush(&mut self) {
         while let Some(end) = self.end.as_mut() {
-            let Some(front) = self.backlog.front_mut() else { break };
+            let Some(front) = self.backlog.front_mut().filter(|_| self.turns.pause_end().is_none()) else { break };
             let written = match self.spec.direction {
                 Direction::Both(_) => send(end.as_fd(), front, None),
                 Direction::Input | Direction::Output => io::Write::write(end, in_lines(front)),

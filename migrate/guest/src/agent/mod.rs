@@ -32,6 +32,7 @@ mod sys;
 mod tree;
 mod trees;
 mod tty;
+mod turns;
 mod unnamed;
 
 use std::collections::BTreeMap;

@@ -71,6 +71,16 @@ pub(super) fn look(kind: Socket, socket: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>>
     Ok(found)
 }
 
+/// Whether one of these processes has a file open for writing, by the text of its link in `/proc`.
+pub(super) fn is_written_by(pids: &[i32], link: &str) -> bool {
+    // The mode of the link shows the access mode.
+    let writes = |entry: fs::DirEntry| {
+        fs::read_link(entry.path()).is_ok_and(|found| found.as_os_str() == link)
+            && entry.metadata().is_ok_and(|found| !found.permissions().readonly())
+    };
+    pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten().any(writes)
+}
+
 /// A copy of a descriptor that one of these processes has, by the text of its link in `/proc`.
 pub(super) fn end_of(pids: &[i32], link: &str) -> Option<OwnedFd> {
     let leads_there = |path: &Path| fs::read_link(path).is_ok_and(|found| found.as_os_str() == link);

@@ -91,10 +91,13 @@ impl Agent {
         for index in ready {
             self.channel_output(*index)?;
             let Some(channel) = self.channels.get_mut(*index) else { continue };
+            channel.has_room(|| self.freezer.members());
             channel.flush();
             let id = channel.id();
             self.tell_closed(id)?;
         }
+        let now = Instant::now();
+        self.channels.iter_mut().for_each(|channel| channel.end_pause_if_due(now));
         let asked: Vec<(u16, u32)> = self.channels.iter_mut().filter_map(|channel| Some((channel.id(), channel.ask()?))).collect();
         asked.into_iter().try_for_each(|(id, bytes)| self.tell(&FromAgent::Wants { id, bytes }))?;
         while self.datagram_output()? {}
