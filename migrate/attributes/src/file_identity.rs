@@ -7,8 +7,10 @@
 //! 2. Before the copy runs, the destination writes a [`thunk`] and a table of device numbers there, and makes each call a jump to the thunk. On later
 //!    moves only the table changes; at home it is empty.
 //!
-//! Forked children inherit this, and execve(2) ends it. Programs that make these system calls directly see the numbers of the node that they run on.
+//! Forked children inherit this, and execve(2) ends it. A program that is started away sees the numbers of that node, and then [keeps](alias) these.
+//! Programs that make these system calls directly see the numbers of the node that they run on.
 
+mod alias;
 mod thunk;
 
 use std::collections::BTreeMap;
@@ -22,6 +24,7 @@ use mosix_ptrace::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
 use crate::cpu_time::{Libraries, is_filtered};
+use alias::Alias;
 pub(crate) use thunk::{CALL_WINDOW_BYTES, Call, FUNCTIONS};
 use thunk::{Places, table};
 
@@ -33,6 +36,9 @@ struct Carried {
     places: Places,
     /// If not, only a thunk that is there already gets the destination's table.
     may_patch: bool,
+    /// `None`: the process knows home's numbers.
+    #[serde(default)]
+    alias: Option<Alias>,
 }
 
 /// The processes of a group whose `stat` calls can be corrected, by their PIDs at home.
@@ -42,10 +48,15 @@ pub(crate) struct StatCalls(BTreeMap<i32, Carried>);
 impl StatCalls {
     /// Examines running processes. A process whose seccomp filter might forbid the thunk's getxattr(2) is not patched.
     pub(crate) fn among(processes: &[i32], libraries: &mut Libraries, may_patch: bool) -> Self {
+        // The processes of a group have one mount namespace.
+        let devices = processes.iter().map(|pid| devices_of(*pid)).find(|devices| !devices.is_empty()).unwrap_or_default();
         let examine = |&pid: &i32| {
             let (calls, paddings) = libraries.stat_calls_of(pid)?;
             let places = paddings.into_iter().find_map(|padding| Places::new(calls.clone(), padding))?;
-            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid) }))
+            let mut area = vec![0; thunk::AREA_BYTES];
+            File::open(format!("/proc/{pid}/mem")).and_then(|memory| memory.read_exact_at(&mut area, places.area)).ok()?;
+            let alias = Alias::of(thunk::devices_in(&area).as_deref(), &devices);
+            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias }))
         };
         Self(processes.iter().filter_map(examine).collect())
     }
@@ -68,13 +79,15 @@ pub fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
     let mut failure = |pid: &i32| {
         let number = innermost_pid(*pid)?;
         let carried = all.get(&number)?;
-        let error = patch(*pid, carried, devices.get_or_insert_with(|| devices_of(*pid))).err()?;
+        let devices = devices.get_or_insert_with(|| devices_of(*pid));
+        let aliased = carried.alias.as_ref().map(|alias| alias.table(devices, || alias::devices_used_by(*pid)));
+        let error = patch(*pid, carried, aliased.as_ref().unwrap_or(devices)).err()?;
         Some(format!("device numbers of files change for process {number}: {error}"))
     };
     processes.iter().filter_map(&mut failure).collect()
 }
 
-fn patch(pid: i32, Carried { places, may_patch }: &Carried, devices: &[(u64, u64)]) -> io::Result<()> {
+fn patch(pid: i32, Carried { places, may_patch, .. }: &Carried, devices: &[(u64, u64)]) -> io::Result<()> {
     let unexpected = || io::Error::other("the C library is not as expected");
     let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
     let read = |address: u64, length: usize| {

@@ -97,6 +97,27 @@ fn lab_files_keep_their_device_and_inode_numbers_across_moves() {
     let Some(bed) = Bed::boot("identity", 3, false) else { return };
     let dir = separate(&bed);
     let mut child = bed.start(bed.program("identity", vec![python.into(), "-c".into(), COMPARES.into(), dir.clone().into()]));
+    compares_on(&bed, &dir, child.pid(), &["node2", "node3", "home", "node2"]);
+    assert!(bed::status(&mut child).success());
+}
+
+#[test]
+fn lab_a_program_that_was_started_away_keeps_its_device_numbers() {
+    let Some(python) = crate::trees::python() else { return println!("skipped: no python3") };
+    let Some(bed) = Bed::boot("alias", 3, false) else { return };
+    let dir = separate(&bed);
+    let compares = COMPARES.replace(" /usr/bin /media /media/disk /media/disk/input /dev/shm/input /usr/local/input", "");
+    let waits = ["sh".into(), "-c".into(), r#"until [ -e "$3/go" ]; do :; done; exec "$0" "$@""#.into()];
+    let argv = waits.into_iter().chain([python.into(), "-c".into(), compares.into(), dir.clone().into()]).collect();
+    let mut child = bed.start(bed.program("alias", argv));
+    bed.must_move(child.pid(), "node2");
+    fs::write(dir.join("go"), "").unwrap();
+    compares_on(&bed, &dir, child.pid(), &["home", "node3", "node2", "home"]);
+    assert!(bed::status(&mut child).success());
+}
+
+/// Moves a process that runs [`COMPARES`] to each target, and then stops it.
+fn compares_on(bed: &Bed, dir: &std::path::Path, pid: i32, targets: &[&str]) {
     let goes_on = || {
         let rounds = || fs::metadata(dir.join("rounds")).map_or(0, |found| found.len());
         let before = rounds();
@@ -106,10 +127,9 @@ fn lab_files_keep_their_device_and_inode_numbers_across_moves() {
         });
     };
     goes_on();
-    for target in ["node2", "node3", "home", "node2"] {
-        bed.must_move(child.pid(), target);
+    for target in targets {
+        bed.must_move(pid, target);
         goes_on();
     }
     fs::write(dir.join("stop"), "").unwrap();
-    assert!(bed::status(&mut child).success());
 }

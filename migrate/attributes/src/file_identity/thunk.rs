@@ -108,6 +108,13 @@ pub(super) fn table(old: &[u8], devices: &[(u64, u64)]) -> Vec<u8> {
     bytes
 }
 
+/// The pairs of the table in an area. `None`: there is no thunk.
+pub(super) fn devices_in(area: &[u8]) -> Option<Vec<(u64, u64)>> {
+    let table = area.get(STUBS_BYTES + THUNK_BYTES + 8..).filter(|_| area.iter().any(|byte| *byte != 0))?;
+    let words: Vec<u64> = table.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    Some(words.as_chunks().0.iter().map(|[own, shown, _, _]| (*own, *shown)).take_while(|(own, _)| *own != 0).collect())
+}
+
 /// Half of [`FILE_ATTRIBUTE`].
 const fn attribute_word(half: usize) -> u64 {
     u64::from_le_bytes(FILE_ATTRIBUTE.as_chunks().0[half])
