@@ -7,7 +7,7 @@
 //! So the last refused lock is remembered ([`Turn`]). When the guest starts over, its first request is answered as soon as the refused lock is free,
 //! or after as much time as has passed since the refusal. From then until the guest requests the refused lock, its shared locks are taken as
 //! exclusive, so that no other process gets ahead of it. Only ranges that the guest has requested are locked: processes at home never meet a lock
-//! that the guest does not know of.
+//! that the guest does not know of. And only SQLite's ranges are upgraded: its users must expect a refusal at any time, those of other files need not.
 
 mod turn;
 
@@ -25,6 +25,8 @@ use super::home_trees::Connected;
 use super::served::Served;
 
 const PAUSE: Duration = Duration::from_millis(1);
+/// The lock-byte page of SQLite's file format.
+const SQLITE_LOCK_BYTES: std::ops::Range<i64> = 0x4000_0000..0x4000_0200;
 /// Maximum number of (file, owner) pairs that are tracked.
 const MAX_TURNS: usize = 1000;
 
@@ -61,8 +63,7 @@ impl LockedFile {
 
     /// Takes a requested shared lock as exclusive if possible, otherwise as requested. Also returns whether it was upgraded.
     async fn take_exclusively(&self, asked: Lock) -> (Result<Done, i32>, bool) {
-        // Not for flock(2), which releases a lock before it downgrades it.
-        if i32::from(asked.kind) == libc::F_RDLCK && asked.owner != Owner::Flock {
+        if i32::from(asked.kind) == libc::F_RDLCK && SQLITE_LOCK_BYTES.contains(&asked.start) {
             let result = self.take(Lock { kind: libc::F_WRLCK as i16, ..asked }).await;
             if result.is_ok() {
                 return (result, true);
