@@ -7,6 +7,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{FlockOperation, SeekFrom};
 
+use crate::lock_gate;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Owner, Place, Stat, What};
 
 /// Does it. Pipes must be in non-blocking mode. Locks of processes are taken by their stubs, what waits, closes or asks for
@@ -25,8 +26,8 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         What::Sync { data_only: false } => rustix::fs::fsync(file).map(|()| Done::Nothing),
         What::Find { offset, hole } => find(file, *offset, *hole),
         What::Poll => return poll(file),
-        What::Lock(lock) => return take(file, lock),
-        What::TestLock(lock) => return test(file, lock),
+        What::Lock(lock) => return lock_gate::pass(|| take(file, lock)),
+        What::TestLock(lock) => return lock_gate::pass(|| test(file, lock)),
         What::Await { .. }
         | What::Close
         | What::LockAndCheck(_)
@@ -108,7 +109,7 @@ fn poll(file: &File) -> Result<Done, i32> {
     Ok(Done::Events(fds[0].revents().unwrap_or(PollFlags::empty()).bits()))
 }
 
-fn take(file: &File, lock: &Lock) -> Result<Done, i32> {
+pub(crate) fn take(file: &File, lock: &Lock) -> Result<Done, i32> {
     match lock.owner {
         Owner::Process(_) => return Err(libc::ENOSYS),
         Owner::Description => drop(fcntl(file, FcntlArg::F_OFD_SETLK(&record(lock))).map_err(|errno| errno as i32)?),

@@ -42,6 +42,7 @@ mod filesystem;
 mod handles;
 mod home;
 mod kernel;
+pub mod lock_gate;
 mod lock_ranges;
 mod maps;
 mod mount;

@@ -138,7 +138,7 @@ impl Orders {
         }
         let Report::Refused(why) = self.order(&Order::HandOver(descriptors))? else { return Ok(()) };
         let path = locked_file(pids).unwrap_or_default();
-        Err(io::Error::other(format!("it has locked {path}, which stays at home: {why}")))
+        Err(io::Error::other(format!("it has locked {path}, or shares it after its deletion, and that stays at home: {why}")))
     }
 
     /// Has the guest see all changes that others have made until now. Does not wait: the answer makes this readable, and [`Self::is_refreshed`] takes it.

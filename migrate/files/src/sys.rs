@@ -39,6 +39,16 @@ fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> io::Result<()> {
     set(libc::F_SETLEASE, libc::F_UNLCK)
 }
 
+/// The number of dirty pages of a file, by cachestat(2). Needs Linux 6.5, and the right to write the file.
+pub(crate) fn dirty_pages(file: BorrowedFd<'_>) -> io::Result<u64> {
+    const SYS_CACHESTAT: libc::c_long = 451;
+    // `struct cachestat_range` for the whole file, and `struct cachestat`.
+    let (range, mut counts) = ([0u64; 2], [0u64; 5]);
+    // SAFETY: the kernel reads the two words of `range` and writes the five of `counts`, which live through the call.
+    let result = unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(counts[1]) }
+}
+
 /// `_IOR('m', 0xf1, u64)`, answered by the server of home's trees.
 pub(crate) const GET_HANDLE: u32 = 0x8008_6df1;
 
@@ -147,8 +157,9 @@ pub(crate) fn unwatch(group: BorrowedFd<'_>, object: BorrowedFd<'_>, is_folder: 
     change_mark(group, object, libc::FAN_MARK_REMOVE, if is_folder { FOLDER_EVENTS } else { FILE_EVENTS })
 }
 
-const FILE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB | libc::FAN_CLOSE_WRITE;
-const FOLDER_EVENTS: u64 = FILE_EVENTS
+const CHANGE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB | libc::FAN_CLOSE_WRITE;
+const FILE_EVENTS: u64 = CHANGE_EVENTS | libc::FAN_OPEN;
+const FOLDER_EVENTS: u64 = CHANGE_EVENTS
     | libc::FAN_CREATE
     | libc::FAN_DELETE
     | libc::FAN_MOVED_FROM

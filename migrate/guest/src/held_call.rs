@@ -21,6 +21,8 @@ pub struct HeldCall {
     pub text: String,
     /// How long balancing then leaves the process at home.
     pub stay: Stay,
+    /// The process that waits in the call. `None`: the whole group is needed.
+    pub caller: Option<i32>,
 }
 
 /// How long balancing leaves a recalled process at home.
@@ -43,6 +45,7 @@ impl HeldCall {
         Self {
             text: if object.is_empty() { call.to_owned() } else { format!("{call} of {object}") },
             stay: if is_for_good { Stay::ForGood } else { Stay::ForAWhile },
+            caller: None,
         }
     }
 }

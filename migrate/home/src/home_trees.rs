@@ -16,7 +16,7 @@ use mosix_files::trees::{Held, Homecoming, Rights, Trees, has_news};
 use mosix_guest::HeldCall;
 use mosix_guest::paths::{Class, class_of};
 use mosix_node::sys;
-use tokio::sync::{OnceCell, mpsc, oneshot};
+use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 
 use super::deputy::{Event, recall};
 use super::lock_turns::Turns;
@@ -26,7 +26,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Delay between a change and its report, to batch changes. It doubles while the changes turn out to be the guest's own.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
-/// Poll interval while deleted files wait to be closed.
+/// Poll interval while deleted files wait to be closed, or files can change without an event.
 const LINGER_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval without change notifications from the kernel: then nothing is cached, and there is nothing to report.
 const PAUSE: Duration = LONGEST_WAIT;
@@ -51,7 +51,8 @@ impl Group {
         let (pids, deputy, runtime) = (self.pids.clone(), self.deputy.clone(), tokio::runtime::Handle::current());
         let fetch = move |text| {
             let deputy = deputy.clone();
-            runtime.spawn(async move { recall(&deputy, HeldCall { text, stay: mosix_guest::Stay::ForAWhile }).await.is_ok() });
+            runtime
+                .spawn(async move { recall(&deputy, HeldCall { text, stay: mosix_guest::Stay::ForAWhile, caller: None }).await.is_ok() });
         };
         let new = move || {
             let held = Held::by(&pids);
@@ -68,6 +69,8 @@ pub(super) struct Connected {
     group: Rc<Group>,
     /// Opened on first use.
     trees: OnceCell<Arc<Trees>>,
+    /// Ends the wait for events when a file must be polled.
+    polls: Notify,
     pub(super) turns: Turns,
 }
 
@@ -100,7 +103,7 @@ impl HomeTrees {
     /// Creates the state for a new connection.
     pub(super) fn connected(&self) -> Rc<Connected> {
         let (folders, group) = (self.folders.clone(), self.group.clone());
-        let new = Rc::new(Connected { folders, group, trees: OnceCell::new(), turns: Turns::default() });
+        let new = Rc::new(Connected { folders, group, trees: OnceCell::new(), polls: Notify::new(), turns: Turns::default() });
         let mut connected = self.connected.borrow_mut();
         connected.retain(|one| one.strong_count() > 0);
         connected.push(Rc::downgrade(&new));
@@ -120,16 +123,33 @@ impl HomeTrees {
 impl Connected {
     pub(super) async fn answer(&self, user: User, call: Call) -> Result<Done, i32> {
         let trees = self.trees.get_or_try_init(|| self.open()).await?;
-        let Call::Await(after) = call else { return run_call(trees, user, call).await };
+        let Call::Await(after) = call else {
+            let opens = matches!(call, Call::Open { .. } | Call::Create { .. });
+            let answer = run_call(trees, user, call).await;
+            if opens && trees.polls() {
+                self.polls.notify_one();
+            }
+            return answer;
+        };
         let (until, mut batch_delay) = (Instant::now() + LONGEST_WAIT, BATCH_DELAY);
         loop {
+            // A polled file may be reported as changed each time.
+            if trees.polls() {
+                tokio::time::sleep(LINGER_INTERVAL).await;
+            }
             let answer = run_call(trees, user, Call::Check(after)).await;
             if has_news(&answer) || Instant::now() >= until {
                 return answer;
             }
+            if trees.polls() {
+                continue;
+            }
             let wake = if trees.is_lingering() { until.min(Instant::now() + LINGER_INTERVAL) } else { until };
             match trees.events().ok().flatten().and_then(|events| sys::watch(events.into()).ok()) {
-                Some(events) => drop(tokio::time::timeout_at(wake.into(), events.readable()).await),
+                Some(events) => tokio::select! {
+                    _ = tokio::time::timeout_at(wake.into(), events.readable()) => {}
+                    () = self.polls.notified() => {}
+                },
                 None => tokio::time::sleep(PAUSE).await,
             }
             tokio::time::sleep(batch_delay).await;

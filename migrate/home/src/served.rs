@@ -332,7 +332,13 @@ impl Served {
         loop {
             let watcher = self.watcher.clone();
             let call = move || {
-                if test { watcher.test_lock(pid, fd, record) } else { watcher.lock(pid, fd, record).map(|taken| taken.map(|()| record)) }
+                mosix_files::lock_gate::pass(|| {
+                    if test {
+                        watcher.test_lock(pid, fd, record)
+                    } else {
+                        watcher.lock(pid, fd, record).map(|taken| taken.map(|()| record))
+                    }
+                })
             };
             match tokio::task::spawn_blocking(call).await {
                 Ok(Ok(Ok(found))) if test && i32::from(found.kind) != libc::F_UNLCK => {

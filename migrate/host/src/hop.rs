@@ -12,7 +12,9 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use mosix_criu::freezer::Freezer;
 use mosix_engine::commit::MigrationId;
+use mosix_files::trees::shared_deleted_file;
 use mosix_guest::{DumpStep, FromAgent, Placed, ToAgent};
 use mosix_link::local::Took;
 use mosix_link::peer::FromHolder;
@@ -78,13 +80,15 @@ pub(super) struct Hop {
     tracker: Option<mosix_pages::Source>,
 }
 
-/// Last check before the dump. Descriptors need none: a guest can only open what it could open at home, too, and home judges only processes
-/// that it sends itself. But the guest may have started a program or loaded a library that uses more CPU features than the target has.
+/// Last check before the dump. The guest may have started a program or loaded a library that uses more CPU features than the target has. Its
+/// agent checks the descriptors, but cannot see the other processes of its home.
 struct HopCheck {
     needs: Needs,
     asked: Features,
     /// Set if the guest was split off another one.
     part: Option<MembershipCheck>,
+    /// The guest's cgroup, if this node is its home.
+    at_home: Option<Freezer>,
 }
 
 impl Check for HopCheck {
@@ -97,6 +101,9 @@ impl Check for HopCheck {
         let now = self.needs.now();
         if !self.asked.covers(now) || self.needs.has_new_libraries(self.asked) {
             bail!("it has started a program or loaded a library, which may use more of this CPU than the target was asked for: try again");
+        }
+        if let Some((name, pid)) = self.at_home.as_ref().and_then(|freezer| shared_deleted_file(&freezer.members())) {
+            bail!("it shares the deleted file {name} with PID {pid}: it can move when one of them has closed that");
         }
         Ok(())
     }
@@ -163,7 +170,8 @@ impl GuestTask {
             is_complete: false,
             tracker: None,
         });
-        let check = HopCheck { needs: self.info.borrow().needs.clone(), asked, part };
+        let at_home = (self.home == self.node.identity.name()).then(|| self.freezer().clone());
+        let check = HopCheck { needs: self.info.borrow().needs.clone(), asked, part, at_home };
         self.departure = Some(self.node.scheduler.depart(self.key(), pid, None, self.info.borrow().memory_bytes));
         self.node.scheduler.wish_is_answered(self.key());
         if let Some(key) = self.origin.as_ref().and_then(Origin::key) {

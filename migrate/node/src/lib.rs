@@ -143,6 +143,8 @@ impl Node {
             bail!("this node has the number {id}; groups are numbered for at most {MAX_NODE} nodes");
         }
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?;
+        let gate = config.state_dir.join("lock-gate");
+        mosix_files::lock_gate::join(&gate).with_context(|| format!("cannot open {}", gate.display()))?;
         Ok(Self {
             tls,
             links: Links::new(&config.moving.trusted, &identity)?,

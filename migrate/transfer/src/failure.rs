@@ -9,8 +9,12 @@ use mosix_link::local::{Cause, MoveError, is_passing};
 
 use super::room::is_out_of_space;
 
+const HAS_CONNECTION: &str = "it has a connection to a Unix socket that does not move with it: it moves when it has closed that";
+
 /// CRIU's messages for conditions that cannot be detected in advance, each with an explanation for users.
-const EXPLANATIONS: [(&str, &str); 7] = [
+const EXPLANATIONS: [(&str, &str); 9] = [
+    ("half of stream unix connection", HAS_CONNECTION),
+    ("unix: Unix socket ", HAS_CONNECTION),
     (
         "Some file locks are hold",
         "it has just locked a file that was not locked when it was looked at: try again when it has given the lock back",

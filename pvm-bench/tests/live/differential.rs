@@ -10,9 +10,7 @@ use crate::bed;
 #[test]
 fn lab_random_programs_give_the_results_of_home() {
     let Some((lab, _dir)) = bed::lab("differential", 3) else { return };
-    // A known defect (docs/recall.md): a process cannot be recalled while a TCP connection waits to be accepted by it.
-    let can_run = |subject: &Subject| *subject != Subject::Tcp;
-    let subjects = Subject::value_variants().iter().copied().filter(can_run).collect();
+    let subjects = Subject::value_variants().to_vec();
     let options =
         Options { seed: 1, programs: 60, subjects, replay: None, dirs: Vec::new(), jobs: 2, keep_going: false, config: Vec::new() };
     let report = run(&lab, &options, &StopFlag::default(), |difference| println!("{difference}")).unwrap();

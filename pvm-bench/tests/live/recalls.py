@@ -3,7 +3,7 @@
 Both read the names of cases from standard input, and answer each with a line. A timer without SA_RESTART fires all the time in the guest
 while it is parked, so that a held call would end with EINTR if its thread handled signals.
 """
-import ctypes, errno, fcntl, mmap, os, signal, socket, struct, sys, threading, time
+import ctypes, errno, fcntl, mmap, os, signal, socket, struct, sys, tempfile, threading, time
 
 libc = ctypes.CDLL(None, use_errno=True)
 libc.shmat.restype = ctypes.c_void_p
@@ -119,16 +119,55 @@ class Guest:
         thread.start(), thread.join()
         return "in_a_thread" if found == [errno.ENOENT] else found
 
-    def abandoned():
-        """A process whose parent has left the tree cannot come home: its call must fail, not run on the holder."""
-        reader, writer = os.pipe()
-        if (child := os.fork()) == 0:
-            if os.fork() == 0:
-                time.sleep(0.5)
-                os.write(writer, b"abandoned" if libc.shmget(KEY, 4096, CREATE) == -1 else b"the call has run")
+    def orphan():
+        return in_an_orphan(lambda: b"orphan" if finds_memory() else b"not at home")
+
+    def beside_an_orphan():
+        done, busy = os.pipe()
+        in_an_orphan(lambda: b"", then=lambda: (os.close(busy), os.read(done, 1)))
+        os.close(done)
+        try:
+            return "beside_an_orphan" if finds_memory() else "not at home"
+        finally:
+            os.close(busy)
+
+    def large_deleted_file():
+        with tempfile.TemporaryFile(dir=".") as file:
+            file.write(b"x" * (65 << 20) + b"large_deleted_file"), file.flush()
+            return os.pread(file.fileno(), 100, 65 << 20).decode() if finds_memory() else "not at home"
+
+    def left_behind():
+        """The first process ends, and its child answers."""
+        if os.fork():
             os._exit(0)
-        os.waitpid(child, 0)
-        return os.read(reader, 100).decode()
+        while os.getppid() != 1:
+            time.sleep(0.01)
+        print("left_behind" if finds_memory() else "not at home", flush=True)
+        os._exit(0)
+
+    def stranded():
+        """An orphan that shares a file position can come home neither alone nor with the others: its call must fail, not run on the holder."""
+        with open("shared", "w"):
+            return in_an_orphan(lambda: b"stranded" if libc.shmget(KEY, 4096, CREATE) == -1 else b"the call has run")
+
+
+def finds_memory():
+    return libc.shmget(KEY, 0, 0) != -1
+
+
+def in_an_orphan(work, then=lambda: None):
+    reader, writer = os.pipe()
+    if (child := os.fork()) == 0:
+        if os.fork() == 0:
+            os.close(0), os.close(reader)
+            while os.getppid() != 1:
+                time.sleep(0.01)
+            os.write(writer, work() + b"\n")
+            then()
+        os._exit(0)
+    os.close(writer), os.waitpid(child, 0)
+    with open(reader) as lines:
+        return lines.readline().strip()
 
 
 def with_timer(case):

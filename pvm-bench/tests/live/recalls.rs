@@ -73,11 +73,24 @@ fn lab_a_guest_with_the_addresses_of_home_reaches_its_abstract_sockets() {
 }
 
 #[test]
+fn lab_orphans_and_their_relatives_come_home_for_a_call() {
+    let Some(bed) = Bed::boot("orphans", 3, false) else { return };
+    let (mut home, mut guest) = start(&bed);
+    assert_eq!(home.run("system_v"), "None");
+    for case in ["beside_an_orphan", "large_deleted_file", "orphan", "left_behind"] {
+        let pid = guest.child.pid();
+        eventually("it is away", || if bed.place_of(pid) == "node2" { Ok(()) } else { bed.migrate(pid, "node2").map(drop) });
+        assert_eq!(guest.run(case), case);
+        eventually("its move has ended", || if bed.is_moving(pid) { Err(case.into()) } else { Ok(()) });
+    }
+}
+
+#[test]
 fn lab_a_call_fails_if_its_process_cannot_come_home() {
     let Some(bed) = Bed::boot("stranded", 3, false) else { return };
     let (_, mut guest) = start(&bed);
     bed.must_move(guest.child.pid(), "node2");
-    assert_eq!(guest.run("abandoned"), "abandoned");
+    assert_eq!(guest.run("stranded"), "stranded");
     eventually("an event names the call", || {
         let events = ctl(&bed, 0, &["events"])?;
         if events.contains("shmget(2) has failed") { Ok(()) } else { Err(events) }

@@ -223,3 +223,192 @@ fn lab_a_process_comes_home_before_it_locks_the_index_of_a_database() {
     assert_eq!(fs::read_to_string(job.join("db-shm")).unwrap(), "head");
     bed.assert_nothing_left();
 }
+
+/// Needs its home while it has a write lock.
+const HOLDER: &str = r#"
+step("away")
+fcntl.lockf(fd := opened("mutex"), fcntl.LOCK_EX)
+step("locked")
+os.mkfifo("fifo")
+os.write(fd, b"first ")
+step("home")
+os.write(fd, b"again")
+"#;
+
+/// Waits for that lock (`how` is 0), or tries to take it all the time.
+const WAITER: &str = r#"
+fd = opened("mutex")
+print("open", flush=True)
+while not is_free(lambda: fcntl.lockf(fd, fcntl.LOCK_EX | how)): pass
+assert (text := os.read(fd, 99)) == b"first again", text
+"#;
+
+#[test]
+fn lab_a_write_lock_comes_home_while_others_want_it() {
+    let Some(bed) = Bed::boot("contended", 3, false) else { return };
+    let job = separate(&bed);
+    let allow = |step: &str| fs::write(job.join(step), "").unwrap();
+    let holder = Program::start(&bed, "holder", HOLDER);
+    holder.reaches("away");
+    bed.must_move(holder.child.pid(), "node2");
+    allow("away");
+    holder.reaches("locked");
+    let waiter = |name: &str, how: &str| Program::start(&bed, name, &format!("step('begin'); how = {how}{WAITER}"));
+    let waiters = [waiter("blocks", "0"), waiter("spins", "fcntl.LOCK_NB"), waiter("remote", "fcntl.LOCK_NB")];
+    waiters.iter().for_each(|waiter| waiter.reaches("begin"));
+    bed.must_move(waiters[2].child.pid(), "node3");
+    allow("begin");
+    waiters.iter().for_each(|waiter| waiter.reaches("open"));
+    allow("locked");
+    holder.reaches("home");
+    allow("home");
+    holder.succeeds();
+    waiters.into_iter().for_each(Program::succeeds);
+    bed.assert_nothing_left();
+}
+
+/// Reads files that it keeps open, and one that it opens each time. Signals from home tell it when.
+const READER: &str = r#"
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+step("away")
+kept, written = os.open("kept", os.O_RDONLY), opened("written")
+def check(text):
+    with open("closed", "rb") as closed: found = [os.pread(kept, 4, 0), os.pread(written, 4, 0), closed.read()]
+    assert found == [text] * 3, (text, found)
+check(b"0000")
+for number in range(1, 9):
+    print(number, flush=True)
+    signal.sigwait([signal.SIGUSR1])
+    check(b"%04d" % number)
+print("polling", flush=True)
+while os.pread(kept, 4, 0) != b"last": time.sleep(0.01)
+"#;
+
+const STORER: &str = r#"
+import signal
+tables = [mmap.mmap(opened(name), 0) for name in ["kept", "written", "closed"]]
+print("mapped", flush=True)
+for number in range(1, 9):
+    step(f"store{number}")
+    for table in tables: table[:] = b"%04d" % number
+    os.kill(reader, signal.SIGUSR1)
+step("last")
+tables[0][:] = b"last"
+step("end")
+"#;
+
+#[test]
+fn lab_a_guest_reads_what_home_stores_through_a_mapping() {
+    let Some(bed) = Bed::boot("stores", 3, false) else { return };
+    let root = separate(&bed);
+    for is_mapped_first in [true, false] {
+        let name = format!("first-{is_mapped_first}");
+        let (job, enter) = (root.join(&name), format!("os.chdir('{name}')\n"));
+        fs::create_dir(&job).unwrap();
+        ["kept", "written", "closed"].iter().for_each(|name| fs::write(job.join(name), "0000").unwrap());
+        let allow = |step: &str| fs::write(job.join(step), "").unwrap();
+        let reader = Program::start(&bed, "reader", &format!("{enter}{READER}"));
+        reader.reaches("away");
+        bed.must_move(reader.child.pid(), "node2");
+        if !is_mapped_first {
+            allow("away");
+            reader.reaches("1");
+        }
+        let storer = Program::start(&bed, "storer", &format!("{enter}reader = {}{STORER}", reader.child.pid()));
+        storer.reaches("mapped");
+        allow("away");
+        for number in 1..9 {
+            reader.reaches(&number.to_string());
+            allow(&format!("store{number}"));
+        }
+        reader.reaches("polling");
+        allow("last");
+        reader.succeeds();
+        allow("end");
+        storer.succeeds();
+    }
+}
+
+const SHARER: &str = r#"
+step("away")
+shared, own = opened("shared"), os.open("own", os.O_RDWR | os.O_CREAT | os.O_APPEND)
+os.unlink("own")
+step("open")
+os.unlink("shared")
+step("deleted")
+os.write(shared, b"both")
+os.pwrite(own, b"own", 0)
+assert os.pread(own, 9, 0) == b"own"
+"#;
+
+#[test]
+fn lab_a_deleted_file_stays_shared() {
+    let Some(bed) = Bed::boot("deleted", 3, false) else { return };
+    let job = separate(&bed);
+    let allow = |step: &str| fs::write(job.join(step), "").unwrap();
+    let other = Program::start(&bed, "other", "fd = opened('shared'); step('written'); assert os.read(fd, 9) == b'both'");
+    let sharer = Program::start(&bed, "sharer", SHARER);
+    let pid = sharer.child.pid();
+    other.reaches("written");
+    sharer.reaches("away");
+    bed.must_move(pid, "node2");
+    allow("away");
+    sharer.reaches("open");
+    bed.must_move(pid, "node3");
+    allow("open");
+    sharer.reaches("deleted");
+    let why = bed.migrate(pid, "node2").unwrap_err();
+    assert!(why.contains("/srv/job/shared"), "{why}");
+    bed.must_move(pid, "node1");
+    let why = bed.migrate(pid, "node2").unwrap_err();
+    assert!(why.contains("/srv/job/shared"), "{why}");
+    allow("deleted");
+    sharer.succeeds();
+    allow("written");
+    other.succeeds();
+}
+
+/// Needs its home while clients wait to be accepted.
+const SERVER: &str = r#"
+import select, socket
+server = socket.create_server(("127.0.0.1", 47611))
+before = os.listdir("/proc/self/fd")
+step("listens")
+os.mkfifo("fifo")
+for number in range(3):
+    assert select.select([server], [], [], 60)[0]
+    connection, peer = server.accept()
+    assert (text := connection.recv(99)) == f"{number} {peer}".encode(), (text, peer)
+    connection.sendall(text), connection.close()
+assert not select.select([server], [], [], 0)[0]
+step("served")
+assert os.listdir("/proc/self/fd") == before
+"#;
+
+const CLIENTS: &str = r#"
+import socket
+clients = [socket.create_connection(("127.0.0.1", 47611)) for _ in range(3)]
+texts = [f"{number} {client.getsockname()}".encode() for number, client in enumerate(clients)]
+for client, text in zip(clients, texts): client.sendall(text)
+clients[1].shutdown(socket.SHUT_WR)
+print("connected", flush=True)
+assert [client.makefile("rb").read() for client in clients] == texts
+"#;
+
+#[test]
+fn lab_connections_that_wait_to_be_accepted_come_home() {
+    let Some(bed) = Bed::boot_for_sockets("backlog", 3, &[]) else { return };
+    let job = separate(&bed);
+    let server = Program::start(&bed, "server", SERVER);
+    server.reaches("listens");
+    bed.must_move(server.child.pid(), "node2");
+    let clients = Program::start(&bed, "clients", CLIENTS);
+    clients.reaches("connected");
+    fs::write(job.join("listens"), "").unwrap();
+    server.reaches("served");
+    clients.succeeds();
+    eventually("it moves again", || bed.migrate(server.child.pid(), "node3"));
+    fs::write(job.join("served"), "").unwrap();
+    server.succeeds();
+}

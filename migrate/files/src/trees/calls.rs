@@ -25,10 +25,10 @@ use super::guards::{Claimant, Excludes};
 use super::home::Held;
 use super::kept::Kept;
 use super::mappings::is_mapped_under_lock;
-use super::openers::id_of;
+use super::openers::{Opener, id_of, openers};
 use super::protocol::{
-    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, Outcome, Place, Step, User,
-    Value,
+    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Step,
+    User, Value,
 };
 use super::rights::{Rights, assume, assume_root};
 use super::syscalls::{
@@ -124,6 +124,10 @@ impl Calls {
         self.watch.has_retired() || lock(&self.kept).expects_retry()
     }
 
+    pub(super) fn polls(&self) -> bool {
+        self.watch.polls()
+    }
+
     /// Changes attributes of a file that is served outside the trees.
     pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
         assume(&self.rights.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
@@ -140,7 +144,7 @@ impl Calls {
             Call::LockAndCheck { handle, lock, after } => {
                 self.lock(handle, lock, What::Lock)?;
                 // Only now: who had it before has written all.
-                let news = self.watch.since(after);
+                let news = self.news(after);
                 Ok(Done::Tree(Outcome { as_of: news.newest, result: Ok(Value::News(news)) }))
             }
             call => {
@@ -161,6 +165,14 @@ impl Calls {
                 Ok(Done::Tree(Outcome { as_of, result }))
             }
         }
+    }
+
+    /// The changes by others after this one.
+    fn news(&self, after: u64) -> News {
+        // A shim maps no files: the other guests of this one are excluded by their claims.
+        let is_other = |pid: i32| pid.cast_unsigned() != std::process::id() && !self.held.guards.is_own(pid);
+        let can_store = |opener: &Opener| opener.reads && opener.writes && is_other(opener.pid);
+        self.watch.since(after, |file| assume_root().is_err() || openers(file).iter().any(can_store))
     }
 
     fn dispatch(&self, user: User, call: Call) -> Result<Value> {
@@ -273,13 +285,13 @@ impl Calls {
             }
             Call::StoreAll(steps) => Ok(Value::Stored(self.store_all(steps))),
             Call::Claim { handle, is_writable, after } => {
-                Ok(self.claim(&*self.handle(handle)?, is_writable)?.map_or_else(Value::Refused, |()| Value::News(self.watch.since(after))))
+                Ok(self.claim(&*self.handle(handle)?, is_writable)?.map_or_else(Value::Refused, |()| Value::News(self.news(after))))
             }
             Call::HandOver(descriptors) => {
                 let with_files = descriptors.into_iter().map(|one| self.handle(one.handle).map(|file| (one, file)));
                 Ok(self.held.plan_handover(with_files.collect::<Result<_>>()?).map_or_else(Value::Refused, |()| Value::Nothing))
             }
-            Call::Check(after) | Call::Await(after) => Ok(Value::News(self.watch.since(after))),
+            Call::Check(after) | Call::Await(after) => Ok(Value::News(self.news(after))),
             Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) => Err(Errno::NOSYS),
         }
     }
@@ -505,7 +517,7 @@ impl Calls {
     fn opened(&self, file: OwnedFd, (handle, is_new): (u64, bool)) -> Result<Value> {
         let file = Arc::new(File::from(file));
         // Before anything of it is known.
-        let watch = self.watch.file(file.as_fd());
+        let watch = self.watch.file(&file);
         let result = look_at(&*file).map(|found| {
             let contents = if is_new && watch != 0 { contents(&file, &found).map(Into::into) } else { None };
             Value::Opened { attributes: attributes(&found, watch), is_watched: watch != 0, contents }

@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
@@ -96,6 +96,11 @@ impl Trees {
         self.calls.is_lingering()
     }
 
+    /// Whether files can change without an event, by stores through mappings. Only a [`Call::Check`] finds these.
+    pub fn polls(&self) -> bool {
+        self.calls.polls()
+    }
+
     /// The file that the guest has open by a handle.
     pub fn file(&self, handle: u64) -> Option<Arc<File>> {
         self.calls.handle(handle).ok()
@@ -174,6 +179,8 @@ pub struct Held {
     pub(super) homecoming: Mutex<Weak<Plan>>,
     /// Counts connections and moves home.
     pub(super) numbers: AtomicU64,
+    /// Moves home that a contended write lock has prevented since the last one.
+    pub(super) lock_refusals: AtomicU32,
 }
 
 /// Files that are restored at a time.

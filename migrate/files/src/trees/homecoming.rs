@@ -12,7 +12,7 @@
 //! | shared | the copy takes it while home still has it |
 //! | exclusive, and nobody else has the file open | home releases it, the copy takes it; openers wait at a [gate](super::guards) |
 //! | other exclusive locks of flock(2) or of a description | the copy gets home's description |
-//! | other exclusive locks of a process | not at all: the move must be tried again |
+//! | other exclusive locks of a process | the first attempts to move fail, as most locks are short; then as above, while the [others](super::rivals) are stopped |
 //!
 //! Nothing is released before the commit, so a move that fails leaves the locks as they were.
 
@@ -27,9 +27,15 @@ use super::guards::{Claimant, Excludes};
 use super::home::Held;
 use super::openers::id_of;
 use super::protocol::{LockedDescriptor, ONLY_HOME};
+use super::rivals::Rivals;
 use super::visitor::Visitor;
+use crate::execute;
 use crate::home::lock;
+use crate::lock_gate;
 use crate::protocol::{Lock, Owner};
+
+/// Moves in a row that a write lock may prevent before other processes are stopped for it.
+const MAX_LOCK_REFUSALS: u32 = 3;
 
 /// A move home that is under way. Dropping it leaves the guest as it was.
 #[derive(Debug)]
@@ -42,6 +48,8 @@ pub struct Homecoming {
 pub(super) struct Plan {
     claimant: Claimant,
     descriptors: Mutex<Vec<Planned>>,
+    /// `Some`: a write lock is contended.
+    rivals: Mutex<Option<Rivals>>,
 }
 
 #[derive(Debug)]
@@ -72,7 +80,7 @@ impl Held {
     pub fn expect(self: &Arc<Self>, agent: i32) -> io::Result<Homecoming> {
         self.guards.set_agent(agent)?;
         let claimant = Claimant::Homecoming(self.numbers.fetch_add(1, Ordering::Relaxed));
-        let plan = Arc::new(Plan { claimant, descriptors: Mutex::default() });
+        let plan = Arc::new(Plan { claimant, descriptors: Mutex::default(), rivals: Mutex::default() });
         *lock(&self.homecoming) = Arc::downgrade(&plan);
         Ok(Homecoming { held: self.clone(), plan })
     }
@@ -80,7 +88,7 @@ impl Held {
     /// Decides how the frozen guest's locks change their owner. The error says why they cannot.
     pub(super) fn plan_handover(&self, descriptors: Vec<(LockedDescriptor, Arc<File>)>) -> Result<(), String> {
         let plan = lock(&self.homecoming).upgrade().ok_or(ONLY_HOME)?;
-        let planned: Result<Vec<_>, _> = descriptors.into_iter().map(|(one, file)| self.plan_one(plan.claimant, one, file)).collect();
+        let planned: Result<Vec<_>, _> = descriptors.into_iter().map(|(one, file)| self.plan_one(&plan, one, file)).collect();
         let result = planned.map(|mut planned| {
             // Descriptors of one description must stay such.
             let passed: Vec<Arc<File>> = planned.iter().filter(|one| one.is_passed).map(|one| one.file.clone()).collect();
@@ -90,19 +98,26 @@ impl Held {
         // The move may have been given up meanwhile.
         if result.is_err() || Arc::strong_count(&plan) == 1 {
             self.guards.end(plan.claimant, None);
+            *lock(&plan.rivals) = None;
         }
         result
     }
 
-    fn plan_one(&self, claimant: Claimant, descriptor: LockedDescriptor, file: Arc<File>) -> Result<Planned, String> {
+    fn plan_one(&self, plan: &Plan, descriptor: LockedDescriptor, file: Arc<File>) -> Result<Planned, String> {
         let LockedDescriptor { pid, fd, mut locks, .. } = descriptor;
         let access = rustix::fs::fcntl_getfl(&*file).map_err(|error| error.to_string())? & OFlags::ACCMODE;
         // The process has taken the others by another descriptor.
         locks.retain(|lock| !is_of_process(lock) || access != if is_exclusive(lock) { OFlags::RDONLY } else { OFlags::WRONLY });
-        let refusal = if locks.iter().any(is_exclusive) { self.claim(&file, claimant, Excludes::All).err() } else { None };
+        let refusal = if locks.iter().any(is_exclusive) { self.claim(&file, plan.claimant, Excludes::All).err() } else { None };
         match refusal {
             Some(why) if locks.iter().any(|lock| is_exclusive(lock) && is_of_process(lock)) => {
-                Err(format!("a write lock cannot change its owner while {why}: try again"))
+                let refused = |why| format!("a write lock cannot change its owner while {why}: try again");
+                if self.lock_refusals.load(Ordering::Relaxed) < MAX_LOCK_REFUSALS {
+                    self.lock_refusals.fetch_add(1, Ordering::Relaxed);
+                    return Err(refused(why));
+                }
+                lock(&plan.rivals).get_or_insert_default().stop(self, &file, plan.claimant).map_err(refused)?;
+                Ok(Planned { pid, fd, file, locks, is_passed: false })
             }
             refusal => Ok(Planned { pid, fd, file, locks, is_passed: refusal.is_some() }),
         }
@@ -134,6 +149,7 @@ impl Homecoming {
         }
         // Home's descriptions must not keep a lock that the copy closes.
         drop(planned);
+        self.held.lock_refusals.store(0, Ordering::Relaxed);
         result
     }
 
@@ -157,15 +173,18 @@ impl Homecoming {
             locks.filter(|(_, lock)| is_exclusive(lock) == exclusive).try_for_each(|(one, lock)| visitor(one.pid)?.lock(one.fd, lock))
         };
         take(false)?;
-        self.held.connections().iter().for_each(|calls| calls.close());
-        // These still have the exclusive locks of their descriptions.
-        for one in planned.iter().filter(|one| !one.is_passed) {
-            for lock in one.locks.iter().filter(|lock| is_exclusive(lock) && !is_of_process(lock)) {
-                let unlock = crate::What::Lock(Lock { kind: libc::F_UNLCK as i16, ..*lock });
-                crate::execute(&one.file, &unlock).map_err(io::Error::from_raw_os_error)?;
+        let exchange = || {
+            self.held.connections().iter().for_each(|calls| calls.close());
+            // These still have the exclusive locks of their descriptions.
+            for one in planned.iter().filter(|one| !one.is_passed) {
+                for lock in one.locks.iter().filter(|lock| is_exclusive(lock) && !is_of_process(lock)) {
+                    execute::take(&one.file, &Lock { kind: libc::F_UNLCK as i16, ..*lock }).map_err(io::Error::from_raw_os_error)?;
+                }
             }
-        }
-        take(true)
+            take(true)
+        };
+        let rivals = lock(&self.plan.rivals).take();
+        if rivals.is_some() { lock_gate::close(exchange) } else { exchange() }
     }
 }
 

@@ -1,14 +1,17 @@
 //! The guest's end of a move with locks on files in home's trees: tells home which descriptor has which lock ([`homecoming`](super::homecoming)).
+//!
+//! A deleted file that another process has open counts as locked: CRIU would give the guest a copy, so it can only go home, where it gets home's description.
 
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::attributes::LOCKED;
 use super::guest::{Guest, NOBODY};
-use super::mappings::refusal;
+use super::mappings::{is_open_elsewhere, refusal};
 use super::protocol::{Call, GUARDS, LockedDescriptor, MAX_HANDED_LOCKS, ONLY_HOME, Value};
 use crate::handles::numbers;
 use crate::home::lock;
@@ -27,14 +30,20 @@ pub(crate) struct Descriptor {
 fn locked(pids: &[i32]) -> impl Iterator<Item = (i32, i32)> {
     // The kernel says of a handle on a process that each attribute is there, and empty.
     let is_locked = |(pid, fd): &(i32, i32)| rustix::fs::getxattr(link(*pid, *fd), LOCKED, &mut [0u8; 1]).is_ok_and(|length| length > 0);
-    pids.iter().flat_map(|pid| numbers(&format!("/proc/{pid}/fd")).into_iter().map(|fd| (*pid, fd))).filter(is_locked)
+    let all = pids.iter().flat_map(|pid| numbers(&format!("/proc/{pid}/fd")).into_iter().map(|fd| (*pid, fd)));
+    all.filter(move |descriptor| is_locked(descriptor) || is_deleted_and_shared(&link(descriptor.0, descriptor.1)))
+}
+
+fn is_deleted_and_shared(link: &str) -> bool {
+    std::fs::metadata(link).is_ok_and(|found| found.is_file() && found.nlink() == 0) && is_open_elsewhere(link)
 }
 
 fn link(pid: i32, fd: i32) -> String {
     format!("/proc/{pid}/fd/{fd}")
 }
 
-/// A file of a served tree on which one of these processes has a lock, in words. The lock would end if they moved on: home has it for this node.
+/// A file of a served tree on which one of these processes has a lock, or which is deleted and shared, in words. The lock would end if they moved on: home has
+/// it for this node.
 pub fn locked_file(pids: &[i32]) -> Option<String> {
     let file = locked(pids).map(|(pid, fd)| link(pid, fd)).next()?;
     Some(std::fs::read_link(&file).map_or(file, |path| path.display().to_string()))

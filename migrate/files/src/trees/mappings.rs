@@ -58,6 +58,12 @@ pub fn claim_mappings_of(pids: &[i32], device: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether the file at this path is in a served tree, and home does not confirm that only the guest has it open.
+pub(super) fn is_open_elsewhere(path: &str) -> bool {
+    let mut value = [0; MAX_REASON_BYTES];
+    rustix::fs::getxattr(path, CLAIM_TO_WRITE, &mut value[..]).is_ok_and(|length| length > 0 && &value[..length] != GRANTED.as_bytes())
+}
+
 fn attribute(is_writable: bool) -> &'static str {
     if is_writable { CLAIM_TO_WRITE } else { CLAIM_TO_READ }
 }

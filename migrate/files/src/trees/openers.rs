@@ -28,6 +28,7 @@ pub(super) struct Opener {
     /// `None`: a mapping.
     pub(super) fd: Option<i32>,
     pub(super) writes: bool,
+    pub(super) reads: bool,
 }
 
 /// All descriptors and mappings of a file, but for mere paths. Takes some ms for each hundred processes.
@@ -54,13 +55,19 @@ fn opener(file: FileId, link: &str, pid: i32, fd: Option<i32>) -> Option<Opener>
     // No file server is asked.
     let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
     let is_it = (libc::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino) == file;
-    Some(Opener { pid, fd, writes: is_it.then(|| is_written(link))?? })
+    let (reads, writes) = is_it.then(|| access(link))??;
+    Some(Opener { pid, fd, writes, reads })
 }
 
 /// Whether the description behind a link in `/proc` is open for writing, which the link's mode shows. `None`: it is a mere path, or has gone.
 pub(super) fn is_written(link: &str) -> Option<bool> {
+    access(link).map(|(_, writes)| writes)
+}
+
+/// Whether it is open for reading, and for writing.
+fn access(link: &str) -> Option<(bool, bool)> {
     let mode = fs::symlink_metadata(link).ok()?.mode();
-    (mode & (libc::S_IRUSR | libc::S_IWUSR) != 0).then_some(mode & libc::S_IWUSR != 0)
+    (mode & (libc::S_IRUSR | libc::S_IWUSR) != 0).then_some((mode & libc::S_IRUSR != 0, mode & libc::S_IWUSR != 0))
 }
 
 /// A line of `/proc/PID/maps`.

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::io;
 
 use rustix::process::{Gid, Uid};
-use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 use super::protocol::User;
 
@@ -96,6 +96,10 @@ pub(super) fn assume(identity: &Identity) -> io::Result<()> {
     set_thread_res_gid(None::<Gid>, Gid::from_raw(identity.gid), None::<Gid>)?;
     // Without user 0 the kernel takes all capabilities away, those over quotas and reserved space, too.
     set_thread_res_uid(None::<Uid>, Uid::from_raw(identity.uid), None::<Uid>)?;
+    // No call of a guest takes a lease. Home does, to find the writers of other users' files.
+    let mut sets = capabilities(None)?;
+    sets.effective |= sets.permitted & CapabilitySet::LEASE;
+    set_capabilities(None, sets)?;
     ACTS_AS.set(Some(identity.clone()));
     Ok(())
 }

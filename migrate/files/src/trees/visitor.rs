@@ -35,13 +35,17 @@ pub(super) struct Visitor {
 impl Visitor {
     /// Stops all threads of a process, which may be frozen.
     pub(super) fn stop(pid: i32) -> io::Result<Self> {
+        Self::stop_within(pid, TIMEOUT)
+    }
+
+    pub(super) fn stop_within(pid: i32, limit: Duration) -> io::Result<Self> {
         let (jobs, queue) = channel::<Job>();
         let work = move |stopped: &mut Stopped| {
             queue.into_iter().for_each(|job| job(stopped));
             stopped.extend(TIMEOUT);
             Ok(())
         };
-        let tracer = std::thread::Builder::new().name("visitor".into()).spawn(move || visit(pid, Threads::All, TIMEOUT, work))?;
+        let tracer = std::thread::Builder::new().name("visitor".into()).spawn(move || visit(pid, Threads::All, limit, work))?;
         let mut visitor = Self { pid, jobs: Some(jobs), tracer: Some(tracer) };
         match visitor.run(|_| Ok(())) {
             Ok(()) => Ok(visitor),

@@ -3,13 +3,14 @@
 //! The kernel queues a fanotify event before the system call that causes it returns. So whoever reads the queue after it has received a message, a signal or
 //! a lock knows all that its sender did before. The guest's own calls are made by threads whose events are left out.
 //!
-//! A file keeps its mark after it is closed ([`retained`](super::retained)): only that reports changes by a name in another folder. A write through a mapping
-//! raises no event; it counts when the writer closes and unmaps the file.
+//! A file keeps its mark after it is closed ([`retained`](super::retained)): only that reports changes by a name in another folder. A store through a mapping
+//! raises no event: an open file is [polled](super::mapped_stores) while somebody could store, and the guest forgets a closed one when somebody opens it.
 //!
 //! Only what the guest knows is marked, since each event costs those who cause it some us. A folder in which others change much after the guest has looked at it
 //! loses its mark: then the guest knows nothing of it until it looks again. If it soon does, both work there, and it keeps the mark for longer.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex};
@@ -18,6 +19,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 
 use super::events::{Event, reported};
+use super::mapped_stores::{Search, Stores};
+use super::openers::FileId;
 use super::protocol::{Change, Inode, MAX_LISTING_BYTES, News};
 use super::retained::Retained;
 use super::syscalls::{inode, link, look_at};
@@ -40,6 +43,8 @@ const MAX_LEFT: usize = 1024;
 /// Reads of the event queue in one look.
 const MAX_READS: usize = 64;
 const BUFFER_BYTES: usize = 64 << 10;
+/// After a search for the writers of a file, the next one waits this many times as long as it took.
+const SEARCH_PAUSE_FACTOR: u32 = 50;
 
 #[derive(Debug)]
 pub(super) struct Watch {
@@ -69,6 +74,10 @@ struct Known {
     left: HashMap<Vec<u8>, Left>,
     /// Some of them still have their marks.
     has_marks: bool,
+    /// Keys of the files that may have to be polled.
+    polled: HashSet<Vec<u8>>,
+    /// No search for writers begins before this time.
+    next_search: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -90,6 +99,7 @@ struct Object {
     unseen: u32,
     /// With more of them the watch ends.
     max_unseen: u32,
+    stores: Stores,
 }
 
 impl Watch {
@@ -100,15 +110,22 @@ impl Watch {
 
     /// Watches a folder; its contents must not have been read yet. Returns its number, or 0 if that is impossible.
     pub(super) fn folder(&self, folder: BorrowedFd<'_>) -> u32 {
-        self.mark(folder, true).unwrap_or(0)
+        self.mark(folder, true).map_or(0, |(number, _)| number)
     }
 
     /// The same for a file until [`Self::release`].
-    pub(super) fn file(&self, file: BorrowedFd<'_>) -> u32 {
-        self.mark(file, false).unwrap_or(0)
+    pub(super) fn file(&self, file: &Arc<File>) -> u32 {
+        let Some((number, key)) = self.mark(file.as_fd(), false) else { return 0 };
+        let known = &mut *lock(&self.known);
+        if let Some(object) = known.objects.get_mut(&key) {
+            object.stores.add(file, Instant::now());
+            known.polled.extend(object.stores.must_poll().then_some(key));
+        }
+        number
     }
 
-    fn mark(&self, object: BorrowedFd<'_>, is_folder: bool) -> Option<u32> {
+    /// Returns the object's number and key.
+    fn mark(&self, object: BorrowedFd<'_>, is_folder: bool) -> Option<(u32, Vec<u8>)> {
         // Of other file systems the kernel reports only what is done by this node.
         let events = self.events.as_ref().filter(|_| is_local(object))?;
         let (handle, inode) = (key(object).ok()?, inode(&look_at(object).ok()?));
@@ -119,7 +136,7 @@ impl Watch {
                 return None;
             }
             (object.opens, object.unseen) = (object.opens + 1, 0);
-            return Some(object.number);
+            return Some((object.number, handle));
         }
         if known.objects.len() >= MAX_OBJECTS {
             return None;
@@ -129,8 +146,10 @@ impl Watch {
         let number = known.last;
         let left = known.left.remove(&handle).filter(|left| left.at.elapsed() < RETURN);
         let max_unseen = left.map_or(MAX_UNSEEN, |left| left.max_unseen.saturating_mul(2).min(MOST_UNSEEN));
-        known.objects.insert(handle, Object { number, inode, opens: 1, is_folder, unseen: 0, max_unseen });
-        Some(number)
+        known
+            .objects
+            .insert(handle.clone(), Object { number, inode, opens: 1, is_folder, unseen: 0, max_unseen, stores: Stores::default() });
+        Some((number, handle))
     }
 
     /// The guest looks for a name in a folder.
@@ -148,12 +167,14 @@ impl Watch {
         if object.opens > 0 {
             return;
         }
+        let may_be_mapped = object.stores.is_possible();
         let path = known.retained.take(&inode).map(|(_, path)| path);
         let path = path.or_else(|| rustix::fs::open(link(&file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok().map(Arc::new));
         // Checked under the lock: the event of a later deletion finds the file retained.
         let is_deleted = look_at(file).is_ok_and(|found| found.stx_nlink == 0);
         let is_written = rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::ACCMODE != OFlags::RDONLY);
         match path {
+            Some(path) if !is_deleted && may_be_mapped => self.retire(&mut known, inode, (handle, path)),
             Some(path) if !is_deleted => {
                 if let Some((oldest, file)) = known.retained.add(inode, (handle, path)) {
                     self.retire(&mut known, oldest, file);
@@ -194,6 +215,11 @@ impl Watch {
     /// Some of them are only kept until the guest knows of a change.
     pub(super) fn has_retired(&self) -> bool {
         lock(&self.known).retained.has_retired()
+    }
+
+    /// Some files can change without an event.
+    pub(super) fn polls(&self) -> bool {
+        !lock(&self.known).polled.is_empty()
     }
 
     /// The guest has removed a name of this inode.
@@ -249,10 +275,20 @@ impl Watch {
         std::mem::take(&mut lock(&self.known).has_lost_names)
     }
 
-    /// All changes after this one whose system calls have returned.
-    pub(super) fn since(&self, after: u64) -> News {
+    /// All changes after this one whose system calls have returned. `has_writers` searches the processes of this node for one that could store to a file.
+    pub(super) fn since(&self, after: u64, has_writers: impl FnOnce(FileId) -> bool) -> News {
         let mut known = lock(&self.known);
         self.hear(&mut known);
+        let begun = Instant::now();
+        if let Some((key, search)) = known.test_writers(begun) {
+            drop(known);
+            let has_writers = has_writers(search.file);
+            known = lock(&self.known);
+            known.next_search = Some(Instant::now() + begun.elapsed() * SEARCH_PAUSE_FACTOR);
+            known.objects.get_mut(&key).filter(|_| !has_writers).into_iter().for_each(|object| object.stores.found_none(search));
+            self.hear(&mut known);
+        }
+        known.poll();
         known.retained.acknowledge(after, Instant::now());
         known.log.since(after)
     }
@@ -272,6 +308,9 @@ impl Watch {
         {
             for event in reported(&buffer[..count]).filter(|event| !self.own.contains(&event.thread)) {
                 known.note(&event);
+                for inode in known.note_writers(&event) {
+                    known.retained.take(&inode).into_iter().for_each(|file| self.retire(known, inode, file));
+                }
                 for inode in known.may_be_deleted(&event) {
                     known.take_if_deleted(&inode).into_iter().for_each(|file| self.retire(known, inode, file));
                 }
@@ -310,7 +349,46 @@ impl Known {
         if look_at(path).is_ok_and(|found| found.stx_nlink > 0) { None } else { self.retained.take(inode) }
     }
 
+    /// Returns the closed files that somebody may map after this event.
+    fn note_writers(&mut self, event: &Event<'_>) -> Vec<Inode> {
+        let (keys, mask): (Vec<Vec<u8>>, u64) = match event.mask & libc::FAN_Q_OVERFLOW {
+            0 => (event.objects.iter().map(|(key, _)| key.to_vec()).collect(), event.mask),
+            _ => (self.objects.keys().cloned().collect(), libc::FAN_OPEN),
+        };
+        let (mut closed, now) = (Vec::new(), Instant::now());
+        for key in keys {
+            let Some(object) = self.objects.get_mut(&key).filter(|object| !object.is_folder) else { continue };
+            object.stores.note(mask, now);
+            closed.extend((object.opens == 0 && object.stores.is_possible()).then_some(object.inode));
+            self.polled.extend(object.stores.must_poll().then_some(key));
+        }
+        closed
+    }
+
+    /// Tests the polled files for writers. Returns at most one search that this needs.
+    fn test_writers(&mut self, now: Instant) -> Option<(Vec<u8>, Search)> {
+        let (may_search, mut found) = (self.next_search.is_none_or(|next| now >= next), None);
+        for key in &self.polled {
+            let search = self.objects.get_mut(key).and_then(|object| object.stores.test(now, may_search && found.is_none()));
+            found = found.or(search.map(|search| (key.clone(), search)));
+        }
+        found
+    }
+
+    fn poll(&mut self) {
+        self.polled.retain(|key| {
+            let Some(object) = self.objects.get_mut(key).filter(|object| object.stores.must_poll()) else { return false };
+            if object.stores.poll() {
+                self.log.add(object.number, b"", false, true);
+            }
+            true
+        });
+    }
+
     fn note(&mut self, event: &Event<'_>) {
+        if event.mask == libc::FAN_OPEN {
+            return;
+        }
         let loses = libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO | libc::FAN_Q_OVERFLOW;
         self.has_lost_names |= event.mask & loses != 0;
         if event.mask & libc::FAN_Q_OVERFLOW != 0 {
@@ -383,7 +461,7 @@ impl Log {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, File};
+    use std::fs;
 
     use super::*;
 
@@ -413,15 +491,15 @@ mod tests {
         fs::write(dir.path().join("old"), "1").unwrap();
         let watch = Watch::new(vec![]);
         let folder = watch.folder(open(dir.path()).as_fd());
-        let old = open(&dir.path().join("old"));
-        let file = watch.file(old.as_fd());
+        let old = Arc::new(open(&dir.path().join("old")));
+        let file = watch.file(&old);
         if folder == 0 {
             return println!("skipped: no fanotify");
         }
         assert!(file > folder);
         let mut seen = 0;
         let mut changes = || {
-            let news = watch.since(seen);
+            let news = watch.since(seen, |_| false);
             seen = news.newest;
             news.changes.unwrap().into_iter().map(|one| (one.watch, one.name, one.is_renamed, one.is_written)).collect::<Vec<_>>()
         };
@@ -440,8 +518,7 @@ mod tests {
         watch.release(old.as_fd());
         fs::write(other.path().join("old"), "4").unwrap();
         assert_eq!(changes(), [(file, vec![], false, true)], "the guest still has its contents");
-        fs::remove_file(other.path().join("old")).unwrap();
-        assert!(changes() == [(file, vec![], false, true)] && watch.has_retired());
+        assert!(watch.has_retired());
         let own = Watch::new(vec![rustix::thread::gettid().as_raw_pid()]);
         own.folder(open(dir.path()).as_fd());
         fs::write(dir.path().join("by this thread"), "").unwrap();
@@ -459,11 +536,11 @@ mod tests {
         // The kernel reports several changes of one file as one.
         let work = || (0..2 * MAX_UNSEEN).for_each(|name| fs::write(dir.path().join(name.to_string()), "new").unwrap());
         work();
-        assert!(!watch.since(0).changes.unwrap().iter().any(Change::ends_watch), "an older guest could not be told");
+        assert!(!watch.since(0, |_| false).changes.unwrap().iter().any(Change::ends_watch), "an older guest could not be told");
         watch.may_leave();
         watch.folder(folder.as_fd());
         work();
-        let news = watch.since(0);
+        let news = watch.since(0, |_| false);
         assert!(matches!(news.changes.as_deref(), Some([change]) if change.ends_watch() && change.watch == number));
         assert!(watch.has_left());
         watch.unmark_left(&[folder.as_fd()]);
@@ -471,6 +548,6 @@ mod tests {
         assert_eq!((watch.newest(), watch.has_left()), (news.newest, false));
         assert!(watch.folder(folder.as_fd()) > number);
         fs::write(dir.path().join("other"), "").unwrap();
-        assert_eq!(watch.since(news.newest).changes.unwrap().len(), 1);
+        assert_eq!(watch.since(news.newest, |_| false).changes.unwrap().len(), 1);
     }
 }

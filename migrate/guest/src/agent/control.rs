@@ -38,6 +38,12 @@ impl Control {
         !self.orders.is_empty()
     }
 
+    /// Waits at most so long for an order. An error counts as one: [`Self::hear`] reports it.
+    pub(crate) fn has_order_within(&self, limit: Duration) -> bool {
+        let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
+        self.has_orders() || poll(&mut fds, PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX)) != Ok(0)
+    }
+
     /// The next order; waits for it.
     pub(crate) fn hear(&mut self) -> Result<ToAgent, ProtocolError> {
         self.orders.pop_front().map_or_else(|| self.receive(), Ok)

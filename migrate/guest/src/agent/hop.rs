@@ -23,7 +23,8 @@ pub(crate) fn dump(
     beside: &mut dyn FnMut(Moment) -> Result<(), String>,
 ) -> Result<Held> {
     let common = DumpOptions {
-        ghost_limit_bytes: Some(GHOST_LIMIT_BYTES),
+        // A slow move home is better than a call that fails.
+        ghost_limit_bytes: Some(if recall::is_wanted() { u32::MAX } else { GHOST_LIMIT_BYTES }),
         no_breakpoints: true,
         tcp_established: setup.network.is_some(),
         ..DumpOptions::default()
@@ -72,7 +73,7 @@ pub(crate) fn all_are_dumped(freezer: &Freezer, images_dir: &str) -> Result<()> 
 /// Home has the locks in its trees for this node; a process that is split off cannot take them along.
 pub(crate) fn has_no_locks(freezer: &Freezer) -> Result<()> {
     if let Some(path) = locked_file(&freezer.members()) {
-        bail!("it has locked {path}, which stays at home: it can move when it has given that back");
+        bail!("it has locked {path}, or shares it after its deletion, and that stays at home: it can move when it has given that back");
     }
     Ok(())
 }

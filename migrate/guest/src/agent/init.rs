@@ -245,7 +245,7 @@ impl Agent {
         if ready.proxies {
             self.tell_signals()?;
         }
-        if ready.recalls {
+        if ready.recalls || self.phase == Phase::Running && self.recalls.is_asked() && self.look_due <= Instant::now() {
             self.ask_for_recall()?;
         }
         self.look_around()?;
@@ -304,7 +304,8 @@ impl Agent {
             return PollTimeout::ZERO;
         }
         let look = (self.phase == Phase::Running).then_some(self.look_due);
-        let next = self.watch.iter().map(Watch::due).chain(look).chain(self.datagrams.due()).min();
+        let pauses = self.channels.iter().filter_map(Channel::pause_end).filter(|_| self.phase == Phase::Running);
+        let next = self.watch.iter().map(Watch::due).chain(look).chain(pauses).chain(self.datagrams.due()).min();
         match next {
             // Rounded up: a timeout of 0 just before the time would spin.
             Some(due) => {
@@ -376,6 +377,7 @@ impl Agent {
             }
             ToAgent::Take { pid, members, ends, outputs } => {
                 self.recall_outputs()?;
+                self.recalls.have_left(&members);
                 self.take_ends(pid, &members, ends)?;
                 self.await_last_words(pid, &outputs)
             }
@@ -510,7 +512,7 @@ impl Agent {
 
     /// The guest is complete and still: last things before it may run.
     fn settle(&mut self) -> Result<()> {
-        self.recalls.check(self.setup.pid)?;
+        self.recalls.arrive(&self.setup)?;
         self.places.clear();
         self.unnamed.clear();
         self.tree = Tree::below(self.setup.pid)?;

@@ -1,12 +1,17 @@
 //! Brings a group home because it needs something that only home has.
+//!
+//! CRIU dumps one tree of processes. So orphans, whose parents have ended, are [split off](super::split) and come home as groups of their own. If the
+//! group cannot come, the process that waits in the call is tried alone.
 
 use std::time::{Duration, Instant};
 
+use mosix_engine::judging::parent_of;
 use mosix_guest::HeldCall;
 use mosix_link::local::{Cause, FromShim, MoveError};
 use mosix_wire::control::Moved;
 use tokio::sync::{mpsc, oneshot};
 
+use super::split::{SplitRequest, split_and_move};
 use super::{DeputyTask, Event};
 use crate::{MoveOrder, Spent, request_to_come_home};
 
@@ -14,27 +19,42 @@ use crate::{MoveOrder, Spent, request_to_come_home};
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Other failures are tried this often in all: the process has often changed by the next time.
 const MAX_FAILURES: u32 = 5;
+/// The caller is tried alone after the first such failure, or after this long.
+const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// The pause between two attempts doubles from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Maximum length of a chain of parents.
+const MAX_DEPTH: usize = 4096;
 
 /// Messages of a recall to the deputy.
 pub enum Step {
     /// It begins.
     Begun(HeldCall),
-    /// Order one move home. The answer is `None` if the group is there.
-    Attempt(oneshot::Sender<Option<Attempt>>),
+    /// Order one move home. The answer is `None` if the call needs no further move.
+    Attempt(HeldCall, Scope, oneshot::Sender<Option<Attempt>>),
     /// It is given up, for this reason.
     Failed(HeldCall, String),
+}
+
+/// What an attempt moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The tree that contains the caller; before the root's tree, all orphans.
+    Tree,
+    /// The caller with its descendants, if it is not the root.
+    Caller,
 }
 
 /// A move home that has been ordered.
 pub struct Attempt {
     result: oneshot::Receiver<Result<Moved, MoveError>>,
+    /// It moves only some of the processes.
+    is_part: bool,
     /// Output of the group waits for its reader. At home the group would still be writing it, so this time does not count.
     is_output_waiting: bool,
 }
 
-/// Moves the group of this deputy home. Returns when it is there or has ended.
+/// Moves the group of this deputy home, or the part that the call needs. Returns when it is there or has ended.
 ///
 /// # Errors
 /// It stays where it is, for this reason.
@@ -42,21 +62,31 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
     let tell = async |step| drop(deputy.send(Event::Recall(step)).await);
     tell(Step::Begun(call.clone())).await;
     let (mut begun, mut pause, mut failures) = (Instant::now(), PAUSES.0, 0);
+    let (mut scope, mut may_come_alone) = (Scope::Tree, call.caller.is_some());
     loop {
         let (reply, attempt) = oneshot::channel();
-        tell(Step::Attempt(reply)).await;
+        tell(Step::Attempt(call.clone(), scope, reply)).await;
         let Ok(Some(attempt)) = attempt.await else { return Ok(()) };
-        let Ok(Err(error)) = attempt.result.await else { return Ok(()) };
+        let error = match attempt.result.await {
+            Ok(Err(error)) if error.cause != Cause::Gone => error,
+            _ if attempt.is_part => continue,
+            _ => return Ok(()),
+        };
         if attempt.is_output_waiting {
             begun = Instant::now();
         }
-        failures += u32::from(!error.is_transient && error.cause != Cause::Refused);
-        if error.cause == Cause::Gone {
-            return Ok(());
+        let is_failure = !error.is_transient && error.cause != Cause::Refused;
+        if scope == Scope::Caller {
+            (scope, may_come_alone) = (Scope::Tree, !is_failure);
+            continue;
         }
+        failures += u32::from(is_failure);
         if failures >= MAX_FAILURES || begun.elapsed() > PATIENCE {
             tell(Step::Failed(call, error.why.clone())).await;
             return Err(error.why);
+        }
+        if may_come_alone && (is_failure || begun.elapsed() > ALONE_AFTER) {
+            scope = Scope::Caller;
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(PAUSES.1);
@@ -67,23 +97,25 @@ impl DeputyTask {
     pub(super) async fn recall_step(&mut self, step: Step) {
         let pid = self.plan.root.pid;
         match step {
-            Step::Begun(HeldCall { text, stay }) => {
+            Step::Begun(HeldCall { text, stay, .. }) => {
                 tracing::info!(pid, "is recalled by {text}");
                 let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch).id;
                 self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, stay });
             }
-            // During a move the group's present node says nothing about its next one.
-            Step::Attempt(reply) if self.has_ended() || self.order.is_none() && self.info.borrow().node == self.node.id() => {
-                let _ = reply.send(None);
-            }
-            Step::Attempt(attempt) => {
-                let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch);
+            Step::Attempt(call, _, reply) if self.is_recalled(&call) => drop(reply.send(None)),
+            Step::Attempt(call, scope, attempt) => {
                 let (reply, result) = oneshot::channel();
-                let (target, asked) = (self.node.id(), Instant::now());
-                self.begin(MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked, is_checkpoint: false })
-                    .await;
+                let part = self.part_to_recall(call.caller, scope);
+                if let Some(part) = part {
+                    self.recall_part(part, call, reply);
+                } else {
+                    let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch);
+                    let (target, asked) = (self.node.id(), Instant::now());
+                    self.begin(MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked, is_checkpoint: false })
+                        .await;
+                }
                 let is_output_waiting = self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(false));
-                let _ = attempt.send(Some(Attempt { result, is_output_waiting }));
+                let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_output_waiting }));
             }
             Step::Failed(HeldCall { text, .. }, why) => {
                 let text = format!("{text} has failed: it needs the home of the process, which cannot come home: {why}");
@@ -91,5 +123,38 @@ impl DeputyTask {
                 self.node.scheduler.note("recall_failed", pid as u64, text);
             }
         }
+    }
+
+    /// Whether the call needs no further move of this group.
+    fn is_recalled(&self, call: &HeldCall) -> bool {
+        // During a move the group's present node says nothing about its next one.
+        let is_home = self.order.is_none() && self.info.borrow().node == self.node.id();
+        is_home || self.has_ended() || call.caller.is_some_and(|caller| self.split_off.pids().contains(&caller))
+    }
+
+    /// The process that must come home next by itself. `None`: the whole group. The stubs have the same parents as their processes.
+    fn part_to_recall(&self, caller: Option<i32>, scope: Scope) -> Option<i32> {
+        let is_member = |pid: &i32| self.body.is_none() && self.alive.contains(pid) && *pid != self.plan.root.pid;
+        let is_orphan = |pid: &i32| is_member(pid) && parent_of(*pid).is_some_and(|parent| !self.alive.contains(&parent));
+        let mut ancestors = std::iter::successors(caller, |pid| parent_of(*pid)).take(MAX_DEPTH).take_while(is_member);
+        let own = if scope == Scope::Caller { ancestors.next() } else { ancestors.find(is_orphan) };
+        own.or_else(|| self.alive.iter().copied().find(is_orphan))
+    }
+
+    fn recall_part(&self, pid: i32, call: HeldCall, reply: oneshot::Sender<Result<Moved, MoveError>>) {
+        // The PID in place of the epoch keeps the requests of several parts apart.
+        let request = request_to_come_home(&self.node, &self.info.borrow(), pid.cast_unsigned());
+        let (home, events, id) = (self.home.clone(), self.events.clone(), request.id);
+        let wish = SplitRequest { pid, target: self.node.id(), request, progress: None };
+        tokio::task::spawn_local(async move {
+            let result = split_and_move(&home, events, wish).await;
+            if result.is_ok() {
+                home.node.scheduler.tell(FromShim::Recalled { pid, request: id, call: call.text, stay: call.stay });
+            } else {
+                // A process that has just ended is still a member for a moment.
+                tokio::time::sleep(PAUSES.0).await;
+            }
+            let _ = reply.send(result);
+        });
     }
 }

@@ -35,10 +35,10 @@ pub(super) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: 
         }
     };
     tokio::select! {
-        Err(error) = asking => {
+        result = asking => if let Err(error) = result {
             tracing::warn!(group = stamp.group, "{why}, and fails: {error}");
             let _ = events.send(Event::RecallFailed).await;
-        }
+        },
         () = events.closed() => {}
     }
 }

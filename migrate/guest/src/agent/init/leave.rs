@@ -7,8 +7,10 @@ use mosix_guest::Direction;
 use mosix_ptrace::procfs::highest_thread;
 
 use super::*;
-use crate::agent::recall::anchors;
+use crate::agent::recall::{anchors, is_wanted};
 
+/// Interval at which parked processes accept connections before a dump.
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 /// Unread input that a hop takes along: it must fit into a message.
 const MAX_UNREAD_BYTES: usize = mosix_guest::MAX_MESSAGE_BYTES - (256 << 10);
 
@@ -68,7 +70,10 @@ impl Agent {
 
     /// Has the shim bring the guest home if one of its calls is held.
     pub(super) fn ask_for_recall(&mut self) -> Result<()> {
-        self.recalls.next().map_or(Ok(()), |call| self.tell(&FromAgent::Held(call)))
+        let Some(call) = self.recalls.next() else { return Ok(()) };
+        // Home finds the orphans among its stubs.
+        self.tell_births(Look::Everything)?;
+        self.tell(&FromAgent::Held(call))
     }
 
     /// The guest cannot go home.
@@ -106,6 +111,7 @@ impl Agent {
             }
         };
         if moment == Moment::Stopped {
+            self.recalls.store_backlog(Path::new(images_dir)).map_err(text)?;
             self.limits.iter().try_for_each(|limits| limits.store(Path::new(images_dir))).map_err(|error| error.to_string())?;
         }
         let goes_on = step == DumpStep::Stopped { waits: false };
@@ -116,6 +122,11 @@ impl Agent {
         loop {
             if self.postponed.len() >= MAX_POSTPONED {
                 return Err("mosixd sends orders while the guest is being dumped".into());
+            }
+            // Meanwhile home holds back new connections, and the shim waits until the others are accepted.
+            while moment == Moment::Before && self.setup.network.is_some() && is_wanted() && !self.control.has_order_within(ACCEPT_INTERVAL)
+            {
+                self.recalls.accept_backlog(&self.freezer.members());
             }
             let order = self.control.hear().map_err(|error: ProtocolError| format!("mosixd has gone: {error}"));
             if order.is_err() && matches!(moment, Moment::Held { .. }) {

@@ -14,6 +14,7 @@ impl Agent {
     pub(super) fn look_around(&mut self) -> Result<()> {
         if self.phase == Phase::Running && self.look_due <= Instant::now() {
             self.tell_listeners()?;
+            self.recalls.close_backlog();
             self.datagrams.take_closed().into_iter().try_for_each(|id| self.tell(&FromAgent::Eof { id }))?;
             if let Some(limits) = &mut self.limits {
                 limits.look(|| self.freezer.members());

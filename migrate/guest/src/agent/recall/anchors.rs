@@ -3,13 +3,17 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use anyhow::{Result, bail};
 use mosix_ptrace::{procfs, sys};
-use rustix::net::sockopt::socket_domain;
-use rustix::net::{AddressFamily, SocketAddrUnix, getpeername, getsockname};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
+use rustix::net::sockopt::{socket_domain, socket_type};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, getpeername, getsockname};
 
 use super::examine::Keeper;
 
@@ -56,10 +60,21 @@ fn socket(pid: i32, fd: i32, has_network: bool) -> Option<String> {
     if socket_domain(&socket).ok()? != AddressFamily::UNIX {
         return (!has_network).then(|| "a network socket".to_owned());
     }
+    if leads_outside(&socket) {
+        return Some("a connection to a Unix socket".to_owned());
+    }
     let own = SocketAddrUnix::try_from(getsockname(&socket).ok()?).ok()?;
     let name = own.path_bytes().or(own.abstract_name()).filter(|name| !name.is_empty())?;
     // A connection has the name of the socket that accepted it, and cannot be found by it.
     getpeername(&socket).is_err().then(|| format!("the Unix socket {}", String::from_utf8_lossy(name)))
+}
+
+/// Whether a connection is open, and was made with a process outside the guest's PID namespace, which has no PID here.
+fn leads_outside(socket: &OwnedFd) -> bool {
+    let mut fds = [PollFd::new(socket.as_fd(), PollFlags::empty())];
+    let is_open = poll(&mut fds, PollTimeout::ZERO) == Ok(0) && getpeername(socket).is_ok();
+    let is_connection = socket_type(socket).is_ok_and(|kind| kind != SocketType::DGRAM);
+    is_open && is_connection && getsockopt(socket, PeerCredentials).is_ok_and(|peer| peer.pid() == 0)
 }
 
 /// Looks at a line of `/proc/PID/maps`.

@@ -58,8 +58,12 @@ pub(super) fn flags(tid: i32, fd: i32) -> Option<i32> {
 
 /// A duplicate of a thread's descriptor.
 pub(super) fn duplicate(tid: i32, fd: i32) -> io::Result<OwnedFd> {
-    let status = procfs::text(tid, "status")?;
-    sys::fd_of(status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok()).unwrap_or(tid), fd)
+    sys::fd_of(process_of(tid).unwrap_or(tid), fd)
+}
+
+/// The process of a thread.
+pub(super) fn process_of(tid: i32) -> Option<i32> {
+    procfs::text(tid, "status").ok()?.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
 }
 
 /// mmap(2) with `MAP_SHARED`. A mapping counts as writable if mprotect(2) could make it so.

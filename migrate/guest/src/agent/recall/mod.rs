@@ -13,6 +13,7 @@
 
 mod abstract_names;
 pub(super) mod anchors;
+mod backlog;
 mod examine;
 mod notifier;
 mod register;
@@ -32,6 +33,7 @@ use mosix_guest::{HeldCall, Setup, Site};
 use mosix_ptrace::park;
 
 use super::files::Replacements;
+use backlog::Backlog;
 
 /// Time limit for stopping one thread.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
@@ -58,6 +60,9 @@ pub(crate) struct Recalls {
     bell: Option<File>,
     /// Home has been asked, and has not refused yet.
     is_asked: bool,
+    /// The process for which it was asked.
+    caller: Option<i32>,
+    backlog: Backlog,
 }
 
 impl Recalls {
@@ -71,8 +76,10 @@ impl Recalls {
             bail!("mosix-shim runs under a seccomp filter, so it could not send a guest on: remove the filter from its service");
         }
         let bell = register::create().context("cannot create the register of held calls")?;
-        let socket = supervisor::start(setup, site, surroundings.network).context("cannot start the supervisor of system calls")?;
-        Ok((Self { is_home, bell: Some(bell), is_asked: false }, vec![socket]))
+        let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
+        let socket =
+            supervisor::start(setup, site, surroundings.network, waiting).context("cannot start the supervisor of system calls")?;
+        Ok((Self { is_home, bell: Some(bell), backlog, ..Self::default() }, vec![socket]))
     }
 
     pub(crate) fn is_home(&self) -> bool {
@@ -83,26 +90,58 @@ impl Recalls {
         self.bell.as_ref().map(AsFd::as_fd)
     }
 
-    /// Checks that the restored process has its filter.
-    pub(crate) fn check(&self, pid: i32) -> Result<()> {
-        if self.bell.is_some() && !mosix_ptrace::procfs::status(pid)?.seccomp {
+    /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].
+    pub(crate) fn arrive(&mut self, setup: &Setup) -> Result<()> {
+        if self.bell.is_some() && !mosix_ptrace::procfs::status(setup.pid)?.seccomp {
             bail!("CRIU has not installed the seccomp filter: restart mosixd after changing CRIU");
         }
-        Ok(())
+        self.backlog.restore(Path::new(&setup.images_dir)).context("cannot restore the connections that wait to be accepted")
+    }
+
+    /// A dump is about to begin: parked processes among `members` accept their [`backlog`].
+    pub(crate) fn accept_backlog(&mut self, members: &[i32]) {
+        register::all().into_values().filter_map(|entry| entry.call.caller).for_each(|pid| self.backlog.accept(pid, members));
+    }
+
+    /// The guest has been stopped for that dump.
+    pub(crate) fn store_backlog(&mut self, images_dir: &Path) -> Result<()> {
+        self.backlog.store(images_dir).context("cannot store the connections that wait to be accepted")
+    }
+
+    /// Call this from time to time while the guest runs: closes the descriptors of a backlog that no recall needs any more.
+    pub(crate) fn close_backlog(&mut self) {
+        if !self.is_asked {
+            self.backlog.close();
+        }
     }
 
     /// The call for which home must be asked now, if any.
     pub(crate) fn next(&mut self) -> Option<HeldCall> {
         let mut rings = [0; 256];
         while self.bell.as_ref().is_some_and(|mut bell| bell.read(&mut rings).is_ok_and(|count| count > 0)) {}
-        let call = register::all().into_values().next().filter(|_| !self.is_asked)?.call;
-        self.is_asked = true;
+        // A request for a process that has left or ended does nothing for the others.
+        let all = register::all();
+        self.is_asked &= all.values().any(|entry| entry.call.caller == self.caller);
+        let call = all.into_values().next().filter(|_| !self.is_asked)?.call;
+        (self.is_asked, self.caller) = (true, call.caller);
         Some(call)
+    }
+
+    /// Whether home has been asked for a process that may end or leave meanwhile.
+    pub(crate) fn is_asked(&self) -> bool {
+        self.is_asked
     }
 
     /// Home has refused at a moment when the calls cannot be ended.
     pub(crate) fn ask_again(&mut self) {
         self.is_asked = false;
+    }
+
+    /// These processes have left by themselves, with their calls.
+    pub(crate) fn have_left(&self, pids: &[i32]) {
+        for (tid, _) in register::all().iter().filter(|(_, entry)| entry.call.caller.is_some_and(|pid| pids.contains(&pid))) {
+            register::remove(*tid);
+        }
     }
 
     /// The guest cannot go home: all held calls fail. A thread that cannot be stopped at present remains parked, and home is asked again.
@@ -115,6 +154,11 @@ impl Recalls {
             }
         }
     }
+}
+
+/// Whether a thread of the guest is parked.
+pub(crate) fn is_wanted() -> bool {
+    !register::all().is_empty()
 }
 
 /// Makes complete images those of a guest without a supervisor, whose parked threads repeat their calls.

@@ -69,9 +69,18 @@ impl Notifier {
 
     /// Puts `file` in the place of the caller's descriptor `number`, as dup3(2) does.
     pub(super) fn replace(&self, call: &Held, number: i32, file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
+        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, number), file, close_on_exec)
+    }
+
+    /// Lets the call return a new descriptor of `file` without running. After an error it still needs an answer.
+    pub(super) fn return_descriptor(&self, call: &Held, file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
+        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SEND as u32, 0), file, close_on_exec)
+    }
+
+    fn add(&self, call: &Held, (flags, number): (u32, i32), file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
         let request = libc::seccomp_notif_addfd {
             id: call.id,
-            flags: libc::SECCOMP_ADDFD_FLAG_SETFD as u32,
+            flags,
             srcfd: file.as_raw_fd().cast_unsigned(),
             newfd: number.cast_unsigned(),
             newfd_flags: if close_on_exec { libc::O_CLOEXEC as u32 } else { 0 },

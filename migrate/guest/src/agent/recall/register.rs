@@ -15,6 +15,7 @@ use nix::sys::stat::Mode;
 use serde::{Deserialize, Serialize};
 
 use super::STOP_LIMIT;
+use super::examine::process_of;
 
 /// A tracer of ours has interrupted a thread this long after it has seized it.
 const INTERRUPT_DELAY: Duration = Duration::from_millis(50);
@@ -70,7 +71,7 @@ pub(super) fn is_open() -> bool {
 
 /// Parks the thread of a held call. `end` lets the call return, and is always called.
 pub(super) fn hold(tid: i32, call: HeldCall, errno: i32, end: impl FnOnce(Ending) + Send) {
-    let mut end = Some(end);
+    let (mut end, call) = (Some(end), HeldCall { caller: process_of(tid), ..call });
     let record = |Parked { call: number, blocked, address }| {
         let entry = Entry { call, errno, state: [number, blocked, address] };
         let draft = path(format!("{tid}.new"));

@@ -20,6 +20,7 @@ use rustix::net::{
     SocketType, recv, recvmsg, send, sendmsg, socketpair,
 };
 
+use super::backlog::Waiting;
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
 use super::{abstract_names, examine};
@@ -33,12 +34,12 @@ const FOR_PARENT: &str = "mosix-inherited-filter";
 const MAX_PROGRAM_BYTES: usize = 4096 * 8;
 
 /// Forks the supervisor, and returns the other end of its socket with CRIU's key for it.
-pub(super) fn start(setup: &Setup, site: Site, network: File) -> Result<(String, OwnedFd)> {
+pub(super) fn start(setup: &Setup, site: Site, network: File, waiting: Waiting) -> Result<(String, OwnedFd)> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     send(&ours, &if site.is_home { filter::at_home() } else { filter::away() }, SendFlags::empty())?;
     reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
     if let Fork::Child = sys::fork()? {
-        let served = serve(setup, site, &ours, &network);
+        let served = serve(setup, site, &ours, &network, waiting);
         std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }
     Ok(((if site.criu_installs_filter { FOR_CRIU } else { FOR_PARENT }).to_owned(), theirs))
@@ -67,8 +68,8 @@ pub(crate) fn before_resume(ends: &[(String, OwnedFd)]) -> Result<()> {
     Ok(())
 }
 
-fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File) -> Result<()> {
-    sys::close_all_but(&[socket.as_raw_fd(), network.as_raw_fd()])?;
+fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waiting: Waiting) -> Result<()> {
+    sys::close_all_but(&[socket.as_raw_fd(), network.as_raw_fd(), waiting.socket().as_raw_fd()])?;
     // What the guest sends to its own group or session is not for us.
     nix::unistd::setsid()?;
     ignore_terminal_signals()?;
@@ -86,6 +87,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File) -> Result<
             for (call, notifier) in queued.into_iter().filter_map(|call| Some((call, notifier.get()?))) {
                 match site.is_home {
                     _ if is_restorer(call.tid) => Notifier::run(notifier, &call),
+                    true if [libc::SYS_accept, libc::SYS_accept4].contains(&call.number.into()) => waiting.answer(notifier, &call),
                     true => abstract_names::answer(notifier, &call),
                     false => answer(notifier, &call, has_network),
                 }
