@@ -355,7 +355,10 @@ fn lab_a_deleted_file_stays_shared() {
     bed.must_move(pid, "node2");
     allow("away");
     sharer.reaches("open");
+    let changed = || fs::metadata(&job).unwrap().modified().unwrap();
+    let before = changed();
     bed.must_move(pid, "node3");
+    assert_eq!(changed(), before, "the move has made or removed a name");
     allow("open");
     sharer.reaches("deleted");
     let why = bed.migrate(pid, "node2").unwrap_err();

@@ -2,6 +2,9 @@
 //!
 //! CRIU makes it again as it does with deleted files: under a name, which it then removes. But the kernel gives no new name to a file that has lost one. So the
 //! restoring side makes these files itself ([`Unnamed::make`]), and has CRIU open them where they are ([`provide`]).
+//!
+//! Deleted files are made in the same way ([`find_deleted`]). Otherwise their old names would exist again for a moment, and CRIU's temporary names would
+//! collide when two copies of a program move at once.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -101,6 +104,23 @@ struct Piece {
 /// # Errors
 /// An image cannot be read.
 pub fn find(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
+    find_by(dir, |file| folder_of(&file.name))
+}
+
+/// The regular files in the image folder `dir` that had a name. Programs are left out: the kernel runs none that is open for writing.
+///
+/// # Errors
+/// An image cannot be read.
+pub fn find_deleted(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
+    let is_data = |mode: u32| mode & libc::S_IFMT == libc::S_IFREG && mode & 0o111 == 0;
+    find_by(dir, |file| {
+        let had_name = folder_of(&file.name).is_none() && file.mode.is_some_and(is_data);
+        Path::new(OsStr::from_bytes(&file.name)).parent().filter(|_| had_name).map(Path::to_owned)
+    })
+}
+
+/// `folder` says where a file is to be made, if at all.
+fn find_by(dir: &Path, folder: impl Fn(&RegFile) -> Option<PathBuf>) -> Result<Vec<Unnamed>, ImageError> {
     let remaps = remaps(dir)?;
     if remaps.is_empty() {
         return Ok(Vec::new());
@@ -110,8 +130,8 @@ pub fn find(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
     while let Some(FileRecord { id, file, .. }) = image.record()? {
         let number = remaps.iter().find(|remap| remap.file == id && remap.kind == Some(GHOST)).map(|remap| remap.by);
         let (Some(number), Some(file)) = (number, file) else { continue };
-        let name = RegFile::decode(file.as_slice()).map_err(|error| image.malformed(error.to_string()))?.name;
-        found.extend(folder_of(&name).map(|folder| (number, folder)));
+        let file = RegFile::decode(file.as_slice()).map_err(|error| image.malformed(error.to_string()))?;
+        found.extend(folder(&file).map(|folder| (number, folder)));
     }
     Ok(found.into_iter().map(|(number, folder)| Unnamed { number, folder }).collect())
 }
