@@ -56,6 +56,16 @@ impl Call {
         }
     }
 
+    /// It opens a file for reading only.
+    pub(crate) fn opens_to_read(&self) -> bool {
+        let flags = match self.number {
+            libc::SYS_open => self.arguments[1],
+            libc::SYS_openat => self.arguments[2],
+            _ => return false,
+        };
+        flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY
+    }
+
     /// Whose the lock is that it takes, tests or gives back.
     pub(crate) fn locks(&self, process: i32) -> Option<Owner> {
         let command = i32::try_from(self.arguments[1]).unwrap_or(-1);

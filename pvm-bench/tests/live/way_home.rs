@@ -415,3 +415,62 @@ fn lab_connections_that_wait_to_be_accepted_come_home() {
     fs::write(job.join("served"), "").unwrap();
     server.succeeds();
 }
+
+/// Tells its parent of each new port by a pipe. The parent connects at once.
+const ANNOUNCER: &str = r#"
+import socket
+(ports, to_parent), (turns, to_child) = os.pipe(), os.pipe()
+if (child := os.fork()) == 0:
+    os.close(ports), os.close(to_child)
+    first = socket.create_server(("127.0.0.1", 0))
+    while os.read(turns, 1):
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            os.write(to_parent, b"%d" % server.getsockname()[1])
+            server.accept()[0].close()
+    os._exit(0)
+os.close(to_parent), os.close(turns)
+def connect():
+    os.write(to_child, b".")
+    socket.create_connection(("127.0.0.1", int(os.read(ports, 9)))).close()
+connect()
+print(child)
+step("ready")
+for _ in range(300): connect()
+"#;
+
+#[test]
+fn lab_a_port_accepts_connections_when_listen_returns() {
+    let Some(bed) = Bed::boot_for_sockets("listens", 3, &[]) else { return };
+    let job = separate(&bed);
+    let announcer = Program::start(&bed, "announcer", ANNOUNCER);
+    announcer.reaches("ready");
+    let child = announcer.said().lines().next().unwrap().parse().unwrap();
+    eventually("it moves", || bed.migrate(child, "node2"));
+    fs::write(job.join("ready"), "").unwrap();
+    announcer.succeeds();
+}
+
+const VIEWER: &str = r#"
+step("away")
+view = mmap.mmap(os.open("table", os.O_RDONLY), 0, prot=mmap.PROT_READ)
+step("mapped")
+assert view[:] == b"new", view[:]
+"#;
+
+#[test]
+fn lab_all_who_have_mapped_a_file_come_home_for_a_writer() {
+    let Some(bed) = Bed::boot("viewers", 3, false) else { return };
+    let job = separate(&bed);
+    fs::write(job.join("table"), "old").unwrap();
+    let viewers = ["node2", "node3"].map(|node| {
+        let viewer = Program::start(&bed, node, VIEWER);
+        viewer.reaches("away");
+        bed.must_move(viewer.child.pid(), node);
+        viewer
+    });
+    fs::write(job.join("away"), "").unwrap();
+    viewers.iter().for_each(|viewer| viewer.reaches("mapped"));
+    Program::start(&bed, "writer", "os.write(opened('table'), b'new')").succeeds();
+    fs::write(job.join("mapped"), "").unwrap();
+    viewers.into_iter().for_each(Program::succeeds);
+}

@@ -46,16 +46,13 @@ pub fn away() -> Vec<u8> {
     encode(program)
 }
 
-/// The program of a guest that is at home in a network namespace of its own: holds the calls that may name abstract Unix sockets, and those that may
-/// accept a connection that has come with the guest.
+/// The program of a guest that is at home in a network namespace of its own: holds the calls that may name abstract Unix sockets, those that may
+/// accept a connection that has come with the guest, and listen(2).
 #[must_use]
 pub fn at_home() -> Vec<u8> {
     let mut program = by_architecture(vec![ALLOW]);
-    program.extend(
-        [libc::SYS_connect, libc::SYS_bind, libc::SYS_accept, libc::SYS_accept4]
-            .into_iter()
-            .flat_map(|number| for_call(number as u32, Test::Any)),
-    );
+    let held = [libc::SYS_connect, libc::SYS_bind, libc::SYS_listen, libc::SYS_accept, libc::SYS_accept4];
+    program.extend(held.into_iter().flat_map(|number| for_call(number as u32, Test::Any)));
     program.push(ALLOW);
     encode(program)
 }
@@ -154,7 +151,7 @@ mod tests {
     #[test]
     fn at_home_only_calls_that_make_connections_are_held() {
         let held: Vec<i64> = (0..600).filter(|number| is_held(&at_home(), NATIVE_ARCH, *number, 1)).map(i64::from).collect();
-        assert_eq!(held, [libc::SYS_connect, libc::SYS_accept, libc::SYS_bind, libc::SYS_accept4]);
+        assert_eq!(held, [libc::SYS_connect, libc::SYS_accept, libc::SYS_bind, libc::SYS_listen, libc::SYS_accept4]);
         assert!(is_ours(&at_home()) && is_ours(&away()) && !is_ours(&away()[..64]));
     }
 }

@@ -83,6 +83,8 @@ pub enum Decision {
     Connect,
     /// bind(2): it runs unless it names a Unix socket, which others at home must find.
     Bind,
+    /// listen(2): it runs when home steers the port.
+    Listen,
 }
 
 /// A row of [`TABLE`].

@@ -32,6 +32,7 @@ pub const TABLE: &[Call] = table! {
     when(Test::IsNot(0, libc::AF_UNIX as u32), Decision::Socket) => { socket = 41 }
     when(Test::Any, Decision::Connect) => { connect = 42 }
     when(Test::Any, Decision::Bind) => { bind = 49 }
+    when(Test::Any, Decision::Listen) => { listen = 50 }
     // FUSE and NFS keep the locks of directories in the local kernel.
     when(Test::HasBit(1, (libc::LOCK_SH | libc::LOCK_EX) as u32), Decision::Lock) => { flock = 73 }
     when(Test::Is(1, &[libc::F_SETLEASE as u32, libc::F_NOTIFY as u32]), Decision::Recall) => { fcntl = 72 }
@@ -114,7 +115,7 @@ pub const TABLE: &[Call] = table! {
 
     // Existing sockets: home relays their data or steers their packets.
     Served => {
-        accept = 43, accept4 = 288, listen = 50, shutdown = 48, sendto = 44, sendmsg = 46, sendmmsg = 307, recvfrom = 45,
+        accept = 43, accept4 = 288, shutdown = 48, sendto = 44, sendmsg = 46, sendmmsg = 307, recvfrom = 45,
         recvmsg = 47, recvmmsg = 299, getsockname = 51, getpeername = 52, getsockopt = 55, setsockopt = 54,
     }
 

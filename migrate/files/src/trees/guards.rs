@@ -21,6 +21,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::openers::{FileId, id_of};
 use super::syscalls::link;
+use crate::call::Call;
 use crate::filesystem::process_of;
 use crate::home::lock;
 use crate::sys;
@@ -262,8 +263,10 @@ impl State {
     fn judge(&mut self, group: &Fanotify, event: FanotifyEvent) {
         let Some(fd) = event.fd() else { return };
         let Some(file) = id_of(fd).ok().and_then(|id| self.files.get_mut(&id)) else { return answer(group, &event, Response::FAN_ALLOW) };
-        // The event does not tell how the file is opened. But a writer is counted by now, and makes a read lease fail.
-        let is_reader = || file.claims.values().all(|claim| claim.excludes == Excludes::Writers) && sys::try_read_lease(fd).is_ok();
+        // The event does not tell how the file is opened. But a writer is counted by now, and makes a read lease fail. So does one that waits here;
+        // then the reader may be another group on its way home, for which that writer waits, too.
+        let reads = || sys::try_read_lease(fd).is_ok() || Call::of(event.pid().cast_unsigned()).is_some_and(|call| call.opens_to_read());
+        let is_reader = || file.claims.values().all(|claim| claim.excludes == Excludes::Writers) && reads();
         if self.own.passes(event.pid(), file) || is_reader() {
             return answer(group, &event, Response::FAN_ALLOW);
         }

@@ -45,6 +45,8 @@ impl Names {
             node.is_clean &= !is_written;
             node.has_old_size |= is_written;
             tasks.insert(Task::Attributes(number));
+            // A write with `O_APPEND` takes its new position from the size that the kernel knows.
+            tasks.extend((is_written && !node.handles.is_empty()).then_some(Task::Size(number)));
         }
     }
 

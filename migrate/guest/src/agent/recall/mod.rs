@@ -15,6 +15,7 @@ mod abstract_names;
 pub(super) mod anchors;
 mod backlog;
 mod examine;
+mod listening;
 mod notifier;
 mod register;
 pub(super) mod special;

@@ -21,6 +21,7 @@ use rustix::net::{
 };
 
 use super::backlog::Waiting;
+use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
 use super::{abstract_names, examine};
@@ -73,6 +74,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
     // What the guest sends to its own group or session is not for us.
     nix::unistd::setsid()?;
     ignore_terminal_signals()?;
+    let namespaces = Namespaces { guest: File::open("/proc/self/ns/net")?, node: network };
     setns(network, CloneFlags::CLONE_NEWNET).context("cannot enter this node's network namespace")?;
     let restorer = fs::metadata(&setup.criu).ok().filter(|_| !site.criu_installs_filter).map(|found| (found.dev(), found.ino()));
     let is_restorer = |tid| restorer.is_some() && fs::metadata(format!("/proc/{tid}/exe")).ok().map(|it| (it.dev(), it.ino())) == restorer;
@@ -87,6 +89,10 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
             for (call, notifier) in queued.into_iter().filter_map(|call| Some((call, notifier.get()?))) {
                 match site.is_home {
                     _ if is_restorer(call.tid) => Notifier::run(notifier, &call),
+                    _ if has_network && call.arch == filter::NATIVE_ARCH && i64::from(call.number) == libc::SYS_listen => {
+                        listening::wait_for_home(&call, &namespaces);
+                        notifier.run(&call);
+                    }
                     true if [libc::SYS_accept, libc::SYS_accept4].contains(&call.number.into()) => waiting.answer(notifier, &call),
                     true => abstract_names::answer(notifier, &call),
                     false => answer(notifier, &call, has_network),
@@ -136,7 +142,7 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     let [first, second, third, _, fifth, _] = call.arguments;
     let (tid, name) = (call.tid, calls::name(call.number));
     let object = match calls::decide(call.number, &call.arguments, has_network) {
-        Decision::Run => return notifier.run(call),
+        Decision::Run | Decision::Listen => return notifier.run(call),
         Decision::Recall | Decision::Socket => Some(String::new()),
         Decision::SharedMapping => examine::mapping(tid, fifth as i32),
         Decision::Lock => examine::lock(tid, first as i32),
