@@ -333,6 +333,7 @@ fn serve_trees(
 ) -> io::Result<Arc<Guest>> {
     let kernel = Kernel::open(device.as_fd(), Some(system))?;
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
+    let _ = trees.kernel.set(Kernel::open(device.as_fd(), None)?);
     if let Some(callback) = hooks.on_special_file {
         let _ = trees.on_special_file.set(callback);
     }

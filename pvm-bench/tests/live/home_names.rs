@@ -133,3 +133,24 @@ fn compares_on(bed: &Bed, dir: &std::path::Path, pid: i32, targets: &[&str]) {
     }
     fs::write(dir.join("stop"), "").unwrap();
 }
+
+/// cp(1) sets the mode by an access list. A write clears the set-user-ID bit.
+const COPIES: &str = r#"mkdir -p source; echo 'echo runs' >source/script; chmod 755 source source/script; echo old >copy; cp -p source/script copy; ./copy
+cp -a source tree; stat -c %a copy tree tree/script; chmod 4755 copy; echo >>copy; stat -c %a copy; rm -r source tree copy
+"#;
+
+#[test]
+fn lab_a_guest_sees_the_modes_that_its_calls_have_set() {
+    let Some(bed) = Bed::boot("modes", 3, false) else { return };
+    let dir = separate(&bed);
+    std::os::unix::fs::chown(&dir, Some(1000), Some(1000)).unwrap();
+    let script = format!("cd {}; while [ ! -e go ]; do sleep 0.05; done; exec >said 2>&1; {COPIES}", dir.display());
+    let words =
+        ["setpriv", "--reuid", "1000", "--regid", "1000", "--clear-groups", "sh", "-c", &format!(": >{}/up; {script}", dir.display())];
+    let mut shell = bed.start(bed.program("modes", words.map(Into::into).into()));
+    eventually("it runs", || fs::metadata(dir.join("up")).map_err(|error| error.to_string()));
+    eventually("it moves", || bed.migrate(shell.pid(), "node2"));
+    fs::write(dir.join("go"), "").unwrap();
+    assert!(bed::status(&mut shell).success());
+    assert_eq!(fs::read_to_string(dir.join("said")).unwrap(), "runs\n755\n755\n755\n755\n");
+}

@@ -4,9 +4,9 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use fuser::{Errno, ReplyXattr};
+use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
-use super::answers::{sized, some};
+use super::answers::{answer, sized, some};
 use super::guest::Guest;
 use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
 use super::protocol::{Call, FINDS_PATHS, User, Value};
@@ -17,7 +17,7 @@ pub(super) const LOCKED: &str = "trusted.mosix.locked";
 pub(super) const PATH_AT_HOME: &str = "trusted.mosix.path";
 
 fn is_served(name: &[u8]) -> bool {
-    name.starts_with(b"user.") || name.starts_with(b"trusted.")
+    name.starts_with(b"user.") || name.starts_with(b"trusted.") || name.starts_with(b"system.")
 }
 
 pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -36,12 +36,28 @@ pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size:
         let file = some!(if guest.home_can(FINDS_PATHS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
         return guest.call(user, Call::Path(file), move |_, _, result| sized(reply, size, result));
     }
-    // The kernel asks for capabilities with each program; access lists hold, but are home's.
+    // The kernel asks for capabilities with each program.
     if !is_served(name.as_bytes()) {
         return reply.error(if name.as_bytes().starts_with(b"security.") { Errno::ENODATA } else { Errno::EOPNOTSUPP });
     }
     let file = some!(guest.place(node, None), reply);
     guest.call(user, Call::GetAttribute { file, name: name.as_bytes().to_vec() }, move |_, _, result| sized(reply, size, result));
+}
+
+/// Sets an attribute to a value with the flags of setxattr(2), or removes it. That changes the file's `st_ctime`, and an access list also its mode.
+pub(super) fn set(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
+    let (file, name) = (some!(guest.place(node, None), reply), name.as_bytes().to_vec());
+    let is_about_rights = name.starts_with(b"system.");
+    let call =
+        Call::SetAttribute { file, name, value: value.map(|(value, _)| value.to_vec().into()), flags: value.map_or(0, |(_, flags)| flags) };
+    guest.change(user, vec![node], call, move |guest, _, result| {
+        guest.drop_attributes(node);
+        answer(reply, result);
+        // Not before: the kernel has locked a folder for this call.
+        if is_about_rights {
+            guest.reopen_folder(node);
+        }
+    });
 }
 
 pub(super) fn list(guest: &Arc<Guest>, user: User, node: u64, size: u32, reply: ReplyXattr) {

@@ -268,14 +268,11 @@ impl Filesystem for TreeSystem {
         if name == mount_points::ATTRIBUTE && request.pid() == 1 {
             return answer(reply, self.0.mount_points.declare(node.0, value).map(|()| Value::Nothing));
         }
-        let file = some!(self.0.place(node.0, None), reply);
-        let value = Some(value.to_vec().into());
-        self.just(request, Call::SetAttribute { file, name: name.as_bytes().to_vec(), value, flags }, reply);
+        attributes::set(&self.0, user_of(request), node.0, name, Some((value, flags)), reply);
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let file = some!(self.0.place(node.0, None), reply);
-        self.just(request, Call::SetAttribute { file, name: name.as_bytes().to_vec(), value: None, flags: 0 }, reply);
+        attributes::set(&self.0, user_of(request), node.0, name, None, reply);
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
@@ -427,9 +424,13 @@ impl Filesystem for TreeSystem {
         // Others may have appended, too: only home knows the end.
         let offset = (is_mapped || flags.0 & libc::O_APPEND == 0).then_some(offset);
         let call = Call::Write { handle: handle.0, offset, bytes: bytes.to_vec() };
+        let mode = lock(&self.0.names).shown(node.0).map(|shown| shown.attributes.mode);
         self.0.change(user_of(request), vec![node.0], call, move |guest, moment, result| match result {
             Ok(Value::Written { count, attributes }) => {
                 let is_cached = lock(&guest.files).get(&handle.0).is_some_and(|file| file.is_cached);
+                if mode.is_some_and(|mode| mode != attributes.mode) {
+                    guest.drop_attributes(node.0);
+                }
                 let mut names = lock(&guest.names);
                 names.refresh(node.0, moment, attributes);
                 let is_stale = !is_cached && names.bypass(node.0);

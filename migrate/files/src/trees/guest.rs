@@ -57,6 +57,8 @@ pub(crate) struct Guest {
     /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
     pub(super) asks_again: AtomicBool,
     pub(crate) on_special_file: OnceLock<OnSpecialFile>,
+    /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
+    pub(crate) kernel: OnceLock<Kernel>,
 }
 
 /// Small files whose contents wait for the first read.
@@ -104,6 +106,7 @@ impl Guest {
             asks_again,
             learning,
             on_special_file: OnceLock::new(),
+            kernel: OnceLock::new(),
         }
     }
 
@@ -136,6 +139,11 @@ impl Guest {
     /// The kernel forgets this, if anything; then the other is done.
     pub(super) fn forget_then(&self, tasks: BTreeSet<Task>, then: impl FnOnce() + Send + 'static) {
         if tasks.is_empty() { then() } else { self.order((tasks, Box::new(then))) }
+    }
+
+    /// The kernel forgets the attributes of a node at once. It waits for nothing to do so.
+    pub(super) fn drop_attributes(&self, node: u64) {
+        self.kernel.get().into_iter().for_each(|kernel| kernel.drop_attributes(node));
     }
 
     fn order(&self, order: Order) {

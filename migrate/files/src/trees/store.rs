@@ -40,7 +40,8 @@ impl Guest {
     /// The guest has opened a file whose changes by others home reports; `is_new`: it may have made or emptied it.
     pub(super) fn may_write(&self, file: (u64, u64), user: User, flags: i32, attributes: Attributes, is_new: bool) {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & EACH_WAITS == 0;
-        if writes && attributes.mode & libc::S_IFMT == libc::S_IFREG && self.home_can(STORES_ALL) {
+        // A write may clear these bits.
+        if writes && attributes.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID) == libc::S_IFREG && self.home_can(STORES_ALL) {
             let is_new = is_new && attributes.size == 0 && attributes.links <= 1;
             lock(&self.behind).add(file, user, is_new.then_some(attributes));
         }
