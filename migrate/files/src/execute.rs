@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
-use rustix::fs::{FlockOperation, SeekFrom};
+use rustix::fs::{AtFlags, FlockOperation, SeekFrom, StatxFlags};
 
 use crate::lock_gate;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Owner, Place, Stat, What};
@@ -85,6 +85,16 @@ fn go_to(file: &File, jump: Jump) -> rustix::io::Result<()> {
         Jump::By(bytes) => SeekFrom::Current(bytes),
     };
     rustix::fs::seek(file, to).map(drop)
+}
+
+/// Whether two descriptions are of one file. No file server is asked.
+#[must_use]
+pub fn is_same_file(one: &File, other: &File) -> bool {
+    let id = |file: &File| {
+        let found = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+        Some((found.stx_dev_major, found.stx_dev_minor, found.stx_ino))
+    };
+    id(one).is_some_and(|found| Some(found) == id(other))
 }
 
 /// A second description of the same file, with all rights that can be had: locks of its own.

@@ -59,7 +59,7 @@ mod waiters;
 mod write_behind;
 
 pub use delegation::OpenGate;
-pub use execute::execute;
+pub use execute::{execute, is_same_file};
 pub use fence::{Fence, Fenced};
 pub use mount::{Mount, TREES};
 pub use originals::{Originals, is_local};

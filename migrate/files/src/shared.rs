@@ -307,6 +307,11 @@ impl Shared {
         if next.releases_all() { writers.remove(&(node, process)) } else { writers.contains(&(node, process)) }
     }
 
+    /// Whether the process that `process` returns may have record locks on a served file with this inode number at home.
+    pub(crate) fn may_have_locked(&self, inode: u64, process: impl Fn() -> i32) -> bool {
+        self.shown(INodeNo(inode)).is_some_and(|file| lock(&self.lockers).contains(&(file.node, process())))
+    }
+
     /// A regular file that can only be written.
     pub(crate) fn is_output(&self, file: u16) -> bool {
         self.files.iter().any(|shown| shown.file == file && !shown.stream && shown.access == libc::O_WRONLY)

@@ -19,7 +19,7 @@ use mosix_deputy::{RecordLock, StubError, Watcher};
 use mosix_engine::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, Versions};
 use mosix_files::trees::protocol::Call;
-use mosix_files::{Answer, Ask, Originals, What, execute};
+use mosix_files::{Answer, Ask, Originals, What, execute, is_same_file};
 use mosix_node::agent::OwnFiles;
 use mosix_node::deferred_drop::{CLOSING, Shared};
 use mosix_node::sys::has_ended;
@@ -74,6 +74,8 @@ struct Description {
     is_lost: Cell<bool>,
     /// A separate description for the locks of each remotely started process, whose stub has no files; by pid.
     proxies: RefCell<BTreeMap<i32, Shared<File>>>,
+    /// The process's own description of a FIFO whose last writer had gone. A new one does not report `POLLHUP` before it has seen a writer.
+    hung_up: Option<File>,
 }
 
 enum Io {
@@ -96,7 +98,10 @@ impl Served {
                     watched.push((channel.id, file.clone()));
                 }
                 let ends = RefCell::new(channel.fds.clone());
-                let description = Description { io, ends, cached, write_behind, is_lost: Cell::default(), proxies: RefCell::default() };
+                let own = |end: Descriptor| sys::take_descriptor(end.pid, end.fd).context("cannot share a pipe with the process");
+                let hung_up = if stream { any_of(&channel.fds, own).ok().map(File::from).filter(has_hung_up) } else { None };
+                let (is_lost, proxies) = Default::default();
+                let description = Description { io, ends, cached, write_behind, is_lost, proxies, hung_up };
                 files.insert(channel.id, Rc::new(description));
             }
         }
@@ -201,7 +206,14 @@ impl Served {
     async fn answer(self: &Rc<Self>, trees: &Rc<Connected>, delegations: &Delegations, file: u16, what: What) -> Result<Done, i32> {
         match what {
             What::Tree(user, call) => match *call {
-                Call::Lock { handle, lock } => trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await,
+                Call::Lock { handle, lock } => {
+                    if let (Owner::Process(pid), Some((file, _))) = (lock.owner, trees.file(handle))
+                        && lock == Lock::none_of(pid)
+                    {
+                        self.unlock_served(&file, lock).await;
+                    }
+                    trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await
+                }
                 Call::LockAndCheck { handle, lock, after } => {
                     trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await?;
                     trees.answer(user, Call::Check(after)).await
@@ -233,6 +245,15 @@ impl Served {
                 if result == Done::Nothing { self.versions(Some(file)).await } else { Ok(result) }
             }
             what => self.answer_about(file, what).await,
+        }
+    }
+
+    /// A process has closed a file in a tree. It also loses the record locks that it has on that file by a served description.
+    async fn unlock_served(&self, closed: &File, unlock: Lock) {
+        let is_it = |description: &Description| matches!(&description.io, Io::File(file) if is_same_file(file, closed));
+        let same: Vec<u16> = self.files.borrow().iter().filter(|(_, description)| is_it(description)).map(|(id, _)| *id).collect();
+        for file in same {
+            let _ = self.answer_about(file, What::Lock(unlock)).await;
         }
     }
 
@@ -278,6 +299,9 @@ impl Served {
 
     pub(super) async fn answer_about(&self, file: u16, what: What) -> Result<Done, i32> {
         let description = self.files.borrow().get(&file).cloned().ok_or(libc::EBADF)?;
+        if let (What::Await { .. } | What::Poll, Some(own)) = (&what, description.hung_up.as_ref().filter(|own| has_hung_up(own))) {
+            return execute(own, &What::Poll);
+        }
         match (what, &description.io) {
             (What::Close, _) => {
                 drop(description);
@@ -411,6 +435,10 @@ fn open_stream(channel: &Channel, access: i32) -> Result<Io> {
         reopen(end, OpenOptions::new().read(reads).write(writes))
     };
     Ok(Io::Stream(any_of(&channel.fds, open)?))
+}
+
+fn has_hung_up(pipe: &File) -> bool {
+    matches!(execute(pipe, &What::Poll), Ok(Done::Events(events)) if events & libc::POLLHUP != 0)
 }
 
 /// Waits for the poll `events` and returns those that occurred; 0 after [`LONGEST_WAIT`].

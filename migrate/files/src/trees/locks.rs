@@ -109,7 +109,10 @@ impl Guest {
             // Home keeps a description for each process that has taken locks, until that releases all at once.
             let was_locked = lock(&guest.locks).keys().any(|(locked, ..)| *locked == node);
             let pid = was_locked.then(|| process_of(tid));
-            match (route, pid.filter(|pid| lock(&guest.locks).contains_key(&(node, 0, Owner::Process(*pid))))) {
+            let pid = pid.filter(|pid| lock(&guest.locks).contains_key(&(node, 0, Owner::Process(*pid))));
+            // The file may have been locked when the process left. A node has its inode's number, unless two file systems use that.
+            let pid = pid.or_else(|| guest.shared.may_have_locked(node, || process_of(tid)).then(|| process_of(tid)));
+            match (route, pid) {
                 (Route::Home(ticket), Some(pid)) => {
                     guest.lock_at_home(ticket, (user, pid), (node, handle), Lock::none_of(pid), None, |_| then());
                 }
