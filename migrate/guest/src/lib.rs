@@ -210,6 +210,13 @@ pub enum ToAgent {
     Site(Site),
     /// The guest cannot go home: its held calls fail.
     Stays,
+    /// If the guest's first process has ended, this orphan takes its place. Only sent to a holder that has asked for a recall.
+    Root {
+        /// The orphan.
+        pid: i32,
+        /// Its process group. Its session is that of the first process.
+        pgid: i32,
+    },
 }
 
 impl ToAgent {
@@ -231,6 +238,7 @@ impl ToAgent {
             | Self::Unseen { .. }
             | Self::Terminal { .. }
             | Self::Processes(_)
+            | Self::Root { .. }
             | Self::Kill => true,
             Self::Setup(_)
             | Self::Memory(_)

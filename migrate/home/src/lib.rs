@@ -314,12 +314,17 @@ pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
     tokio::time::timeout(FILES_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
-/// Brings a group home that waits in a call which only home can run. The inner error says why it stays where it is.
+/// Brings a group home that waits in a call which only home can run.
 ///
 /// # Errors
-/// This shim has no deputy for the group.
-pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_guest::HeldCall) -> Result<Result<(), String>> {
-    Ok(deputy::recall(&deputy_of(home, stamp)?, call).await)
+/// It stays where it is, for this reason.
+pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_guest::HeldCall) -> Result<(), String> {
+    let Ok(deputy) = deputy_of(home, stamp) else {
+        let why = "home has no stub of any process of its group";
+        deputy::note_failed_recall(&home.node, call.caller.unwrap_or(0), &call, why);
+        return Err(why.into());
+    };
+    deputy::recall(&deputy, call).await
 }
 
 /// Tells home's end of the served trees that the agent with this PID is about to restore a group here. `None` if this shim does not have its deputy, or the

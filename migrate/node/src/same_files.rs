@@ -20,10 +20,11 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail};
 use mosix_engine::commit::MigrationId;
 use mosix_engine::eligible::Plan;
-use mosix_engine::facts::{FactsError, NamedFile, descendants, named_files};
+use mosix_engine::facts::{FactsError, NamedFile, named_files};
 use mosix_link::local::FromShim;
 use mosix_link::peer::{FileVersion, MAX_MESSAGE_BYTES, Opening};
 use mosix_link::streams::open;
+use mosix_transfer::members::with_orphans;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use serde::{Deserialize, Serialize};
@@ -71,7 +72,7 @@ impl Needed {
             let version = file.bytes.and_then(|_| version(&file.path_below(&root)));
             (file, version)
         };
-        let files = named_files(&descendants(pid)?, stay)?.into_iter().map(with_version).collect();
+        let files = named_files(&with_orphans(pid)?, stay)?.into_iter().map(with_version).collect();
         Ok(Self { root, files })
     }
 }

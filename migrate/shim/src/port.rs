@@ -223,7 +223,7 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             false => handover::serve_files(&host.node, stamp, peer.name, stream).await,
         },
         Opening::Recall { stamp, call } => {
-            let result = mosix_home::recall(&host.home, stamp, call).await?;
+            let result = mosix_home::recall(&host.home, stamp, call).await;
             frame::write_frame(&mut stream, &result).await?;
             Ok(stream.shutdown().await?)
         }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::thread::{Builder, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use crate::members::with_orphans;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_attributes::carried::Group;
 use mosix_attributes::inside;
@@ -19,7 +20,6 @@ use mosix_criu::images::restarts::Restarts;
 use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
 use mosix_deputy::stub_image::is_stub;
 use mosix_engine::eligible::restraints;
-use mosix_engine::facts::descendants;
 use mosix_guest::{Carried, Placed};
 use mosix_link::local::MoveError;
 use mosix_link::peer::Trusted;
@@ -153,7 +153,7 @@ struct Copying {
 /// # Errors
 /// The process continues here, and the receiver has nothing that it could start. No error occurs after `announce`.
 pub fn send(parcel: Parcel, dumper: &mut dyn Dumper, check: &dyn Check, announce: &mut dyn FnMut(Sent)) -> Result<Option<Source>> {
-    let pids = descendants(parcel.pid)?;
+    let pids = with_orphans(parcel.pid)?;
     // Early, so that a thread is back in its wait when `Restarts::among` looks.
     prepare_partial_calls(&pids);
     let raised_limits = RaisedLimits::make(&pids)?;
@@ -178,7 +178,7 @@ fn send_with(
     };
     let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
     let mut copying = Copying {
-        source: Source::start(&descendants(pid)?, tracking_options(&pages))?,
+        source: Source::start(&with_orphans(pid)?, tracking_options(&pages))?,
         outlet: Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?,
     };
     let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
@@ -205,7 +205,7 @@ fn send_images(
 ) -> Result<()> {
     let mut live_state = LiveState::default();
     let mut send = |since: Instant, mut carried: Carried, live_state: &LiveState| -> Result<()> {
-        let pids = descendants(pid)?;
+        let pids = with_orphans(pid)?;
         remote_flush::flush(&pids)?;
         attributes.store(&pids, dir)?;
         live_state.update_images(dir)?;
@@ -225,7 +225,7 @@ fn send_images(
             live_state = found;
             pids.into_iter().try_for_each(check_mappings_of)
         }
-        DumpStage::Quiet => check.before().and_then(|()| descendants(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
+        DumpStage::Quiet => check.before().and_then(|()| with_orphans(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
         DumpStage::Stopped => Ok(()),
         DumpStage::Held { since, carried } => send(since, carried, &live_state),
     })
@@ -244,7 +244,7 @@ fn dump(dumper: &mut dyn Dumper, options: &DumpOptions<'_>, mut on_stage: impl F
 /// # Errors
 /// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
 fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)> {
-    let pids = descendants(pid)?;
+    let pids = with_orphans(pid)?;
     prepare_partial_calls(&pids);
     remote_flush::flush(&pids)?;
     attributes.examine(&pids);
@@ -317,7 +317,7 @@ fn precopy_rounds(copying: &mut Copying, pid: i32, goal: &Goal, record: &mut Dow
             Step::Round | Step::Throttle(_) => {}
             Step::Freeze(reason) => break reason.to_string(),
         }
-        copying.source.follow(&descendants(pid)?)?;
+        copying.source.follow(&with_orphans(pid)?)?;
     };
     record.precopy_ms = ms(started);
     Ok(())
@@ -363,13 +363,13 @@ impl<'scope> Stages<'scope, '_> {
             }
             (DumpStage::Quiet, copying) => {
                 check.before()?;
-                self.attributes.leave(&descendants(self.pid)?);
+                self.attributes.leave(&with_orphans(self.pid)?);
                 copying
             }
             (DumpStage::Stopped, State::Copying(mut copying)) => {
                 let (pid, attributes, dir) = (self.pid, self.attributes.clone(), self.dir.to_owned());
                 State::Scanning(Builder::new().spawn_scoped(scope, move || {
-                    let pids = descendants(pid)?;
+                    let pids = with_orphans(pid)?;
                     remote_flush::flush(&pids)?;
                     attributes.store(&pids, &dir)?;
                     copying.source.follow_still(&pids)?;

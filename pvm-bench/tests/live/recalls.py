@@ -120,14 +120,17 @@ class Guest:
         return "in_a_thread" if found == [errno.ENOENT] else found
 
     def orphan():
-        return in_an_orphan(lambda: b"orphan" if finds_memory() else b"not at home")
+        with open("log", "w"):
+            return in_an_orphan(lambda: b"orphan" if finds_memory() and os.getppid() == 1 else b"not at home")
 
     def beside_an_orphan():
         done, busy = os.pipe()
         in_an_orphan(lambda: b"", then=lambda: (os.close(busy), os.read(done, 1)))
         os.close(done)
         try:
-            return "beside_an_orphan" if finds_memory() else "not at home"
+            is_found = finds_memory()
+            has_child = libc.waitpid(-1, None, os.WNOHANG) != -1
+            return "beside_an_orphan" if is_found and not has_child else (is_found, has_child)
         finally:
             os.close(busy)
 
@@ -137,18 +140,33 @@ class Guest:
             return os.pread(file.fileno(), 100, 65 << 20).decode() if finds_memory() else "not at home"
 
     def left_behind():
-        """The first process ends, and its child answers."""
+        """The first process ends, and one of its two children answers. They share a file position."""
+        log, (done, busy) = open("log", "w"), os.pipe()
+        if os.fork() == 0:
+            os.close(busy), os.read(done, 1), os._exit(0)
         if os.fork():
             os._exit(0)
         while os.getppid() != 1:
             time.sleep(0.01)
-        print("left_behind" if finds_memory() else "not at home", flush=True)
+        print("left_behind" if finds_memory() and os.getppid() == 1 and not log.closed else "not at home", flush=True)
+        os._exit(0)
+
+    def daemon():
+        """The same for a grandchild in a session of its own."""
+        if os.fork() or os.setsid() or os.fork():
+            os._exit(0)
+        time.sleep(0.5)
+        print("daemon" if finds_memory() else "not at home", flush=True)
         os._exit(0)
 
     def stranded():
-        """An orphan that shares a file position can come home neither alone nor with the others: its call must fail, not run on the holder."""
-        with open("shared", "w"):
-            return in_an_orphan(lambda: b"stranded" if libc.shmget(KEY, 4096, CREATE) == -1 else b"the call has run")
+        """A group with a traced process cannot come home: its call must fail, not run on the holder."""
+        (attached, attaches), PTRACE_SEIZE = os.pipe(), 0x4206
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        if os.fork() == 0:
+            libc.ptrace(PTRACE_SEIZE, os.fork() or time.sleep(600), 0, 0), os.write(attaches, b"."), time.sleep(600)
+        os.read(attached, 1)
+        return "stranded" if libc.shmget(KEY, 4096, CREATE) == -1 else "the call has run"
 
 
 def finds_memory():

@@ -77,7 +77,10 @@ fn lab_orphans_and_their_relatives_come_home_for_a_call() {
     let Some(bed) = Bed::boot("orphans", 3, false) else { return };
     let (mut home, mut guest) = start(&bed);
     assert_eq!(home.run("system_v"), "None");
-    for case in ["beside_an_orphan", "large_deleted_file", "orphan", "left_behind"] {
+    for case in ["beside_an_orphan", "large_deleted_file", "orphan", "left_behind", "daemon"] {
+        if case == "daemon" {
+            guest = Side::start(&bed, "guest");
+        }
         let pid = guest.child.pid();
         eventually("it is away", || if bed.place_of(pid) == "node2" { Ok(()) } else { bed.migrate(pid, "node2").map(drop) });
         assert_eq!(guest.run(case), case);

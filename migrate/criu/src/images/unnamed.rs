@@ -112,8 +112,9 @@ pub fn find(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
 /// # Errors
 /// An image cannot be read.
 pub fn find_deleted(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
-    let is_data = |mode: u32| mode & libc::S_IFMT == libc::S_IFREG && mode & 0o111 == 0;
     find_by(dir, |file| {
+        let is_written = file.flags.cast_signed() & libc::O_ACCMODE != libc::O_RDONLY;
+        let is_data = |mode: u32| mode & libc::S_IFMT == libc::S_IFREG && (is_written || mode & 0o111 == 0);
         let had_name = folder_of(&file.name).is_none() && file.mode.is_some_and(is_data);
         Path::new(OsStr::from_bytes(&file.name)).parent().filter(|_| had_name).map(Path::to_owned)
     })

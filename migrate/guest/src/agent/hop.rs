@@ -11,7 +11,10 @@ use mosix_files::trees::locked_file;
 use mosix_guest::{Setup, SkeletonSpec};
 use mosix_ptrace::procfs::threads;
 
-use super::recall;
+use super::{recall, tree};
+
+/// In the image directory: the children of init that CRIU dumps along (patch 0027).
+const ORPHANS: &str = "orphans";
 
 /// Dumps the guest into `images_dir`; it stays frozen. `beside` may veto.
 pub(crate) fn dump(
@@ -31,6 +34,10 @@ pub(crate) fn dump(
     };
     let options = skeleton.map_or(common, |spec| without_memory(spec, common));
     let request = DumpRequest { pid: setup.pid, images_dir: Path::new(images_dir), external, shell_job: setup.sid != setup.pid };
+    let orphans: Vec<u8> = tree::orphans(setup.pid, &freezer.members()).into_iter().flat_map(i32::to_ne_bytes).collect();
+    if !orphans.is_empty() {
+        std::fs::write(Path::new(images_dir).join(ORPHANS), orphans).context("cannot list its orphans")?;
+    }
     let aside: Vec<PathBuf> = setup.dump_cgroups.iter().map(PathBuf::from).collect();
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
     let beside: &mut dyn FnMut(Moment) -> Result<(), String> = &mut |moment| {
@@ -61,11 +68,11 @@ fn without_memory<'a>(spec: &'a SkeletonSpec, common: DumpOptions<'a>) -> DumpOp
     }
 }
 
-/// What has left the tree (a daemon's double fork) is not in the images, and would be lost.
+/// An orphan is not in the images, and would be lost, if its parent has only just ended, or if CRIU lacks our patches.
 pub(crate) fn all_are_dumped(freezer: &Freezer, images_dir: &str) -> Result<()> {
     let (here, dumped) = (freezer.members().len(), processes_in(Path::new(images_dir))?.len());
     if here != dumped {
-        bail!("{here} processes are here, and {dumped} descend from the one with which it began: what has left the tree cannot move");
+        bail!("CRIU has dumped {dumped} of its {here} processes: the parent of one has just ended, or this CRIU cannot move orphans");
     }
     Ok(())
 }

@@ -400,6 +400,10 @@ impl Agent {
             // The dump had failed: it runs anyway.
             ToAgent::Thaw if self.phase == Phase::Running => Ok(()),
             ToAgent::Release => self.end(),
+            ToAgent::Root { pid, pgid } => {
+                self.replace_root(pid, pgid);
+                Ok(())
+            }
             ToAgent::Stays => self.fail_held_calls(),
             other @ (ToAgent::Setup(_)
             | ToAgent::SetupWithTrees(..)
@@ -515,7 +519,7 @@ impl Agent {
         self.recalls.arrive(&self.setup)?;
         self.places.clear();
         self.unnamed.clear();
-        self.tree = Tree::below(self.setup.pid)?;
+        self.tree = Tree::restored(self.setup.pid, &self.setup.images_dir)?;
         let pids: Vec<i32> = self.tree.pids().chain([self.setup.pid]).collect();
         // Else CRIU was there from the start, and the guest is its child.
         if self.setup.supply == Supply::Images {

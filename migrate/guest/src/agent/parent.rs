@@ -143,7 +143,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
             *resumes = true;
             // It exists only if processes must get their file locks before they run.
             let _ = Freezer::known(Path::new(&setup.freezer).join(WAITING_ROOM)).freeze();
-            streams::hand_over(setup.pid, ends.terminal.as_ref().map(AsFd::as_fd));
+            streams::hand_over(setup.pid, &setup.images_dir, ends.terminal.as_ref().map(AsFd::as_fd));
             Reply::Continue
         }
         _ => Reply::Continue,

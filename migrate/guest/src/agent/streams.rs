@@ -12,8 +12,8 @@ use nix::unistd::{Gid, Uid, chown, fchown};
 use super::tree;
 
 /// To be called when the processes from `root` on have their users back, and do not run yet. Fails only for who has just been killed.
-pub(super) fn hand_over(root: i32, terminal: Option<BorrowedFd<'_>>) {
-    for pid in [root].into_iter().chain(tree::below(root)) {
+pub(super) fn hand_over(root: i32, images_dir: &str, terminal: Option<BorrowedFd<'_>>) {
+    for pid in [root].into_iter().chain(tree::restored_with(root, images_dir).unwrap_or_default()) {
         let Ok(process) = fs::metadata(format!("/proc/{pid}")) else { continue };
         let (user, group) = (Some(Uid::from_raw(process.uid())), Some(Gid::from_raw(process.gid())));
         if let Some(terminal) = terminal.filter(|_| pid == root) {

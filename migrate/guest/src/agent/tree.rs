@@ -5,8 +5,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 
 use anyhow::{Context, Result};
+use mosix_criu::images::processes_in;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::sys;
@@ -16,10 +18,10 @@ use super::sys;
 pub(crate) struct Tree(BTreeMap<i32, OwnedFd>);
 
 impl Tree {
-    /// All that descend from the restored, still process `root`.
-    pub(crate) fn below(root: i32) -> Result<Self> {
+    /// All that were restored with the process `root`, and do not run yet.
+    pub(crate) fn restored(root: i32, images_dir: &str) -> Result<Self> {
         let open = |pid| Ok((pid, sys::process_descriptor(pid).with_context(|| format!("cannot watch process {pid}"))?));
-        Ok(Self(below(root).into_iter().map(open).collect::<Result<_>>()?))
+        Ok(Self(restored_with(root, images_dir)?.into_iter().map(open).collect::<Result<_>>()?))
     }
 
     pub(crate) fn pids(&self) -> impl Iterator<Item = i32> {
@@ -59,8 +61,22 @@ fn has_ended(handle: &OwnedFd) -> bool {
     poll(&mut fds, PollTimeout::ZERO).is_ok_and(|count| count > 0)
 }
 
+/// Those of `members` whose parent is init, but for `root`.
+pub(crate) fn orphans(root: i32, members: &[i32]) -> Vec<i32> {
+    // Init's own list of children is covered by a mount.
+    let is_orphan = |pid: &i32| *pid != root && mosix_ptrace::procfs::status(*pid).is_ok_and(|status| status.ppid == 1) && !is_dead(*pid);
+    members.iter().copied().filter(is_orphan).collect()
+}
+
+/// The living processes of a restored guest, but for `root`.
+pub(crate) fn restored_with(root: i32, images_dir: &str) -> std::io::Result<Vec<i32>> {
+    let orphans = orphans(root, &processes_in(Path::new(images_dir))?);
+    let trees = orphans.into_iter().flat_map(|orphan| std::iter::once(orphan).chain(below(orphan)));
+    Ok(below(root).into_iter().chain(trees).collect())
+}
+
 /// All that descend from a process and live.
-pub(crate) fn below(root: i32) -> Vec<i32> {
+fn below(root: i32) -> Vec<i32> {
     let mut pids = children(root);
     let mut next = 0;
     while let Some(&pid) = pids.get(next) {

@@ -50,7 +50,7 @@ use mosix_transfer::send::Sent;
 use mosix_wire::control::{Downtime, MemoryMode};
 use peer_channel::{PeerChannels, PeerMessage};
 use pending_messages::PendingMessages;
-pub(crate) use recall::recall;
+pub(crate) use recall::{note_failed_recall, recall};
 use split::{Origin, Relative};
 pub(crate) use split::{SplitRequest, Start, split_and_move};
 use split_off::SplitOff;

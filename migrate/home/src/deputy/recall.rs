@@ -1,14 +1,18 @@
 //! Brings a group home because it needs something that only home has.
 //!
-//! CRIU dumps one tree of processes. So orphans, whose parents have ended, are [split off](super::split) and come home as groups of their own. If the
-//! group cannot come, the process that waits in the call is tried alone.
+//! A move needs a first process. If that has ended, an orphan of its session takes its place; orphans of other sessions are [split off](super::split), and
+//! come home as groups of their own. If the group cannot come, the process that waits in the call is tried alone.
 
 use std::time::{Duration, Instant};
 
+use mosix_engine::eligible::Member;
 use mosix_engine::judging::parent_of;
-use mosix_guest::HeldCall;
+use mosix_guest::{HeldCall, ToAgent};
 use mosix_link::local::{Cause, FromShim, MoveError};
+use mosix_link::peer::ToHolder;
+use mosix_node::Node;
 use mosix_wire::control::Moved;
+use nix::unistd::{Pid, getpgid, getsid};
 use tokio::sync::{mpsc, oneshot};
 
 use super::split::{SplitRequest, split_and_move};
@@ -39,7 +43,7 @@ pub enum Step {
 /// What an attempt moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// The tree that contains the caller; before the root's tree, all orphans.
+    /// The group; if it has no root, the tree that contains the caller.
     Tree,
     /// The caller with its descendants, if it is not the root.
     Caller,
@@ -93,6 +97,13 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
     }
 }
 
+/// Logs that the call of this process fails, and makes an event of it.
+pub(crate) fn note_failed_recall(node: &Node, pid: i32, call: &HeldCall, why: &str) {
+    let text = format!("{} has failed: it needs the home of the process, which cannot come home: {why}", call.text);
+    tracing::warn!(pid, "{text}");
+    node.scheduler.note("recall_failed", pid as u64, text);
+}
+
 impl DeputyTask {
     pub(super) async fn recall_step(&mut self, step: Step) {
         let pid = self.plan.root.pid;
@@ -105,6 +116,10 @@ impl DeputyTask {
             Step::Attempt(call, _, reply) if self.is_recalled(&call) => drop(reply.send(None)),
             Step::Attempt(call, scope, attempt) => {
                 let (reply, result) = oneshot::channel();
+                // The holder has named the caller, so it knows this order.
+                if call.caller.is_some() && self.order.is_none() {
+                    self.ensure_root();
+                }
                 let part = self.part_to_recall(call.caller, scope);
                 if let Some(part) = part {
                     self.recall_part(part, call, reply);
@@ -117,11 +132,7 @@ impl DeputyTask {
                 let is_output_waiting = self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(false));
                 let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_output_waiting }));
             }
-            Step::Failed(HeldCall { text, .. }, why) => {
-                let text = format!("{text} has failed: it needs the home of the process, which cannot come home: {why}");
-                tracing::warn!(pid, "{text}");
-                self.node.scheduler.note("recall_failed", pid as u64, text);
-            }
+            Step::Failed(call, why) => note_failed_recall(&self.node, call.caller.unwrap_or(pid), &call, &why),
         }
     }
 
@@ -132,13 +143,36 @@ impl DeputyTask {
         is_home || self.has_ended() || call.caller.is_some_and(|caller| self.split_off.pids().contains(&caller))
     }
 
-    /// The process that must come home next by itself. `None`: the whole group. The stubs have the same parents as their processes.
+    /// Whether this is a member whose parent is none. The stubs have the same parents as their processes.
+    fn is_orphan(&self, pid: i32) -> bool {
+        self.body.is_none() && self.alive.contains(&pid) && parent_of(pid).is_some_and(|parent| !self.alive.contains(&parent))
+    }
+
+    /// Replaces a root that has ended, if possible. The holder is told each time: it may not have seen that end before.
+    fn ensure_root(&mut self) {
+        let group_of = |pid: i32| {
+            let process = Some(Pid::from_raw(pid));
+            getpgid(process).ok().filter(|_| getsid(process) == Ok(Pid::from_raw(self.plan.root.sid)))
+        };
+        let mut orphans = self.alive.iter().copied().filter(|pid| self.root_ended && self.is_orphan(*pid));
+        if let Some((pid, group)) = orphans.find_map(|pid| Some((pid, group_of(pid)?))) {
+            let comm = self.home.deputies.borrow().get(&pid).map(|deputy| deputy.comm.clone()).unwrap_or_default();
+            self.plan.others.retain(|member| member.pid != pid);
+            self.plan.root = Member { pid, ppid: 1, pgid: group.as_raw(), comm, ..self.plan.root.clone() };
+            (self.root_ended, self.info.borrow_mut().root) = (false, pid);
+        }
+        if !self.root_ended {
+            self.tell_holder(ToHolder::Agent(ToAgent::Root { pid: self.plan.root.pid, pgid: self.plan.root.pgid }));
+        }
+    }
+
+    /// The process that must come home next by itself. `None`: the whole group.
     fn part_to_recall(&self, caller: Option<i32>, scope: Scope) -> Option<i32> {
         let is_member = |pid: &i32| self.body.is_none() && self.alive.contains(pid) && *pid != self.plan.root.pid;
-        let is_orphan = |pid: &i32| is_member(pid) && parent_of(*pid).is_some_and(|parent| !self.alive.contains(&parent));
+        let is_top = |pid: &i32| self.root_ended && self.is_orphan(*pid);
         let mut ancestors = std::iter::successors(caller, |pid| parent_of(*pid)).take(MAX_DEPTH).take_while(is_member);
-        let own = if scope == Scope::Caller { ancestors.next() } else { ancestors.find(is_orphan) };
-        own.or_else(|| self.alive.iter().copied().find(is_orphan))
+        let own = if scope == Scope::Caller { ancestors.next() } else { ancestors.find(is_top) };
+        own.or_else(|| self.alive.iter().copied().find(is_top))
     }
 
     fn recall_part(&self, pid: i32, call: HeldCall, reply: oneshot::Sender<Result<Moved, MoveError>>) {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use mosix_deputy::{Birth, Identity, StubError};
 use mosix_engine::commit::State;
 use mosix_guest::{FromAgent, Kin, ToAgent};
+use nix::unistd::{Pid, getsid};
 
 use super::DeputyTask;
 use crate::Deputy;
@@ -46,6 +47,10 @@ impl DeputyTask {
         if is_known || !has_room || !self.pid_range().contains(pid) || self.body.is_some() {
             tracing::debug!(pid, is_known, has_room, "home has no place for what was started away");
             return self.has_no_stub(pid).await;
+        }
+        // The middle process of a double fork may have ended before its setsid(2) was seen.
+        if self.alive.contains(&kin.sid) && getsid(Some(Pid::from_raw(kin.sid))).is_ok_and(|session| session.as_raw() != kin.sid) {
+            self.changed(Kin { pid: kin.sid, pgid: kin.sid, command_line: Vec::new(), ..kin.clone() }).await;
         }
         match self.create_stub(&kin).await {
             Ok(()) => {

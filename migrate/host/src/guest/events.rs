@@ -243,6 +243,10 @@ impl GuestTask {
             ToHolder::PartStopped { pid, signal } => self.part_stopped(pid, signal).await,
             ToHolder::PartEnded { pid, end } => self.part_ended(pid, end).await,
             ToHolder::Beat => {}
+            ToHolder::Agent(order @ ToAgent::Root { pid, pgid }) => {
+                self.replace_root(pid, pgid);
+                self.deliver_or_queue(order).await;
+            }
             ToHolder::Agent(order) if order.is_daily() => self.deliver_or_queue(order).await,
             ToHolder::Agent(order) => tracing::warn!("home may not order {order:?} directly"),
         }

@@ -9,10 +9,11 @@ use mosix_guest::HeldCall;
 use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_link::streams::open;
 use mosix_node::Node;
+use mosix_ptrace::procfs::innermost_pid;
 use mosix_wire::frame;
 use tokio::sync::mpsc;
 
-use super::Event;
+use super::{Event, GuestTask};
 
 /// A home that does not answer is asked this often to take the guest back, at this interval.
 const EVICTIONS: u32 = 60;
@@ -40,6 +41,18 @@ pub(super) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: 
             let _ = events.send(Event::RecallFailed).await;
         },
         () = events.closed() => {}
+    }
+}
+
+impl GuestTask {
+    /// Home has made an orphan the guest's first process.
+    pub(super) fn replace_root(&mut self, pid: i32, pgid: i32) {
+        if pid != self.process.pid {
+            (self.process.pid, self.process.ppid, self.process.pgid) = (pid, 1, pgid);
+            let outer = self.freezer_members().into_iter().find(|outer| innermost_pid(*outer) == Some(pid));
+            let mut info = self.info.borrow_mut();
+            (info.outer_pid, info.running) = (outer, outer.is_some());
+        }
     }
 }
 

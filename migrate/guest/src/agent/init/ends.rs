@@ -1,6 +1,9 @@
 //! Ends of the guest's processes: told when all that they wrote has gone out.
 
+use nix::unistd::{getpgid, getsid};
+
 use super::*;
+use crate::agent::tree;
 
 impl Agent {
     /// Tells who has ended. When the root has, those that descend from it go on; the last one's end is the guest's.
@@ -42,6 +45,16 @@ impl Agent {
         self.link = None;
         self.setup.pid = 0;
         Ok(())
+    }
+
+    /// Makes an orphan the root, if there is none and it is as home knows it.
+    pub(super) fn replace_root(&mut self, pid: i32, pgid: i32) {
+        let process = Some(Pid::from_raw(pid));
+        let is_as_known = getsid(process) == Ok(Pid::from_raw(self.setup.sid)) && getpgid(process) == Ok(Pid::from_raw(pgid));
+        if self.setup.pid == 0 && self.tree.has(pid) && is_as_known && !tree::orphans(0, &[pid]).is_empty() {
+            self.tree.forget(pid);
+            (self.setup.pid, self.setup.ppid, self.setup.pgid) = (pid, 1, pgid);
+        }
     }
 
     /// Only their parents learn how they ended, and these are here, too: home's stubs of them end with 0.

@@ -94,6 +94,7 @@ pub(super) fn tells_something(order: &ToAgent) -> bool {
         | ToAgent::Credit { .. }
         | ToAgent::Take { .. }
         | ToAgent::Unseen { .. }
+        | ToAgent::Root { .. }
         | ToAgent::Dump { .. }
         | ToAgent::GoOn { .. }
         | ToAgent::Thaw

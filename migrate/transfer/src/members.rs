@@ -1,0 +1,28 @@
+//! The processes that a move carries.
+
+use mosix_engine::facts::{FactsError, descendants};
+use mosix_ptrace::procfs;
+
+/// The pids of `pid` and its descendants, parents before their children. For the first process of a guest the trees of the guest's orphans follow: the
+/// children of its init that are in its cgroup.
+///
+/// # Errors
+/// As [`descendants`].
+pub fn with_orphans(pid: i32) -> Result<Vec<i32>, FactsError> {
+    /// A guest's parent and session leader stand between it and init.
+    const MAX_DEPTH: usize = 3;
+    let mut pids = descendants(pid)?;
+    let parent = |pid: &i32| procfs::status(*pid).ok().map(|status| status.ppid);
+    let is_init = |ancestor: &i32| *ancestor != 1 && procfs::innermost_pid(*ancestor) == Some(1);
+    let Some(init) = std::iter::successors(parent(&pid), parent).take(MAX_DEPTH).find(is_init) else { return Ok(pids) };
+    let cgroup = |pid: i32| procfs::text(pid, "cgroup").ok()?.lines().find(|line| line.starts_with("0::")).map(str::to_owned);
+    let own = cgroup(pid);
+    // Init has one thread.
+    let children = procfs::text(init, &format!("task/{init}/children")).unwrap_or_default();
+    for orphan in
+        children.split_ascii_whitespace().flat_map(str::parse).filter(|child| *child != pid && own.is_some() && cgroup(*child) == own)
+    {
+        pids.extend(descendants(orphan).unwrap_or_default());
+    }
+    Ok(pids)
+}
