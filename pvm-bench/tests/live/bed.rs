@@ -172,7 +172,8 @@ impl Bed {
 
     /// The process that carries a process of a node, which has a stub, by its number there.
     pub(crate) fn shim_of(&self, node: usize, pid: i32) -> i32 {
-        processes::all_in_node(&self.id, &self.node(node).name, pid).find_map(processes::tracer).expect("its shim traces its stub")
+        let tracer = || processes::all_in_node(&self.id, &self.node(node).name, pid).find_map(processes::tracer);
+        eventually("its shim traces its stub", || tracer().ok_or_else(|| "it has no tracer".into()))
     }
 
     pub(crate) fn daemon(&self, node: usize) -> i32 {

@@ -37,14 +37,21 @@ mod unnamed;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result};
 use mosix_guest::{Setup, Site, Trees};
 use nix::sched::{CloneFlags, setns};
-use nix::sys::wait::waitpid;
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
 
 use sys::Fork;
+
+/// Sent by the kernel when the shim's main thread, which has started this process, ends.
+const SHIM_ENDED: Signal = Signal::SIGUSR2;
 
 /// The way to the files that stay at home.
 pub(crate) struct Home {
@@ -76,11 +83,27 @@ pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees,
             std::process::exit(code)
         }
         Fork::Parent(pid) => {
+            let socket = control.as_raw_fd();
             drop((control, home));
-            waitpid(pid, None).context("waiting for the guest's init")?;
-            Ok(())
+            wait_for_init(pid, socket).context("waiting for the guest's init")
         }
     }
+}
+
+/// Shuts init's control `socket` down if the shim is killed meanwhile. A thread of the shim that waits for a served file outlives SIGKILL, and keeps the
+/// shim's sockets open; only the end of the file server ends that wait.
+fn wait_for_init(init: Pid, socket: RawFd) -> Result<()> {
+    let signals = SigSet::from_iter([Signal::SIGCHLD, SHIM_ENDED]);
+    signals.thread_block()?;
+    set_pdeathsig(SHIM_ENDED)?;
+    while waitpid(init, Some(WaitPidFlag::WNOHANG))? == WaitStatus::StillAlive {
+        if signals.wait()? == SHIM_ENDED
+            && let Ok(socket) = mosix_ptrace::sys::fd_of(init.as_raw(), socket)
+        {
+            rustix::net::shutdown(socket, rustix::net::Shutdown::Both)?;
+        }
+    }
+    Ok(())
 }
 
 /// The guest's sockets are made again where its home's addresses are.
