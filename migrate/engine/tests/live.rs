@@ -168,7 +168,7 @@ fn outputs_shared_with_the_parent() {
     let mut kinds: Vec<_> = channels.iter().map(|channel| (channel.fds[0].fd, channel.kind)).collect();
     kinds.sort_by_key(|(fd, _)| *fd);
     let is_output = |kind| matches!(kind, ChannelKind::Served { write_behind: true, .. });
-    assert!(is_output(kinds[0].1) && kinds[1].1 == ChannelKind::FileOut, "{kinds:?}");
+    assert!(is_output(kinds[0].1) && is_output(kinds[1].1), "{kinds:?}");
     let name = format!("file[{:x}:{:x}]", facts.fds[1].mnt_id, facts.fds[1].inode);
     assert_eq!(channels[0].external.as_deref(), Some(name.as_str()));
     // With nobody else at it, it is opened by path.

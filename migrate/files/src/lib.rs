@@ -16,7 +16,7 @@
 //! same files opened anew, which the guest's kernel then reads, writes and maps without asking (FUSE passthrough). Only locks are still asked for: so they are
 //! the stub's all the time. A process that asks for them often gets the real file at a moment without locks (`reopen.rs`).
 //!
-//! The writes to an output wait for nothing (`write_behind.rs`). What is appended to a log that others share is no such file: it is pumped. A lock stays at
+//! The writes to an output wait for nothing (`write_behind.rs`). A lock stays at
 //! home for good, since nobody would have it while it is handed over; the guest's kernel does not list it (`lslocks`, `/proc/PID/fdinfo`).
 //!
 //! ```text

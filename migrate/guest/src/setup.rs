@@ -42,7 +42,7 @@ pub struct ChannelSpec {
     pub key: String,
     /// It is no socket of the guest's, but one at home to which anybody may send by this path, and so may the guest.
     pub place: Option<String>,
-    /// Home writes it to a file: that must be complete when somebody learns of the end of a process.
+    /// A home of an older version writes it to a file: that must be complete when somebody learns of the end of a process.
     pub is_file: bool,
 }
 

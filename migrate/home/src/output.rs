@@ -1,4 +1,4 @@
-//! The guest's output to home's pipes, files, sockets and terminal.
+//! The guest's output to home's pipes, sockets and terminal.
 //!
 //! Data for an idle pipe or socket can be written at once ([`Outputs::write_now`]). Everything else waits in a [`Backlog`] for the task that
 //! writes it ([`write_out`]).
@@ -10,7 +10,6 @@ use std::io::Write;
 use std::rc::Rc;
 
 use mosix_guest::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, in_lines, message_cost};
-use mosix_node::deferred_drop::Shared;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
 
@@ -27,8 +26,6 @@ pub(super) enum Output {
     /// The terminal, in non-blocking mode; its settings as known to the guest; and the stub whose process group must be in the foreground
     /// to change them.
     Terminal(Rc<AsyncFd<File>>, Rc<Cell<Option<Modes>>>, i32),
-    /// A file shared with other processes. Its disk or server may be unresponsive, which must not block anything else.
-    File(Shared<File>),
     Socket(Rc<Socket>),
 }
 
@@ -40,7 +37,7 @@ impl Output {
             let count = match self {
                 Self::Stream(file) => file.get_ref().write(in_lines(rest)),
                 Self::Socket(socket) => socket.write_now(rest),
-                Self::Terminal(..) | Self::File(_) => Ok(0),
+                Self::Terminal(..) => Ok(0),
             };
             match count {
                 Ok(count) if count > 0 => written += count,
@@ -248,11 +245,6 @@ pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<
     while let Some((piece, cost)) = outlet.backlog.take().await {
         let done = match (output, piece) {
             (Output::Stream(file), Piece::Bytes(bytes)) => write_stream(file, &bytes).await,
-            (Output::File(file), Piece::Bytes(bytes)) => {
-                let file = file.clone();
-                let writing = tokio::task::spawn_blocking(move || (&*file).write_all(&bytes));
-                writing.await.unwrap_or_else(|error| Err(error.into()))
-            }
             (Output::Socket(socket), Piece::Bytes(bytes)) => socket.write(&bytes).await,
             (Output::Terminal(file, ..), Piece::Bytes(bytes)) => {
                 // The guest's own terminal has already done the output processing.
@@ -269,11 +261,7 @@ pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<
             (_, Piece::Modes(_)) => Ok(()),
         };
         let broken = done.is_err();
-        let event = match done {
-            Ok(()) => Event::Written(id, cost),
-            // The reader of a pipe may exit at any time; only errors of files are reported.
-            Err(error) => Event::Broken(id, matches!(output, Output::File(_)).then(|| error.to_string())),
-        };
+        let event = if broken { Event::Broken(id) } else { Event::Written(id, cost) };
         if events.send(event).await.is_err() || broken {
             return;
         }

@@ -20,7 +20,6 @@ use mosix_guest::socket::Received;
 use mosix_guest::{CHUNK_BYTES, ChannelSpec, DatagramSpec, Direction, Modes, Window, read_lines, read_with};
 use mosix_link::peer::ToHolder;
 use mosix_link::sender::Sender;
-use mosix_node::deferred_drop::{CLOSING, Shared};
 use mosix_node::sys;
 use nix::sys::termios::{FlushArg, LocalFlags, tcflush, tcgetattr};
 use tokio::io::unix::AsyncFd;
@@ -48,8 +47,8 @@ pub(crate) struct Stdio {
     inputs: BTreeMap<u16, Rc<AsyncFd<File>>>,
     /// Sockets that the guest has not closed.
     sockets: BTreeMap<u16, Rc<Socket>>,
-    /// Open files of the pipe and file outputs; valid until their writer tasks end.
-    files: BTreeMap<u16, Written>,
+    /// Open files of the pipe outputs; valid until their writer tasks end.
+    pipes: BTreeMap<u16, Weak<AsyncFd<File>>>,
     /// Types of all sockets, including closed ones.
     kinds: BTreeMap<u16, mosix_guest::Socket>,
     listeners: BTreeMap<u16, Rc<Listener>>,
@@ -69,11 +68,6 @@ pub(crate) struct Stdio {
     writers: Vec<JoinHandle<()>>,
     /// Tasks that wait for input, by channel. Each holds its file open, and must be aborted when the channel closes.
     watchers: BTreeMap<u16, JoinHandle<()>>,
-}
-
-enum Written {
-    Pipe(Weak<AsyncFd<File>>),
-    File(std::sync::Weak<File>),
 }
 
 /// Result of reading an input.
@@ -97,7 +91,7 @@ impl Stdio {
             held: BTreeMap::new(),
             inputs: BTreeMap::new(),
             sockets: BTreeMap::new(),
-            files: BTreeMap::new(),
+            pipes: BTreeMap::new(),
             kinds: BTreeMap::new(),
             listeners: BTreeMap::new(),
             places: BTreeMap::new(),
@@ -152,17 +146,10 @@ impl Stdio {
                 let file = any_of(&channel.fds, |end| reopen(end, OpenOptions::new().write(true)))?;
                 enlarge(&file);
                 let file = Rc::new(sys::watch(file)?);
-                self.files.insert(channel.id, Written::Pipe(Rc::downgrade(&file)));
+                self.pipes.insert(channel.id, Rc::downgrade(&file));
                 self.add_output(channel.id, Output::Stream(file));
             }
-            ChannelKind::FileOut => {
-                let take = |end: Descriptor| -> Result<OwnedFd> {
-                    sys::take_descriptor(end.pid, end.fd).context("cannot share a file with the process")
-                };
-                let file = Shared::awaited(File::from(any_of(&channel.fds, take)?), CLOSING);
-                self.files.insert(channel.id, Written::File(file.downgrade()));
-                self.add_output(channel.id, Output::File(file));
-            }
+            ChannelKind::FileOut => anyhow::bail!("a file cannot be relayed through a pipe"),
             ChannelKind::Served { .. } => {}
             ChannelKind::Socket(socket_type) => {
                 self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take(end, socket_type, owner))?);
@@ -230,12 +217,9 @@ impl Stdio {
         Some(kind)
     }
 
-    /// Duplicates the descriptor of a pipe or file output; `None` if it has no reader any more.
+    /// Duplicates the descriptor of a pipe output; `None` if it has no reader any more.
     pub(super) fn copy_of(&self, id: u16) -> Option<OwnedFd> {
-        match self.files.get(&id)? {
-            Written::Pipe(pipe) => pipe.upgrade()?.get_ref().as_fd().try_clone_to_owned().ok(),
-            Written::File(file) => file.upgrade()?.as_fd().try_clone_to_owned().ok(),
-        }
+        self.pipes.get(&id)?.upgrade()?.get_ref().as_fd().try_clone_to_owned().ok()
     }
 
     /// Duplicates the descriptor of the terminal.
@@ -451,8 +435,7 @@ impl Stdio {
 
     /// Whether only pipes and sockets have unwritten output.
     pub(super) fn only_pipes_wait(&self) -> bool {
-        let is_other = |id: &u16| *id == TERMINAL || matches!(self.files.get(id), Some(Written::File(_)));
-        self.unwritten.iter().all(|(id, left)| *left == 0 || !is_other(id))
+        self.unwritten.get(&TERMINAL).is_none_or(|left| *left == 0)
     }
 
     /// Whether a reader at home is too far behind for a move. The limit is lower for automatic moves than for manual ones.

@@ -474,3 +474,43 @@ fn lab_all_who_have_mapped_a_file_come_home_for_a_writer() {
     fs::write(job.join("mapped"), "").unwrap();
     viewers.into_iter().for_each(Program::succeeds);
 }
+
+/// Shares a log with a child that stays at home.
+const LOGGER: &str = r#"
+import stat
+log = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+identity = os.fstat(log).st_ino
+os.write(log, b"first\n")
+if os.fork() == 0:
+    if os.fork() == 0:
+        for place in "abc":
+            while not os.path.exists(place): time.sleep(0.01)
+            os.write(log, b"other\n")
+    os._exit(0)
+os.wait()
+for place in "abc":
+    size = os.fstat(log).st_size
+    step(place)
+    while os.fstat(log).st_size == size: time.sleep(0.01)
+    os.write(log, b"own\n")
+    assert os.lseek(log, 0, os.SEEK_CUR) == size + 10
+    os.pwrite(log, b"end\n", 0)
+    os.fsync(log)
+    found = os.fstat(log)
+    assert stat.S_ISREG(found.st_mode) and (found.st_ino, found.st_size) == (identity, size + 14), found
+    assert os.lseek(log, 0, os.SEEK_END) == size + 14
+"#;
+
+#[test]
+fn lab_a_shared_log_remains_a_regular_file() {
+    let Some(bed) = Bed::boot("log", 3, false) else { return };
+    let job = separate(&bed);
+    let logger = Program::start(&bed, "logger", LOGGER);
+    for (step, node) in [("a", "node2"), ("b", "node3"), ("c", "node1")] {
+        logger.reaches(step);
+        bed.must_move(logger.child.pid(), node);
+        fs::write(job.join(step), "").unwrap();
+    }
+    logger.succeeds();
+    assert_eq!(fs::read_to_string(job.join("log")).unwrap(), format!("first\n{}", "other\nown\nend\n".repeat(3)));
+}

@@ -45,12 +45,6 @@ pub(super) fn channels(group: &Group, fds: &[(Held<'_>, Need)], before: Option<C
         return Err(Refusal::MixedFile { fd, path });
     }
     let name = external_name(first.fd);
-    if is_output && first.fd.flags & libc::O_APPEND != 0 && !served_before {
-        // On restore `open_path()` of CRIU's files-reg.c first asks for the name *without its first letter* and takes that descriptor as it is;
-        // under the full name it opens it again, which no pipe survives.
-        let fds = fds.iter().map(|(held, _)| held.descriptor()).collect();
-        return Ok(vec![Channel { id: 0, kind: ChannelKind::FileOut, key: name[1..].to_owned(), external: Some(name), fds }]);
-    }
     let mut served: BTreeMap<(i32, i32), Vec<&Held<'_>>> = BTreeMap::new();
     fds.iter().for_each(|(held, _)| served.entry(held.description).or_default().push(held));
     let (may_be_cached, write_behind) = match before {
@@ -81,9 +75,9 @@ fn must_stay(fd: &Fd) -> bool {
     !fd.locks.is_empty() || is_silly_rename(&fd.link)
 }
 
-/// Whether a write need not wait for home: its program does not ask for that, and adds nothing to an end of the file that home would have to find.
+/// Whether a write need not wait for home: its program does not ask for that.
 fn can_write_behind(fd: &Fd) -> bool {
-    fd.flags & (libc::O_APPEND | libc::O_DIRECT | libc::O_DSYNC) == 0
+    fd.flags & (libc::O_DIRECT | libc::O_DSYNC) == 0
 }
 
 /// Whether the guest's kernel can keep position and contents: nobody else moves the position, the end of the file is not home's to find (O_APPEND), and all

@@ -12,8 +12,7 @@
 //! | what it holds | what happens |
 //! |---|---|
 //! | a file that nobody else holds | opened by its path at the guest |
-//! | a file shared with others, write-only, appending | [`ChannelKind::FileOut`]: the guest writes into a pipe, home into the real file |
-//! | any other shared file; one that is locked; one that could not be opened elsewhere (deleted and open elsewhere, of `/proc`, of another mount namespace) | [`ChannelKind::Served`], cached if it is locked and nobody else has its descriptions, written behind if it is an output |
+//! | a file shared with others; one that is locked; one that could not be opened elsewhere (deleted and open elsewhere, of `/proc`, of another mount namespace) | [`ChannelKind::Served`], cached if it is locked and nobody else has its descriptions, written behind if it is an output |
 //! | a file that was deleted on NFS (`.nfsXXXX`) | [`ChannelKind::Served`], cached |
 //! | a pipe with both ends inside, nobody else has one | CRIU carries it |
 //! | a pipe whose other end is outside | [`ChannelKind::PipeIn`] or [`ChannelKind::PipeOut`] |

@@ -56,7 +56,7 @@ pub enum ChannelKind {
         /// Nobody outside can write to it.
         alone: bool,
     },
-    /// The process appends to a file by a description that others have, too; the guest writes into a pipe, home's stub into the file.
+    /// An appended file that is relayed through a pipe. No plan has one: such a file is [`ChannelKind::Served`].
     FileOut,
     /// A connected Unix socket of this type (`SOCK_STREAM`, ...), whose other end is outside: the guest gets one end of a pair, and home's stub keeps the real
     /// one. Bytes or packets are carried both ways.

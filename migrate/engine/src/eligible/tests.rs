@@ -226,7 +226,7 @@ fn what_cannot_be_opened_elsewhere_is_served() {
     }
     assert_eq!(kinds(Fd { links: 0, ..gone() }), []);
     assert_eq!(kinds(foreign(libc::O_WRONLY)), [WRITTEN_BEHIND]);
-    assert_eq!(kinds(foreign(libc::O_WRONLY | libc::O_APPEND)), [ChannelKind::FileOut]);
+    assert_eq!(kinds(foreign(libc::O_WRONLY | libc::O_APPEND)), [WRITTEN_BEHIND]);
     assert_eq!(kinds(file(3, "/proc/100/maps", 0)), []);
     let lock =
         |kind: &str| Fd { locks: vec![format!("1: {kind}  ADVISORY  WRITE 100 00:1d:1003 0 EOF")], ..file(3, "/tmp/f", libc::O_WRONLY) };
@@ -286,18 +286,18 @@ fn a_handle_on_a_namespace_is_carried_if_it_is_its_own() {
 }
 
 #[test]
-fn a_shared_log_is_pumped() {
+fn a_shared_log_is_written_behind() {
     let out = |fd| Fd { inode: 0x2a, description: 1, ..shared(file(fd, "/tmp/out", libc::O_WRONLY | libc::O_APPEND)) };
     let found = plan(&with(vec![out(1), out(2)])).channels;
     let wanted = Channel {
         id: 0,
-        kind: ChannelKind::FileOut,
-        key: "ile[1d:2a]".into(),
+        kind: WRITTEN_BEHIND,
+        key: "file[1d:2a]".into(),
         external: Some("file[1d:2a]".into()),
         fds: vec![1, 2].into_iter().map(|fd| Descriptor { pid: 100, fd }).collect(),
     };
     assert_eq!(found, [wanted]);
-    // Opened a second time it is served: CRIU could not tell the two apart.
+    // Writes by two descriptions would lose their order.
     let second = Fd { description: 2, holders: vec![], ..out(2) };
     assert_eq!(plan(&with(vec![out(1), second])).channels.iter().map(|channel| channel.kind).collect::<Vec<_>>(), [served(1), served(1)]);
     let map = Mapping { name: "/tmp/out".into(), shared: true, ..Mapping::default() };

@@ -108,8 +108,8 @@ pub enum Event {
     SplitReassigned(BTreeSet<i32>, Arc<SignalQueue>),
     /// Output that took this much of the guest's credit has reached its reader.
     Written(u16, usize),
-    /// This output has no reader any more; for a file, with the reason.
-    Broken(u16, Option<String>),
+    /// This output has no reader any more.
+    Broken(u16),
     /// Some of the guest's output to this served file could not be written.
     Unwritten(u16, String),
     /// The named node connects for the group's files.
@@ -412,10 +412,7 @@ impl DeputyTask {
             Event::SplitReassigned(pids, signal_queue) => self.split_reassigned(&pids, &signal_queue),
             Event::SplitExited(pid, end) => self.split_exited(pid, end),
             Event::Written(id, bytes) => self.written(id, bytes),
-            Event::Broken(id, lost) => {
-                if let Some(why) = lost {
-                    self.output_is_lost(id, &why);
-                }
+            Event::Broken(id) => {
                 if let Some(stdio) = &mut self.stdio {
                     stdio.close_output(id);
                 }

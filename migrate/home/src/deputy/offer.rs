@@ -36,10 +36,7 @@ impl DeputyTask {
                     served.push(ServedSpec { id, key, stream, access: marks.fold(access, |access, (_, mark)| access | mark) });
                 }
                 ChannelKind::Listener(_) | ChannelKind::Datagrams => {}
-                kind => {
-                    let is_file = kind == ChannelKind::FileOut;
-                    channels.push(ChannelSpec { id, direction: direction(channel), key, place: None, is_file });
-                }
+                _ => channels.push(ChannelSpec { id, direction: direction(channel), key, place: None, is_file: false }),
             }
         }
         channels.extend(stdio.map(Stdio::places).unwrap_or_default());

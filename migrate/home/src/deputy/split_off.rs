@@ -144,7 +144,7 @@ impl DeputyTask {
         // none.
         for channel in &mut plan.channels {
             let file = match channel.kind {
-                ChannelKind::PipeOut { .. } | ChannelKind::FileOut => stdio.copy_of(channel.id),
+                ChannelKind::PipeOut { .. } => stdio.copy_of(channel.id),
                 ChannelKind::Served { write_behind: true, .. } => self.served.as_ref().and_then(|served| served.copy_of(channel.id)),
                 _ => continue,
             };
