@@ -5,53 +5,47 @@
 //! then handed over whole, with what TLS has already received.
 
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
 
 use crate::tls::Stream;
+use crate::transport::{Blocking, Owner};
 
 /// An authenticated, encrypted connection with blocking reads and writes.
 #[derive(Debug)]
 pub struct BlockingStream {
     tls: Side,
-    tcp: TcpStream,
+    owner: Arc<Owner>,
 }
 
 #[derive(Debug)]
 enum Side {
-    Client(Box<StreamOwned<ClientConnection, TcpStream>>),
-    Server(Box<StreamOwned<ServerConnection, TcpStream>>),
+    Client(Box<StreamOwned<ClientConnection, Blocking>>),
+    Server(Box<StreamOwned<ServerConnection, Blocking>>),
 }
 
 /// Ends a [`BlockingStream`] from another thread: whoever reads or writes gets an error.
 #[derive(Debug)]
-pub struct Breaker(TcpStream);
+pub struct Breaker(Arc<Owner>);
 
 impl BlockingStream {
     /// Takes a connection over. A read or write that makes no progress for `patience` fails.
     ///
     /// # Errors
-    /// From the system; the connection is closed then.
+    /// None at present.
     pub fn new(stream: Stream, patience: Duration) -> io::Result<Self> {
-        let own = |tcp: tokio::net::TcpStream| -> io::Result<(TcpStream, TcpStream)> {
-            let tcp = tcp.into_std()?;
-            tcp.set_nonblocking(false)?;
-            tcp.set_read_timeout(Some(patience))?;
-            tcp.set_write_timeout(Some(patience))?;
-            Ok((tcp.try_clone()?, tcp))
-        };
         Ok(match stream {
             Stream::Client(stream) => {
-                let (tcp, connection) = stream.into_inner();
-                let (other, tcp) = own(tcp)?;
-                Self { tls: Side::Client(Box::new(StreamOwned::new(connection, tcp))), tcp: other }
+                let (transport, connection) = stream.into_inner();
+                let stream = StreamOwned::new(connection, transport.into_blocking(patience));
+                Self { owner: stream.sock.owner.clone(), tls: Side::Client(Box::new(stream)) }
             }
             Stream::Server(stream) => {
-                let (tcp, connection) = stream.into_inner();
-                let (other, tcp) = own(tcp)?;
-                Self { tls: Side::Server(Box::new(StreamOwned::new(connection, tcp))), tcp: other }
+                let (transport, connection) = stream.into_inner();
+                let stream = StreamOwned::new(connection, transport.into_blocking(patience));
+                Self { owner: stream.sock.owner.clone(), tls: Side::Server(Box::new(stream)) }
             }
         })
     }
@@ -59,9 +53,9 @@ impl BlockingStream {
     /// The means to end it from elsewhere.
     ///
     /// # Errors
-    /// From the system (descriptors).
+    /// None at present.
     pub fn breaker(&self) -> io::Result<Breaker> {
-        self.tcp.try_clone().map(Breaker)
+        Ok(Breaker(self.owner.clone()))
     }
 
     /// Says that nothing more will be written, and waits until the peer has done the same (and with that has read everything).
@@ -84,7 +78,7 @@ impl BlockingStream {
 impl Breaker {
     /// Ends the connection; ended ones stay so.
     pub fn cut(&self) {
-        let _ = self.0.shutdown(Shutdown::Both);
+        self.0.cut();
     }
 }
 

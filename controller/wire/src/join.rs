@@ -35,6 +35,7 @@ use crate::cluster::admit::{Applicant, JoinRequest, Welcome, admit};
 use crate::cluster::tokens::{fingerprint, is_open, now_s};
 use crate::cluster::{self, ClusterError, Member, Refusal, Token};
 use crate::frame::{self, FrameError};
+use crate::transport::Transport;
 
 /// What a new node asks for in its TLS hello.
 pub const ALPN: &[u8] = b"mosix-join";
@@ -91,13 +92,13 @@ pub enum JoinError {
 
 /// A connection of a node that wants to join.
 pub struct Joining {
-    pub(crate) start: StartHandshake<TcpStream>,
+    pub(crate) start: StartHandshake<Transport>,
     pub(crate) from: SocketAddr,
 }
 
 impl Joining {
     /// Whether this first message asks for it.
-    pub(crate) fn asks(start: &StartHandshake<TcpStream>) -> bool {
+    pub(crate) fn asks(start: &StartHandshake<Transport>) -> bool {
         start.client_hello().alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol == ALPN))
     }
 }

@@ -5,6 +5,7 @@
 //! * [`cluster`] makes and reads a cluster's folder: its certificate authority, each node's certificate, the gossip key
 //!   and the list of members. Being in that list, with a certificate of that authority, *is* being a member.
 //! * [`tls`] opens and accepts TLS 1.3 connections on which both sides have proved which member they are.
+//! * [`transport`] lets such a connection outlive a reset or an outage of the network.
 //! * [`join`] makes a node a member by a token.
 //! * [`subject`] says what a connection is about before its handshake, so that another process can accept it.
 //! * [`blocking`] hands such a connection to a thread that blocks.
@@ -33,5 +34,6 @@ pub mod rules;
 pub mod segments;
 pub mod subject;
 pub mod tls;
+pub mod transport;
 pub mod view;
 pub mod words;

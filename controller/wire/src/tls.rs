@@ -5,11 +5,14 @@
 //! in the list of members. Then both exchange a [hello](crate::frame::exchange_hello), so that a node which the other
 //! side refuses learns why in [`Tls::connect`] and not at its first request. Sessions are resumed as rustls does by
 //! default; membership is checked on every connection nevertheless.
+//!
+//! A connection with a subject [outlives its TCP connection](crate::transport) if both nodes are [`Tls::resuming`]. They agree on that by ALPN.
 
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -20,16 +23,27 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
 use crate::cluster::{Identity, Members, Roster};
 use crate::frame::{self, FrameError};
 use crate::join::Joining;
+use crate::transport::{self, Patience, Role, SECRET_BYTES, Transport};
 
 /// An authenticated, encrypted connection to a member. Split it with [`tokio::io::split`].
-pub type Stream = tokio_rustls::TlsStream<TcpStream>;
+pub type Stream = tokio_rustls::TlsStream<Transport>;
+
+/// Prepares the socket of each outgoing connection.
+pub(crate) type Dialer = Arc<dyn Fn(&TcpSocket) + Send + Sync>;
+
+/// The protocol (ALPN) of streams that are resumed. A client names it after the subject.
+const RESUMED: &[u8] = b"mosix-resumed";
+/// Label of the secret by which they are resumed (RFC 5705).
+const SECRET_LABEL: &[u8] = b"EXPORTER-mosix-resumed";
+/// Handshakes of one such connection: until its handshake is complete, a reset ends it.
+const MAX_HANDSHAKES: usize = 3;
 
 /// Why there is no connection. The stream, if there was one, is closed.
 // Each message contains its cause. `r#source` keeps the cause out of the error chain, which would print it again.
@@ -120,7 +134,11 @@ pub struct Tls {
     members: Roster,
     connector: TlsConnector,
     acceptor: TlsAcceptor,
-    prepare: Arc<dyn Fn(&TcpSocket) + Send + Sync>,
+    prepare: Dialer,
+    /// `None`: no stream is resumed.
+    patience: Option<Patience>,
+    /// Counts the dropped streams that deliver their last bytes.
+    closing: Arc<AtomicUsize>,
 }
 
 impl fmt::Debug for Tls {
@@ -144,6 +162,8 @@ impl Tls {
             connector: TlsConnector::from(Arc::new(client_config(identity, &provider, &roots)?)),
             acceptor: TlsAcceptor::from(Arc::new(server_config(identity, provider, roots)?)),
             prepare: Arc::new(|_| ()),
+            patience: None,
+            closing: Arc::default(),
         })
     }
 
@@ -151,6 +171,17 @@ impl Tls {
     #[must_use]
     pub fn preparing(self, prepare: impl Fn(&TcpSocket) + Send + Sync + 'static) -> Self {
         Self { prepare: Arc::new(prepare), ..self }
+    }
+
+    /// The same, resuming the connections that have a subject. This node's port must call [`transport::route`].
+    #[must_use]
+    pub fn resuming(self, patience: Patience) -> Self {
+        Self { patience: Some(patience), ..self }
+    }
+
+    /// Whether a dropped stream still delivers its last bytes. They may be lost if the process ends now.
+    pub fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Relaxed) > 0
     }
 
     /// The members that this instance knows.
@@ -173,27 +204,50 @@ impl Tls {
     /// As [`Tls::connect`].
     pub async fn connect_about(&self, subject: &str, member: &str, timeout: Duration) -> Result<Stream, TlsError> {
         let mut config = ClientConfig::clone(self.connector.config());
-        config.alpn_protocols = vec![subject.into()];
+        config.alpn_protocols = [subject.as_bytes()].into_iter().chain(self.patience.map(|_| RESUMED)).map(Vec::from).collect();
         // That process does not know the sessions of others.
         config.resumption = Resumption::disabled();
-        self.connect_by(&TlsConnector::from(Arc::new(config)), member, timeout).await
+        let (connector, began) = (TlsConnector::from(Arc::new(config)), Instant::now());
+        for _ in 1..MAX_HANDSHAKES {
+            match self.connect_by(&connector, member, timeout.saturating_sub(began.elapsed())).await {
+                Err(TlsError::Handshake { source, .. } | TlsError::Unreachable { source, .. }) if is_reset(&source) => {}
+                result => return result,
+            }
+        }
+        self.connect_by(&connector, member, timeout.saturating_sub(began.elapsed())).await
     }
 
     async fn connect_by(&self, connector: &TlsConnector, member: &str, timeout: Duration) -> Result<Stream, TlsError> {
         let Some(address) = self.members().get(member).map(|known| known.address) else {
             return Err(TlsError::NoSuchMember(member.to_owned()));
         };
-        let deadline = tokio::time::Instant::now() + timeout;
-        let connecting = async {
-            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            (self.prepare)(&socket);
-            socket.connect(address).await
-        };
-        let tcp = timeout_at(deadline, connecting)
+        let deadline = Instant::now() + timeout;
+        let tcp = timeout_at(deadline, dial(&self.prepare, address))
             .await
             .map_err(|_| timed_out(member, timeout))?
             .map_err(|source| TlsError::Unreachable { member: member.to_owned(), address, source })?;
-        timeout_at(deadline, client(connector, tcp, member)).await.map_err(|_| timed_out(member, timeout))?
+        timeout_at(deadline, self.client(connector, tcp, member, address)).await.map_err(|_| timed_out(member, timeout))?
+    }
+
+    async fn client(&self, connector: &TlsConnector, tcp: TcpStream, member: &str, address: SocketAddr) -> Result<Stream, TlsError> {
+        let failed = |source| TlsError::Handshake { peer: member.to_owned(), source };
+        let name = ServerName::try_from(member.to_owned()).map_err(|_| TlsError::NoSuchMember(member.to_owned()))?;
+        let mut stream = Stream::Client(connector.connect(name, Transport::new(tcp).map_err(failed)?).await.map_err(failed)?);
+        self.resume_if_agreed(&stream, address).map_err(failed)?;
+        hello(&mut stream, member, true).await?;
+        Ok(stream)
+    }
+
+    /// `peer` is the port of the other node.
+    fn resume_if_agreed(&self, stream: &Stream, peer: SocketAddr) -> io::Result<()> {
+        let (transport, session) = stream.get_ref();
+        let Some(patience) = self.patience.filter(|_| session.alpn_protocol() == Some(RESUMED)) else { return Ok(()) };
+        let (role, secret) = match stream {
+            Stream::Client(stream) => (Role::Client, stream.get_ref().1.export_keying_material([0; SECRET_BYTES], SECRET_LABEL, None)),
+            Stream::Server(stream) => (Role::Server, stream.get_ref().1.export_keying_material([0; SECRET_BYTES], SECRET_LABEL, None)),
+        };
+        let (secret, dialer, closing) = (secret.map_err(io::Error::other)?, self.prepare.clone(), self.closing.clone());
+        transport.resume(transport::Resumption { role, secret, peer, dialer, patience, closing })
     }
 
     /// Completes a connection that came in; `timeout` bounds the whole, so that a silent stranger holds nothing for long.
@@ -220,35 +274,40 @@ impl Tls {
 
     async fn server(&self, tcp: TcpStream, from: &str) -> Result<Accepted, TlsError> {
         let failed = |source| TlsError::Handshake { peer: from.to_owned(), source };
-        tcp.set_nodelay(true).map_err(failed)?;
         let address = tcp.peer_addr().map_err(failed)?;
-        let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.map_err(failed)?;
+        let start = LazyConfigAcceptor::new(Acceptor::default(), Transport::new(tcp).map_err(failed)?).await.map_err(failed)?;
         if Joining::asks(&start) {
             return Ok(Accepted::Joining(Box::new(Joining { start, from: address })));
         }
-        let stream = start.into_stream(self.acceptor.config().clone()).await.map_err(failed)?;
+        let mut config = self.acceptor.config().clone();
+        if self.patience.is_some() && start.client_hello().alpn().is_some_and(|mut protocols| protocols.any(|name| name == RESUMED)) {
+            Arc::make_mut(&mut config).alpn_protocols = vec![RESUMED.into()];
+        }
+        let stream = start.into_stream(config).await.map_err(failed)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let name = certificate.and_then(certified_name).unwrap_or_default();
         let mut stream = Stream::Server(stream);
-        let Some(id) = self.members().get(&name).map(|member| member.id) else {
+        let Some((id, port)) = self.members().get(&name).map(|member| (member.id, member.address)) else {
             // Best effort: the peer learns why it is refused. What it answers does not matter.
             let _ = frame::exchange_hello(&mut stream, false).await;
             let _ = stream.shutdown().await;
             return Err(TlsError::Stranger(name));
         };
         let peer = PeerName { name, id };
+        self.resume_if_agreed(&stream, port).map_err(failed)?;
         hello(&mut stream, &peer.name, true).await?;
         Ok(Accepted::Member(Box::new(stream), peer))
     }
 }
 
-async fn client(connector: &TlsConnector, tcp: TcpStream, member: &str) -> Result<Stream, TlsError> {
-    let failed = |source| TlsError::Handshake { peer: member.to_owned(), source };
-    tcp.set_nodelay(true).map_err(failed)?;
-    let name = ServerName::try_from(member.to_owned()).map_err(|_| TlsError::NoSuchMember(member.to_owned()))?;
-    let mut stream = Stream::Client(connector.connect(name, tcp).await.map_err(failed)?);
-    hello(&mut stream, member, true).await?;
-    Ok(stream)
+pub(crate) async fn dial(prepare: &Dialer, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    prepare(&socket);
+    socket.connect(address).await
+}
+
+fn is_reset(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionAborted)
 }
 
 async fn hello(stream: &mut Stream, peer: &str, accept: bool) -> Result<(), TlsError> {

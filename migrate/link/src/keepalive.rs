@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use mosix_wire::transport::Patience;
 use rustix::net::sockopt;
 
 use crate::peer::Lease;
@@ -29,6 +30,11 @@ pub fn enable(socket: impl AsFd, lease: Lease) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(&socket, lease / PROBES)?;
     sockopt::set_tcp_keepcnt(&socket, PROBES)?;
     Ok(())
+}
+
+/// How long streams wait for a new connection. Only the lease of a guest may end them, and that is the choice of its home.
+pub fn patience(lease: Lease) -> Patience {
+    Patience { open: Lease::new(*Lease::BOUNDS_MS.end()).home(), dropped: lease.guest() }
 }
 
 #[cfg(test)]

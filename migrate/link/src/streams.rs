@@ -12,6 +12,8 @@ use tokio::net::{UnixListener, UnixStream};
 
 /// Length of the answer `true`.
 const ANSWER_BYTES: usize = 1;
+/// How long a broken stream is resumed if its data can also go through home, or if a process may be frozen until it ends.
+const SHORT_PATIENCE: Duration = Duration::from_secs(5);
 /// Pause after an error of accept(2), such as running out of descriptors.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -34,6 +36,9 @@ pub async fn open(tls: &Tls, member: &str, limit: Duration, opening: &Opening) -
         Some(subject) => tls.connect_about(&subject.to_string(), member, limit).await?,
         None => tls.connect(member, limit).await?,
     };
+    if matches!(opening, Opening::Bridge { .. } | Opening::Direct { .. } | Opening::Body { .. }) {
+        stream.get_ref().0.limit_patience(SHORT_PATIENCE);
+    }
     frame::write_frame(&mut stream, opening).await?;
     Ok(stream)
 }

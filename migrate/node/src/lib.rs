@@ -134,7 +134,7 @@ impl Node {
     ) -> Result<Self> {
         let lease = config.lease();
         // Each group that is away needs connections of this shim, on local ports that no guest uses. An older kernel has room for fewer of them.
-        let tls = Tls::new(&identity)?.preparing(move |socket| {
+        let tls = Tls::new(&identity)?.resuming(keepalive::patience(lease)).preparing(move |socket| {
             let _ = sys::choose_port_from(socket.as_fd(), &mosix_network::NO_GUESTS_PORTS);
             let _ = keepalive::enable(socket, lease);
         });

@@ -3,19 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use mosix_link::local::{guests_dir, pid_of_socket, sessions_dir, shim_dir};
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    SocketAddrUnix, SocketFlags, SocketType, connect, recvmsg, sendmsg, socket_with,
-};
-use tokio::io::Interest;
+use mosix_wire::transport;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use tokio::net::{UnixListener, UnixStream};
 
 /// This shim's socket and the links to it.
@@ -145,15 +141,7 @@ fn links(dir: &Path) -> Vec<(u64, PathBuf)> {
 /// The group has no route, or its shim does not accept connections.
 pub async fn pass(state_dir: &Path, group: u64, connection: BorrowedFd<'_>) -> io::Result<()> {
     let shim = UnixStream::connect(find(state_dir, group).ok_or(io::ErrorKind::NotFound)?).await?;
-    shim.async_io(Interest::WRITABLE, || {
-        let (connections, mut space) = ([connection], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&connections));
-        // Without data there would be no message.
-        Ok(sendmsg(shim.as_fd(), &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?)
-    })
-    .await
-    .map(drop)
+    transport::pass_descriptor(&shim, connection).await
 }
 
 /// Receives a connection that is passed over `from`; `None`: the peer only checked that this shim is running.
@@ -161,20 +149,13 @@ pub async fn pass(state_dir: &Path, group: u64, connection: BorrowedFd<'_>) -> i
 /// # Errors
 /// Reading from the socket fails.
 pub async fn take(from: &UnixStream) -> io::Result<Option<OwnedFd>> {
-    from.async_io(Interest::READABLE, || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(from.as_fd(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        Ok(control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut connections) => connections.next(),
-            _ => None,
-        }))
-    })
-    .await
+    transport::take_descriptor(from).await
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsFd;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

@@ -18,7 +18,7 @@ use mosix_link::subject::Subject;
 use mosix_node::{Node, routes, same_files, trees};
 use mosix_wire::join::Joining;
 use mosix_wire::tls::{Accepted, PeerName, Stream};
-use mosix_wire::{frame, subject};
+use mosix_wire::{frame, subject, transport};
 use rustix::net::{AddressFamily, sockopt};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -80,7 +80,11 @@ pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
 
 /// Routes a connection to the responsible shim, before the TLS handshake.
 async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
-    let subject = tokio::time::timeout(host.node.config.connect_timeout(), subject::read(&tcp)).await.context("it says nothing")??;
+    let limit = host.node.config.connect_timeout();
+    if tokio::time::timeout(limit, transport::is_request(&tcp)).await.context("it says nothing")?? {
+        return tokio::time::timeout(limit, transport::route(tcp)).await?.context("cannot resume a stream");
+    }
+    let subject = tokio::time::timeout(limit, subject::read(&tcp)).await.context("it says nothing")??;
     match subject.and_then(|subject| subject.parse().ok()) {
         Some(Subject::Offer) if launch::needs_own_shim(&host.node, from.ip()) => return launch::start(&host.node, tcp).await,
         // If passing fails, the group is in this shim or has just ended.

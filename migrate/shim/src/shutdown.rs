@@ -124,7 +124,8 @@ pub(crate) async fn stop(host: &Rc<Host>, for_guests: Duration, at_once: impl Fu
 
 /// Whether the shim has guests, deputies, or tasks that must finish first.
 pub(crate) fn is_needed(host: &Host) -> bool {
-    !host.guests.borrow().is_empty() || !host.home.deputies.borrow().is_empty() || Rc::strong_count(&host.node.needed) > 1
+    let has_tasks = Rc::strong_count(&host.node.needed) > 1 || host.node.tls.is_closing();
+    !host.guests.borrow().is_empty() || !host.home.deputies.borrow().is_empty() || has_tasks
 }
 
 /// Evicts guests repeatedly while `needed` returns true.

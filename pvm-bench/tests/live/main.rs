@@ -53,6 +53,7 @@ mod recalls;
 mod record;
 mod refusals;
 mod renewal;
+mod resets;
 mod separate;
 mod served;
 mod service;
