@@ -514,3 +514,24 @@ fn lab_a_shared_log_remains_a_regular_file() {
     logger.succeeds();
     assert_eq!(fs::read_to_string(job.join("log")).unwrap(), format!("first\n{}", "other\nown\nend\n".repeat(3)));
 }
+
+#[test]
+fn lab_truncate_by_path_needs_write_permission_although_the_file_is_open() {
+    const CODE: &str = r#"
+os.setuid(1000)
+step("away")
+fd = opened("own/file")
+os.chmod("own/file", 0o444)
+assert not is_free(lambda: os.truncate("own/file", 7))
+os.ftruncate(fd, 3)
+assert os.stat("own/file").st_size == 3
+"#;
+    let Some(bed) = Bed::boot("truncate", 3, false) else { return };
+    let job = separate(&bed);
+    fs::create_dir(job.join("own")).and_then(|()| std::os::unix::fs::chown(job.join("own"), Some(1000), None)).unwrap();
+    let program = Program::start(&bed, "truncater", CODE);
+    program.reaches("away");
+    bed.must_move(program.child.pid(), "node2");
+    fs::write(job.join("away"), "").unwrap();
+    program.succeeds();
+}

@@ -238,18 +238,25 @@ impl Filesystem for TreeSystem {
         reply: ReplyAttr,
     ) {
         let changes = Changes { mode, uid, gid, size, accessed: accessed.map(time), modified: modified.map(time) };
-        if let Some(attributes) = self.0.set_behind(node.0, user_of(request), &changes) {
-            return reply.attr(&Duration::ZERO, &attr(node.0, &attributes));
-        }
-        let file = some!(self.0.place(node.0, handle.map(|handle| handle.0)), reply);
-        let is_about_rights = mode.is_some() || uid.is_some() || gid.is_some();
-        self.0.change(user_of(request), vec![node.0], Call::Set { file, changes }, move |guest, moment, result| {
-            attributes_are(guest, node.0, moment, result, reply);
-            // Not before: the kernel has locked the folder for this call.
-            if is_about_rights {
-                guest.reopen_folder(node.0);
+        let (guest, user) = (self.0.clone(), user_of(request));
+        let set = move |allowed: Result<Value, Errno>| {
+            some!(allowed, reply);
+            if let Some(attributes) = guest.set_behind(node.0, user, &changes) {
+                return reply.attr(&Duration::ZERO, &attr(node.0, &attributes));
             }
-        });
+            let file = some!(guest.place(node.0, handle.map(|handle| handle.0)), reply);
+            let is_about_rights = mode.is_some() || uid.is_some() || gid.is_some();
+            guest.change(user, vec![node.0], Call::Set { file, changes }, move |guest, moment, result| {
+                attributes_are(guest, node.0, moment, result, reply);
+                // Not before: the kernel has locked the folder for this call.
+                if is_about_rights {
+                    guest.reopen_folder(node.0);
+                }
+            });
+        };
+        // truncate(2) needs write permission, also if home uses a descriptor that the guest has opened for writing before.
+        let is_by_path = size.is_some() && handle.is_none();
+        self.check(request, node.0, if is_by_path { libc::W_OK.cast_unsigned() } else { 0 }, set);
     }
 
     fn access(&self, request: &Request, node: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
