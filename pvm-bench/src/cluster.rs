@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use crate::{BenchError, Result, failed, folders};
 
 /// TCP and UDP port of every daemon; each has its own address.
-const PORT: u16 = 7660;
+pub(crate) const PORT: u16 = 7660;
 /// Shortest gossip and decision period.
 pub const SHORTEST_PERIOD_MS: u64 = 50;
 /// For all daemons to come up and hear of each other.

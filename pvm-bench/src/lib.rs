@@ -47,6 +47,7 @@ mod progress;
 pub mod pvm;
 mod race;
 pub mod report;
+pub mod resets;
 pub mod row;
 pub mod scale;
 pub mod services;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args, ValueHint};
 use jiff::SignedDuration;
-use mosix_wire::checkpoint::{Checkpoint, Plan, PlanRow, newest, numbers};
+use mosix_wire::checkpoint::{Checkpoint, Intact, Plan, PlanRow, numbers};
 use mosix_wire::control::{Reply, Request};
 use serde_json::json;
 
@@ -40,7 +40,7 @@ pub(crate) struct Options {
     /// If it is lost with the node where it runs, or this one is started again, have it go on here
     #[arg(long, requires = "every")]
     restart: bool,
-    /// Then first cut the files that it writes to their size at that time
+    /// Then cut the files that it alone writes to their size at that time
     #[arg(long, requires = "restart")]
     cut_files: bool,
     /// Save it no more; a folder that was named stays
@@ -71,8 +71,13 @@ pub(crate) fn execute(options: Options, client: &Client, output: Output) -> Resu
         let saved = |PlanRow { plan, command, last, error }: &PlanRow| {
             let size = last.map_or_else(String::new, |last| format!(", {}", bytes(last.bytes)));
             let trouble = error.as_ref().map_or_else(String::new, |why| format!("\nbut {}", clean(why)));
+            let restart = if plan.restart { ". If it is lost with a node, it goes on from there" } else { "" };
             let (command, dir) = (clean(command), plan.dir.display());
-            format!("process {} ({command}) is saved in {dir}{size}, and will be every {}{trouble}\n", plan.pid, interval(plan.every_s))
+            format!(
+                "process {} ({command}) is saved in {dir}{size}, and will be every {}{restart}{trouble}\n",
+                plan.pid,
+                interval(plan.every_s)
+            )
         };
         plans.iter().map(saved).collect()
     })
@@ -132,10 +137,10 @@ fn interval(seconds: u64) -> String {
     format!("{:#}", SignedDuration::from_secs(i64::try_from(seconds).unwrap_or(i64::MAX)))
 }
 
-/// Shows what was saved.
+/// Verifies a checkpoint, and shows what was saved. Fails if the newest of several is damaged, after showing the one that would be restored.
 pub(crate) fn inspect(dir: &Path, output: Output) -> Result<()> {
-    let (all, dir) = (numbers(dir), newest(dir));
-    let saved = Checkpoint::read(&dir)?;
+    let (all, Intact { dir, manifest, skipped }) = (numbers(dir), Intact::find(dir)?);
+    let saved = manifest.checkpoint;
     output.print(&saved, || {
         let Checkpoint { pid, command, uid, home, time_ms, processes, bytes: size, files, .. } = &saved;
         let mut text = format!(
@@ -147,14 +152,17 @@ pub(crate) fn inspect(dir: &Path, output: Output) -> Result<()> {
             bytes(*size)
         );
         if let [_, .., _] = all[..] {
-            text += &format!("  the newest of {} checkpoints, {}\n", all.len(), dir.display());
+            let which = if skipped.is_empty() { "newest" } else { "newest intact one" };
+            text += &format!("  the {which} of {} checkpoints, {}\n", all.len(), dir.display());
         }
+        text += if manifest.contents.is_empty() { "  it has no checksums\n" } else { "  all its checksums are right\n" };
         for file in files {
             let now = if file.has_changed(*time_ms) { ", written since then" } else { "" };
             text += &format!("  writes {}: {}{now}\n", clean(&file.path.to_string_lossy()), bytes(file.bytes));
         }
         text
-    })
+    })?;
+    skipped.into_iter().next().map_or(Ok(()), |damage| Err(damage.into()))
 }
 
 #[cfg(test)]

@@ -56,6 +56,11 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// The daemon's control socket.
+    pub(crate) fn socket(&self) -> &std::path::Path {
+        &self.socket
+    }
+
     /// A client of the daemon that listens at `socket`.
     pub(crate) fn new(socket: PathBuf) -> Self {
         Self { socket, patience: None }

@@ -29,7 +29,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum, ValueHint};
-use mosix_wire::control::{Reply, Request, Stance};
+use mosix_wire::control::{Check, Reply, Request, Stance};
 use mosix_wire::format;
 use mosix_wire::rules::RuleKind;
 
@@ -238,8 +238,7 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Explain { pid } => query(&client, &Request::Explain { pid, cases: output.is_json() }, output)?,
         Command::Stats { describe: true } => output.print(&show::metric_rows(), show::metrics)?,
         Command::Stats { .. } => query(&client, &Request::Stats, output)?,
-        Command::Doctor { node: None } => query(&client, &Request::Doctor, output)?,
-        Command::Doctor { node } => query(&client, &Request::Pairs { node }, output)?,
+        Command::Doctor { node } => return doctor(&client, node, output),
         Command::Balance { state } => {
             let (on, observe) = (state == Switch::On, state == Switch::Observe);
             let text = match state {
@@ -259,6 +258,17 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Shows all checks, and fails if one of them has.
+fn doctor(client: &Client, node: Option<String>, output: Output) -> Result<ExitCode> {
+    let request = if node.is_some() { Request::Pairs { node } } else { Request::Doctor };
+    let checks = match client.ask_patiently(&request, |stage| output.progress(stage))? {
+        Reply::Diagnosis { checks } => checks,
+        other => bail!("{}", unexpected(&other)),
+    };
+    output.print(&checks, || show::diagnosis(&checks))?;
+    Ok(if checks.iter().any(Check::is_failure) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Gives an order that is only acknowledged.
@@ -282,7 +292,6 @@ fn query(client: &Client, request: &Request, output: Output) -> Result<()> {
         Reply::Moved(moved) => output.print(&moved, || show::moved(&moved)),
         Reply::Explained(explained) => output.print(&explained, || show::explained(&explained)),
         Reply::Stats(stats) => output.print(&stats, || show::stats(&stats)),
-        Reply::Diagnosis { checks } => output.print(&checks, || show::diagnosis(&checks)),
         other => bail!("{}", unexpected(&other)),
     }
 }
@@ -296,7 +305,6 @@ fn answers(reply: &Reply, request: &Request) -> bool {
             | (Request::Migrate { .. }, Reply::Moved(_))
             | (Request::Explain { .. }, Reply::Explained(_))
             | (Request::Stats, Reply::Stats(_))
-            | (Request::Doctor | Request::Pairs { .. }, Reply::Diagnosis { .. })
     )
 }
 

@@ -177,12 +177,17 @@ fn note(output: Output, json: &serde_json::Value, text: &str) {
 }
 
 /// Signals that came to this process alone.
-pub(crate) fn pass_on(mut signals: Signals, pid: Pid) -> Result<()> {
+pub(crate) fn pass_on(signals: Signals, pid: Pid) -> Result<()> {
+    pass_on_keys(signals, pid, false)
+}
+
+/// The same; `with_keys` also those that a terminal sends to its whole foreground process group.
+pub(crate) fn pass_on_keys(mut signals: Signals, pid: Pid, with_keys: bool) -> Result<()> {
     thread::Builder::new()
         .name("signals".into())
         .spawn(move || {
             for number in signals.forever() {
-                if number == SIGINT || number == SIGQUIT {
+                if !with_keys && (number == SIGINT || number == SIGQUIT) {
                     continue;
                 }
                 // If sending fails, the program has just ended.

@@ -238,6 +238,8 @@ pub enum Trusted {
 pub struct PolicyConfig {
     /// Move processes automatically; `"observe"`: only say which ones would move.
     pub balance: Balancing,
+    /// Move processes away before memory runs out, also with balancing off.
+    pub usher: bool,
     /// Maximum number of concurrent incoming transfers.
     pub max_in: u16,
     /// Maximum number of concurrent outgoing transfers.
@@ -254,7 +256,7 @@ pub struct PolicyConfig {
 
 impl Default for PolicyConfig {
     fn default() -> Self {
-        Self { balance: Balancing::On, max_in: 2, max_out: 2, rotation: false, objective: Objective::Time, news_age_ms: None }
+        Self { balance: Balancing::On, usher: true, max_in: 2, max_out: 2, rotation: false, objective: Objective::Time, news_age_ms: None }
     }
 }
 

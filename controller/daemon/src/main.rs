@@ -115,6 +115,9 @@ fn start(args: &Arguments) -> Result<()> {
         return check(args, &config, &identity);
     }
     std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
+    if let Err(error) = mosix_attributes::oom::protect_self() {
+        tracing::debug!("the OOM killer does not spare mosixd and its shims: {error}");
+    }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().thread_keep_alive(THREADS_WAIT).build_local(LocalOptions::default())?;
     let result = runtime.block_on(run(config, identity, args.client));

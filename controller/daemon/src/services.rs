@@ -31,8 +31,11 @@ pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result
     if let Some(overlays) = probe.take_overlays().filter(|_| daemon.node.config.measuring.overlays) {
         spawn_local(daemon.usage.clone().show(overlays, daemon.scheduler.clone(), daemon.shims.clone()));
     }
-    let rules = daemon.rules.clone();
-    spawn_local(measure::run(daemon.scheduler.clone(), probe, move || rules::take_sample(&rules)));
+    let (rules, saved) = (daemon.rules.clone(), daemon.checkpoints.clone());
+    spawn_local(measure::run(daemon.scheduler.clone(), probe, move || {
+        rules::take_sample(&rules);
+        checkpoints::take_sample(&saved);
+    }));
     spawn_local(told("telling others", gossip::send(daemon.scheduler.clone(), socket.clone())));
     spawn_local(told("hearing of others", gossip::receive(daemon.scheduler.clone(), socket)));
     spawn_local(told("passing on the list of members", membership::spread(daemon.membership.clone())));

@@ -13,7 +13,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use mosix_link::local::{Guest, Hello, MoveError, Process, ToShim};
-use mosix_policy::{NodeId, Request};
+use mosix_policy::{NodeId, Request, Urgency};
 use mosix_scheduler::migrator::{GuestFigures, Migration};
 use mosix_scheduler::{Departure, Migrator, Node, Reservation, process};
 use mosix_wire::checkpoint::Checkpoint;
@@ -128,6 +128,10 @@ impl Migrator for Shims {
 
     fn report(&self, group: u64, GuestFigures { work_s, rss_bytes, lag_s }: GuestFigures) {
         self.tell_shim_of(group, ToShim::Figures { group, work_s, rss_bytes, lag_s });
+    }
+
+    fn hurry(&self, urgency: Urgency) {
+        self.all.borrow().iter().for_each(|shim| shim.tell(ToShim::Hurry { urgency }));
     }
 
     fn processes(&self) -> Ref<'_, BTreeMap<i32, Process>> {

@@ -20,6 +20,8 @@ const NOT_PREFERRED: f64 = 0.9;
 const AVOIDED: f64 = 9.0;
 /// Extra time per unit of work if all that are to be together with a process are elsewhere.
 const NOT_TOGETHER: f64 = 9.0;
+/// The same away from a meeting place that home has chosen. It is larger, which is how such a partner is told from others in messages of any version.
+const NOT_AT_MEETING: f64 = 10.0;
 /// Nodes with others that are told of: those with most of them.
 const MAX_TOGETHER: usize = 4;
 
@@ -46,6 +48,11 @@ impl Affinity {
     pub fn attach(&self, candidate: &mut Candidate) {
         candidate.partners.extend(&self.together);
         candidate.affinity = self.clone();
+    }
+
+    /// The part of its talk to partners that ends on `node` because that is its [`meeting`] place.
+    pub(crate) fn meets_at(&self, node: NodeId) -> f64 {
+        self.together.iter().filter(|partner| partner.node == node && partner.apart > NOT_TOGETHER).map(|partner| partner.apart).sum()
     }
 
     /// Whether a process may be sent to `node`.
@@ -80,4 +87,10 @@ pub fn together(others: impl IntoIterator<Item = (NodeId, usize)>) -> Vec<Partne
     others.truncate(MAX_TOGETHER);
     let all: usize = others.iter().map(|(_, count)| count).sum();
     others.into_iter().map(|(node, count)| Partner { node, apart: NOT_TOGETHER * count as f64 / all as f64 }).collect()
+}
+
+/// The node on which processes are to meet, of which each node has so many: the one with most. Those that are there stay, and the others come.
+pub fn meeting(counts: impl IntoIterator<Item = (NodeId, usize)>) -> Option<Partner> {
+    let (node, _) = counts.into_iter().max_by_key(|(node, count)| (*count, std::cmp::Reverse(*node)))?;
+    Some(Partner { node, apart: NOT_AT_MEETING })
 }

@@ -8,6 +8,7 @@
 //! * [`Record`]s describe nodes. They travel in [`Message`]s between the nodes' [`Window`]s; [`age`] tells how old they get.
 //! * [`decide`] picks a process to move and its target; [`admit`] lets the target check that on its own state; the
 //!   [`Ledger`] keeps both sides' *committed* counts while a move is under way; [`place`] picks where a program starts.
+//! * [`relieve`] picks a process to leave before a [`Pool`] of memory runs out.
 //! * [`judge`] tells by its results whether a move was right.
 //! * [`Affinity`] is what users want of the place of a process; [`GuestRoom`] and [`Hours`] what a node's owner grants to guests.
 //! * [`lag`] is what rotation goes by.
@@ -42,11 +43,12 @@ mod process;
 mod record;
 mod results;
 mod rotate;
+mod shortage;
 mod view;
 mod window;
 
 pub use admit::{Own, Refusal, Request, Verdict, admit};
-pub use affinity::{Affinity, together};
+pub use affinity::{Affinity, meeting, together};
 pub use balancing::Balancing;
 pub use decide::decide;
 pub use dice::Dice;
@@ -62,4 +64,5 @@ pub use process::{Candidate, Local, Move, Outcome, Partner, Rule, Stance, Terms,
 pub use record::{DRAINED, Death, MAX_DEATHS, MAX_RECORDS, Message, NodeId, Record};
 pub use results::{Judgement, Pace, judge};
 pub use rotate::swap_back;
+pub use shortage::{Growth, Pool, Shortage, Urgency, relieve};
 pub use window::{Heard, Standing, Window, pick_peer};

@@ -162,7 +162,8 @@ impl<'a> View<'a> {
         }
         let difference = peer.load - self.own_load;
         let waits = difference > margin || (difference.abs() <= margin && node > own);
-        if waits { time(apart.max(candidate.apart(own))) } else { Some(together) }
+        // The meeting place of a rule is chosen by home: nobody there is about to leave.
+        if waits { time(apart.max(candidate.apart(own) - candidate.affinity.meets_at(node))) } else { Some(together) }
     }
 
     fn usable(&self, params: &Params, candidate: &Candidate, peer: &Peer<'_>) -> bool {

@@ -3,9 +3,9 @@
 #![allow(clippy::unwrap_used)] // A test's helpers, too, may end the test.
 
 use mosix_policy::{
-    Affinity, Birthplace, Candidate, Conclusion, Dice, Explorer, Features, Figures, GuestRoom, Ineligible, Local, Message, Move, Newborn,
-    NodeId, Objective, Own, Params, Partner, Record, Refusal, Request, Ring, Rule, Stance, Terms, Verdict, Window, admit, decide, eligible,
-    lag, place_process, place_wanted, swap_back, together,
+    Affinity, Birthplace, Candidate, Conclusion, Dice, Explorer, Features, Figures, Growth, GuestRoom, Ineligible, Local, Message, Move,
+    Newborn, NodeId, Objective, Own, Params, Partner, Pool, Record, Refusal, Request, Ring, Rule, Shortage, Stance, Terms, Verdict, Window,
+    admit, decide, eligible, lag, meeting, place_process, place_wanted, relieve, swap_back, together,
 };
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -514,6 +514,9 @@ fn those_who_should_be_together_meet_on_one_node() {
     window.merge(&Params::default(), Message { records: vec![record(1, 1), record(2, 0)], deaths: vec![] }, 0.0);
     let action = decide(&Params::default(), &state, &window, 0.0, &mut Dice::seed_from_u64(1), &[]).action.unwrap();
     assert_eq!((action.target, action.rule), (NodeId(1), Rule::Together));
+    // Nobody waits for those at a meeting place.
+    let meets = Affinity { together: meeting([(NodeId(0), 1), (NodeId(1), 2)]).into_iter().collect(), ..Affinity::default() };
+    assert_eq!(sent(1, meets, vec![record(1, 2), record(2, 0)]), Some(1));
     // Who is with them stays, however idle others are.
     assert_eq!(sent(5, with(&[(0, 4)]), vec![record(1, 0)]), None);
     let many = together((0..9).map(|node| (NodeId(node), node as usize)));
@@ -544,4 +547,25 @@ fn guests_have_limits_and_those_who_live_here_have_none() {
     assert_eq!(ask(full, &request), Verdict::Refuse(Refusal::TooManyGuests));
     assert!(matches!(ask(small, &request), Verdict::Refuse(Refusal::GuestMemory { .. })));
     assert_eq!(ask(full, &Request { home: NodeId(1), ..request }), Verdict::Accept);
+}
+
+/// Who leaves a node with 7 of 8 GiB in use, and for which node. The first candidate grows by 256 MiB a second.
+fn relieved(candidates: Vec<Candidate>, records: Vec<Record>, moves_own: bool) -> Option<(u64, u32)> {
+    let growth = Growth { bytes_per_s: (GIB / 4) as f64, lasted_s: 10.0 };
+    let pool = Pool { used_bytes: 7 * GIB, limit_bytes: 15 * GIB / 2, hard_limit_bytes: 8 * GIB, growth };
+    let shortage = Shortage { pool, copy_s: 1.0, growths: &[growth, Growth::default(), Growth::default()], moves_own };
+    let action = relieve(&Params::default(), (&local(1, candidates), &shortage), &window(records), 0.0, &mut Dice::seed_from_u64(1), &[]);
+    action.map(|action| (action.key, action.target.0))
+}
+
+#[test]
+fn guests_make_room_first_and_a_grower_goes_only_where_it_can_grow() {
+    let (grower, guest) = (Candidate { memory_bytes: 3 * GIB, ..process(1) }, Candidate { home: NodeId(2), resident_s: 0.0, ..process(7) });
+    let with_free = |node, committed, gib: u64| Record { memory_free_bytes: gib * GIB, ..record(node, committed) };
+    assert_eq!(relieved(vec![grower.clone(), process(2), guest], vec![record(1, 0)], true), Some((7, 1)));
+    assert_eq!(relieved(vec![grower.clone()], vec![with_free(1, 0, 5), with_free(2, 3, 7)], true), Some((1, 2)), "though it is busy");
+    assert_eq!(relieved(vec![grower.clone(), process(2)], vec![with_free(1, 0, 4)], true), None, "the small one would not help");
+    assert_eq!(relieved(vec![grower.clone()], vec![record(1, 0)], false), None, "only the guests' memory is short");
+    let stays = Candidate { affinity: Affinity { stays: true, ..Affinity::default() }, ..grower };
+    assert_eq!(relieved(vec![stays], vec![record(1, 0)], true), None);
 }

@@ -218,6 +218,7 @@ impl Departure {
         let Entry { scheduler, node, id, is_open } = &mut self.0;
         *is_open = false;
         scheduler.ledger.borrow_mut().gone(*node, *id, scheduler.node.now_s());
+        scheduler.usher.borrow_mut().note_departure();
     }
 }
 

@@ -24,7 +24,7 @@ use super::habits::ServedFiles;
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
 use super::unfit::{ProcessRef, is_known_to_lack};
-use super::{Scheduler, constraints, measure, results};
+use super::{Scheduler, constraints, measure, results, usher};
 
 /// A process younger than this many periods may leave only once its communication has been measured.
 const IPC_WAIT_PERIODS: f64 = 3.0;
@@ -42,17 +42,23 @@ pub async fn run(scheduler: Rc<Scheduler>) {
         pin!(scheduler.wakeup.notified()).enable();
         before = Some(Instant::now());
         let wanted = scheduler.balance.get() != Balancing::Off || scheduler.constraints.stance.get() != Stance::Open;
-        if wanted && !scheduler.migrator.is_stopping() && !scheduler.pending.borrow_mut().any_pending(Instant::now()) {
+        let is_free = !scheduler.migrator.is_stopping() && !scheduler.pending.borrow_mut().any_pending(Instant::now());
+        if is_free && !usher::decide_once(&scheduler) && wanted {
             decide_once(&scheduler);
         }
     }
 }
 
+/// The nodes that have refused a process in the last period.
+pub(crate) fn recent_refusers(scheduler: &Scheduler) -> Vec<NodeId> {
+    let mut refused_by = scheduler.backoff.refused_by.borrow_mut();
+    refused_by.retain(|(_, at)| at.elapsed() < scheduler.node.config.period());
+    refused_by.iter().map(|(id, _)| *id).collect()
+}
+
 fn decide_once(scheduler: &Rc<Scheduler>) {
-    let period = scheduler.node.config.period();
-    scheduler.backoff.refused_by.borrow_mut().retain(|(_, at)| at.elapsed() < period);
-    let tried: Vec<NodeId> = scheduler.backoff.refused_by.borrow().iter().map(|(id, _)| *id).collect();
-    let mut local = local_state(scheduler);
+    let tried = recent_refusers(scheduler);
+    let mut local = local_state(scheduler, &scheduler.trees());
     let observes = observes(scheduler);
     if scheduler.balance.get() != Balancing::On && !observes {
         // Balancing is off: keep only the processes that must leave.
@@ -109,14 +115,14 @@ pub(crate) fn complete_exchange(scheduler: &Rc<Scheduler>, back: NodeId) {
     if scheduler.pending.borrow_mut().any_pending(Instant::now()) {
         return;
     }
-    let local = local_state(scheduler);
+    let local = local_state(scheduler, &scheduler.trees());
     if let Some(action) = swap_back(&scheduler.params, &local, back) {
         scheduler.remember(action.rule.name(), Some(action.key), format!("in exchange for a process of {}", scheduler.node.name_of(back)));
         execute(scheduler, &local, &action);
     }
 }
 
-fn execute(scheduler: &Rc<Scheduler>, local: &Local, action: &Move) {
+pub(crate) fn execute(scheduler: &Rc<Scheduler>, local: &Local, action: &Move) {
     let Some(candidate) = local.candidates.iter().find(|candidate| candidate.key == action.key) else { return };
     let request = Request::automatic(scheduler.node.rng.borrow_mut().next_u64(), local, candidate, action);
     scheduler.recorder.because(request.id, constraints::reason(scheduler, candidate, action).unwrap_or_else(|| reason(action)));
@@ -144,7 +150,8 @@ fn reason(action: &Move) -> String {
     }
 }
 
-fn local_state(scheduler: &Scheduler) -> Local {
+/// This node, with these trees as candidates.
+pub(crate) fn local_state(scheduler: &Scheduler, trees: &BTreeMap<Top, Tree>) -> Local {
     let (incoming, outgoing, crowds) = {
         let ledger = scheduler.ledger.borrow();
         (ledger.incoming(), ledger.outgoing(), ledger.crowds(scheduler.node.now_s()))
@@ -157,16 +164,15 @@ fn local_state(scheduler: &Scheduler) -> Local {
         stance: scheduler.constraints.stance.get(),
         crowded_s,
         more_crowded_s,
-        candidates: candidates(scheduler),
+        candidates: candidates(scheduler, trees),
     }
 }
 
-fn candidates(scheduler: &Scheduler) -> Vec<Candidate> {
+fn candidates(scheduler: &Scheduler, trees: &BTreeMap<Top, Tree>) -> Vec<Candidate> {
     let sample = scheduler.measured.sample.borrow();
     let guests = scheduler.migrator.guests();
     let running = guests.iter().filter(|(_, guest)| guest.running);
     let by_pid: BTreeMap<i32, (u64, &Guest)> = running.filter_map(|(group, guest)| Some((guest.outer_pid?, (*group, guest)))).collect();
-    let trees = scheduler.measured.trees.borrow();
     let family = process_tree::Family::new(&sample.processes);
     let guest_of = |process: &ProcessSample| {
         let first = family.line(process).take_while(|member| member.nested).last()?;
@@ -224,7 +230,8 @@ fn guest_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
         cpu_age_s: guest.work_before_s / f64::from(tree.cpus()) + work(scheduler, tree),
         wall_age_s: guest.age_before_s + here_s,
         resident_s: here_s,
-        memory_bytes: tree.rss_bytes,
+        // With its growth, or it would go to a node that has to usher it away again.
+        memory_bytes: tree.rss_bytes + scheduler.measured.memory.borrow().of(tree.busiest).growth.during(0.0),
         home,
         kappa: scheduler.measured.ipc.borrow().kappa(tree.busiest).max(learned),
         cost_s: scheduler.costs.borrow().whole(tree.rss_bytes, scheduler.measured.writes.borrow().of(process)),

@@ -52,11 +52,12 @@ impl Scheduler {
 
 /// Guests from other homes in order of arrival: group, time on this node, and memory in bytes (0 unless guest memory is limited).
 pub fn foreign(scheduler: &Scheduler) -> Vec<(u64, Duration, u64)> {
-    let (guests, is_limited) = (scheduler.migrator.guests(), scheduler.constraints.guest_limits.get().memory_bytes < u64::MAX);
-    let bytes = |guest| if is_limited { memory_of(guest) } else { 0 };
+    let (guests, is_limited) = (scheduler.migrator.guests(), scheduler.guest_limit_bytes() < u64::MAX);
+    let measured = |group| scheduler.measured.memory.borrow().guests.get(group).map_or(0, |usage| usage.bytes);
+    let bytes = |group, guest| if is_limited { memory_of(guest).max(measured(group)) } else { 0 };
     let has_arrived = |guest: &Guest| guest.running || guest.outer_pid.is_some();
     let foreign = guests.iter().filter(|(_, guest)| guest.home != scheduler.node.identity.name() && has_arrived(guest));
-    let mut found: Vec<_> = foreign.map(|(group, guest)| (*group, guest.since.elapsed(), bytes(guest))).collect();
+    let mut found: Vec<_> = foreign.map(|(group, guest)| (*group, guest.since.elapsed(), bytes(group, guest))).collect();
     found.sort_by_key(|(_, here, _)| std::cmp::Reverse(*here));
     found
 }

@@ -10,6 +10,7 @@
 //! | [`speed`], `offer` | CPU speed of this node, and the record that it publishes |
 //! | [`gossip`], `peers`, [`trips`] | records of other nodes, and round-trip times |
 //! | [`balance`], [`birth`], [`moves`] | runs the policy (`mosix_policy`) and executes its decisions; places new programs; manual moves |
+//! | `memory`, `usher` | limits and growth of memory; frees it before it runs out |
 //! | `habits`, `cost`, [`constraints`] | inputs against a move: files that home would serve, the cost of the move, rules of users and owners |
 //! | [`advance`] | reserves room on the target before the shims start a move |
 //! | `asking`, `backoff` | pending requests; back-off for processes, for failing nodes (`troubles`) and for nodes that lack a file (`unfit`) |
@@ -34,6 +35,7 @@ mod habits;
 mod ipc;
 mod log;
 pub mod measure;
+mod memory;
 pub mod migrator;
 pub mod moves;
 mod node;
@@ -49,6 +51,7 @@ pub mod speed;
 pub mod trips;
 mod troubles;
 mod unfit;
+mod usher;
 pub mod writes;
 
 use std::cell::{Cell, Ref, RefCell};
@@ -66,6 +69,7 @@ use decision_log::DecisionLog;
 use fairness::Fairness;
 use ipc::IpcRates;
 pub use log::Recorder;
+use memory::Memory;
 pub use migrator::Migrator;
 pub use mosix_link::pace;
 use mosix_policy::{Affinity, Balancing, Explorer, Features, GuestRoom, Heard, Ledger, NodeId, Params, Stance, Window};
@@ -81,6 +85,7 @@ use tokio::sync::Notify;
 use trips::RoundTrips;
 use troubles::NodeFailures;
 use unfit::Unfit;
+use usher::Usher;
 use writes::WriteRates;
 
 /// State that a restarted `mosixd` takes over from the previous one.
@@ -112,6 +117,7 @@ pub struct Scheduler {
     pub datagrams: Datagrams,
     constraints: Constraints,
     backoff: Backoff,
+    usher: RefCell<Usher>,
     log: Log,
     ledger: RefCell<Ledger>,
     /// Entries of the ledger whose offer has not arrived yet, by home and request.
@@ -147,6 +153,7 @@ struct Measured {
     /// Processes that can only move with their parents.
     bound: RefCell<Bound>,
     ipc: RefCell<IpcRates>,
+    memory: RefCell<Memory>,
     /// Memory write rates of local processes.
     writes: RefCell<WriteRates>,
     /// CPU speed: the configured value, or the best measurement.
@@ -213,6 +220,7 @@ struct Log {
     /// Moves that balancing would have made in observe mode.
     observed: RefCell<Observed>,
     stats: RefCell<Stats>,
+    last_loss: Cell<Option<Instant>>,
 }
 
 /// A logged decision.
@@ -245,6 +253,7 @@ impl Scheduler {
                 trees: RefCell::default(),
                 bound: RefCell::default(),
                 ipc: RefCell::default(),
+                memory: RefCell::default(),
                 writes: RefCell::default(),
                 speed: Cell::new(speed),
                 fairness: RefCell::default(),
@@ -266,11 +275,13 @@ impl Scheduler {
                 guests: RefCell::default(),
             },
             backoff: Backoff::default(),
+            usher: RefCell::default(),
             log: Log {
                 decisions: RefCell::default(),
                 replay: RefCell::new(DecisionLog::new()),
                 observed: RefCell::new(Observed::new()),
                 stats: RefCell::default(),
+                last_loss: Cell::default(),
             },
             ledger: RefCell::new(Ledger::new()),
             advances: RefCell::default(),
@@ -370,6 +381,7 @@ fn params(node: &Node) -> Params {
     params.max_in = config.policy.max_in;
     params.max_out = config.policy.max_out;
     params.rotation = config.policy.rotation;
+    params.usher = config.policy.usher;
     params.objective = config.policy.objective;
     params
 }

@@ -21,11 +21,20 @@ pub trait Recorder {
 }
 
 impl Scheduler {
+    /// When the last process was lost.
+    pub fn last_loss(&self) -> Option<Instant> {
+        self.log.last_loss.get()
+    }
+
     /// Remembers a decision for `explain` and `events`.
     pub fn remember(&self, rule: &str, key: Option<u64>, text: String) {
         // Processes of guests also have their local pid as policy key, but the event log must not show it.
         let is_guest = |pid: i32| self.measured.sample.borrow().processes.iter().any(|process| process.nested && process.pid as i32 == pid);
         self.recorder.decided(rule, key.and_then(|key| i32::try_from(key).ok()).filter(|pid| !is_guest(*pid)), &text);
+        if rule == "lost" {
+            self.log.stats.borrow_mut().lost += 1;
+            self.log.last_loss.set(Some(Instant::now()));
+        }
         let mut decisions = self.log.decisions.borrow_mut();
         // Of consecutive decisions without a process, such as "nothing to do", only the last is kept.
         if key.is_none() && decisions.back().is_some_and(|last| last.key.is_none()) {

@@ -15,7 +15,7 @@ use super::fairness::InitialAccount;
 use super::ipc::UnitCosts;
 use super::process_tree::{self, Family, Top, Tree};
 use crate::migrator::GuestFigures;
-use crate::pace;
+use crate::{pace, usher};
 
 /// A process younger than this has no useful history: if it is runnable, it counts as wanting a full CPU.
 const NO_HISTORY_PERIODS: f64 = 3.0;
@@ -54,6 +54,7 @@ pub async fn run(scheduler: Rc<Scheduler>, mut probe: Box<dyn Probe>, has_sample
                 if apply_sample(&scheduler, sample) {
                     probe.watch_soon();
                 }
+                usher::take_sample(&scheduler);
                 probe.rest(!scheduler.measured.sample.borrow().processes.iter().any(wants_a_cpu));
                 has_sampled();
             }
@@ -69,13 +70,16 @@ pub async fn run(scheduler: Rc<Scheduler>, mut probe: Box<dyn Probe>, has_sample
             report_guests(&scheduler, &mut reported);
         }
         scheduler.wakeup.notify_one();
-        pace::sleep(scheduler.node.config.period()).await;
+        pace::sleep(usher::interval(&scheduler)).await;
     }
 }
 
 /// Updates the scheduler's state from a sample. Returns true if IPC should be measured soon, because a process that might leave has not been measured yet.
 fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     let taken_at_s = scheduler.node.now_s();
+    let config = &scheduler.node.config;
+    let guest_cgroups = || config.node.guest_cgroups.iter().cloned().chain(config.freezer_root().ok()).collect();
+    scheduler.measured.memory.borrow_mut().apply_limits(&mut sample, guest_cgroups);
     clear_stub_demand(&mut sample.processes, &scheduler.stubs());
     let uncommitted_copies = uncommitted_copies(scheduler, &sample);
     let arriving_bytes = arriving_bytes(&sample, &uncommitted_copies);
@@ -86,6 +90,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     sample.load = sample.processes.iter().fold(ended, |load, process| load + process.demand);
     let running = running(scheduler, &sample);
     let used_bytes = sample.memory_total_bytes.saturating_sub(sample.memory_available_bytes).saturating_sub(arriving_bytes);
+    scheduler.measured.memory.borrow_mut().update(&sample.processes, used_bytes, taken_at_s);
     let mut ledger = scheduler.ledger.borrow_mut();
     tracing::trace!(running, load = sample.load, processes = ?sample.processes.iter().filter(|p| p.demand > 0.01).map(|p| (p.pid, p.state, p.demand)).collect::<Vec<_>>(), "sample");
     let long_s = LONG_LIVED_PERIODS * scheduler.params.period_s;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 
 use mosix_link::local::{Guest, MoveError, Process};
-use mosix_policy::{NodeId, Request};
+use mosix_policy::{NodeId, Request, Urgency};
 use mosix_wire::control::Moved;
 use tokio::sync::mpsc;
 
@@ -25,6 +25,9 @@ pub trait Migrator {
 
     /// Sends the measurements of a guest to its home.
     fn report(&self, group: u64, figures: GuestFigures);
+
+    /// Tells the moves from this node how short its memory is. Holds for a few seconds.
+    fn hurry(&self, _urgency: Urgency) {}
 
     /// Processes of this home that have stubs or are being moved, by pid.
     fn processes(&self) -> Ref<'_, BTreeMap<i32, Process>>;

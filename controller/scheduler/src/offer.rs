@@ -47,13 +47,15 @@ impl Scheduler {
     pub(crate) fn takes_guests(&self) -> bool {
         let is_wanted = self.node.config.node.accept_guests
             && self.constraints.stance.get() == Stance::Open
-            && self.constraints.closed.borrow().is_none();
+            && self.constraints.closed.borrow().is_none()
+            && self.memory_trouble().is_none();
         is_wanted && self.constraints.is_member.get() && !self.migrator.is_stopping()
     }
 
     /// Remaining capacity for guests.
     pub(crate) fn guest_room(&self) -> GuestRoom {
-        let room = self.constraints.guest_limits.get().beside(constraints::foreign(self).into_iter().map(|(.., bytes)| bytes));
+        let limits = GuestRoom { memory_bytes: self.guest_limit_bytes(), ..self.constraints.guest_limits.get() };
+        let room = limits.beside(constraints::foreign(self).into_iter().map(|(.., bytes)| bytes));
         GuestRoom { count: room.count.saturating_sub(self.ledger.borrow().incoming()), ..room }
     }
 

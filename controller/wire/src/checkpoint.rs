@@ -3,12 +3,19 @@
 //! A folder is a checkpoint if it has the file [`FILE`]. Who is saved again and again has a folder of checkpoints, with numbers for names: the highest is the
 //! newest. A checkpoint appears there whole, under its name, or not at all.
 
+mod contents;
+
 use std::path::{Path, PathBuf};
 
+pub use contents::{Content, Intact, Manifest, SUM_FILE};
 use serde::{Deserialize, Serialize};
 
 /// Name of the file in the folder of a checkpoint.
 pub const FILE: &str = "checkpoint.json";
+/// Copies of the programs and libraries that were mapped have this name, followed by the number of the file in the images.
+pub const MAPPED_PREFIX: &str = "mapped-";
+/// Beside the control socket: a link to the CRIU that this node uses.
+pub const CRIU_LINK: &str = "criu";
 /// Of the folder's content. It rises when an older `mosixctl` would misunderstand it.
 pub const VERSION: u32 = 1;
 
@@ -33,7 +40,7 @@ pub struct Checkpoint {
     pub bytes: u64,
     /// It was in a session that another process leads.
     pub shell_job: bool,
-    /// CRIU that understands the images.
+    /// The CRIU of its home at that time.
     pub criu: PathBuf,
     /// Files that it had open to write.
     pub files: Vec<SavedFile>,
@@ -49,10 +56,37 @@ fn usual_lease_ms() -> u64 {
 /// A file as it was then. Its content is not in the images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedFile {
-    /// Its path.
+    /// Its path. In JSON an array of bytes if it is not UTF-8.
+    #[serde(with = "any_path")]
     pub path: PathBuf,
     /// Its size.
     pub bytes: u64,
+}
+
+mod any_path {
+    use std::ffi::OsString;
+    use std::os::unix::ffi::{OsStrExt, OsStringExt};
+    use std::path::{Path, PathBuf};
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Name {
+        Text(String),
+        Bytes(Vec<u8>),
+    }
+
+    pub(super) fn serialize<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+        path.to_str().map_or_else(|| Name::Bytes(path.as_os_str().as_bytes().to_vec()), |text| Name::Text(text.to_owned())).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
+        Ok(match Name::deserialize(from)? {
+            Name::Text(text) => text.into(),
+            Name::Bytes(bytes) => OsString::from_vec(bytes).into(),
+        })
+    }
 }
 
 /// A folder cannot be used as a checkpoint.
@@ -75,6 +109,14 @@ pub enum CheckpointError {
         dir: PathBuf,
         /// What does not fit.
         r#source: serde_json::Error,
+    },
+    /// One of its files is not as it was written.
+    #[error("{} is damaged: {what}", path.display())]
+    Corrupt {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        what: String,
     },
     /// A later version has written it.
     #[error("the checkpoint in {} is of version {version}, and this program understands {VERSION}", dir.display())]
@@ -121,6 +163,24 @@ impl SavedFile {
             now.len() != self.bytes || u64::try_from(changed_ms).is_ok_and(|changed_ms| changed_ms > time_ms)
         })
     }
+}
+
+/// The indexes of those `files` that a process has open for writing, unless it `is_own`. Takes a look at all descriptors of this machine.
+pub fn written_by_others(files: &[SavedFile], is_own: impl Fn(i32) -> bool) -> Vec<usize> {
+    use std::os::unix::fs::MetadataExt;
+    let id = |path: &Path| std::fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    let list = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let ids: Vec<_> = files.iter().map(|file| id(&file.path)).collect();
+    let is_other =
+        |entry: &std::fs::DirEntry| entry.file_name().to_str().and_then(|name| name.parse().ok()).is_some_and(|pid| !is_own(pid));
+    let links =
+        list(Path::new("/proc")).filter(|entry| !files.is_empty() && is_other(entry)).flat_map(|entry| list(&entry.path().join("fd")));
+    // The mode of a link tells how its file was opened. Names are compared first, since stat(2) may wait for a file server.
+    let is_named =
+        |link: &Path| std::fs::read_link(link).is_ok_and(|path| files.iter().any(|file| file.path.file_name() == path.file_name()));
+    let written = links.filter(|link| link.metadata().is_ok_and(|link| link.mode() & 0o200 != 0)).map(|link| link.path());
+    let written: Vec<_> = written.filter(|link| is_named(link)).filter_map(|link| id(&link)).collect();
+    (0..files.len()).filter(|index| ids[*index].is_some_and(|id| written.contains(&id))).collect()
 }
 
 /// The checkpoints in a folder of them, oldest first. What else is there does not count.
@@ -196,7 +256,7 @@ pub struct Last {
 mod tests {
     use super::*;
 
-    fn saved(files: Vec<SavedFile>) -> Checkpoint {
+    pub(super) fn saved(files: Vec<SavedFile>) -> Checkpoint {
         let (home, command) = ("a".into(), "x".into());
         let (version, processes, criu) = (VERSION, vec![5], "/criu".into());
         Checkpoint {

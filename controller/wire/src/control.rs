@@ -481,6 +481,13 @@ pub enum Health {
     Missing,
 }
 
+impl Check {
+    /// Whether something is broken. A feature that this kernel or container has never had is no failure.
+    pub fn is_failure(&self) -> bool {
+        self.state == Health::Missing && !["privileges", "sockets"].contains(&self.what.as_str())
+    }
+}
+
 /// One recorded decision.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DecisionRow {
@@ -522,6 +529,14 @@ pub struct Stats {
     pub sent_bytes: u64,
     /// Events that could not be recorded on the disk.
     pub events_dropped: u64,
+    /// Processes of this home and guests that were lost with a node or a shim.
+    pub lost: u64,
+    /// Members that have stopped answering.
+    pub nodes_silent: u32,
+    /// Processes whose last checkpoint or its copy has failed.
+    pub checkpoints_failing: u32,
+    /// The memory of this node, or that for its guests, is short.
+    pub memory_short: bool,
     /// Processes that want a CPU.
     pub load: f64,
     /// CPUs.

@@ -191,7 +191,7 @@ impl Event {
         match &self.what {
             What::Load { .. } | What::Unknown => true,
             What::Decision { rule, .. } => {
-                !["admit", "checkpoint", "lost", "owner", "recall", "recall_failed", "restored", "stub"].contains(&rule.as_str())
+                !["admit", "checkpoint", "lost", "memory", "owner", "recall", "recall_failed", "restored", "stub"].contains(&rule.as_str())
             }
             _ => false,
         }

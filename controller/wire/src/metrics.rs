@@ -58,7 +58,7 @@ const fn gauge(name: &'static str, unit: &'static str, value: fn(&Stats) -> f64,
 }
 
 /// All of them.
-pub const METRICS: [Metric; 23] = [
+pub const METRICS: [Metric; 27] = [
     counter("migrations", "moves", |s| s.migrations as f64, "Moves of processes of this home that succeeded"),
     counter("aborted", "moves", |s| s.aborted as f64, "Moves of processes of this home that were given up; the processes continued"),
     counter("refused", "requests", |s| s.refused as f64, "Processes of other homes that this node did not take"),
@@ -80,6 +80,15 @@ pub const METRICS: [Metric; 23] = [
     gauge("away", "processes", |s| f64::from(s.away), "Processes of this home that run elsewhere"),
     gauge("nodes", "nodes", |s| f64::from(s.nodes), "Members of the cluster"),
     gauge("nodes_up", "nodes", |s| f64::from(s.nodes_up), "Members that this node hears of, itself included"),
+    gauge("nodes_silent", "nodes", |s| f64::from(s.nodes_silent), "Members that have stopped answering"),
+    counter("lost", "processes", |s| s.lost as f64, "Processes of this home and guests that were lost with a node or a shim"),
+    gauge(
+        "checkpoints_failing",
+        "processes",
+        |s| f64::from(s.checkpoints_failing),
+        "Processes whose last checkpoint or its copy has failed",
+    ),
+    gauge("memory_short", "0 or 1", |s| f64::from(u8::from(s.memory_short)), "The memory of this node, or that for its guests, is short"),
     gauge("balance", "0 or 1", |s| f64::from(u8::from(s.balance)), "Automatic moves from this node are on"),
     counter("daemon_cpu_s", "s", |s| s.daemon_cpu_s, "CPU time of mosixd, mosix-shim and their helpers"),
     gauge("daemon_rss_bytes", "bytes", |s| s.daemon_rss_bytes as f64, "Resident memory of mosixd and mosix-shim"),

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::cpu_time::{self, CpuClocks, Libraries};
 use crate::file_identity::{self, StatCalls};
 use crate::inside::Inside;
+use crate::oom::OwnScores;
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
 /// In the image folder: JSON, one line for each attribute that is not the kernel's default. Lines of a newer version are skipped.
@@ -62,6 +63,7 @@ struct State {
     inside: BTreeMap<i32, Inside>,
     cpu_clocks: CpuClocks,
     stat_calls: StatCalls,
+    oom_scores: OwnScores,
 }
 
 /// What came with a group's images.
@@ -95,12 +97,26 @@ impl Group {
     /// For processes that leave this group to move by themselves.
     #[must_use]
     pub fn split(&self) -> Self {
-        let state = State { fitted: self.lock().fitted.clone(), ..State::default() };
+        let own = self.lock();
+        let state = State { fitted: own.fitted.clone(), oom_scores: own.oom_scores.clone(), ..State::default() };
         Self { free: self.free.clone(), state: Mutex::new(state), ..*self }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes restored processes the first victims of the OOM killer, unless this is their home.
+    pub fn yield_memory(&self, processes: &[i32]) {
+        if !self.is_home {
+            self.lock().oom_scores = OwnScores::raise(processes);
+        }
+    }
+
+    /// The values of `oom_score_adj` that [`Self::yield_memory`] has replaced.
+    #[must_use]
+    pub fn oom_scores(&self) -> OwnScores {
+        self.lock().oom_scores.clone()
     }
 
     /// Takes note of what the processes have told: when they are stopped nobody can ask them.

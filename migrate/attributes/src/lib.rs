@@ -22,6 +22,7 @@ mod cpus;
 pub mod file_identity;
 pub mod inside;
 mod mirror;
+pub mod oom;
 pub mod own;
 mod sys;
 

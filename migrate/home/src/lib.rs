@@ -178,8 +178,8 @@ pub struct MoveOrder {
     pub(crate) progress: Option<mpsc::UnboundedSender<String>>,
     pub(crate) reply: oneshot::Sender<Result<Moved, MoveError>>,
     pub(crate) asked: Instant,
-    /// The images are saved as a checkpoint, and the process is not moved.
-    pub(crate) is_checkpoint: bool,
+    /// If set, the images are saved in this folder as a checkpoint, and the process is not moved.
+    pub(crate) checkpoint_dir: Option<PathBuf>,
 }
 
 /// Measurements by `mosixd` of a process that has never left home.
@@ -230,7 +230,7 @@ pub async fn move_process(
         })?,
     };
     let (reply, answer) = oneshot::channel();
-    let order = MoveOrder { target, request, spent, progress, reply, asked: Instant::now(), is_checkpoint: false };
+    let order = MoveOrder { target, request, spent, progress, reply, asked: Instant::now(), checkpoint_dir: None };
     events.send(Event::Move(order)).await.map_err(|_| MoveError::gone("the process has just ended"))?;
     answer.await.map_err(|_| MoveError::gone("the process has just ended"))?
 }

@@ -107,6 +107,11 @@ impl Body {
         Self { gate, ..self }
     }
 
+    /// Gives CRIU so much longer: it is to write all memory to a disk.
+    pub(crate) fn with_more_time(self, time: Duration) -> Self {
+        Self { deadline: self.deadline + time, ..self }
+    }
+
     /// Copies the body's memory, freezes it, dumps it into `dir` and sends it, unless `give_up` is notified. On an error the process keeps running.
     pub(crate) async fn send(
         self,

@@ -47,6 +47,7 @@ use mosix_link::streams::{agrees, open};
 use mosix_network::Steering;
 use mosix_policy::{Features, NodeId, Params};
 use mosix_transfer::Precopy;
+use mosix_transfer::haste::Haste;
 use mosix_transfer::send::Pages;
 use mosix_wire::cluster::Identity;
 use mosix_wire::control::MemoryMode;
@@ -83,6 +84,8 @@ pub struct Node {
     pub criu: Criu,
     /// Precopy mode, or the reason why all memory has to be in the images.
     precopy: RefCell<Result<Precopy, String>>,
+    /// Whether memory is short.
+    pub haste: Haste,
     /// Path of `mosix-agent`.
     pub agent_program: PathBuf,
     /// Cgroup below which freezers are created.
@@ -147,6 +150,7 @@ impl Node {
         mosix_files::lock_gate::join(&gate).with_context(|| format!("cannot open {}", gate.display()))?;
         Ok(Self {
             tls,
+            haste: Haste::default(),
             links: Links::new(&config.moving.trusted, &identity)?,
             agent_program: config.agent()?,
             freezer_root: config.freezer_root()?,
@@ -177,7 +181,7 @@ impl Node {
     /// Precopy options for a target with the memory mode `takes`; `None` if either node has no precopy.
     pub fn pages_for(&self, takes: MemoryMode) -> Option<Pages> {
         let precopy = self.precopy().ok().filter(|_| takes != MemoryMode::Images)?;
-        Some(Pages::new(&self.config.moving, precopy, takes))
+        Some(Pages::new(&self.config.moving, precopy, takes).with_haste(self.haste.clone()))
     }
 
     /// This node's precopy mode.

@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use crate::source::Rewrites;
+
 /// What a move aims at.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Goal {
@@ -110,6 +112,15 @@ pub fn rest(rounds: &[Round]) -> Option<Rest> {
     Some(Rest { low_bytes: bytes * shorter, high_bytes, speed_bytes_s })
 }
 
+/// Whether to freeze after the `first` round: the program rewrites much of its memory so fast that a second round would gain nothing.
+pub fn is_futile(goal: &Goal, first: &Round, Rewrites { changed_bytes, left_bytes }: Rewrites) -> bool {
+    /// Below this part of the memory the sample says little, and further rounds cost little.
+    const TELLING: f64 = 0.2;
+    let (all, changed) = (first.bytes as f64, changed_bytes as f64);
+    let fits = first.duration.as_secs_f64() * changed <= goal.rest.as_secs_f64() * all;
+    !fits && changed >= TELLING * all && left_bytes as f64 >= changed * SHRINKS
+}
+
 /// Decides after a round.
 pub fn next(goal: &Goal, rounds: &[Round]) -> Step {
     let full = rounds.len() >= goal.max_rounds;
@@ -125,7 +136,8 @@ pub fn next(goal: &Goal, rounds: &[Round]) -> Step {
     }
     let sent: f64 = rounds.iter().map(|round| round.bytes as f64).sum();
     let first = rounds.first().map_or(0.0, |round| round.bytes as f64);
-    if sent + rest.high_bytes > first * goal.max_factor {
+    // Another round, and the freeze after it.
+    if sent + 2.0 * rest.high_bytes > first * goal.max_factor {
         return Step::Freeze(Reason::Bytes);
     }
     let last = rounds.last().map_or(0.0, |round| round.bytes as f64);
@@ -188,6 +200,13 @@ mod tests {
             let rounds: Vec<Round> = figures.into_iter().map(|(bytes, us)| Round { bytes: bytes >> 8, duration: Duration::from_micros(us.into()) }).collect();
             next(&Goal::default(), &rounds);
         }
+    }
+
+    #[test]
+    fn a_second_round_is_futile_only_for_a_large_hot_set() {
+        let first = Round { bytes: 1000, duration: Duration::from_secs(1) };
+        let is_futile = |changed_bytes, left_bytes| is_futile(&Goal::default(), &first, Rewrites { changed_bytes, left_bytes });
+        assert_eq!([is_futile(1000, 1000), is_futile(500, 480), is_futile(500, 250), is_futile(50, 50)], [true, true, false, false]);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! * [`mod@visit`]: the short visit: stop a running process, make some calls, let it go on as if nothing had happened.
 //! * [`waits`]: calls that a stop has ended are made again.
 //! * [`park`]: a thread waits for its move before it makes a call.
+//! * [`pause`]: a process stands still for a while.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: what must be known of a process before.
 //!
@@ -15,6 +16,7 @@ compile_error!("mosix-ptrace injects x86_64 Linux system calls and runs nowhere 
 
 pub mod park;
 pub mod partial;
+pub mod pause;
 pub mod procfs;
 mod stop_signal;
 pub mod sys;

@@ -155,12 +155,9 @@ pub fn visit<T: Send>(
     work: impl FnOnce(&mut Stopped) -> Result<T, VisitError> + Send,
 ) -> Result<T, VisitError> {
     as_tracer(pid, "visit", || {
-        // found before the stop: reading memory needs none
-        let at = tracee::find_syscall(pid).map_err(os(pid, "reading its memory"))?;
-        let at = at.ok_or(VisitError::Unsuitable { pid, why: "has no syscall instruction that could be used" })?;
-        let mut stopped = stop(pid, at, threads, Instant::now() + limit).inspect_err(|_| repeat_in_stopped(pid))?;
+        let mut stopped = arrive(pid, threads, limit)?;
         let result = work(&mut stopped);
-        let left = leave(stopped);
+        let left = leave_after(stopped, || ());
         result.and_then(|value| left.map(|()| value))
     })
 }
@@ -259,8 +256,20 @@ fn interrupted_sequence(tid: i32) -> Option<(u64, u64)> {
     (whole && value != 0).then_some((place, value))
 }
 
-/// Puts everything back and lets go.
-fn leave(mut stopped: Stopped) -> Result<(), VisitError> {
+/// Keeps all threads of `pid` stopped while `meanwhile` runs. If this process is killed in that time, the other one continues unharmed.
+pub(crate) fn pause(pid: i32, limit: Duration, meanwhile: impl FnOnce() + Send) -> Result<(), VisitError> {
+    as_tracer(pid, "pause", || leave_after(arrive(pid, Threads::All, limit)?, meanwhile))
+}
+
+fn arrive(pid: i32, threads: Threads, limit: Duration) -> Result<Stopped, VisitError> {
+    // found before the stop: reading memory needs none
+    let at = tracee::find_syscall(pid).map_err(os(pid, "reading its memory"))?;
+    let at = at.ok_or(VisitError::Unsuitable { pid, why: "has no syscall instruction that could be used" })?;
+    stop(pid, at, threads, Instant::now() + limit).inspect_err(|_| repeat_in_stopped(pid))
+}
+
+/// Puts everything back, runs `meanwhile`, and lets go.
+fn leave_after(mut stopped: Stopped, meanwhile: impl FnOnce()) -> Result<(), VisitError> {
     let (pid, first) = (stopped.pid, stopped.injector.pid);
     stopped.injector.come_to_rest().map_err(|failure| failed(pid, failure))?;
     if partial::make_room_if_needed(&mut stopped.injector).is_err() {
@@ -281,10 +290,11 @@ fn leave(mut stopped: Stopped) -> Result<(), VisitError> {
         // the kernel holds it until the thread runs again; if that is gone, so is the need
         let _ = sys::kill(pid, info.signo);
     }
+    for tid in stopped.threads.iter().filter(|tid| **tid != first) {
+        waits::repeat(*tid).or_else(ignore_gone).map_err(os(pid, "having it wait on"))?;
+    }
+    meanwhile();
     for tid in stopped.threads {
-        if tid != first {
-            waits::repeat(tid).or_else(ignore_gone).map_err(os(pid, "having it wait on"))?;
-        }
         sys::detach(tid, 0).or_else(ignore_gone).map_err(os(pid, "PTRACE_DETACH"))?;
     }
     done

@@ -179,6 +179,7 @@ fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender
         ToShim::Figures { group, work_s, rss_bytes, lag_s } => drop(tell_guest(host, group, Event::Figures { work_s, rss_bytes, lag_s })),
         ToShim::Admitted { id, record } => scheduler.answered(id, Ok(record)),
         ToShim::Refused { id, why, record } => scheduler.answered(id, Err((why, record))),
+        ToShim::Hurry { urgency } => host.node.haste.set(urgency),
         ToShim::Members => host.node.list_changed.notify_one(),
         ToShim::Examine { id } => {
             let host = host.clone();

@@ -24,6 +24,7 @@ mod dump_inputs;
 pub mod failure;
 pub mod files;
 pub mod follow;
+pub mod haste;
 pub mod members;
 pub mod page_target;
 mod precopy;

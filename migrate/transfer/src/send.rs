@@ -14,6 +14,7 @@ use crate::members::with_orphans;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_attributes::carried::Group;
 use mosix_attributes::inside;
+use mosix_attributes::oom::{self, OwnScores};
 use mosix_config::Moving;
 use mosix_criu::images::processes_in;
 use mosix_criu::images::restarts::Restarts;
@@ -23,18 +24,24 @@ use mosix_engine::eligible::restraints;
 use mosix_guest::{Carried, Placed};
 use mosix_link::local::MoveError;
 use mosix_link::peer::Trusted;
-use mosix_pages::precopy::{self, Goal, Step};
+use mosix_pages::precopy::{self, Goal, Reason, Step};
+use mosix_pages::source::Rewrites;
 use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
+use mosix_policy::Urgency;
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::control::{Downtime, MemoryMode, Round};
 
 use super::cpu_limit::CpuLimited;
 use super::descriptors::RaisedLimits;
 use super::dump_inputs::{DumpInputs, check_mappings_of};
+use super::haste::Haste;
 use super::{Form, Precopy, files, follow, remote_flush};
 
 /// Size of the send buffer: one TLS record and one system call carry many small frames.
 const BUFFER_BYTES: usize = 256 << 10;
+
+/// A round of less than this is cheap enough to be repeated just before the freeze in any case.
+const MUCH_BYTES: u64 = 4 << 20;
 
 /// Runs CRIU on the process.
 pub trait Dumper {
@@ -113,6 +120,7 @@ pub struct Pages {
     pub(crate) precopy: Precopy,
     /// Memory mode of the target.
     pub(crate) takes: MemoryMode,
+    haste: Haste,
 }
 
 impl Pages {
@@ -126,7 +134,14 @@ impl Pages {
             limit_bytes_per_s: config.limit_mib_per_s.map(|mib| mib << 20),
             precopy,
             takes,
+            haste: Haste::default(),
         }
+    }
+
+    /// The same, hurrying when the node's memory is short.
+    #[must_use]
+    pub fn with_haste(self, haste: Haste) -> Self {
+        Self { haste, ..self }
     }
 }
 
@@ -144,6 +159,18 @@ type Link = BufWriter<BlockingStream>;
 struct Copying {
     source: Source,
     outlet: Outlet<Link>,
+    haste: Haste,
+    /// Another round before the freeze would send much, and leave as much.
+    is_futile: bool,
+}
+
+impl Copying {
+    fn round(&mut self, record: &mut Downtime) -> Result<(precopy::Round, Rewrites)> {
+        let watch = self.haste.watch(self.source.members().map(|(pid, _)| pid).collect());
+        let (figures, rewrites) = self.source.watched_round(&mut self.outlet, &watch)?;
+        record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
+        Ok((figures.as_round(), rewrites))
+    }
 }
 
 /// Sends a body. `check` can cancel the transfer until the process is frozen. `announce` is called when the body has been sent, some
@@ -180,6 +207,8 @@ fn send_with(
     let mut copying = Copying {
         source: Source::start(&with_orphans(pid)?, tracking_options(&pages))?,
         outlet: Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?,
+        haste: pages.haste.clone(),
+        is_futile: false,
     };
     let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
     precopy_rounds(&mut copying, pid, &pages.goal, &mut record)?;
@@ -248,7 +277,8 @@ fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)
     prepare_partial_calls(&pids);
     remote_flush::flush(&pids)?;
     attributes.examine(&pids);
-    let live_state = LiveState { limited: CpuLimited::among(&pids)?, restarts: Restarts::among(&pids) };
+    let live_state =
+        LiveState { limited: CpuLimited::among(&pids)?, restarts: Restarts::among(&pids), oom_scores: attributes.oom_scores() };
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
     let inside = inside::ask(&pids);
     if let Some(why) = inside.values().flat_map(restraints).next() {
@@ -273,12 +303,16 @@ fn prepare_partial_calls(pids: &[i32]) {
 struct LiveState {
     limited: CpuLimited,
     restarts: Restarts,
+    oom_scores: OwnScores,
 }
 
 impl LiveState {
     /// Stores the state in the image folder `dir`. The processes must be frozen.
     fn update_images(&self, dir: &Path) -> Result<()> {
         self.limited.update_images(dir)?;
+        if !self.oom_scores.is_empty() {
+            mosix_criu::images::oom::give_back(dir, oom::FIRST, |pid| self.oom_scores.of(pid))?;
+        }
         Ok(self.restarts.store(dir)?)
     }
 }
@@ -310,12 +344,18 @@ fn precopy_rounds(copying: &mut Copying, pid: i32, goal: &Goal, record: &mut Dow
     let started = Instant::now();
     let mut rounds = Vec::new();
     record.frozen_because = loop {
-        let figures = copying.source.round(&mut copying.outlet)?;
-        rounds.push(figures.as_round());
-        record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
-        match precopy::next(goal, &rounds) {
-            Step::Round | Step::Throttle(_) => {}
-            Step::Freeze(reason) => break reason.to_string(),
+        let (round, rewrites) = copying.round(record)?;
+        rounds.push(round);
+        if copying.haste.urgency() == Urgency::Stop {
+            break "the memory of its node is about to run out".to_owned();
+        }
+        if precopy::is_futile(goal, &round, rewrites) {
+            copying.is_futile = true;
+            break Reason::NotShrinking.to_string();
+        }
+        if let Step::Freeze(reason) = precopy::next(goal, &rounds) {
+            copying.is_futile = matches!(reason, Reason::NotShrinking | Reason::Bytes) && round.bytes >= MUCH_BYTES;
+            break reason.to_string();
         }
         copying.source.follow(&with_orphans(pid)?)?;
     };
@@ -408,8 +448,9 @@ impl<'scope> Stages<'scope, '_> {
         let (pids, live_state) = inspect_running(self.pid, self.attributes)?;
         self.live_state = live_state;
         copying.source.follow(&pids)?;
-        let figures = copying.source.round(&mut copying.outlet)?;
-        self.record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
+        if !copying.is_futile {
+            copying.round(&mut self.record)?;
+        }
         self.trusted = self.inputs.complete(&copying.source)?;
         Ok(copying)
     }

@@ -32,6 +32,9 @@ pub struct ServicesArgs {
     /// Kill the next node's mosixd each time after so many seconds, and start it again
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=86_400))]
     kill_every: Option<u32>,
+    /// Reset all connections between the nodes each time after so many seconds
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    reset_every: Option<u64>,
     /// A setting for all daemons, as in their configuration file: TABLE.KEY=VALUE; may be given again
     #[arg(long)]
     config: Vec<ConfigItem>,
@@ -69,7 +72,9 @@ pub fn command(args: &ServicesArgs) -> Result<()> {
         Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes, speed: CLAIM / nodes as f64, ..LabSpec::default() })?.with_failure_logs();
     let options = Options { every: Duration::from_secs_f64(args.every), seconds: args.seconds, config: args.config.clone() };
     let pause = args.kill_every.map(|seconds| Duration::from_secs(seconds.into()));
-    let (rows, killed) = run_and_kill(&lab, (&cases, &routes), &work, &options, (pause, &stop), |row| print!("{}", row.text()))?;
+    let run = || run_and_kill(&lab, (&cases, &routes), &work, &options, (pause, &stop), |row| print!("{}", row.text()));
+    let (result, resets) = crate::resets::during(&lab, args.reset_every.map(Duration::from_secs), run);
+    let (rows, killed) = result?;
     lab.down()?;
     if let Some(path) = &args.json {
         let text = serde_json::to_string_pretty(&rows).map_err(|error| bad(error.to_string()))?;
@@ -77,6 +82,9 @@ pub fn command(args: &ServicesArgs) -> Result<()> {
     }
     let good = rows.iter().filter(|row| row.is_good()).count();
     let moves: usize = rows.iter().map(|row: &Row| row.moves.len()).sum();
+    if args.reset_every.is_some() {
+        println!("{resets} connections were reset meanwhile");
+    }
     if killed > 0 {
         println!("mosixd was killed {killed} times meanwhile");
     }

@@ -29,6 +29,9 @@ pub struct SoakArgs {
     /// Kill the next node's mosixd each time after so many seconds, and start it again
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=86_400))]
     kill_every: Option<u32>,
+    /// Reset all connections between the nodes each time after so many seconds
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    reset_every: Option<u64>,
     /// A setting for all daemons, as in their configuration file: TABLE.KEY=VALUE; may be given again
     #[arg(long)]
     config: Vec<ConfigItem>,
@@ -59,9 +62,13 @@ pub fn command(args: &SoakArgs) -> Result<()> {
         config: args.config.clone(),
         kill_every: args.kill_every.map(|seconds| Duration::from_secs(seconds.into())),
     };
-    let report = run(&lab, &options, &stop)?;
+    let (report, resets) = crate::resets::during(&lab, args.reset_every.map(Duration::from_secs), || run(&lab, &options, &stop));
+    let report = report?;
     lab.down()?;
     show(&report);
+    if args.reset_every.is_some() {
+        println!("{resets} connections were reset meanwhile");
+    }
     if let Some(path) = &args.json {
         let text = serde_json::to_string_pretty(&report).map_err(|error| bad(error.to_string()))?;
         std::fs::write(path, text).map_err(failed(format!("writing {}", path.display())))?;

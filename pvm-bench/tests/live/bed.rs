@@ -42,7 +42,7 @@ pub(crate) fn lab_with(name: &str, nodes: usize, folders: Folders) -> Option<(La
 pub(crate) struct Bed {
     // In the order in which they must go.
     cluster: Cluster,
-    lab: Lab,
+    pub(crate) lab: Lab,
     dir: TempDir,
     id: String,
 }
@@ -109,6 +109,14 @@ impl Bed {
 
     pub(crate) fn node(&self, index: usize) -> &Node {
         &self.lab.nodes()[index]
+    }
+
+    /// The counters of one node.
+    pub(crate) fn counters(&self, node: usize) -> mosix_wire::control::Stats {
+        match self.ask(node, &Request::Stats) {
+            Ok(Reply::Stats(stats)) => stats,
+            other => panic!("{other:?}"),
+        }
     }
 
     /// A file of this test and of `node1`. Processes of `node1` see it wherever they run; those of other homes do not.

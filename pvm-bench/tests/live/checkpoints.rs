@@ -16,7 +16,7 @@ pub(crate) fn mosixctl(words: &[&str], dir: &Path) -> Exec {
     Exec::new(argv).throttled(false)
 }
 
-fn lines(path: &Path) -> Vec<u64> {
+pub(crate) fn lines(path: &Path) -> Vec<u64> {
     let text = fs::read_to_string(path).unwrap_or_default();
     // The last line may be half written.
     let complete = text.rfind('\n').map_or("", |end| &text[..end]);
@@ -24,7 +24,7 @@ fn lines(path: &Path) -> Vec<u64> {
 }
 
 /// A counter that needs nobody.
-fn alone(bed: &Bed, file: &Path) -> Exec {
+pub(crate) fn alone(bed: &Bed, file: &Path) -> Exec {
     bed.script("job", &format!("exec </dev/null 2>/dev/null\n{SCRIPT}"), &[file])
 }
 
@@ -182,6 +182,12 @@ fn lab_users_have_their_own_processes_saved() {
         (_, said) => Err(said),
     });
     bed.signal(job.pid(), "KILL");
+    eventually("they are kept", || match ask(&["checkpoint"]) {
+        (_, said) if said.contains("kept for 7 days") => Ok(()),
+        (_, said) => Err(said),
+    });
+    assert!([0, 2].iter().all(|node| !numbers(&folder(*node)).is_empty()));
+    assert!(ask(&["checkpoint", &pid, "--end"]).0.success());
     eventually("nothing is left", || match [0, 2].map(folder).into_iter().find(|folder| folder.exists()) {
         None => Ok(()),
         Some(folder) => Err(format!("{} is there", folder.display())),

@@ -17,6 +17,7 @@ mod usage;
 mod victim;
 
 mod balancing;
+mod checkpoint_faults;
 mod checkpoints;
 mod common;
 mod cpu_clocks;
@@ -70,6 +71,7 @@ mod trees;
 mod turns;
 mod units;
 mod unread;
+mod ushering;
 mod waits;
 mod way_home;
 mod windows;

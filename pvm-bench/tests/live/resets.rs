@@ -1,11 +1,10 @@
 //! Connections between nodes are reset, or forgotten by a firewall: no guest notices.
 
 use std::io::{BufRead, BufReader, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
 
 use mosix_lab::Exec;
+use pvm_bench::resets;
 
 use crate::bed::{self, Bed};
 use crate::counter::Counter;
@@ -19,20 +18,6 @@ fn run(bed: &Bed, node: usize, script: &str) -> String {
     let (status, said) = bed.node(node).output(Exec::new(["sh", "-ec", script]).throttled(false)).unwrap();
     assert!(status.success(), "{script}: {said}");
     said
-}
-
-/// Resets the connections that a node has opened to others, and returns their number.
-fn reset(bed: &Bed, node: usize) -> usize {
-    run(bed, node, &format!("ss -HtK state established dport = :{PORT} 2>/dev/null || true")).lines().count()
-}
-
-/// Ends a loop when it is dropped, also by a panic.
-struct Ending<'a>(&'a AtomicBool);
-
-impl Drop for Ending<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// `cat` on `node2`, with pipes at home.
@@ -55,18 +40,10 @@ fn echo(bed: &Bed) -> (mosix_lab::Child, impl FnMut(usize)) {
 fn lab_guests_and_their_moves_outlive_resets() {
     let Some(bed) = Bed::boot_with("resets", NODES, false, &[LEASE]) else { return };
     let (counter, job, (mut cat, mut check)) = (Counter::start(&bed, "counter"), Job::start(&bed, "job"), echo(&bed));
-    if reset(&bed, 0) == 0 {
+    if resets::reset(bed.node(0)) == 0 {
         return println!("skipped: needs a kernel with CONFIG_INET_DIAG_DESTROY");
     }
-    let is_over = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let _ending = Ending(&is_over);
-        scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
-                (0..NODES).for_each(|node| _ = reset(&bed, node));
-                thread::sleep(Duration::from_millis(150));
-            }
-        });
+    resets::during(&bed.lab, Some(Duration::from_millis(150)), || {
         for (round, node) in ["node2", "node3", "node1", "node3", "node2", "node3"].into_iter().enumerate() {
             for pid in [counter.pid(), job.pid()] {
                 bed.must_move(pid, node);

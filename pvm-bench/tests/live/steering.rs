@@ -121,3 +121,18 @@ fn lab_an_owner_gets_an_empty_node() {
     }
     bed.assert_nothing_left();
 }
+
+#[test]
+fn lab_two_processes_meet_by_one_move() {
+    let Some(bed) = Bed::boot("meet", 3, false) else { return };
+    let pids = [busy(&bed, 0), busy(&bed, 0)];
+    let [first, second] = pids.each_ref().map(Child::pid);
+    bed.must_move(first, "node3");
+    bed.must_move(second, "node2");
+    set(&bed, 0, RuleKind::Together, &format!("{first} {second}"), &[]);
+    (0..3).for_each(|node| drop(crate::members::ctl(&bed, node, &["balance", "on"]).unwrap()));
+    wait_for(&bed, first, "node2");
+    // Time for many decisions.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert_eq!((bed.place_of(second).as_str(), bed.counters(0).migrations), ("node2", 3));
+}

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_link::peer::Opening;
 use mosix_scheduler::Node;
-use mosix_wire::checkpoint::{Checkpoint, Plan, numbers};
+use mosix_wire::checkpoint::{Checkpoint, Manifest, Plan, numbers};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
 use serde::de::DeserializeOwned;
@@ -174,7 +174,7 @@ async fn receive(header: &Header, stream: &mut (impl AsyncRead + Unpin)) -> Resu
     }
     let (dir, number, bounds) = (header.dir.clone(), header.number, Bounds { keep: header.keep, max_bytes: header.max_bytes });
     let finishing = spawn_blocking(move || {
-        Checkpoint::read(&new)?;
+        Manifest::verify(&new)?;
         std::fs::rename(&new, dir.join(number.to_string()))?;
         std::fs::File::open(&dir)?.sync_all()?;
         folder::remove_old(&dir, bounds, 0)

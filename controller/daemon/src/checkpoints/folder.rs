@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_wire::checkpoint::{Checkpoint, Plan, newest, numbers};
+use mosix_wire::checkpoint::{Checkpoint, Plan, numbers};
 use mosix_wire::format::bytes;
 use nix::sys::statvfs::statvfs;
 
@@ -36,10 +36,10 @@ impl Bounds {
 
 /// Refuses a folder that has those of another process: they must be neither removed nor mistaken for this one's.
 pub(super) fn expect_of(dir: &Path, home: &str, pid: i32) -> Result<()> {
-    if numbers(dir).is_empty() {
-        return Ok(());
-    }
-    let last = Checkpoint::read(&newest(dir))?;
+    // A damaged one must not end the saving.
+    let mut all = numbers(dir).into_iter().rev().map(|number| Checkpoint::read(&dir.join(number.to_string())));
+    let Some(newest) = all.next() else { return Ok(()) };
+    let last = newest.or_else(|error| all.find(Result::is_ok).unwrap_or(Err(error)))?;
     if (last.home.as_str(), last.pid) != (home, pid) {
         let (dir, other) = (dir.display(), last.home);
         bail!("{dir} has checkpoints of process {} ({}) of {other}: name another folder, or delete it", last.pid, last.command);

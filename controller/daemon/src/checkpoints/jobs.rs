@@ -32,9 +32,29 @@ pub(super) struct Job {
     /// It has ended with the node where it was, and is to go on.
     #[serde(skip)]
     pub(super) is_lost: bool,
+    /// Its status as wait(2) tells it, if a sample has shown its end.
+    #[serde(skip)]
+    pub(super) status: Option<u32>,
+    /// It has ended, and perhaps not by itself: until this time its checkpoints are kept, in ms since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) kept_until_ms: Option<u64>,
 }
 
 impl Job {
+    /// Whether it is to be saved again.
+    pub(super) fn is_active(&self) -> bool {
+        !self.is_lost && self.kept_until_ms.is_none()
+    }
+
+    /// How it has ended, unless it is known to have called exit(2).
+    pub(super) fn bad_end(&self) -> Option<String> {
+        match self.status.map(|status| status & 0x7f) {
+            Some(0) => None,
+            Some(signal) => Some(format!("it was killed by signal {signal}")),
+            None => Some("it has ended, and its status is unknown".to_owned()),
+        }
+    }
+
     /// Time of the next checkpoint. If the clock was set back it is not later than usual.
     pub(super) fn due_ms(&self, now_ms: u64) -> u64 {
         let every_ms = self.plan.every_s.saturating_mul(1000);
@@ -80,8 +100,8 @@ impl Kept {
     pub(super) fn load(path: &Path, boot: &str) -> Result<Vec<Job>> {
         let Some(kept) = state_file::load::<Self>(path, VERSION)? else { return Ok(Vec::new()) };
         let is_lost = kept.boot != boot;
-        let jobs = kept.jobs.into_iter().filter(|job| !is_lost || job.plan.restart);
-        Ok(jobs.map(|job| Job { is_lost, ..job }).collect())
+        let jobs = kept.jobs.into_iter().filter(|job| !is_lost || job.plan.restart || job.kept_until_ms.is_some());
+        Ok(jobs.map(|job| Job { is_lost: is_lost && job.kept_until_ms.is_none(), ..job }).collect())
     }
 }
 
@@ -92,7 +112,18 @@ mod tests {
     fn job(pid: i32, restart: bool) -> Job {
         let plan = Plan { pid, dir: "/saved".into(), every_s: 600, keep: 2, max_mib: None, copy_to: None, restart, cut_files: false };
         let process = Process { pid: pid.unsigned_abs(), started_ns: 5, name: "x".into() };
-        Job { plan, process, uid: 1000, last: None, error: None, not_copied: None, tried_ms: 1_000_000, is_lost: false }
+        Job {
+            plan,
+            process,
+            uid: 1000,
+            last: None,
+            error: None,
+            not_copied: None,
+            tried_ms: 1_000_000,
+            is_lost: false,
+            status: None,
+            kept_until_ms: None,
+        }
     }
 
     #[test]
@@ -121,9 +152,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("checkpoints.json");
         assert_eq!(Kept::load(&path, "a").unwrap(), []);
-        let jobs = [job(7, false), job(8, true)];
+        let killed = Job { kept_until_ms: Some(5), ..job(9, true) };
+        let jobs = [job(7, false), job(8, true), killed.clone()];
         state_file::save(&path, &Kept::new("a", &jobs)).unwrap();
         assert_eq!(Kept::load(&path, "a").unwrap(), jobs);
-        assert_eq!(Kept::load(&path, "b").unwrap(), [Job { is_lost: true, ..job(8, true) }]);
+        assert_eq!(Kept::load(&path, "b").unwrap(), [Job { is_lost: true, ..job(8, true) }, killed]);
     }
 }

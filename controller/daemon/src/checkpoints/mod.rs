@@ -15,15 +15,16 @@ mod restart;
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, bail};
 pub(crate) use copies::take;
 use folder::Bounds;
 use jobs::{Job, Kept, left_for};
+use mosix_config::Config;
 use mosix_scheduler::process::Process;
 use mosix_scheduler::{Node, Scheduler, moves};
-use mosix_wire::checkpoint::{Last, Plan};
+use mosix_wire::checkpoint::{CRIU_LINK, Last, Plan};
 use mosix_wire::control::Reply;
 pub(crate) use restart::lost;
 use tokio::sync::Notify;
@@ -40,6 +41,12 @@ const MAX_JOBS: usize = 1000;
 const LOOK: Duration = Duration::from_secs(2);
 /// Between the end of a process and its reason.
 const SETTLING: Duration = Duration::from_millis(500);
+/// Longest wait for the sample that shows how a process has ended.
+const STATUS_WAIT: Duration = Duration::from_secs(5);
+/// The checkpoints of a process that was killed or could not be restored are kept so long.
+const KEPT_DAYS: u64 = 7;
+/// How often these, and folders that nobody uses, are looked at.
+const SWEEP: Duration = Duration::from_secs(3600);
 /// The rule under which failures are told.
 const RULE: &str = "checkpoint";
 
@@ -122,44 +129,106 @@ fn now_ms() -> u64 {
 /// Saves whoever is due, as long as the daemon lives.
 pub(crate) async fn run(own: Rc<Checkpoints>) {
     restart::after_boot(&own);
-    let (base, used) = (own.base.clone(), own.jobs.borrow().iter().map(|job| job.plan.dir.clone()).collect::<Vec<_>>());
-    drop(spawn_blocking(move || folder::remove_forgotten(&base, &used)));
+    link_criu(&own.node.config);
+    let mut swept = None::<Instant>;
     loop {
+        if swept.is_none_or(|at| at.elapsed() >= SWEEP) {
+            swept = Some(Instant::now());
+            sweep(&own).await;
+        }
         drop_ended(&own).await;
         let now = now_ms();
-        let next = own.jobs.borrow().iter().filter(|job| !job.is_lost).map(|job| (job.due_ms(now), job.plan.pid)).min();
-        match next {
-            None => own.changed.notified().await,
-            Some((due, pid)) if due <= now => save_again(&own, pid).await,
-            Some((due, _)) => {
-                // Also earlier, for one that has ended.
-                let _ = tokio::time::timeout(Duration::from_millis(due - now).min(LOOK), own.changed.notified()).await;
+        let next = own.jobs.borrow().iter().filter(|job| job.is_active()).map(|job| (job.due_ms(now), job.plan.pid)).min();
+        let pause = match next {
+            Some((due, pid)) if due <= now => {
+                save_again(&own, pid).await;
+                continue;
             }
-        }
+            // Also earlier, for one that has ended.
+            Some((due, _)) => Duration::from_millis(due - now).min(LOOK),
+            None => SWEEP,
+        };
+        let _ = tokio::time::timeout(pause, own.changed.notified()).await;
+    }
+}
+
+/// Tells `mosixctl restore` which CRIU this node has.
+fn link_criu(config: &Config) {
+    let link = config.control_socket.with_file_name(CRIU_LINK);
+    if link.is_symlink() {
+        let _ = std::fs::remove_file(&link);
+    }
+    if let Err(error) = config.criu().and_then(|criu| Ok(std::os::unix::fs::symlink(std::path::absolute(criu)?, &link)?)) {
+        tracing::warn!("cannot make the link {}: {error:#}", link.display());
+    }
+}
+
+/// Removes the checkpoints that have been kept long enough.
+async fn sweep(own: &Checkpoints) {
+    let is_over = |job: &&Job| job.kept_until_ms.is_some_and(|until| until <= now_ms());
+    let over: Vec<Plan> = own.jobs.borrow().iter().filter(is_over).map(|job| job.plan.clone()).collect();
+    for plan in over {
+        forget(own, &plan).await;
+    }
+    let (base, used) = (own.base.clone(), own.jobs.borrow().iter().map(|job| job.plan.dir.clone()).collect::<Vec<_>>());
+    drop(spawn_blocking(move || folder::remove_forgotten(&base, &used)));
+}
+
+/// Notes how saved processes have ended; to be called with each sample.
+pub(crate) fn take_sample(own: &Checkpoints) {
+    let sample = own.scheduler.sample();
+    for job in own.jobs.borrow_mut().iter_mut() {
+        let ended = sample.ended.iter().find(|ended| job.process.is(ended.pid, ended.start_time_ns));
+        job.status = ended.map(|ended| ended.exit_code).or(job.status);
     }
 }
 
 /// Who has ended is saved no more.
 async fn drop_ended(own: &Checkpoints) {
-    let ended = || -> Vec<Plan> {
-        let jobs = own.jobs.borrow();
-        jobs.iter().filter(|job| !job.is_lost && !job.process.lives()).map(|job| job.plan.clone()).collect()
-    };
-    if ended().iter().any(|plan| plan.restart) {
-        // The shim may be about to say that it is lost.
+    let ended = || -> Vec<Job> { own.jobs.borrow().iter().filter(|job| job.is_active() && !job.process.lives()).cloned().collect() };
+    let began = Instant::now();
+    // The shim may be about to say that one is lost.
+    let must_wait = |job: &Job| job.plan.restart && began.elapsed() < SETTLING || job.status.is_none() && began.elapsed() < STATUS_WAIT;
+    while ended().iter().any(must_wait) {
         tokio::time::sleep(SETTLING).await;
     }
-    for plan in ended() {
-        let pid = plan.pid;
+    for job in ended() {
         // Those that end because the machine is stopped go on after its start.
-        if plan.restart && service::is_one() && service::is_shutdown().await {
+        if job.plan.restart && service::is_one() && service::is_shutdown().await {
             return std::future::pending().await;
         }
-        if let Err(error) = own.remove(pid).await {
-            tracing::warn!("process {pid} has ended, which a restart of mosixd will forget: {error:#}");
+        match job.bad_end() {
+            Some(why) => keep(own, &job.plan, RULE, &why).await,
+            None => forget(own, &job.plan).await,
         }
-        remove_own(own, &plan).await;
     }
+}
+
+/// A process has ended for this reason, and its work may still be wanted. The event has this rule.
+async fn keep(own: &Checkpoints, plan: &Plan, rule: &str, why: &str) {
+    let is_own = plan.dir.starts_with(&own.base);
+    let time = if is_own { format!(" for {KEPT_DAYS} days") } else { String::new() };
+    let text = format!("{why}. Its checkpoints are kept{time}: root can run `mosixctl restore {}`", plan.dir.display());
+    tracing::warn!(pid = plan.pid, "{text}");
+    own.scheduler.remember(rule, Some(plan.pid as u64), text.clone());
+    if !is_own {
+        return forget(own, plan).await;
+    }
+    let until_ms = now_ms() + KEPT_DAYS * 24 * 3_600_000;
+    own.update(plan.pid, |job| (job.is_lost, job.kept_until_ms, job.error) = (false, Some(until_ms), Some(text))).await;
+}
+
+async fn forget(own: &Checkpoints, plan: &Plan) {
+    if let Err(error) = own.remove(plan.pid).await {
+        tracing::warn!("process {} has ended, which a restart of mosixd will forget: {error:#}", plan.pid);
+    }
+    remove_own(own, plan).await;
+}
+
+/// The processes whose last checkpoint, or its copy, has failed.
+pub(crate) fn failing(own: &Checkpoints) -> Vec<i32> {
+    let fails = |job: &&Job| job.is_active() && (job.error.is_some() || job.not_copied.is_some());
+    own.jobs.borrow().iter().filter(fails).map(|job| job.plan.pid).collect()
 }
 
 /// Nobody needs its checkpoints any more. A folder that somebody has named stays.
@@ -238,7 +307,7 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         if !plan.dir.as_os_str().is_empty() {
             bail!("only root may name a folder: who could change what is in it would become root with that");
         }
-        if own.jobs.borrow().iter().any(|job| job.plan.pid == pid && job.uid != uid) {
+        if own.jobs.borrow().iter().any(|job| job.plan.pid == pid && job.uid != uid && job.kept_until_ms.is_none()) {
             bail!("root has process {pid} saved already: `mosixctl checkpoint` shows how");
         }
         // Nobody else could restore it.
@@ -276,7 +345,18 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         let _ = std::fs::remove_dir(&plan.dir);
     }
     let (last, copied) = saved.with_context(|| format!("process {pid} was not saved and runs on"))?;
-    let job = Job { plan, process, uid, last: Some(last), error: None, not_copied: copied.err(), tried_ms: now_ms(), is_lost: false };
+    let job = Job {
+        plan,
+        process,
+        uid,
+        last: Some(last),
+        error: None,
+        not_copied: copied.err(),
+        tried_ms: now_ms(),
+        is_lost: false,
+        status: None,
+        kept_until_ms: None,
+    };
     let row = job.row();
     {
         let mut jobs = own.jobs.borrow_mut();

@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_scheduler::process::Process;
-use mosix_wire::checkpoint::{Checkpoint, Plan, newest};
-use mosix_wire::words::files;
+use mosix_wire::checkpoint::Plan;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
+use serde::Deserialize;
 use tokio::sync::oneshot;
-use tokio::task::{spawn_blocking, spawn_local};
+use tokio::task::spawn_local;
 
-use super::{Checkpoints, now_ms};
+use super::{Checkpoints, Job, keep, now_ms};
 
 /// The rule under which it is told.
 const RESTORED: &str = "restored";
@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(crate) fn lost(own: &Rc<Checkpoints>, key: u64, within: Duration) {
     let mut jobs = own.jobs.borrow_mut();
     let is_meant = |plan: &Plan| plan.restart && plan.pid as u64 == key;
-    if let Some(job) = jobs.iter_mut().find(|job| !job.is_lost && is_meant(&job.plan)) {
+    if let Some(job) = jobs.iter_mut().find(|job| job.is_active() && is_meant(&job.plan)) {
         job.is_lost = true;
         spawn_local(go_on(own.clone(), job.plan.clone(), within));
     }
@@ -58,41 +58,43 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
         // It had not left home, and has been let go.
         return own.update(pid, |job| job.is_lost = false).await;
     }
-    let from = newest(&plan.dir);
-    match restore(&plan, &from, &own.node.config.control_socket).await {
-        Ok(changed) => {
-            let what = format!("it was lost, and goes on from {}{changed}", from.display());
+    match restore(&plan, &own.node.config.control_socket).await {
+        Ok(Restored { from, notes }) => {
+            let what = notes.iter().fold(format!("it was lost, and goes on from {from}"), |all, note| format!("{all}; {note}"));
             tracing::warn!(pid, "{what}");
             own.scheduler.remember(RESTORED, Some(pid as u64), what);
             match Process::with_pid(pid) {
-                Some(process) => own.update(pid, |job| (job.process, job.is_lost, job.tried_ms) = (process, false, now_ms())).await,
+                Some(process) => {
+                    let change = |job: &mut Job| (job.process, job.is_lost, job.status, job.tried_ms) = (process, false, None, now_ms());
+                    own.update(pid, change).await;
+                }
                 // It has its number in a namespace only.
                 None => drop(own.remove(pid).await),
             }
         }
-        Err(error) => {
-            let what = format!("it was lost, and does not go on: {error:#}. Try `mosixctl restore {}`", plan.dir.display());
-            tracing::error!(pid, "{what}");
-            own.scheduler.remember(RESTORED, Some(pid as u64), what);
-            drop(own.remove(pid).await);
-        }
+        Err(error) => keep(&own, &plan, RESTORED, &format!("it was lost, and does not go on: {error:#}")).await,
     }
 }
 
-/// Has it made again. Returns the files that it had written since, in words.
-async fn restore(plan: &Plan, from: &Path, socket: &Path) -> Result<String> {
-    let saved = from.to_owned();
-    let changed = spawn_blocking(move || {
-        let saved = Checkpoint::read(&saved)?;
-        anyhow::Ok(files(saved.changed_files()))
-    });
-    let changed = match changed.await?? {
-        names if names.is_empty() => names,
-        names if plan.cut_files => format!(". Cut to their size at that time: {names}"),
-        names => format!(". Written since, and now again: {names}"),
-    };
+/// The line that `mosixctl --json restore` prints, in part.
+#[derive(Deserialize)]
+struct Restored {
+    /// The checkpoint that was used.
+    from: String,
+    /// What has become of its files.
+    #[serde(default)]
+    notes: Vec<String>,
+}
+
+/// Has it made again, from its newest checkpoint that is not damaged.
+async fn restore(plan: &Plan, socket: &Path) -> Result<Restored> {
     let mut command = Command::new(program());
-    command.arg("--socket").arg(socket).args(["--json", "restore", "--own-pids"]).args(plan.cut_files.then_some("--cut-files")).arg(from);
+    command
+        .arg("--socket")
+        .arg(socket)
+        .args(["--json", "restore", "--own-pids"])
+        .args(plan.cut_files.then_some("--cut-files"))
+        .arg(&plan.dir);
     // What is sent to the daemon's group is not meant for it.
     command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let (told, answer) = oneshot::channel();
@@ -107,11 +109,11 @@ async fn restore(plan: &Plan, from: &Path, socket: &Path) -> Result<String> {
                 bail!("{}", said.last().map_or("mosixctl has ended", |line| line.trim_start_matches("mosixctl: ")));
             }
             // It may still have something to say.
-            Ok((child, stderr))
+            Ok((child, stderr, line))
         });
         match result {
-            Ok((mut child, _stderr)) => {
-                let _ = told.send(Ok(()));
+            Ok((mut child, _stderr, line)) => {
+                let _ = told.send(Ok(line));
                 // It stays a child of this process as long as that lives.
                 let _ = child.wait();
             }
@@ -119,8 +121,7 @@ async fn restore(plan: &Plan, from: &Path, socket: &Path) -> Result<String> {
         }
     };
     std::thread::Builder::new().name("restored".into()).spawn(waiting).context("no thread can be had")?;
-    answer.await??;
-    Ok(changed)
+    Ok(serde_json::from_str(&answer.await??)?)
 }
 
 /// Beside this one, or where the packages have it.

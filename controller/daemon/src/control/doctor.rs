@@ -26,6 +26,7 @@ const MUCH_LOSS: f64 = 0.05;
 pub(crate) async fn examine(daemon: &Rc<Daemon>) -> Result<Vec<Check>> {
     let (pairs, moving) = tokio::join!(pairs::examine(&daemon.pairs, None), daemon.shims.examine());
     let mut checks = vec![members(daemon)];
+    checks.extend(super::troubles::own(daemon).into_iter().map(|(what, text)| check(what, Health::Missing, text)));
     checks.extend(pairs?);
     checks.push(shims(daemon));
     checks.extend(moving);

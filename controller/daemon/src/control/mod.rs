@@ -4,6 +4,7 @@
 
 mod doctor;
 mod report;
+mod troubles;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

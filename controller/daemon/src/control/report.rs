@@ -8,8 +8,9 @@ use mosix_scheduler::{Migrator as _, measure, process};
 use mosix_wire::control::{GuestRow, NodeRow, ObservedRow, ProcessRow, Stats, Status};
 use mosix_wire::view::View;
 
+use super::troubles;
 use crate::daemon::Daemon;
-use crate::rules;
+use crate::{checkpoints, rules};
 
 /// A native process is listed by `ps` if it wants at least so much CPU.
 const LISTED_DEMAND: f64 = 0.2;
@@ -17,11 +18,14 @@ const LISTED_DEMAND: f64 = 0.2;
 pub(crate) fn status(daemon: &Daemon) -> Status {
     let nodes = daemon.scheduler.members();
     let up = nodes.iter().filter(|row| is_up(row)).count();
-    let missing: Vec<&str> = nodes.iter().filter(|row| !is_up(row)).map(|row| row.name.as_str()).collect();
-    let mut health =
-        format!("{up} of {} nodes up, {:.0} processes want a CPU", nodes.len(), nodes.iter().fold(0.0, |sum, row| sum + row.load));
-    if !missing.is_empty() {
-        health.push_str(&format!("; not heard of: {}", missing.join(", ")));
+    let silent = troubles::silent(&nodes);
+    let silent = (!silent.is_empty()).then(|| format!("no answer from {}", troubles::list(&silent)));
+    let wrong = silent.into_iter().chain(troubles::own(daemon).into_iter().map(|(_, text)| text));
+    let mut health = wrong.fold(String::new(), |all, text| all + &text + "; ");
+    health += &format!("{up} of {} nodes up, {:.0} processes want a CPU", nodes.len(), nodes.iter().fold(0.0, |sum, row| sum + row.load));
+    let unknown: Vec<&str> = nodes.iter().filter(|row| row.state == "unknown").map(|row| row.name.as_str()).collect();
+    if !unknown.is_empty() {
+        health.push_str(&format!("; not heard of: {}", troubles::list(&unknown)));
     }
     // The package's prerm looks for these words.
     match daemon.scheduler.stance() {
@@ -142,6 +146,9 @@ pub(crate) fn stats(daemon: &Daemon) -> Stats {
         events_dropped: daemon.recorder.dropped(),
         nodes: count(status.nodes.len()),
         nodes_up: count(status.nodes.iter().filter(|row| is_up(row)).count()),
+        nodes_silent: count(troubles::silent(&status.nodes).len()),
+        checkpoints_failing: count(checkpoints::failing(&daemon.checkpoints).len()),
+        memory_short: daemon.scheduler.memory_trouble().is_some(),
         balance: daemon.scheduler.balancing() == Balancing::On,
         ..daemon.scheduler.stats()
     };

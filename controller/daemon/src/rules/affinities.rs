@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
-use mosix_policy::{Affinity, NodeId, together};
+use mosix_policy::{Affinity, NodeId, meeting};
 use mosix_probe::ProcessSample;
 use mosix_ptrace::procfs::text;
 use mosix_scheduler::process::Process;
@@ -58,7 +58,7 @@ fn refresh(rules: &Rules) {
     let places = places(&kept.rules, &units);
     let (mut own, mut away) = (BTreeMap::new(), BTreeMap::<NodeId, BTreeMap<u64, Affinity>>::new());
     for (key, unit) in units {
-        let affinity = affinity(node, kept.rules.iter().filter(|rule| unit.rules.contains(&rule.id)), Some(unit.node), &places);
+        let affinity = affinity(node, kept.rules.iter().filter(|rule| unit.rules.contains(&rule.id)), true, &places);
         if affinity.is_none() {
             continue;
         }
@@ -108,10 +108,10 @@ fn places(rules: &[Rule], units: &BTreeMap<u64, Unit>) -> Places {
     places
 }
 
-/// What these rules want for somebody on `at`, who is counted in `places`; `None`: for a new program.
-fn affinity<'a>(node: &Node, rules: impl Iterator<Item = &'a Rule>, at: Option<NodeId>, places: &Places) -> Affinity {
+/// What these rules want for a process that `is_counted` in `places`, or else for a new program.
+fn affinity<'a>(node: &Node, rules: impl Iterator<Item = &'a Rule>, is_counted: bool, places: &Places) -> Affinity {
     let mut affinity = Affinity::default();
-    let mut others: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut members: BTreeMap<NodeId, usize> = BTreeMap::new();
     for rule in rules {
         // Who has left the cluster does not matter any more.
         let named = rule.nodes.iter().filter_map(|name| node.id_of(name));
@@ -120,13 +120,13 @@ fn affinity<'a>(node: &Node, rules: impl Iterator<Item = &'a Rule>, at: Option<N
             RuleKind::Prefer => affinity.prefer.extend(named),
             RuleKind::Avoid => affinity.avoid.extend(named),
             RuleKind::Together => {
-                for (place, count) in places.get(&rule.id).into_iter().flatten() {
-                    *others.entry(*place).or_default() += count - usize::from(at == Some(*place));
-                }
+                let counts = places.get(&rule.id).filter(|counts| counts.values().sum::<usize>() > usize::from(is_counted));
+                counts.into_iter().flatten().for_each(|(place, count)| *members.entry(*place).or_default() += count);
             }
         }
     }
-    affinity.together = together(others);
+    // If each went for the other, they would change places.
+    affinity.together.extend(meeting(members));
     affinity
 }
 
@@ -146,5 +146,5 @@ pub(crate) fn of_new_program(rules: &Rules, pid: i32) -> Affinity {
         is_named || members.of(parent).contains(&rule.id) || members.of(pid.unsigned_abs()).contains(&rule.id)
     };
     let places = places(&kept.rules, &units(rules));
-    affinity(&rules.node, kept.rules.iter().filter(holds), None, &places)
+    affinity(&rules.node, kept.rules.iter().filter(holds), false, &places)
 }

@@ -88,6 +88,14 @@ pub fn with_sizes(dir: &Path, to: &Path, size_of: impl Fn(&RegFile) -> Option<u6
     rewrite(dir, to, |file| size_of(file).filter(|_| is_written(file)).map(Some))
 }
 
+/// Writes `files.img` of `dir` to the folder `to`, so that CRIU opens the files that are written whatever their size.
+///
+/// # Errors
+/// It cannot be read or written, or is malformed.
+pub fn without_sizes(dir: &Path, to: &Path) -> Result<(), ImageError> {
+    rewrite(dir, to, |file| is_written(file).then_some(None))
+}
+
 /// `change` gives the new size of a file, `Some(None)` for any.
 fn rewrite(dir: &Path, to: &Path, change: impl Fn(&RegFile) -> Option<Option<u64>>) -> Result<(), ImageError> {
     let mut image = Image::open(&dir.join("files.img"), Kind::Files)?;

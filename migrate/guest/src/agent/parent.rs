@@ -118,6 +118,7 @@ pub(crate) fn run(setup: &Setup, link: Link, ends: Ends, group: Option<i32>) -> 
 
 /// Sets `resumes` when CRIU begins to let it go.
 fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, resumes: &mut bool) -> Result<()> {
+    mosix_attributes::oom::unprotect_self().context("cannot reset oom_score_adj")?;
     supervisor::before_restore(&ends.pipes)?;
     let inherit: Vec<(String, BorrowedFd<'_>)> = ends.pipes.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).collect();
     let request = RestoreRequest {

@@ -630,7 +630,7 @@ impl DeputyTask {
     async fn wish(&mut self, target: NodeId, request: mosix_policy::Request) {
         let (reply, answer) = tokio::sync::oneshot::channel();
         let order =
-            MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked: Instant::now(), is_checkpoint: false };
+            MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked: Instant::now(), checkpoint_dir: None };
         self.begin(order).await;
         let Some(holder) = &self.holder else { return };
         let messages = holder.sender();

@@ -46,8 +46,8 @@ impl DeputyTask {
             return;
         }
         let target = self.node.name_of(order.target);
-        if order.is_checkpoint {
-            checkpoint::expect(&self.home, self.machine.stamp().group, order.request.id);
+        if let Some(dir) = order.checkpoint_dir.clone() {
+            self.home.saving.borrow_mut().insert(self.machine.stamp().group, (order.request.id, dir));
         }
         if let Err(why) = self.watch_body() {
             let _ = order.reply.send(Err(MoveError::failed(why)));
@@ -74,9 +74,9 @@ impl DeputyTask {
             MoveError::failed(format!("what it left at home cannot become its deputy yet, which is tried each second: {}", self.stub_error))
         } else if self.order.is_some() || !self.machine.at_rest() {
             MoveError::transient("it is being moved already: try again in a moment")
-        } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint) {
+        } else if let Some(why) = self.is_connected().filter(|_| order.checkpoint_dir.is_some()) {
             MoveError::failed(why)
-        } else if order.target == self.info.borrow().node && !order.is_checkpoint {
+        } else if order.target == self.info.borrow().node && order.checkpoint_dir.is_none() {
             MoveError::failed(format!("it runs on {} already", self.node.name_of(order.target)))
         } else if self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(order.request.manual)) {
             MoveError::transient("its output waits for a slow reader at home; try again later")
@@ -284,7 +284,7 @@ impl DeputyTask {
         let stamp = self.machine.stamp();
         let Some((target, needs)) = self.order.as_ref().map(|order| (self.node.name_of(order.target), order.request.needs)) else { return };
         self.progress(format!("{target} is ready; copying memory, then freezing"));
-        if let Some(order) = self.order.as_ref().filter(|order| !order.is_checkpoint) {
+        if let Some(order) = self.order.as_ref().filter(|order| order.checkpoint_dir.is_none()) {
             let of = self.movement(order, self.info.borrow().node);
             self.node.scheduler.record(order.request.id, What::MoveBegan(of));
         }
@@ -305,10 +305,14 @@ impl DeputyTask {
         }
         // The process may have changed while the target prepared itself.
         let pages = self.node.pages_for(self.takes);
+        let mut dir = self.node.images_dir("home", stamp.group, stamp.epoch);
+        let checkpoint_dir = self.order.as_ref().and_then(|order| order.checkpoint_dir.clone());
         let files = match plan_again(&self.home, &self.plan).await {
             Ok((plan, _)) if self.plan.fits(&plan) => {
                 let in_images = if pages.is_none() { plan.memory_bytes() } else { 0 };
-                if let Err(why) = room::expect(&self.node.config.state_dir, in_images) {
+                if let Some(staged) = &checkpoint_dir {
+                    dir = checkpoint::dump_dir(dir, staged, in_images);
+                } else if let Err(why) = room::expect(&self.node.config.state_dir, in_images) {
                     return self.dump_failed(stamp, MoveError::new(Cause::NoRoom, why));
                 }
                 files_of_plan(&plan)
@@ -318,10 +322,10 @@ impl DeputyTask {
         };
         self.leave();
         let Some(body) = self.body.clone() else { return };
-        let body = body.with(self.network.as_ref().map(Network::gate));
+        let copy_time = if checkpoint_dir.is_some() { self.node.config.copy_timeout() } else { Duration::ZERO };
+        let body = body.with(self.network.as_ref().map(Network::gate)).with_more_time(copy_time);
         let give_up = Rc::new(Notify::new());
         self.dumping = Some(give_up.clone());
-        let dir = self.node.images_dir("home", stamp.group, stamp.epoch);
         let events = self.events.clone();
         let (node, key) = (self.node.clone(), self.plan.root.pid as u64);
         let sending = async move {
@@ -383,7 +387,7 @@ impl DeputyTask {
             self.early_prepared = true;
             return;
         }
-        if self.order.as_ref().is_some_and(|order| order.is_checkpoint) {
+        if self.order.as_ref().is_some_and(|order| order.checkpoint_dir.is_some()) {
             // Another shim owns the node port, and does not know that the images are for a checkpoint.
             return self.step(stamp, On::Cancel { why: "a newer mosix-shim took its images: try again".into() }).await;
         }

@@ -78,7 +78,7 @@ impl DeputyTask {
         }
         self.info.borrow_mut().moving = false;
         let record = self.refused.take().map(Box::new);
-        let is_checkpoint = self.order.as_ref().is_some_and(|order| order.is_checkpoint);
+        let is_checkpoint = self.order.as_ref().is_some_and(|order| order.checkpoint_dir.is_some());
         if !is_checkpoint {
             self.node.scheduler.tell(FromShim::GivenUp);
             tracing::info!(pid = self.plan.root.pid, "stays: {why}");

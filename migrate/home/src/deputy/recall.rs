@@ -126,7 +126,7 @@ impl DeputyTask {
                 } else {
                     let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch);
                     let (target, asked) = (self.node.id(), Instant::now());
-                    self.begin(MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked, is_checkpoint: false })
+                    self.begin(MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked, checkpoint_dir: None })
                         .await;
                 }
                 let is_output_waiting = self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(false));

@@ -81,8 +81,8 @@ pub(crate) async fn split_and_move(home: &Rc<Home>, old: mpsc::Sender<Event>, wi
     }
     let events = begin(home, old_group, wish.pid).await.map_err(|error| classify(&error))?;
     let (reply, answer) = oneshot::channel();
-    let (spent, is_checkpoint) = (Spent::default(), false);
-    let order = MoveOrder { target: wish.target, request: wish.request, spent, progress: wish.progress, reply, asked, is_checkpoint };
+    let (spent, checkpoint_dir) = (Spent::default(), None);
+    let order = MoveOrder { target: wish.target, request: wish.request, spent, progress: wish.progress, reply, asked, checkpoint_dir };
     events.send(Event::Move(order)).await.map_err(|_| ended())?;
     answer.await.map_err(|_| ended())?
 }

@@ -1,6 +1,7 @@
 //! The destination's side of the commit protocol: carries out the actions of its state machine.
 
 use std::cell::Cell;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -57,7 +58,7 @@ impl GuestTask {
             return;
         }
         let mut limit = self.node.config.move_timeout();
-        if state == DestinationState::Accepted && self.takes_pages {
+        if state == DestinationState::Accepted && (self.takes_pages || self.checkpoint_dir.is_some()) {
             limit += self.node.config.copy_timeout();
         }
         let events = self.events.clone();
@@ -234,7 +235,10 @@ impl GuestTask {
         if self.takes() != MemoryMode::Patched {
             limit_bytes = limit_bytes.min(room::usable_bytes(&self.node.config.state_dir));
         }
-        let patience = self.node.config.move_timeout();
+        let mut patience = self.node.config.move_timeout();
+        if self.checkpoint_dir.is_some() {
+            patience += self.node.config.copy_timeout();
+        }
         let (has_init, checkpoint_dir) = (self.process.ppid <= 1, self.checkpoint_dir.clone());
         let page_target = self.page_target();
         let stream = BlockingStream::new(stream, patience)?;
@@ -242,10 +246,13 @@ impl GuestTask {
         self.receiving = Some(Receiving { breaker: stream.breaker()?, end });
         let receiving = in_thread(move || {
             let _alive = alive;
-            let carried = receive(stream, &dir, page_target, limit_bytes)?;
             if let Some(saved) = checkpoint_dir {
-                return Err(checkpoint::keep(&dir, &saved, &carried));
+                // Not recursively: the checkpoint may have been given up.
+                std::fs::DirBuilder::new().mode(0o700).create(&saved)?;
+                let carried = receive(stream, &saved, None, room::usable_bytes(&saved))?;
+                return Err(checkpoint::keep(&saved, &saved, &carried));
             }
+            let carried = receive(stream, &dir, page_target, limit_bytes)?;
             mosix_criu::images::fpu::fit(&dir, mosix_criu::images::fpu::Cpu::own())?;
             clock::settle(&dir, clocks)?;
             mosix_criu::images::tcp::put_forward(&dir, TCP_TIMESTAMP_ADVANCE_MS)?;

@@ -12,7 +12,11 @@ impl GuestTask {
     /// Sets all attributes that can be set from outside. Call this when the guest is restored and does not run yet.
     pub(super) async fn restore_attributes(&mut self) {
         let (attributes, pids, dir) = (self.attributes.clone(), self.freezer.members(), self.images_dir.clone());
-        let restored = spawn_blocking(move || attributes.restore(&pids, &dir)).await;
+        let restored = spawn_blocking(move || {
+            attributes.yield_memory(&pids);
+            attributes.restore(&pids, &dir)
+        })
+        .await;
         match restored.map_err(anyhow::Error::from).and_then(|restored| Ok(restored?)) {
             Ok(Restored { own, refused }) => {
                 refused.iter().for_each(|why| tracing::warn!(group = self.stamp.group, comm = self.process.comm, "{why}"));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mosix_engine::facts::NamedFile;
-use mosix_policy::{NodeId, Record, Request};
+use mosix_policy::{NodeId, Record, Request, Urgency};
 use mosix_wire::checkpoint::Checkpoint;
 use mosix_wire::control::{Check, Downtime, MemoryMode, Moved};
 use mosix_wire::events::Event;
@@ -119,6 +119,11 @@ pub enum ToShim {
         id: u64,
         /// Process number of its leader.
         session: i32,
+    },
+    /// Memory is short: moves from this node are to hurry. Repeated as long as it is so.
+    Hurry {
+        /// How much.
+        urgency: Urgency,
     },
     /// A newer shim takes the node's port. Guests go home, and the shim ends with its last process.
     Retire,

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
-use super::courtesy::Courtesy;
 use crate::range::{PAGE_BYTES, Range};
 use crate::sys;
 use crate::wire::{FrameWriter, MAX_RUNS, Run, is_zero, page_hash};
@@ -29,14 +28,12 @@ pub(super) struct Reader<'a> {
     /// Where they are not needed: what is to be sent of these has changed. In order.
     pub(super) exact: &'a [Range],
     pub(super) known: &'a Known,
-    /// Whom the sender gives way to.
-    pub(super) courtesy: Option<Courtesy>,
     /// Others may share its pages, and are to go on doing so.
     pub(super) gently: bool,
 }
 
 impl Reader<'_> {
-    fn read(&self, pieces: &[Range], buffer: &mut [u8]) -> io::Result<usize> {
+    pub(super) fn read(&self, pieces: &[Range], buffer: &mut [u8]) -> io::Result<usize> {
         if self.gently { sys::read_memory_gently(self.pid, pieces, buffer) } else { sys::read_memory(self.pid, pieces, buffer) }
     }
 }

@@ -259,15 +259,7 @@ impl Member {
 
     /// `gently`: it has parents or children in the group.
     pub(super) fn reader<'a>(&'a self, known: &'a Known, gently: bool) -> Reader<'a> {
-        Reader {
-            pid: self.pid,
-            process: self.process,
-            hashes: self.hashes.as_ref(),
-            exact: self.tracker.exact(),
-            known,
-            courtesy: None,
-            gently,
-        }
+        Reader { pid: self.pid, process: self.process, hashes: self.hashes.as_ref(), exact: self.tracker.exact(), known, gently }
     }
 
     /// Takes back what could not be read; how many pages.

@@ -18,10 +18,12 @@ mod dense;
 mod kin;
 mod member;
 mod outlet;
+mod rewrites;
 mod segment;
 
 use std::collections::HashMap;
 use std::io::{self, Write};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 pub use batch::Known;
@@ -31,6 +33,8 @@ use dense::dense;
 use kin::Parent;
 use member::Member;
 pub use outlet::{Outlet, OutletOptions};
+pub use rewrites::Rewrites;
+use rewrites::Sample;
 use segment::Segments;
 
 use crate::range::Range;
@@ -281,6 +285,19 @@ impl Source {
     /// # Errors
     /// The move should be given up.
     pub fn round<W: Write + Send>(&mut self, out: &mut Outlet<W>) -> Result<RoundFigures, SourceError> {
+        self.watched_round(out, &|| false).map(|(figures, _)| figures)
+    }
+
+    /// The same, calling `is_urgent` after each batch of pages. While that is true, the sender does not give way. It may stop the processes under
+    /// ptrace until the round has ended. Rewrites are known of a large first round only.
+    ///
+    /// # Errors
+    /// The move should be given up.
+    pub fn watched_round<W: Write + Send>(
+        &mut self,
+        out: &mut Outlet<W>,
+        is_urgent: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(RoundFigures, Rewrites), SourceError> {
         let started = Instant::now();
         let before = out.counters();
         let mut figures = RoundFigures::default();
@@ -314,15 +331,23 @@ impl Source {
         }
         let gives_way = is_first && self.options.share < 1.0;
         let gently = self.members.len() > 1;
-        for (member, jobs) in self.members.iter_mut().zip(work) {
-            let mut reader = member.reader(&self.options.known, gently);
-            reader.courtesy = gives_way.then(|| Courtesy::new(reader.pid, self.options.share, started + LONGEST));
-            let lost = out.send(&reader, &jobs)?;
-            figures.lost_pages += member.forget(&lost);
+        let readers: Vec<_> = self.members.iter().map(|member| member.reader(&self.options.known, gently)).collect();
+        let sample = Mutex::new(if is_first { Sample::of(&work) } else { Sample::default() });
+        let advance = |bytes| sample.lock().unwrap_or_else(PoisonError::into_inner).advance(bytes, &readers);
+        advance(0);
+        let mut lost = Vec::new();
+        for (reader, jobs) in readers.iter().zip(&work) {
+            let courtesy = gives_way.then(|| Courtesy::new(reader.pid, self.options.share, started + LONGEST));
+            lost.push(out.send_and(reader, jobs, &|bytes, took| {
+                advance(bytes);
+                let is_urgent = is_urgent();
+                courtesy.iter().filter(|_| !is_urgent).for_each(|courtesy| courtesy.after(took));
+            })?);
         }
+        figures.lost_pages += self.members.iter_mut().zip(lost).map(|(member, lost)| member.forget(&lost)).sum::<u64>();
         figures.changed_bytes += self.segments.send(out)?;
         self.mark(out)?;
-        self.close(figures, out, before, started)
+        Ok((self.close(figures, out, before, started)?, sample.into_inner().unwrap_or_else(PoisonError::into_inner).rewrites()))
     }
 
     /// Does something to each process, given its parent if that moves along and it may inherit, and whether it is the first.

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::SourceError;
 use super::batch::{BATCH_BYTES, Buffers, Job, Reader, batches};
@@ -71,6 +71,16 @@ impl<W: Write + Send> Outlet<W> {
 
     /// Sends pages, over all streams if it is worth it. Returns what could not be read.
     pub(super) fn send(&mut self, reader: &Reader<'_>, jobs: &[Job]) -> Result<Vec<Range>, SourceError> {
+        self.send_and(reader, jobs, &|_, _| ())
+    }
+
+    /// The same, calling `after` with the size of each batch and the time that it took.
+    pub(super) fn send_and(
+        &mut self,
+        reader: &Reader<'_>,
+        jobs: &[Job],
+        after: &(dyn Fn(u64, Duration) + Sync),
+    ) -> Result<Vec<Range>, SourceError> {
         let bytes: u64 = jobs.iter().map(|job| job.range.bytes()).sum();
         let batches = batches(jobs);
         let threads = if bytes < WORTH_SPLITTING_BYTES { 1 } else { self.streams.len() };
@@ -80,9 +90,7 @@ impl<W: Write + Send> Outlet<W> {
             while let Some(batch) = batches.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let started = Instant::now();
                 lost.extend(buffers.send(reader, batch, stream)?);
-                if let Some(courtesy) = &reader.courtesy {
-                    courtesy.after(started.elapsed());
-                }
+                after(batch.iter().map(|job| job.range.bytes()).sum(), started.elapsed());
             }
             Ok(lost)
         };

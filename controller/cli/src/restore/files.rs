@@ -1,0 +1,96 @@
+//! The files that a process has written since its checkpoint.
+
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::OpenOptionsExt;
+
+use anyhow::{Context, Result};
+use mosix_wire::checkpoint::{Manifest, SavedFile, written_by_others};
+use mosix_wire::words::files;
+use nix::unistd::{Uid, setfsuid};
+
+/// What is to become of them.
+pub(super) struct Changed<'a> {
+    uid: u32,
+    to_cut: Vec<&'a SavedFile>,
+    /// Other processes write these, too: a cut would remove their output.
+    shared: Vec<&'a SavedFile>,
+    /// A cut is not wanted.
+    left: Vec<&'a SavedFile>,
+}
+
+impl<'a> Changed<'a> {
+    /// Call this while `/proc` shows all processes of the machine.
+    pub(super) fn find(Manifest { checkpoint: saved, shared_files, .. }: &'a Manifest, cuts: bool) -> Self {
+        let open_now = if cuts { written_by_others(&saved.files, |_| false) } else { Vec::new() };
+        let mut changed = Self { uid: saved.uid, to_cut: Vec::new(), shared: Vec::new(), left: Vec::new() };
+        for (index, file) in saved.files.iter().enumerate().filter(|(_, file)| file.has_changed(saved.time_ms)) {
+            match (cuts, shared_files.contains(&index) || open_now.contains(&index)) {
+                (false, _) => changed.left.push(file),
+                (true, true) => changed.shared.push(file),
+                (true, false) => changed.to_cut.push(file),
+            }
+        }
+        changed
+    }
+
+    /// Cuts the files, or none if one cannot be opened. Call this when the process is restored and has not run yet.
+    pub(super) fn cut(&self) -> Result<()> {
+        let failed = |file: &SavedFile| format!("cannot cut {}", file.path.display());
+        let opened: Vec<File> = self.to_cut.iter().map(|file| open(file, self.uid).with_context(|| failed(file))).collect::<Result<_>>()?;
+        for (opened, file) in opened.iter().zip(&self.to_cut) {
+            if opened.metadata().is_ok_and(|now| now.is_file() && now.len() > file.bytes) {
+                opened.set_len(file.bytes).with_context(|| failed(file))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What has become of them, in words.
+    pub(super) fn notes(&self) -> impl Iterator<Item = String> {
+        let all = [
+            (&self.to_cut, "cut to their size at that time: ", ""),
+            (&self.shared, "not cut, because other processes write them, too: ", ""),
+            (&self.left, "written since then, and now again: ", " (--cut-files cuts them to their size at that time)"),
+        ];
+        all.into_iter()
+            .filter(|(list, ..)| !list.is_empty())
+            .map(|(list, what, hint)| format!("{what}{}{hint}", files(list.iter().copied())))
+    }
+}
+
+/// With the rights of the process's owner, who may have put a link in the place of the file.
+fn open(file: &SavedFile, uid: u32) -> std::io::Result<File> {
+    let own = setfsuid(Uid::from_raw(uid));
+    let opened = OpenOptions::new().write(true).custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(&file.path);
+    setfsuid(own);
+    opened
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn only_the_owners_own_files_are_cut_and_all_or_none() {
+        if !Uid::effective().is_root() {
+            return println!("skipped: not root");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
+        let [own, foreign, link] = ["own", "foreign", "link"].map(|name| dir.path().join(name));
+        [&own, &foreign].iter().for_each(|path| fs::write(path, "0123456789").unwrap());
+        chown(&own, Some(1000), None).and_then(|()| symlink(&own, &link)).unwrap();
+        let cut = |paths: &[&Path]| {
+            let all: Vec<SavedFile> = paths.iter().map(|path| SavedFile { path: path.into(), bytes: 4 }).collect();
+            Changed { uid: 1000, to_cut: all.iter().collect(), shared: Vec::new(), left: Vec::new() }.cut()
+        };
+        assert!(cut(&[&own, &foreign]).is_err() && cut(&[&link]).is_err());
+        assert_eq!(fs::read(&own).unwrap().len(), 10);
+        cut(&[&own]).unwrap();
+        assert_eq!((fs::read(&own).unwrap().len(), fs::read(&foreign).unwrap().len()), (4, 10));
+    }
+}

@@ -1,0 +1,99 @@
+//! Makes the images of a checkpoint fit this machine as it is now. The checkpoint itself is not changed.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result};
+use mosix_criu::images::file::{Image, Kind};
+use mosix_criu::images::messages::{Timens, Timespec};
+use mosix_criu::images::{fpu, mapped, written};
+use mosix_wire::checkpoint::{Content, MAPPED_PREFIX, Manifest};
+use nix::libc;
+use nix::time::ClockId;
+use tempfile::TempDir;
+
+/// Image with the clocks of the process, and what the clocks of one machine may differ by.
+const CLOCKS: &str = "timens-0.img";
+const CLOCK_SLACK_S: f64 = 5.0;
+/// Where replaced libraries are kept while the process lives. A process with a deleted library could be neither moved nor saved.
+const COPIES_IN: &str = "/var/tmp";
+
+/// The folders are removed when this is dropped.
+pub(super) struct Images {
+    pub(super) dir: TempDir,
+    /// The programs and libraries that have changed on this machine. The process gets copies of its own ones.
+    pub(super) replaced: Vec<PathBuf>,
+    copies: Option<TempDir>,
+}
+
+impl Images {
+    /// Files are as large as they are now. CRIU makes a time namespace if there are clocks to set.
+    pub(super) fn prepare(dir: &Path, manifest: &Manifest) -> Result<Self> {
+        let new = tempfile::tempdir().context("cannot make a temporary folder")?;
+        written::without_sizes(dir, new.path())?;
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let link = new.path().join(entry.file_name());
+            let is_needed = entry.file_name() != CLOCKS || !has_own_clocks(&entry.path(), manifest.checkpoint.time_ms)?;
+            if is_needed && !link.exists() {
+                symlink(entry.path(), link)?;
+            }
+        }
+        fpu::fit(new.path(), fpu::Cpu::own())?;
+        let mut images = Self { dir: new, replaced: Vec::new(), copies: None };
+        images.replace_programs(dir, manifest).context("cannot give the process the programs and libraries that it had")?;
+        written::accept_growth(images.dir.path())?;
+        Ok(images)
+    }
+
+    fn replace_programs(&mut self, dir: &Path, manifest: &Manifest) -> Result<()> {
+        let mut others = BTreeMap::new();
+        for file in mapped::programs(dir)? {
+            let (name, path) = (format!("{MAPPED_PREFIX}{}", file.id), written::path_of(&file));
+            if manifest.contents.get(&name).is_none_or(|content| is_unchanged(&path, content, file.mode)) {
+                continue;
+            }
+            let copy = self.folder_for(file.id)?.join(path.file_name().unwrap_or(name.as_ref()));
+            // For its user alone, and never set-user-ID.
+            let mode = libc::S_IFREG | 0o500;
+            fs::copy(dir.join(&name), &copy)?;
+            chown(&copy, Some(manifest.checkpoint.uid), None).and_then(|()| fs::set_permissions(&copy, PermissionsExt::from_mode(mode)))?;
+            others.insert(file.id, (copy, mode));
+            self.replaced.push(path);
+        }
+        Ok(mapped::replace(self.dir.path(), &others)?)
+    }
+
+    /// Each copy has a folder of its own, so that it keeps its name.
+    fn folder_for(&mut self, id: u32) -> std::io::Result<PathBuf> {
+        let copies = match &self.copies {
+            Some(copies) => copies,
+            None => self.copies.insert(tempfile::Builder::new().prefix("mosix-restored-").tempdir_in(COPIES_IN)?),
+        };
+        let folder = copies.path().join(id.to_string());
+        fs::create_dir(&folder)?;
+        [copies.path(), &folder].into_iter().try_for_each(|dir| fs::set_permissions(dir, PermissionsExt::from_mode(0o711)))?;
+        Ok(folder)
+    }
+}
+
+fn is_unchanged(path: &Path, content: &Content, mode: Option<u32>) -> bool {
+    let Ok(file) = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path) else { return false };
+    let is_alike =
+        |now: fs::Metadata| now.is_file() && now.len() == content.bytes && mode.is_none_or(|mode| mode == now.permissions().mode());
+    file.metadata().is_ok_and(is_alike) && Content::of(&file).is_ok_and(|now| now == *content)
+}
+
+/// Whether this machine's clocks have gone on since then as if the process had only waited. After a restart of the machine, or on another one, they have not.
+fn has_own_clocks(image: &Path, time_ms: u64) -> Result<bool> {
+    let then: Timens = Image::open(image, Kind::Timens)?.only()?;
+    let waited = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs_f64() - time_ms as f64 / 1000.0;
+    let went_on = |then: Timespec, clock: ClockId| -> Result<f64> {
+        Ok(Duration::from(clock.now()?).as_secs_f64() - (then.tv_sec as f64 + then.tv_nsec as f64 / 1e9))
+    };
+    let is_same = |passed: f64| passed >= 0.0 && (passed - waited).abs() < CLOCK_SLACK_S;
+    Ok(is_same(went_on(then.monotonic, ClockId::CLOCK_MONOTONIC)?) && went_on(then.boottime, ClockId::CLOCK_BOOTTIME)? >= 0.0)
+}

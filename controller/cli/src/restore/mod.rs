@@ -1,0 +1,206 @@
+//! `restore`: a saved process goes on.
+//!
+//! It needs no daemon: CRIU makes the process again as a child of this program. Who can write the images decides what runs as whom, so the folder must be root's.
+
+mod files;
+mod images;
+mod only_one;
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitCode};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use clap::{Args, ValueHint};
+use files::Changed;
+use images::Images;
+use mosix_attributes::{cpu_time, oom};
+use mosix_criu::images::descriptors_of;
+use mosix_criu::{Criu, Reply as Answer, RestoreOptions, RestoreRequest, Stage};
+use mosix_wire::checkpoint::{CRIU_LINK, Checkpoint, Intact, Manifest};
+use nix::errno::Errno;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::{Pid, geteuid};
+use serde_json::json;
+use signal_hook::iterator::Signals;
+
+use crate::client::Client;
+use crate::format::clean;
+use crate::output::Output;
+use crate::rights::Rights;
+use crate::run;
+
+/// For CRIU to read the images. Many gigabytes take minutes.
+const PATIENCE: Duration = Duration::from_secs(1800);
+/// Tells this program that it is the first process of a namespace, and which checkpoint has been verified.
+const INIT: &str = "MOSIXCTL_RESTORE_INIT";
+
+#[derive(Debug, Args)]
+#[command(after_help = "Exit codes: those of the process; 128 + signal if it was killed, 1 if it could not be restored.")]
+pub(crate) struct Options {
+    /// Folder of the checkpoint, which stays as it is; of several in it the newest that is not damaged counts
+    #[arg(value_hint = ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Cut the files that it alone writes to their size at that time, so that it writes nothing twice
+    #[arg(long)]
+    cut_files: bool,
+    /// If its pids are taken, keep them in a namespace of its own; it then stays on this node
+    #[arg(long)]
+    own_pids: bool,
+    /// Even if it may still run, or has files now that its user may not open
+    #[arg(long)]
+    force: bool,
+}
+
+/// Makes a process again, and waits for its end.
+pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<ExitCode> {
+    if !geteuid().is_root() {
+        bail!("only root may restore processes: images say as which user they run");
+    }
+    if let Some(dir) = std::env::var_os(INIT).map(PathBuf::from) {
+        return restore(options, (&dir, &Manifest::read(&dir)?), true, client, output);
+    }
+    let all = options.dir.canonicalize().with_context(|| format!("there is no {}", options.dir.display()))?;
+    let Intact { dir, manifest, skipped } = Intact::find(&all)?;
+    skipped.iter().for_each(|why| eprintln!("mosixctl: an older checkpoint is used: {}", clean(&why.to_string())));
+    let saved = &manifest.checkpoint;
+    let is_home = !options.force && only_one::expect_gone(client, saved)?;
+    let taken = only_one::taken(saved, is_home);
+    if let Some(taken) = taken.as_ref().filter(|taken| !options.own_pids || taken.is_same && !options.force) {
+        let hint = if taken.is_same { "" } else { ", or add --own-pids" };
+        bail!(
+            "there is a process {} ({}), whose number the saved one needs: end it, or wait until it has ended{hint}",
+            taken.pid,
+            clean(&taken.name)
+        );
+    }
+    let _claim = (!options.force).then(|| only_one::claim(saved)).transpose()?;
+    if taken.is_some() { in_namespace(&dir) } else { restore(options, (&dir, &manifest), false, client, output) }
+}
+
+/// `is_init`: this is the first process of a new PID namespace.
+fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool, client: &Client, output: Output) -> Result<ExitCode> {
+    expect_own(dir)?;
+    let (saved, changed) = (&manifest.checkpoint, Changed::find(manifest, options.cut_files));
+    if is_init {
+        // Home's mounts stay visible; only this one is the namespace's own.
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).context("cannot separate mounts")?;
+        mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).context("cannot mount /proc")?;
+    }
+    let criu = find_criu(client.socket(), saved)?;
+    oom::unprotect_self().context("cannot reset oom_score_adj")?;
+    let images = Images::prepare(dir, manifest)?;
+    let request = RestoreRequest { images_dir: images.dir.path(), inherit: &[], terminal: None, shell_job: saved.shell_job };
+    let signals = Signals::new(run::watched(&run::own_status())).context("cannot watch signals")?;
+    let rights = Rights::of(saved.uid);
+    let look = || saved.processes.iter().try_for_each(|pid| rights.expect(*pid, &descriptors_of(dir, *pid)?));
+    let mut judge = |stage| {
+        if stage == Stage::PostRestore {
+            if let Some(error) = (!options.force).then(look).and_then(Result::err) {
+                return Answer::Veto(format!("{error:#}"));
+            }
+            let failures = [cpu_time::restore(&saved.processes, dir), mosix_attributes::file_identity::restore(&saved.processes, dir)];
+            failures.iter().flatten().for_each(|why| eprintln!("mosixctl: {why}"));
+            if let Err(error) = changed.cut() {
+                return Answer::Veto(format!("{error:#}"));
+            }
+        }
+        Answer::Continue
+    };
+    let pid = criu
+        .restore(&request, &RestoreOptions::default(), PATIENCE, &mut judge)
+        .with_context(|| format!("process {} could not be restored", saved.pid))?;
+    let replaced = images.replaced.iter().map(|path| format!("{} has changed: the process keeps its own", clean(&path.to_string_lossy())));
+    let notes: Vec<String> = changed.notes().chain(replaced).collect();
+    notes.iter().for_each(|note| eprintln!("mosixctl: {note}"));
+    if output.is_json() {
+        // On one line, for whoever waits for it. The process has outputs of its own.
+        println!("{}", json!({ "pid": saved.pid, "own_pids": is_init, "from": dir.to_string_lossy(), "notes": notes }));
+    }
+    let passing_on = signals.handle();
+    // A process in a session of its own gets no signals from the keys of this terminal.
+    run::pass_on_keys(signals, Pid::from_raw(pid), !saved.shell_job)?;
+    let code = wait(Pid::from_raw(pid))?;
+    passing_on.close();
+    if is_init {
+        // With this process all others of the namespace would end.
+        while !matches!(waitpid(None, None), Err(Errno::ECHILD)) {}
+    }
+    Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+}
+
+fn wait(pid: Pid) -> Result<i32> {
+    loop {
+        // Any of them: what its children leave behind may be ours.
+        match waitpid(None, None) {
+            Ok(WaitStatus::Exited(of, code)) if of == pid => return Ok(code),
+            Ok(WaitStatus::Signaled(of, signal, _)) if of == pid => return Ok(128 + signal as i32),
+            Ok(_) | Err(Errno::EINTR) => {}
+            Err(errno) => bail!("cannot wait for process {pid}: {errno}"),
+        }
+    }
+}
+
+/// This node's CRIU, else the one that the process was saved with, else one on the `PATH`.
+fn find_criu(socket: &Path, saved: &Checkpoint) -> Result<Criu> {
+    let link = Some(socket.with_file_name(CRIU_LINK)).filter(|link| link.symlink_metadata().is_ok_and(|link| link.uid() == 0));
+    let search = std::env::var_os("PATH").unwrap_or_default();
+    let known = link.and_then(|link| link.canonicalize().ok()).into_iter().chain([saved.criu.clone()]);
+    let found = known.chain(std::env::split_paths(&search).map(|dir| dir.join("criu"))).find(|path| path.is_file());
+    found.map(Criu::at).context("there is no criu on the PATH: start mosixd, which says where it is, or install CRIU")
+}
+
+/// Starts this program again as the first process of new namespaces, and ends as it does.
+fn in_namespace(dir: &Path) -> Result<ExitCode> {
+    let signals = Signals::new(run::watched(&run::own_status())).context("cannot watch signals")?;
+    // A thread that has done this can start no others.
+    let dir = dir.to_owned();
+    let starting = thread::spawn(|| -> Result<Child> {
+        unshare(CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS).context("cannot make namespaces")?;
+        let mut arguments = std::env::args_os();
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg0(arguments.next().unwrap_or_default()).args(arguments).env(INIT, dir);
+        Ok(command.spawn()?)
+    });
+    let mut child = starting.join().map_err(|_| anyhow!("cannot start the first process of the namespace"))??;
+    let passing_on = signals.handle();
+    run::pass_on(signals, run::pid_of(&child)?)?;
+    let status = child.wait()?;
+    passing_on.close();
+    Ok(run::exit_code(status))
+}
+
+/// Nobody but root can have changed what is in it.
+fn expect_own(dir: &Path) -> Result<()> {
+    let all = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    let paths: Vec<PathBuf> = all.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
+    for path in paths.iter().map(PathBuf::as_path).chain([dir]) {
+        let found = fs::symlink_metadata(path)?;
+        if found.uid() != 0 || found.mode() & 0o022 != 0 || found.is_symlink() {
+            bail!("{} could have been changed by others than root, who would become root with it", path.display());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn what_others_can_change_is_not_restored() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("core-1.img"), "").unwrap();
+        fs::set_permissions(dir.path().join("core-1.img"), PermissionsExt::from_mode(0o666)).unwrap();
+        let error = expect_own(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("could have been changed"), "{error}");
+    }
+}

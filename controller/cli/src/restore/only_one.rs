@@ -1,0 +1,91 @@
+//! Two copies of a process must never run.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::os::unix::fs::OpenOptionsExt;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, bail};
+use mosix_wire::checkpoint::Checkpoint;
+use mosix_wire::control::{Reply, Request};
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use nix::time::ClockId;
+
+use crate::client::Client;
+use crate::format::clean;
+
+/// Each running `restore` of this machine locks one byte of this file.
+const LOCKS: &str = "/run/mosix-restored.lock";
+/// The `restore` of a process that has just ended needs a moment to end, too.
+const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+const TICKS_PER_S: f64 = 100.0;
+
+/// Claims the saved process for this `restore`, until the returned file is closed. A copy in a namespace does not show by its number.
+pub(super) fn claim(saved: &Checkpoint) -> Result<File> {
+    let file = File::options().append(true).create(true).mode(0o600).open(LOCKS).with_context(|| format!("cannot open {LOCKS}"))?;
+    let mut place = DefaultHasher::new();
+    (&saved.home, saved.pid, saved.uid).hash(&mut place);
+    let l_start = (place.finish() >> 2).cast_signed();
+    let (lock, began) = (libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start, l_len: 1, l_pid: 0 }, Instant::now());
+    loop {
+        match fcntl(&file, FcntlArg::F_OFD_SETLK(&lock)) {
+            Ok(_) => return Ok(file),
+            Err(Errno::EAGAIN) if began.elapsed() < LOCK_PATIENCE => std::thread::sleep(LOCK_PATIENCE / 100),
+            Err(Errno::EAGAIN) => {
+                bail!("process {} of {} was restored here already, and still runs: end it first", saved.pid, clean(&saved.home))
+            }
+            Err(errno) => bail!("cannot lock {LOCKS}: {errno}"),
+        }
+    }
+}
+
+/// Fails if the process may run on another node. Returns whether this node is its home, or may be.
+pub(super) fn expect_gone(client: &Client, saved: &Checkpoint) -> Result<bool> {
+    let Checkpoint { pid, home, lease_ms, .. } = saved;
+    let status = match client.ask(&Request::Status) {
+        Ok(Reply::Status(status)) => status,
+        _ => {
+            eprintln!("mosixctl: no mosixd tells whether process {pid} of {} still runs: make sure that it does not", clean(home));
+            return Ok(true);
+        }
+    };
+    let Some(row) = status.nodes.iter().find(|row| row.name == *home && row.name != status.this_node) else {
+        return Ok(*home == status.this_node);
+    };
+    if ["up", "closed"].contains(&row.state.as_str()) {
+        bail!("{home} is up, where process {pid} may still run, or be known: restore it there, or end it and add --force");
+    }
+    // Those of a lost home run on for so long where they are guests.
+    let left_s = (*lease_ms as f64 * 1.25 / 1000.0) - row.age_s.unwrap_or(f64::INFINITY);
+    if left_s > 0.0 {
+        bail!("{home} has just been lost, and process {pid} may run on elsewhere for {left_s:.0} s: try again then");
+    }
+    Ok(false)
+}
+
+/// A process that has a number of the saved ones.
+pub(super) struct Taken {
+    pub(super) pid: i32,
+    pub(super) name: String,
+    /// It may be one of the saved processes, or a copy of one.
+    pub(super) is_same: bool,
+}
+
+/// The first process that may be a saved one, or else the first that has its number.
+pub(super) fn taken(saved: &Checkpoint, is_home: bool) -> Option<Taken> {
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    let boot_s = now_s - ClockId::CLOCK_BOOTTIME.now().map_or(0.0, |since| Duration::from(since).as_secs_f64());
+    let look = |pid: &i32| {
+        let stat = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/stat")).ok()?).into_owned();
+        let (head, rest) = stat.rsplit_once(") ")?;
+        let name = head.split_once(" (")?.1.to_owned();
+        let started_s = boot_s + rest.split(' ').nth(19)?.parse::<f64>().ok()? / TICKS_PER_S;
+        // It had this number at the time of the checkpoint, whatever it is called now.
+        let is_original = is_home && started_s * 1000.0 <= saved.time_ms as f64;
+        let is_same = !rest.starts_with('Z') && (is_original || *pid == saved.pid && name == saved.command);
+        Some(Taken { pid: *pid, name, is_same })
+    };
+    saved.processes.iter().filter_map(look).min_by_key(|taken| !taken.is_same)
+}
