@@ -165,7 +165,7 @@ fn lab_checkpoints_stay_after_a_signal_and_go_after_an_exit() {
 fn lab_status_and_doctor_tell_of_failing_checkpoints_and_silent_nodes() {
     let Some(bed) = Bed::boot("told", 2, false) else { return };
     ctl(&bed, 0, &["doctor"]).unwrap();
-    let (file, disk) = (bed.file("job"), "/srv/small");
+    let (file, disk) = (bed.file("job"), bed.file("disk").display().to_string());
     let job = bed.start(alone(&bed, &file));
     grows(&file);
     run(&bed, &format!("mkdir {disk}; mount -t tmpfs -o size=32m tmpfs {disk}"));
