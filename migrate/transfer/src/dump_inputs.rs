@@ -2,6 +2,7 @@
 //! sent.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -44,10 +45,14 @@ pub(super) enum DumpInputs {
 impl DumpInputs {
     /// Prepares the image folder `dir`. `track` is the method of change tracking.
     pub(super) fn make(dir: &Path, precopy: &Precopy, track: Option<TrackKind>) -> Result<Self> {
-        let make = |path: PathBuf| fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display())).map(|()| path);
+        // Parents are not created: if the process has exited, `dir` has been removed, and nothing would remove it again.
+        let make = |path: PathBuf| match fs::create_dir(&path) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error).context(format!("cannot create {}", path.display())),
+            _ => Ok(path),
+        };
         match precopy {
             Precopy::Patched { kerndat, .. } => {
-                let smaps = make(dir.join(FOLDER).join("smaps"))?;
+                let smaps = make(make(dir.join(FOLDER))?.join("smaps"))?;
                 Ok(Self::Patched { trust: dir.join(FOLDER).join("trust"), smaps, kerndat: kerndat.clone() })
             }
             Precopy::Plain { kerndat_dir, .. } => {
@@ -164,6 +169,15 @@ fn trusted(source: &Source) -> Vec<Trusted> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_removed_image_directory_is_not_created_again() {
+        let parent = tempfile::tempdir().unwrap();
+        let (dir, precopy) = (parent.path().join("hop"), Precopy::Patched { kerndat: PathBuf::new(), shared: false });
+        assert!(DumpInputs::make(&dir, &precopy, None).is_err() && !dir.exists());
+        fs::create_dir(&dir).unwrap();
+        assert!(DumpInputs::make(&dir, &precopy, None).is_ok());
+    }
 
     #[test]
     fn only_keys_of_the_program_count() {
