@@ -112,8 +112,8 @@ struct Daemon {
     program: PathBuf,
     config: PathBuf,
     log: PathBuf,
-    /// The control group in which its shims are.
-    shims: Option<PathBuf>,
+    /// The cgroups of its shims: those of the previous release, and today's.
+    shims: Vec<PathBuf>,
 }
 
 impl Daemon {
@@ -123,7 +123,7 @@ impl Daemon {
 
     /// The oldest first.
     fn shims(&self) -> Vec<i32> {
-        let group = self.shims.as_ref().and_then(|group| std::fs::read_to_string(group.join("cgroup.procs")).ok()).unwrap_or_default();
+        let group: String = self.shims.iter().flat_map(|group| std::fs::read_to_string(group.join("cgroup.procs"))).collect();
         let pids = group.lines().filter_map(|pid| pid.parse().ok());
         let mut found: Vec<(u64, i32)> = pids.filter_map(|pid| Some((start_of_shim(pid)?, pid))).collect();
         found.sort_unstable();
@@ -513,7 +513,7 @@ fn start(lab: &Lab, node: &Node, dir: &Path, spec: &ClusterSpec, program: &Path,
     let usual = format!("mkdir -p /run/mosix && ln -sfn '{}' /run/mosix/control.sock", socket.display());
     node.output(Exec::new(["sh", "-c", &usual]).throttled(false))?;
     let child = launch(node, program, &config, &log)?;
-    let shims = node.cgroup_v2_path.as_ref().map(|path| path.join("mosix/shims"));
+    let shims = node.cgroup_v2_path.iter().flat_map(|path| ["mosix/shims", "mosix-home/shims"].map(|group| path.join(group))).collect();
     Ok(Daemon { name: node.name.clone(), child: Mutex::new(child), socket, program: program.to_owned(), config, log, shims })
 }
 

@@ -25,6 +25,9 @@ impl Config {
         if !(node.cpu_share > 0.0 && node.cpu_share <= 1.0) {
             bail!("node.cpu_share = {} is not above 0 and at most 1", node.cpu_share);
         }
+        if !(1..=10_000).contains(&node.guest_cpu_weight) {
+            bail!("node.guest_cpu_weight = {} is not between 1 and 10000", node.guest_cpu_weight);
+        }
         if node.cpus == Some(0) {
             bail!("node.cpus = 0: a node has at least one");
         }

@@ -16,6 +16,7 @@ use mosix_link::peer::Lease;
 use serde::{Deserialize, Serialize};
 
 pub use guests::Guests;
+pub use places::CgroupRoots;
 pub use sections::{
     Checkpoints, Events, Files, Measuring, Metrics, Moving, NodeConfig, PolicyConfig, Programs, Timing, Track, Trusted, Watch,
 };
@@ -171,6 +172,14 @@ mod tests {
             let config = parse(&format!("{LEAST}[node]\nfreezer_root = {elsewhere:?}")).unwrap();
             assert!(config.freezer_root().unwrap_err().to_string().contains("not in a cgroup-v2 file system"), "{elsewhere}");
         }
+    }
+
+    #[test]
+    fn home_has_a_cgroup_beside_that_of_the_guests() {
+        let Ok(usual) = parse(LEAST).unwrap().cgroup_roots() else { return println!("skipped: no cgroup v2") };
+        let top = usual.guests.parent().unwrap();
+        let home_of = |dir| parse(&format!("{LEAST}[node]\nfreezer_root = {:?}", top.join(dir))).unwrap().cgroup_roots().unwrap().home;
+        assert_eq!([usual.home.clone(), home_of("a/b/"), home_of("")], ["mosix-home", "a/b-home", "home"].map(|dir| top.join(dir)));
     }
 
     #[test]

@@ -7,31 +7,50 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use crate::Config;
 
+/// The cgroup-v2 directories below which moved processes run and are frozen. They may not exist yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CgroupRoots {
+    /// For guests of other homes.
+    pub guests: PathBuf,
+    /// For shims and for this home's processes, which the guests' limits and CPU weight must not affect.
+    pub home: PathBuf,
+}
+
+impl CgroupRoots {
+    /// Both directories. Shims of the previous release, which outlive an upgrade, keep everything below `guests`.
+    pub fn all(&self) -> [&Path; 2] {
+        [&self.guests, &self.home]
+    }
+
+    /// The file with the guests' CPU weight. `None` if the `cpu` controller is not enabled for their cgroup.
+    pub fn guest_weight_file(&self) -> Option<PathBuf> {
+        Some(self.guests.join("cpu.weight")).filter(|file| file.exists())
+    }
+}
+
 impl Config {
-    /// Cgroup-v2 folder for freezers, which may not exist yet.
+    /// Cgroup-v2 directory for guests of other homes, which may not exist yet.
     ///
     /// # Errors
-    /// No cgroup v2 is mounted, or the configured folder is not in one.
+    /// No cgroup v2 is mounted, or the configured directory is not in one.
     pub fn freezer_root(&self) -> Result<PathBuf> {
-        if let Some(dir) = &self.node.freezer_root {
-            let existing = dir.ancestors().find(|dir| dir.exists());
-            // In another file system, the freezer's control files would be ordinary files: the process would not be frozen, and would run
-            // in parallel with its copy.
-            if !existing.is_some_and(|dir| statfs(dir).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC)) {
-                bail!("node.freezer_root = {} is not in a cgroup-v2 file system: give an absolute path below its mount", dir.display());
-            }
-            return Ok(dir.clone());
+        match &self.node.freezer_root {
+            Some(dir) => in_cgroup2(dir),
+            None => Ok(cgroup2_mount()?.join("mosix")),
         }
-        let mounts = std::fs::read_to_string("/proc/self/mounts").context("cannot read the mounts")?;
-        let mount = mounts.lines().filter_map(|line| {
-            let mut fields = line.split(' ').skip(1);
-            let (dir, kind) = (fields.next()?, fields.next()?);
-            (kind == "cgroup2").then(|| PathBuf::from(dir))
-        });
-        let Some(root) = { mount }.next() else {
-            bail!("no cgroup v2 is mounted, which is needed to hold processes still: mount one, or set node.freezer_root");
-        };
-        Ok(root.join("mosix"))
+    }
+
+    /// The directories for guests and for this home's processes.
+    ///
+    /// # Errors
+    /// No cgroup v2 is mounted, or the configured directory is not in one.
+    pub fn cgroup_roots(&self) -> Result<CgroupRoots> {
+        let guests = self.freezer_root()?;
+        // A sibling, because weights count among siblings. The top of the hierarchy has none.
+        let mut sibling = guests.components().as_path().as_os_str().to_owned();
+        sibling.push("-home");
+        let home = in_cgroup2(Path::new(&sibling)).unwrap_or_else(|_| guests.join("home"));
+        Ok(CgroupRoots { guests, home })
     }
 
     /// Path of CRIU.
@@ -57,6 +76,26 @@ impl Config {
     pub fn shim(&self) -> Result<PathBuf> {
         find_program(self.programs.shim.as_deref(), "mosix-shim")
     }
+}
+
+/// In another file system the freezer's control files would be ordinary files: the process would not be frozen, and would run in parallel
+/// with its copy.
+fn in_cgroup2(dir: &Path) -> Result<PathBuf> {
+    let existing = dir.ancestors().find(|dir| dir.exists());
+    if !existing.is_some_and(|dir| statfs(dir).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC)) {
+        bail!("node.freezer_root = {} is not in a cgroup-v2 file system: give an absolute path below its mount", dir.display());
+    }
+    Ok(dir.to_owned())
+}
+
+fn cgroup2_mount() -> Result<PathBuf> {
+    let mounts = std::fs::read_to_string("/proc/self/mounts").context("cannot read the mounts")?;
+    let mount = mounts.lines().find_map(|line| {
+        let mut fields = line.split(' ').skip(1);
+        let (dir, kind) = (fields.next()?, fields.next()?);
+        (kind == "cgroup2").then(|| PathBuf::from(dir))
+    });
+    mount.context("no cgroup v2 is mounted, which is needed to hold processes still: mount one, or set node.freezer_root")
 }
 
 fn find_program(configured: Option<&Path>, name: &str) -> Result<PathBuf> {

@@ -28,8 +28,10 @@ pub struct NodeConfig {
     pub guest_cgroups: Vec<PathBuf>,
     /// Cgroups without a quota, joined while a process is dumped; not in the hierarchy of the freezers.
     pub dump_cgroups: Vec<PathBuf>,
-    /// Cgroup-v2 folder for freezers; absent: `mosix` in the cgroup-v2 mount.
+    /// Cgroup-v2 directory for guests of other homes; absent: `mosix` in the cgroup-v2 mount.
     pub freezer_root: Option<PathBuf>,
+    /// `cpu.weight` of `freezer_root`. Other cgroups have 100 by default.
+    pub guest_cpu_weight: u16,
     /// Accept processes of other homes.
     pub accept_guests: bool,
 }
@@ -45,6 +47,7 @@ impl Default for NodeConfig {
             guest_cgroups: Vec::new(),
             dump_cgroups: Vec::new(),
             freezer_root: None,
+            guest_cpu_weight: 10,
             accept_guests: true,
         }
     }

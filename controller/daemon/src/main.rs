@@ -127,7 +127,7 @@ fn start(args: &Arguments) -> Result<()> {
 
 /// All that can be found out without running.
 fn check(args: &Arguments, config: &Config, identity: &Identity) -> Result<()> {
-    config.freezer_root()?;
+    config.cgroup_roots()?;
     config.agent()?;
     config.shim()?;
     let criu = Criu::at(config.criu()?);

@@ -5,7 +5,7 @@
 //! applies only to moves that the balancer made for speed, not to those caused by a user, a memory shortage or the node's owner.
 //!
 //! `mosix-shim` counts the calls to home. Without such calls, less work may just mean that the process has less to do, or that others use more of the CPU than
-//! nodes report; then only a large loss in the first seconds counts.
+//! nodes report; then only a large loss counts: in the first seconds, or on a crowded node, where guests yield to the owner's programs.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -205,7 +205,8 @@ impl Trial {
         self.evaluation = Some(Evaluation { judgement, waits, calls_per_s, busiest: process.busiest.clone() });
         let (is_exact, is_large) = (reports >= EXACT_REPORTS, judgement.at_home > LARGE_LOSS_RATIO * judgement.away);
         let is_awake = judgement.away > SLEEP_RATIO * judgement.at_home;
-        let counts = if waits { is_exact || is_large } else { is_exact && is_large && is_awake && process.since.elapsed() < TRIAL_PERIOD };
+        let is_explained = process.since.elapsed() < TRIAL_PERIOD || there.committed > there.cpus;
+        let counts = if waits { is_exact || is_large } else { is_exact && is_large && is_awake && is_explained };
         judgement.is_slower() && counts && self.backoff_until.is_none_or(|until| now >= until)
     }
 }
@@ -350,6 +351,17 @@ mod tests {
         assert_eq!(recalled_after(0.2, 0, 2, 1), None, "others may use the CPU");
         assert_eq!(recalled_after(0.0, 1, 2, 1), None, "it sleeps");
         assert_eq!(recalled_after(0.0, 900, 2, 60), Some(2), "it only waits for home");
+    }
+
+    #[test]
+    fn process_that_yields_to_the_owner_of_a_crowded_node_is_recalled() {
+        let (mut trial, start, first) = (trial(), Instant::now(), process(0.0, 0, 60));
+        let recalled = (0..20_u32).find(|report| {
+            let reported = Process { work_s: 0.09 * f64::from(*report), ..first.clone() };
+            let (home, there) = (figures(HOME, 2), figures(NodeId(2), 2));
+            trial.on_report(&reported, Conditions { home, there, trip_s: 1e-3, now: start + REPORT_INTERVAL * *report })
+        });
+        assert_eq!(recalled, Some(4));
     }
 
     #[test]

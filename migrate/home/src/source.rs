@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use mosix_attributes::Attribute;
 use mosix_attributes::carried::Group;
+use mosix_config::CgroupRoots;
 use mosix_criu::freezer::{Freezer, Moment, dump_and_hold};
 use mosix_criu::images::processes_in;
 use mosix_criu::images::signals::{Signals, signals};
@@ -47,6 +48,7 @@ pub(crate) struct Body {
     shell_job: bool,
     external: Vec<String>,
     freezer_dir: PathBuf,
+    cgroups: CgroupRoots,
     dump_cgroups: Vec<PathBuf>,
     /// Cgroups of the root before it entered the freezer, and those of other processes if different.
     membership: Membership,
@@ -72,7 +74,7 @@ pub(crate) struct Body {
 impl Body {
     pub(crate) fn new(home: &Home, plan: &Plan, group: u64) -> Self {
         let node = &home.node;
-        let freezer_dir = node.freezer_root.join(format!("home-{group:x}"));
+        let freezer_dir = node.cgroups.home.join(format!("home-{group:x}"));
         let dump_cgroups = node.config.node.dump_cgroups.clone();
         let touched: Vec<PathBuf> = dump_cgroups.iter().cloned().chain([freezer_dir.clone()]).collect();
         Self {
@@ -87,6 +89,7 @@ impl Body {
                 channels.chain(plan.external_terminals()).collect::<BTreeSet<_>>().into_iter().collect()
             },
             freezer_dir,
+            cgroups: node.cgroups.clone(),
             membership: Membership::of(plan.root.pid).touched_by(touched.iter(), &Mounts::read()),
             others: Arc::default(),
             occupants: Arc::default(),
@@ -194,9 +197,8 @@ impl Body {
     fn enter(&self, freezer: &Freezer) -> Result<()> {
         /// Limit of rounds: a tree that forks faster than this is not caught.
         const MAX_ROUNDS: usize = 16;
-        let root = self.freezer_dir.parent().context("the freezer has no place")?;
         // Another shim may be about to move a part of the tree. The second one to take this lock gives up.
-        let turn = std::fs::File::open(root)?;
+        let turn = std::fs::File::open(&self.cgroups.guests)?;
         flock(&turn, FlockOperation::LockExclusive)?;
         // CRIU needs the kernel's own files. `mosixd` mounts no overlays while the lock is held, nor in a freezer.
         self.borrowed().into_iter().for_each(|(stub, _)| mosix_ptrace::procfs::remove_overlays(stub));
@@ -209,7 +211,7 @@ impl Body {
             }
             for pid in new {
                 let membership = Membership::of(pid);
-                if membership.is_within(root) {
+                if self.cgroups.all().into_iter().any(|root| membership.is_within(root)) {
                     bail!(MoveError::transient(format!("process {pid} of its tree is being moved by itself: try again in a moment")));
                 }
                 let membership = membership.touched_by(touched.iter(), &Mounts::read());

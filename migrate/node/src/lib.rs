@@ -31,13 +31,13 @@ pub mod watched;
 
 use std::cell::{Cell, RefCell};
 use std::os::fd::AsFd as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use mosix_config::Config;
+use mosix_config::{CgroupRoots, Config};
 use mosix_criu::Criu;
 use mosix_deputy::Watcher;
 use mosix_link::keepalive;
@@ -88,7 +88,9 @@ pub struct Node {
     pub haste: Haste,
     /// Path of `mosix-agent`.
     pub agent_program: PathBuf,
-    /// Cgroup below which freezers are created.
+    /// Cgroups below which freezers are created.
+    pub cgroups: CgroupRoots,
+    /// The same as `cgroups.guests`.
     pub freezer_root: PathBuf,
     /// The thread that traces stubs and placeholders.
     pub watcher: Arc<Watcher>,
@@ -153,6 +155,7 @@ impl Node {
             haste: Haste::default(),
             links: Links::new(&config.moving.trusted, &identity)?,
             agent_program: config.agent()?,
+            cgroups: config.cgroup_roots()?,
             freezer_root: config.freezer_root()?,
             watcher: Arc::new(Watcher::start().context("cannot start the watcher of stubs")?),
             steering: tokio::sync::Mutex::default(),
@@ -236,6 +239,19 @@ impl Node {
                 return group;
             }
         }
+    }
+
+    /// The parent cgroup for a guest of `home`. Guests of other homes get their CPU weight here, not at the start: systemd can enable the
+    /// `cpu` controller at any time.
+    pub fn cgroup_for(&self, home: &str) -> &Path {
+        if home == self.identity.name() {
+            return &self.cgroups.home;
+        }
+        let weight = self.config.node.guest_cpu_weight.to_string();
+        if let Some(Err(error)) = self.cgroups.guest_weight_file().map(|file| std::fs::write(file, weight)) {
+            tracing::warn!("cannot set cpu.weight of {}: {error}", self.cgroups.guests.display());
+        }
+        &self.cgroups.guests
     }
 
     /// Folder for images of one epoch of a group.

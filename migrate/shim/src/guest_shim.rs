@@ -97,7 +97,7 @@ async fn until_unneeded(host: &Host) {
     }
     let (over, groups) = (Instant::now(), routes::groups_of(&node.config.state_dir, std::process::id() as i32));
     // While this process has routes for its groups, the node's shim cleans up after it if it is killed.
-    let is_left = || !recover::leftovers_of(&groups, &node.freezer_root, recover::GUEST_PREFIX).is_empty();
+    let is_left = || !recover::leftovers_of(&groups, node.cgroups.all(), recover::GUEST_PREFIX).is_empty();
     while (node.scheduler.has_news() || is_left()) && over.elapsed() < LINGER_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

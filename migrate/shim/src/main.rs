@@ -142,17 +142,16 @@ async fn keep_a_thread() {
 
 async fn run(config: Config, identity: Identity) -> Result<()> {
     std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
-    let freezer_root = config.freezer_root()?;
-    let found = recover::Leftovers::list(&freezer_root, &config.state_dir)?;
+    let cgroups = config.cgroup_roots()?;
+    let found = recover::Leftovers::list(&cgroups, &config.state_dir)?;
     let predecessors = predecessors::find(&config.state_dir);
     let mut held = predecessors::groups(&predecessors);
     held.extend(routes::groups(&config.state_dir));
     let is_alone = predecessors.is_empty() && !routes::has_sessions(&config.state_dir);
-    recover::run(&freezer_root, &config.state_dir, found, &held, is_alone)?;
-    leave_unit(&freezer_root);
+    recover::run(&config.state_dir, found, &held, is_alone)?;
+    leave_unit(&cgroups.home);
     if !is_alone {
-        let freezer_root = freezer_root.clone();
-        tokio::task::spawn_blocking(move || recover::kill_abandoned_stubs(&freezer_root));
+        tokio::task::spawn_blocking(move || recover::kill_abandoned_stubs(&cgroups));
     }
     let edition = Edition::of(Path::new(OWN_PROGRAM), &config.file).context("cannot read the program and the configuration")?;
     let criu = Criu::at(config.criu()?);
@@ -206,8 +205,8 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
 }
 
 /// Moves this process out of the cgroup of `mosixd`'s unit, all of whose members a service manager may kill. The freezers are outside of it too.
-fn leave_unit(freezer_root: &Path) {
-    let group = freezer_root.join("shims");
+fn leave_unit(home_cgroup: &Path) {
+    let group = home_cgroup.join("shims");
     let entered = std::fs::create_dir_all(&group).and_then(|()| std::fs::write(group.join("cgroup.procs"), std::process::id().to_string()));
     if let Err(error) = entered {
         tracing::warn!("this shim stays in the control group of mosixd, and may be ended with it: {error}");

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mosix_config::CgroupRoots;
 use mosix_criu::freezer::Freezer;
 use mosix_engine::commit::{MigrationId, Record};
 use mosix_node::cgroups::remove_when_empty;
@@ -32,13 +33,14 @@ impl Leftovers {
     ///
     /// # Errors
     /// A directory cannot be read or created.
-    pub(crate) fn list(freezer_root: &Path, state_dir: &Path) -> Result<Self> {
+    pub(crate) fn list(cgroups: &CgroupRoots, state_dir: &Path) -> Result<Self> {
         let entries = |dir: &Path| -> Result<Vec<PathBuf>> {
             std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
             let entries = std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
             Ok(entries.flatten().map(|entry| entry.path()).collect())
         };
-        Ok(Self { freezers: entries(freezer_root)?, images: entries(&state_dir.join("images"))? })
+        let freezers = cgroups.all().into_iter().map(entries).collect::<Result<Vec<_>>>()?.concat();
+        Ok(Self { freezers, images: entries(&state_dir.join("images"))? })
     }
 }
 
@@ -47,13 +49,13 @@ impl Leftovers {
 ///
 /// # Errors
 /// Images cannot be removed. A freezer that cannot be released is only logged.
-pub(crate) fn run(freezer_root: &Path, state_dir: &Path, found: Leftovers, held: &BTreeSet<u64>, is_alone: bool) -> Result<()> {
+pub(crate) fn run(state_dir: &Path, found: Leftovers, held: &BTreeSet<u64>, is_alone: bool) -> Result<()> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let is_held = |path: &PathBuf| group_of(&name(path)).is_some_and(|group| held.contains(&group));
     for dir in found.freezers.iter().filter(|dir| !is_held(dir)) {
         let name = name(dir);
         if name.starts_with(HOME_PREFIX) && group_of(&name).is_some() {
-            release(freezer_root, state_dir, dir);
+            release(state_dir, dir);
         } else if name.starts_with(GUEST_PREFIX) {
             // Its agent ended with the old shim, and everything in the agent's pid namespace with it.
             freezers_of(dir).iter().for_each(Freezer::remove);
@@ -74,30 +76,30 @@ pub(crate) fn run(freezer_root: &Path, state_dir: &Path, found: Leftovers, held:
 
 /// Cleans up after the killed shim that had these groups. Processes of this home that it left frozen are thawed, unless their copies ran elsewhere. Guests'
 /// agents die with the shim, and so does everything in their pid namespaces; this function waits for that, and removes the freezers and images.
-pub(crate) fn clean_up(freezer_root: &Path, state_dir: &Path, groups: &BTreeSet<u64>) {
+pub(crate) fn clean_up(cgroups: &CgroupRoots, state_dir: &Path, groups: &BTreeSet<u64>) {
     // A CRIU or agent that was just starting may still create freezers and images.
     for _ in 0..CLEANUP_SCANS {
-        for dir in leftovers_of(groups, freezer_root, HOME_PREFIX) {
-            release(freezer_root, state_dir, &dir);
+        for dir in leftovers_of(groups, cgroups.all(), HOME_PREFIX) {
+            release(state_dir, &dir);
         }
-        leftovers_of(groups, freezer_root, GUEST_PREFIX)
+        leftovers_of(groups, cgroups.all(), GUEST_PREFIX)
             .iter()
             .flat_map(|dir| freezers_of(dir))
             .for_each(|freezer| remove_when_empty(&freezer));
-        leftovers_of(groups, &state_dir.join("images"), "").iter().for_each(|dir| files::discard(dir));
+        leftovers_of(groups, [state_dir.join("images").as_path()], "").iter().for_each(|dir| files::discard(dir));
         std::thread::sleep(CLEANUP_INTERVAL);
     }
-    kill_abandoned_stubs(freezer_root);
+    kill_abandoned_stubs(cgroups);
 }
 
 /// Kills the stubs whose shim died during a stub handoff. Blocks for [`STUB_HANDOFF_TIMEOUT`] if there are any, to tell them from handoffs of running shims.
-pub(crate) fn kill_abandoned_stubs(freezer_root: &Path) {
+pub(crate) fn kill_abandoned_stubs(cgroups: &CgroupRoots) {
     let before = abandoned_stubs();
     if before.is_empty() {
         return;
     }
     std::thread::sleep(STUB_HANDOFF_TIMEOUT);
-    let freezers = std::fs::read_dir(freezer_root).into_iter().flatten().flatten().map(|entry| entry.path());
+    let freezers = cgroups.all().into_iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
     let held: BTreeSet<i32> = freezers.flat_map(|dir| Freezer::known(dir).members()).collect();
     abandoned_stubs().intersection(&before).filter(|pid| !held.contains(pid)).copied().for_each(kill_stub);
 }
@@ -116,9 +118,9 @@ fn kill_stub(pid: i32) {
 const HOME_PREFIX: &str = "home-";
 pub(crate) const GUEST_PREFIX: &str = "guest-";
 
-/// The entries of `dir` (the freezer root or the image directory) that belong to these groups and start with `prefix`.
-pub(crate) fn leftovers_of(groups: &BTreeSet<u64>, dir: &Path, prefix: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+/// The entries of `dirs` (the cgroup roots or the image directory) that belong to these groups and start with `prefix`.
+pub(crate) fn leftovers_of<'a>(groups: &BTreeSet<u64>, dirs: impl IntoIterator<Item = &'a Path>, prefix: &str) -> Vec<PathBuf> {
+    let entries = dirs.into_iter().flat_map(std::fs::read_dir).flatten().flatten();
     let is_left = |name: &str| name.starts_with(prefix) && group_of(name).is_some_and(|group| groups.contains(&group));
     entries.filter(|entry| is_left(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
 }
@@ -157,7 +159,7 @@ fn group_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.split('-').nth(1)?, 16).ok()
 }
 
-fn release(root: &Path, state_dir: &Path, dir: &Path) {
+fn release(state_dir: &Path, dir: &Path) {
     let freezer = Freezer::known(dir);
     let committed = match is_committed(state_dir, &freezer) {
         Ok(committed) => committed,
@@ -178,7 +180,7 @@ fn release(root: &Path, state_dir: &Path, dir: &Path) {
     }
     for pid in freezer.members() {
         // Move it to the root of the hierarchy, since its previous cgroup is unknown.
-        let _ = std::fs::write(root.parent().unwrap_or(root).join("cgroup.procs"), pid.to_string());
+        let _ = std::fs::write(dir.join("../../cgroup.procs"), pid.to_string());
     }
     freezer.remove();
 }

@@ -319,13 +319,18 @@ impl Bed {
             }
             let helpers = processes::descendants(self.shim(node));
             left.extend(helpers.into_iter().map(|(pid, comm)| format!("{name}: process {pid} ({comm})")));
-            let freezers = self.node(node).cgroup_v2_path.as_ref().expect("cgroup v2 was found").join("mosix");
-            left.extend(folders(&freezers).into_iter().filter(|group| !group.ends_with("/shims")));
+            left.extend(self.freezers(node));
             left.extend(folders(&self.state_dir(node).join("images")));
             let devices = fs::read_to_string(format!("/proc/{}/net/dev", self.daemon(node))).unwrap_or_default();
             left.extend(devices.lines().filter(|line| line.trim_start().starts_with("mosix")).map(|line| format!("{name}: {line}")));
         }
         left
+    }
+
+    /// The cgroups of a node's guests and frozen processes.
+    pub(crate) fn freezers(&self, node: usize) -> Vec<String> {
+        let cgroup = self.node(node).cgroup_v2_path.as_ref().expect("cgroup v2 was found");
+        ["mosix", "mosix-home"].iter().flat_map(|root| folders(&cgroup.join(root))).filter(|group| !group.ends_with("/shims")).collect()
     }
 
     fn show_logs(&self) {

@@ -155,11 +155,8 @@ impl<'a> Watched<'a> {
     }
 
     fn is_frozen(&self) -> bool {
-        let root = self.bed.node(self.source).cgroup_v2_path.as_ref().expect("cgroup v2 was found").join("mosix");
-        let groups = fs::read_dir(root).into_iter().flatten().flatten();
-        groups
-            .map(|group| group.path().join("cgroup.events"))
-            .any(|events| fs::read_to_string(events).is_ok_and(|text| text.contains("frozen 1")))
+        let mut events = self.bed.freezers(self.source).into_iter().flat_map(|group| fs::read_to_string(format!("{group}/cgroup.events")));
+        events.any(|text| text.contains("frozen 1"))
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) async fn examine(daemon: &Rc<Daemon>) -> Result<Vec<Check>> {
     checks.extend(moving);
     checks.extend([tracking(daemon), probe(daemon)]);
     checks.extend(daemon.scheduler.probe().1.iter().map(hook));
-    checks.extend([ipc(daemon), speed(daemon), cpu(daemon, None), privileges()]);
+    checks.extend([ipc(daemon), speed(daemon), cpu(daemon, None), guest_weight(daemon), privileges()]);
     Ok(checks)
 }
 
@@ -124,6 +124,16 @@ fn ipc(daemon: &Daemon) -> Check {
             check("communication", Health::Good, format!("watched for {window} ms in {every} ms: rates are estimates"))
         }
     }
+}
+
+fn guest_weight(daemon: &Daemon) -> Check {
+    let config = &daemon.node.config;
+    let (state, text) = if config.cgroup_roots().is_ok_and(|roots| roots.guest_weight_file().is_some()) {
+        (Health::Good, format!("guests have cpu.weight {}; other cgroups have 100 by default", config.node.guest_cpu_weight))
+    } else {
+        (Health::Slow, "guests do not yield to this node's programs: enable the cgroup-v2 controller `cpu` for node.freezer_root".into())
+    };
+    check("guests' CPU", state, text)
 }
 
 fn speed(daemon: &Daemon) -> Check {

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use mosix_config::Config;
+use mosix_config::{CgroupRoots, Config};
 use mosix_probe::Overlays;
 use mosix_probe::overlay::File;
 use mosix_ptrace::procfs;
@@ -20,13 +20,13 @@ const FILE_SYSTEMS: [&str; 2] = ["bpf", "proc"];
 
 pub(super) struct Mounts {
     dir: PathBuf,
-    /// Locked by shims while they put processes into a freezer.
-    freezer_root: Option<PathBuf>,
+    /// That of the guests is locked by shims while they put processes into a freezer.
+    cgroups: Option<CgroupRoots>,
 }
 
 impl Mounts {
     pub(super) fn new(config: &Config) -> Self {
-        Self { dir: config.state_dir.join("overlays"), freezer_root: config.freezer_root().ok() }
+        Self { dir: config.state_dir.join("overlays"), cgroups: config.cgroup_roots().ok() }
     }
 
     /// Mounts the two file systems, unless they are there.
@@ -55,9 +55,9 @@ impl Mounts {
             return Ok(());
         }
         // A shim removes the overlays of a stub while it holds this lock, and has moved it into a freezer when it lets go.
-        let root = self.freezer_root.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        let turn = fs::File::open(root)?;
-        if turn.try_lock().is_err() || is_in_freezer(root, pid)? {
+        let roots = self.cgroups.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let turn = fs::File::open(&roots.guests)?;
+        if turn.try_lock().is_err() || roots.all().iter().any(|root| is_in_freezer(root, pid)) {
             return Ok(());
         }
         for file in missing {
@@ -89,9 +89,10 @@ fn device(path: &Path) -> io::Result<u64> {
     Ok(fs::metadata(path)?.dev())
 }
 
-fn is_in_freezer(root: &Path, pid: i32) -> io::Result<bool> {
-    let mut freezers = fs::read_dir(root)?.flatten().filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"home-"));
-    Ok(freezers.any(|entry| mosix_criu::freezer::Freezer::known(entry.path()).members().contains(&pid)))
+fn is_in_freezer(root: &Path, pid: i32) -> bool {
+    let mut freezers =
+        fs::read_dir(root).into_iter().flatten().flatten().filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"home-"));
+    freezers.any(|entry| mosix_criu::freezer::Freezer::known(entry.path()).members().contains(&pid))
 }
 
 /// The mount point, if this line of `mountinfo` is that of an overlay.

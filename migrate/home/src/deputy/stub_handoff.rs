@@ -107,7 +107,7 @@ impl DeputyTask {
     async fn detach_stubs(&mut self, pids: &BTreeSet<i32>) -> Result<BTreeMap<i32, Membership>, String> {
         let mut detached = BTreeMap::new();
         for pid in pids {
-            let place = stubs::place_of(*pid, &self.node.freezer_root);
+            let place = stubs::place_of(*pid, &self.node.cgroups.home);
             match self.watcher_call(*pid, |watcher, pid| watcher.lay_down(pid)).await {
                 Ok(()) => drop(detached.insert(*pid, place)),
                 Err(StubError::Gone { .. }) => self.was_killed(*pid).await,
@@ -122,7 +122,7 @@ impl DeputyTask {
 
     async fn reattach_stubs(&mut self, pids: BTreeMap<i32, Membership>) {
         for (pid, back) in pids {
-            let dir = self.node.freezer_root.join(format!("home-{:x}-{pid}", self.machine.stamp().group));
+            let dir = self.node.cgroups.home.join(format!("home-{:x}-{pid}", self.machine.stamp().group));
             if !stubs::raise(&self.node.watcher, pid, dir, &self.signal_queue, &back).await {
                 self.was_killed(pid).await;
             }

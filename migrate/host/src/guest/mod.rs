@@ -155,7 +155,7 @@ pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Off
         return tracing::warn!(group = stamp.group, "an offer for a group that is here already");
     }
     // The cgroup of a split-off group is below that of its guest, which therefore remains while the group may return.
-    let parent = origin.as_ref().map_or(host.node.freezer_root.as_path(), |origin| origin.whole.freezer.dir());
+    let parent = origin.as_ref().map_or_else(|| host.node.cgroup_for(&home), |origin| origin.whole.freezer.dir());
     let freezer = match Freezer::create(parent.join(format!("guest-{:x}-{}", stamp.group, stamp.epoch))) {
         Ok(freezer) => freezer,
         Err(error) => return tracing::error!("no guest can be taken: {error}"),
