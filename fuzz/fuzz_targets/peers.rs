@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use mosix_link::peer::{AdvanceRequest, FromHolder, MAX_MESSAGE_BYTES, Opening, ToHolder};
+use mosix_protocol::peer::{AdvanceRequest, FromHolder, MAX_MESSAGE_BYTES, Opening, ToHolder};
 use mosix_wire::frame::read_frame;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -9,8 +9,8 @@ use anyhow::{Context, Result};
 const POLICY_TESTS: &str = "controller/policy/tests";
 /// Test target of the commit protocol's model.
 const COMMIT_MODEL: &str = "commit_model";
-/// Test target of the lab tests, in `pvm-bench/tests`.
-const LIVE: &str = "live";
+/// Test target of the lab tests, in `tests/`.
+const SYSTEM: &str = "system";
 
 /// One short lab test for each subsystem.
 const SMOKE: [(&str, &str); 13] = [
@@ -46,7 +46,7 @@ impl Selection {
     pub(crate) fn programs(self) -> Option<&'static [&'static str]> {
         match self {
             Self::Quick => None,
-            Self::Smoke => Some(&["--bins", "--test", LIVE]),
+            Self::Smoke => Some(&["--bins", "--test", SYSTEM]),
             Self::All => Some(&["--bins", "--tests"]),
         }
     }
@@ -61,10 +61,9 @@ impl Selection {
         let mut targets = test_targets(&root.join(POLICY_TESTS))?;
         targets.push(COMMIT_MODEL.into());
         if self == Self::Smoke {
-            targets.push(LIVE.into());
-            // Other packages have a target of this name, too.
+            targets.push(SYSTEM.into());
             let named: String = SMOKE.iter().map(|(_, test)| format!(" | test(={test})")).collect();
-            arguments.extend(["-E".into(), format!("not binary({LIVE}){named}")]);
+            arguments.extend(["-E".into(), format!("not binary({SYSTEM}){named}")]);
         }
         arguments.extend(targets.into_iter().flat_map(|target| ["--test".into(), target]));
         Ok(arguments)
@@ -92,10 +91,10 @@ mod tests {
 
     #[test]
     fn each_smoke_test_exists() {
-        let live = Workspace::find().unwrap().root().join("pvm-bench/tests").join(LIVE);
+        let system = Workspace::find().unwrap().root().join("tests").join(SYSTEM);
         for (subsystem, test) in SMOKE {
             let (module, name) = test.split_once("::").unwrap();
-            let source = fs::read_to_string(live.join(module).with_extension("rs")).unwrap_or_default();
+            let source = fs::read_to_string(system.join(module).with_extension("rs")).unwrap_or_default();
             assert!(source.contains(&format!("#[test]\nfn {name}()")), "there is no test {test}: name another one for {subsystem}");
         }
     }
@@ -111,6 +110,6 @@ mod tests {
     fn quick_tests_need_no_lab() {
         let arguments = Selection::Quick.arguments(Workspace::find().unwrap().root()).unwrap();
         let has = |target: &str| arguments.iter().any(|argument| argument == target);
-        assert!(has("--lib") && has("decide") && has(COMMIT_MODEL) && !has(LIVE), "{arguments:?}");
+        assert!(has("--lib") && has("decide") && has(COMMIT_MODEL) && !has(SYSTEM), "{arguments:?}");
     }
 }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_link::peer::{Notice, Opening};
 use mosix_policy::NodeId;
+use mosix_protocol::peer::{Notice, Opening};
 use mosix_scheduler::{Node, Scheduler, pace};
 use mosix_wire::cluster::{self, ClusterError, MEMBERS, Members, SignedMembers};
 use mosix_wire::frame;

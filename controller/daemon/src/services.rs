@@ -6,9 +6,9 @@ use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
-use mosix_link::local::Introduction;
-use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_policy::NodeId;
+use mosix_protocol::local::Introduction;
+use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_scheduler::{advance, balance, gossip, measure, speed, trips, writes};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
@@ -88,7 +88,7 @@ pub(crate) fn listen(path: &Path) -> Result<UnixListener> {
 
 async fn answer(daemon: Rc<Daemon>, incoming: UnixListener) {
     loop {
-        let stream = mosix_link::streams::accept(&incoming).await;
+        let stream = mosix_protocol::streams::accept(&incoming).await;
         let daemon = daemon.clone();
         spawn_local(async move {
             if let Err(error) = answer_one(&daemon, stream).await {

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use mosix_link::local::{Guest, Hello, MoveError, Process, ToShim};
 use mosix_policy::{NodeId, Request, Urgency};
+use mosix_protocol::local::{Guest, Hello, MoveError, Process, ToShim};
 use mosix_scheduler::migrator::{GuestFigures, Migration};
 use mosix_scheduler::{Departure, Migrator, Node, Reservation, process};
 use mosix_wire::checkpoint::Checkpoint;

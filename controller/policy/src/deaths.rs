@@ -4,7 +4,7 @@
 //! one less each time it was sent: it reaches all in a number of periods that grows with the logarithm of `n`. (The rule is
 //! that of MOSIX's own information daemon.) A death is remembered until it is stale, and is undone by any newer record.
 
-use crate::record::{Death, MAX_DEATHS, NodeId};
+use mosix_model::{Death, MAX_DEATHS, NodeId};
 
 /// Most deaths that are remembered; beyond them the oldest is forgotten. Its node then merely ages out.
 const MAX_REMEMBERED: usize = 64;

@@ -15,14 +15,13 @@
 //!
 //! The decision is on possibly old news: the target must still [`crate::admit`] the process.
 
+use crate::eligible::{eligible, movable};
+use crate::explain::Outcome;
+use mosix_model::{Candidate, Figures, Local, Move, NodeId, Objective, Params, Rule, Stance, Terms, cpu_load};
 use rand::Rng;
 
 use crate::explain::{Conclusion, Explanation, MAX_ROWS, Row};
 use crate::opportunity::{cheapest, scale};
-use crate::params::{Objective, Params};
-use crate::predict::{Figures, cpu_load};
-use crate::process::{Candidate, Local, Move, Outcome, Rule, Stance, Terms, eligible, movable};
-use crate::record::NodeId;
 use crate::rotate;
 use crate::view::{Best, Peer, View, nothing_to_gain};
 use crate::window::Window;

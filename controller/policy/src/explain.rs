@@ -3,19 +3,25 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use mosix_model::{Figures, Local, Move, NodeId, Params, Rule};
 use rand::{RngCore, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use crate::decide::decide;
 use crate::dice::Dice;
-use crate::params::Params;
-use crate::predict::Figures;
-use crate::process::{Local, Outcome, Rule};
-use crate::record::NodeId;
 use crate::window::{Heard, Window};
 
 /// Most processes that an explanation lists.
 pub const MAX_ROWS: usize = 32;
+
+/// What [`crate::decide`] found.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The move, or nothing to do.
+    pub action: Option<Move>,
+    /// Why.
+    pub explanation: Explanation,
+}
 
 /// Why a process is not considered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

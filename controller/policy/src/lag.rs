@@ -5,10 +5,8 @@
 //! birth, goes on while the process is frozen, and travels with it. [`crate::decide`] moves those that are ahead to nodes
 //! whose processes are even further ahead, as soon as the difference is worth a move ([`threshold_s`]).
 
-use crate::params::Params;
-use crate::predict::Figures;
-use crate::record::DRAINED;
 use crate::window::Window;
+use mosix_model::{DRAINED, Figures, Params};
 
 /// News older than so many periods does not enter the fair rate.
 const MAX_AGE_PERIODS: f64 = 30.0;

@@ -21,48 +21,38 @@
 //! a rounding error between two equal nodes otherwise makes processes go back and forth for ever.
 
 mod admit;
-mod affinity;
-pub mod age;
-mod balancing;
 mod deaths;
 mod decide;
 mod dice;
+mod eligible;
 mod explain;
-mod features;
 mod guests;
-mod hours;
 pub mod lag;
 mod ledger;
 mod opportunity;
 pub mod optimal;
-mod params;
 mod place;
 mod places;
-mod predict;
-mod process;
-mod record;
 mod results;
 mod rotate;
 mod shortage;
 mod view;
 mod window;
 
-pub use admit::{Own, Refusal, Request, Verdict, admit};
-pub use affinity::{Affinity, meeting, together};
-pub use balancing::Balancing;
+pub use admit::{Own, Refusal, Verdict, admit};
 pub use decide::decide;
 pub use dice::Dice;
-pub use explain::{Case, Conclusion, Explanation, Ineligible, MAX_ROWS, Ring, Row};
-pub use features::Features;
+pub use eligible::eligible;
+pub use explain::{Case, Conclusion, Explanation, Ineligible, MAX_ROWS, Outcome, Ring, Row};
 pub use guests::GuestRoom;
-pub use hours::{Hours, WeekMinute};
 pub use ledger::{Ledger, MAX_ENTRIES, Reserved};
-pub use params::{BadParam, Objective, Params};
+pub use mosix_model::{
+    Affinity, BadParam, Balancing, Candidate, DRAINED, Death, Features, Figures, Hours, Local, MAX_DEATHS, MAX_RECORDS, Message, Move,
+    NodeId, Objective, Params, Partner, Record, Request, Rule, Stance, Terms, Urgency, WeekMinute, age, cpu_load, meeting, rate,
+    time_per_work, together,
+};
 pub use place::{Birthplace, Explorer, Newborn, place, place_process, place_wanted};
-pub use predict::{Figures, cpu_load, rate, time_per_work};
-pub use process::{Candidate, Local, Move, Outcome, Partner, Rule, Stance, Terms, eligible};
-pub use record::{DRAINED, Death, MAX_DEATHS, MAX_RECORDS, Message, NodeId, Record};
 pub use results::{Judgement, Pace, judge};
 pub use rotate::swap_back;
-pub use shortage::{Growth, Pool, Shortage, Urgency, relieve};
+pub use shortage::{Growth, Pool, Shortage, relieve};
 pub use window::{Heard, Standing, Window, pick_peer};

@@ -5,10 +5,8 @@
 //! "An opportunity cost approach for job assignment in a scalable computing cluster", 2000). It needs no thresholds and weighs
 //! a nearly full memory against a busy CPU; it moves about twice as often as the time rule.
 
-use crate::params::Params;
-use crate::predict::{Figures, cpu_load};
-use crate::process::{Candidate, Local};
 use crate::view::{Peer, View};
+use mosix_model::{Candidate, Figures, Local, Params, cpu_load};
 
 /// Larger exponents are cut: all nodes that are so far overcommitted are equally bad.
 const MAX_EXPONENT: f64 = 16.0;

@@ -2,15 +2,10 @@
 //!
 //! The strongest rule of all where moves are dear: if they freeze a process for 2 s, the mean slow-down of jobs is 1.6 with it and 3.9 without (simulated).
 
+use mosix_model::{Affinity, Features, Figures, NodeId, Objective, Params, Stance, cpu_load, time_per_work};
 use rand::Rng;
 
-use crate::affinity::Affinity;
-use crate::features::Features;
 use crate::opportunity::{marginal, scale};
-use crate::params::{Objective, Params};
-use crate::predict::{Figures, cpu_load, time_per_work};
-use crate::process::Stance;
-use crate::record::NodeId;
 use crate::window::Window;
 
 /// What is known of a program before it starts.

@@ -1,7 +1,7 @@
 //! Where each of a few nodes is in a list: a table with open addressing, four times as long as it need be. A decision looks up the homes and partners of
 //! all processes, and the table of the standard library takes longer for that than all the rest.
 
-use crate::record::NodeId;
+use mosix_model::NodeId;
 
 /// No node.
 const FREE: u64 = u64::MAX;

@@ -6,9 +6,8 @@
 //! [`Pace`] is how it got on at home, [`judge`] compares. What being away costs is told as [`crate::Candidate::kappa`], the unit of all decisions: with that the
 //! next process of the program leaves only if it gains all the same.
 
+use mosix_model::{Figures, time_per_work};
 use serde::{Deserialize, Serialize};
-
-use crate::predict::{Figures, time_per_work};
 
 /// It must get so many times as much done at home to be slower away: measurements differ by less without a reason.
 const CLEARLY: f64 = 1.25;

@@ -7,10 +7,8 @@
 
 use crate::explain::{Conclusion, Explanation};
 use crate::lag;
-use crate::params::Params;
-use crate::predict::{cpu_load, rate};
-use crate::process::{Candidate, Local, Move, Rule, Terms};
 use crate::view::{Peer, View};
+use mosix_model::{Candidate, Local, Move, Params, Rule, Terms, cpu_load, rate};
 
 /// Whether `to` is a node that a process of `from` may go to for the sake of shares: the loads change places, or come closer.
 /// Both are busy: else balance would do it.

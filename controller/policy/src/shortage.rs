@@ -6,12 +6,10 @@
 //!
 //! Guests leave first, whether they compute or sleep. The node's own processes leave only while memory grows, and only for a node with more room.
 
+use crate::eligible::movable;
+use mosix_model::{Candidate, Local, Move, NodeId, Params, Rule, Terms, Urgency};
 use rand::Rng;
-use serde::{Deserialize, Serialize};
 
-use crate::params::Params;
-use crate::process::{Candidate, Local, Move, Rule, Terms, movable};
-use crate::record::NodeId;
 use crate::view::{Peer, View};
 use crate::window::Window;
 
@@ -25,19 +23,6 @@ const STOP_LEAD_S: f64 = 1.5;
 const SMOOTHING_S: f64 = 1.0;
 /// A lower rate is no growth.
 const MIN_BYTES_PER_S: f64 = (64 << 10) as f64;
-
-/// How soon memory must be freed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Urgency {
-    /// There is enough.
-    #[default]
-    None,
-    /// Processes must leave, and are copied at full speed.
-    Leave,
-    /// Growers must also be stopped until then.
-    Stop,
-}
 
 /// How an amount of memory grows.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -4,13 +4,10 @@
 //! of the node. So all processes see the nodes in the same order, and the first that has room is the best; only its
 //! home and the nodes of its partners must be looked at one by one.
 
+use mosix_model::{Candidate, Figures, Local, NodeId, Params, Record, Stance, cpu_load, time_per_work};
 use rand::Rng;
 
-use crate::params::Params;
 use crate::places::Places;
-use crate::predict::{Figures, cpu_load, time_per_work};
-use crate::process::{Candidate, Local, Stance};
-use crate::record::{NodeId, Record};
 use crate::window::{Window, shuffle};
 
 /// Speeds that differ by less are equal.

@@ -11,13 +11,11 @@
 
 use std::cmp::Ordering;
 
+use mosix_model::{DRAINED, Death, Figures, MAX_DEATHS, Message, NodeId, Params, Record, cpu_load, time_per_work};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
 use crate::deaths::{self, Deaths};
-use crate::params::Params;
-use crate::predict::{Figures, cpu_load, time_per_work};
-use crate::record::{DRAINED, Death, MAX_DEATHS, Message, NodeId, Record};
 
 /// A window's entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

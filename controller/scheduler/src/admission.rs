@@ -5,9 +5,9 @@
 
 use std::rc::Rc;
 
-use mosix_engine::facts::NamedFile;
-use mosix_link::local::{Cause, MoveError, Took};
+use mosix_eligibility::facts::NamedFile;
 use mosix_policy::{NodeId, Own, Record, Request, Reserved, Terms, Verdict};
+use mosix_protocol::local::{Cause, MoveError, Took};
 use mosix_wire::control::{MemoryMode, Moved};
 
 use crate::{Scheduler, asking, backoff, balance, cost, log, measure, results, unfit};
@@ -70,7 +70,7 @@ pub enum Feedback {
     /// The member with this name cannot be reached.
     Unreachable(String),
     /// A process of this home comes home for a system call.
-    Recalled { pid: i32, request: u64, call: String, stay: mosix_link::local::Stay },
+    Recalled { pid: i32, request: u64, call: String, stay: mosix_protocol::local::Stay },
 }
 
 impl Admission for Rc<Scheduler> {

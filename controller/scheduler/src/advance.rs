@@ -16,8 +16,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use mosix_link::peer::{AdvanceAnswer, AdvanceRequest, MAX_MESSAGE_BYTES};
 use mosix_policy::{NodeId, Reserved};
+use mosix_protocol::peer::{AdvanceAnswer, AdvanceRequest, MAX_MESSAGE_BYTES};
 use mosix_wire::frame;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::time::timeout;
@@ -63,8 +63,8 @@ mod tests {
     use std::rc::Rc;
 
     use mosix_config::Config;
-    use mosix_link::local::{Guest, MoveError, Process};
     use mosix_policy::{Features, Figures, Record, Request, Terms};
+    use mosix_protocol::local::{Guest, MoveError, Process};
     use mosix_wire::cluster;
     use mosix_wire::control::Moved;
     use tokio::io::DuplexStream;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use mosix_link::local::{Cause, MoveError};
 use mosix_policy::NodeId;
 use mosix_probe::Comm;
+use mosix_protocol::local::{Cause, MoveError};
 
 use super::asking::answered;
 use super::unfit::ProcessRef;

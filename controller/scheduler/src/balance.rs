@@ -9,12 +9,12 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use mosix_engine::eligible::{Plan, automatic};
-use mosix_engine::facts::Facts;
-use mosix_engine::judging::{JudgeError, judge_process};
-use mosix_link::local::Guest;
+use mosix_eligibility::eligible::{Plan, automatic};
+use mosix_eligibility::facts::Facts;
+use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{Affinity, Balancing, Candidate, Case, Local, Move, NodeId, Request, Rule, Stance, Window, swap_back};
 use mosix_probe::ProcessSample;
+use mosix_protocol::local::Guest;
 use rand::RngCore;
 use tokio::task::{JoinError, spawn_blocking};
 

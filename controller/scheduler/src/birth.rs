@@ -6,8 +6,8 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_policy::{Affinity, Birthplace, Newborn, NodeId, Record, place_wanted};
+use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosix_link::local::Guest;
 use mosix_policy::{Affinity, Candidate, GuestRoom, Move, NodeId, Stance};
+use mosix_protocol::local::Guest;
 
 use super::Scheduler;
 use super::measure::guest_containing;

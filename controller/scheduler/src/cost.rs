@@ -7,8 +7,8 @@
 //! Pre-copy never converges for a process that dirties memory faster than pages can be sent ([`mosix_pages::dynamics`]). Its writable working set is sent while
 //! it is frozen, and adds to the downtime.
 
-use mosix_link::local::Took;
 use mosix_pages::dynamics::Dynamics;
+use mosix_protocol::local::Took;
 use mosix_wire::control::MemoryMode;
 
 use super::Scheduler;

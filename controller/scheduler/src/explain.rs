@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use mosix_engine::eligible::automatic;
-use mosix_engine::judging::leave_out_stubs;
+use mosix_eligibility::eligible::automatic;
+use mosix_eligibility::judging::leave_out_stubs;
 use mosix_policy::{Features, NodeId};
 use mosix_wire::control::{DecisionRow, Explained};
 use mosix_wire::format::natural;
@@ -118,8 +118,8 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     if let Some((home, number)) = home_of(scheduler, pid) {
         bail!("process {pid} is a guest: ask {home}, its home, where it is process {number}");
     }
-    use mosix_engine::eligible::{Verdict, judge};
-    use mosix_engine::facts;
+    use mosix_eligibility::eligible::{Verdict, judge};
+    use mosix_eligibility::facts;
     let stubs = scheduler.stubs();
     // On a blocking thread, because the kernel may stall the inspection for seconds.
     let inspection = tokio::task::spawn_blocking(move || -> Result<_> {

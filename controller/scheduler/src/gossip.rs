@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use mosix_link::pace::Timer;
 use mosix_policy::{Message, NodeId};
+use mosix_protocol::pace::Timer;
 use mosix_wire::cluster::Members;
 use mosix_wire::gossip::{Opener, Sealer};
 use tokio::net::UdpSocket;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::{read_dir, read_link, read_to_string};
 use std::time::{Duration, Instant};
 
-use mosix_engine::eligible::{ChannelKind, Descriptor, Plan};
+use mosix_eligibility::eligible::{ChannelKind, Descriptor, Plan};
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

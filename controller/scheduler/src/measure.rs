@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use mosix_config::{Measuring, Watch};
-use mosix_engine::judging::is_ours;
-use mosix_link::local::Guest;
+use mosix_eligibility::judging::is_ours;
 use mosix_policy::{Balancing, NodeId, Stance};
 use mosix_probe::{Comm, Ended, IpcMode, Probe, ProcessSample, Sample, State};
+use mosix_protocol::local::Guest;
 
 use super::Scheduler;
 use super::fairness::InitialAccount;

@@ -4,8 +4,8 @@ use std::cell::Ref;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 
-use mosix_link::local::{Guest, MoveError, Process};
 use mosix_policy::{NodeId, Request, Urgency};
+use mosix_protocol::local::{Guest, MoveError, Process};
 use mosix_wire::control::Moved;
 use tokio::sync::mpsc;
 

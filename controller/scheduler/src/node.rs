@@ -5,8 +5,8 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use mosix_config::Config;
-use mosix_link::keepalive;
 use mosix_policy::NodeId;
+use mosix_protocol::keepalive;
 use mosix_wire::cluster::Identity;
 use mosix_wire::tls::Tls;
 use rand::SeedableRng;

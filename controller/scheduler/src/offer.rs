@@ -22,7 +22,7 @@ impl Scheduler {
     /// CPUs available to processes without an explicit affinity.
     pub(crate) fn free_cpus(&self) -> usize {
         let for_guests = self.node.config.node.guest_cpus.len();
-        if for_guests > 0 { for_guests } else { mosix_engine::facts::usable_cpus(0) }
+        if for_guests > 0 { for_guests } else { mosix_eligibility::facts::usable_cpus(0) }
     }
 
     /// CPUs that count in decisions.

@@ -1,6 +1,6 @@
 //! Information about a local process from `/proc`.
 
-use mosix_ptrace::procfs::text;
+use mosix_sys::procfs::text;
 use serde::{Deserialize, Serialize};
 
 /// Length of a clock tick, the unit of times in `/proc`.

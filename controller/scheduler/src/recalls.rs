@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use mosix_link::local::Stay;
 use mosix_probe::Comm;
+use mosix_protocol::local::Stay;
 
 use super::Scheduler;
 use super::programs::{LIFETIME, Program, Programs, Slowdown};

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use mosix_link::local::{Moment, Process};
 use mosix_policy::{Balancing, Figures, Judgement, Move, NodeId, Pace, Rule, Stance, judge};
 use mosix_probe::Comm;
+use mosix_protocol::local::{Moment, Process};
 
 use super::moves::migrate;
 use super::process_tree::{Top, Tree};

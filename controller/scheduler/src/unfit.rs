@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mosix_engine::facts::{NamedFile, descendants, named_files};
+use mosix_eligibility::facts::{NamedFile, descendants, named_files};
 use mosix_policy::NodeId;
 use mosix_probe::Comm;
 use tokio::task::spawn_blocking;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mosix_policy::{Balancing, Growth, Pool, Shortage, Urgency, relieve};
 use mosix_probe::{ProcessSample, Sample};
-use mosix_ptrace::pause::Pause;
+use mosix_sys::pause::Pause;
 use mosix_wire::format::bytes;
 
 use crate::memory::Usage;

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use mosix_ptrace::procfs::{innermost_pid, text, threads};
+use mosix_sys::procfs::{innermost_pid, text, threads};
 use serde::{Deserialize, Serialize};
 
 use crate::cpu_time::{self, CpuClocks, Libraries};

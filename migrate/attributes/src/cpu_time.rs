@@ -25,7 +25,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use mosix_ptrace::procfs::innermost_pid;
+use mosix_sys::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
 use self::hooks::Hooks;

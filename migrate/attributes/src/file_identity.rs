@@ -20,7 +20,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use mosix_files::trees::identity::devices_of;
-use mosix_ptrace::procfs::innermost_pid;
+use mosix_sys::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
 use crate::cpu_time::{Libraries, is_filtered};

@@ -1,4 +1,4 @@
-//! What a process has that the kernel tells only to itself, and that CRIU loses: it is asked during a short [visit](mosix_ptrace::visit).
+//! What a process has that the kernel tells only to itself, and that CRIU loses: it is asked during a short [visit](mosix_sys::visit).
 //!
 //! A visit is not for everybody: a call that waits for a time goes on after it, but can end early if its process is then dumped and stays. So only those are
 //! asked who are under some restriction already (`no_new_privs`, which Landlock wants of ordinary users, or a seccomp filter), or whose user has keys, or who are Wine.
@@ -8,10 +8,10 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 
 use libc::c_long;
-use mosix_ptrace::park::own_filters;
-use mosix_ptrace::procfs::{innermost_pid, text};
-use mosix_ptrace::sys::read_memory;
-use mosix_ptrace::{Stopped, Threads, VisitError, visit};
+use mosix_sys::park::own_filters;
+use mosix_sys::procfs::{innermost_pid, text};
+use mosix_sys::sys::read_memory;
+use mosix_sys::{Stopped, Threads, VisitError, visit};
 use rustix::process::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 

@@ -18,7 +18,6 @@
 mod attribute;
 pub mod carried;
 pub mod cpu_time;
-mod cpus;
 pub mod file_identity;
 pub mod inside;
 mod mirror;
@@ -27,5 +26,5 @@ pub mod own;
 mod sys;
 
 pub use attribute::{Attribute, Limit, Scheduling, set, settings};
-pub use cpus::Cpus;
 pub use mirror::{Changes, Mirror};
+pub use mosix_sys::Cpus;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::{fs, io};
 
-use mosix_ptrace::procfs::innermost_pid;
+use mosix_sys::procfs::innermost_pid;
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 /// The value of guests.

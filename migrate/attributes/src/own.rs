@@ -1,11 +1,11 @@
-//! Attributes that only a thread itself can set: it is made to run system calls ([`mosix_ptrace::visit`]).
+//! Attributes that only a thread itself can set: it is made to run system calls ([`mosix_sys::visit`]).
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::time::Duration;
 
-use mosix_ptrace::sys::write_memory;
-use mosix_ptrace::{Stopped, Threads, VisitError, visit};
+use mosix_sys::sys::write_memory;
+use mosix_sys::{Stopped, Threads, VisitError, visit};
 
 use crate::sys::PR_SET_MDWE;
 use crate::{Attribute, Cpus, Limit};
@@ -150,7 +150,7 @@ pub(crate) mod tests {
         let wanted = [Attribute::Personality(0x0004_0000), policy, Attribute::ExecGain(1)];
         let refused = set(pid, &wanted).unwrap();
         assert!(refused.is_empty(), "{refused:?}");
-        assert_eq!(mosix_ptrace::procfs::text(pid, "personality").unwrap().trim(), "00040000");
+        assert_eq!(mosix_sys::procfs::text(pid, "personality").unwrap().trim(), "00040000");
         assert_eq!(crate::inside::ask(&[pid])[&pid].exec_gain, 1);
         end(child);
     }
@@ -158,7 +158,7 @@ pub(crate) mod tests {
     #[test]
     fn a_thread_stays_protected_against_speculation() {
         let (child, pid) = program("1");
-        let state = || speculation(&mosix_ptrace::procfs::text(pid, "status").unwrap());
+        let state = || speculation(&mosix_sys::procfs::text(pid, "status").unwrap());
         let before = state();
         let wanted = Attribute::Speculation { misfeature: 0, control: 4 };
         // Not every CPU lets threads choose.

@@ -4,8 +4,6 @@ use std::io;
 
 use libc::c_long;
 
-/// The kernel's words for 1024 CPUs, as many as glibc knows.
-pub(crate) const MASK_WORDS: usize = 16;
 /// Number of limits that the kernel knows.
 pub(crate) const LIMITS: u32 = 16;
 /// `IOPRIO_WHO_PROCESS` of `linux/ioprio.h`: one thread.
@@ -20,20 +18,6 @@ pub(crate) const KEYCTL_READ: c_long = 11;
 
 fn check(result: c_long) -> io::Result<c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
-}
-
-/// CPUs on which a thread may run.
-pub(crate) fn affinity(thread: i32) -> io::Result<[u64; MASK_WORDS]> {
-    let mut mask = [0u64; MASK_WORDS];
-    // SAFETY: the kernel writes at most the given size to `mask`, which lives through the call.
-    check(unsafe { libc::syscall(libc::SYS_sched_getaffinity, thread, size_of_val(&mask), mask.as_mut_ptr()) })?;
-    Ok(mask)
-}
-
-/// Sets them.
-pub(crate) fn set_affinity(thread: i32, mask: &[u64]) -> io::Result<()> {
-    // SAFETY: the kernel only reads the given size of `mask`, which lives through the call.
-    check(unsafe { libc::syscall(libc::SYS_sched_setaffinity, thread, size_of_val(mask), mask.as_ptr()) }).map(drop)
 }
 
 /// I/O priority of a thread, as for ioprio_set(2).

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mosix_ptrace::waits::repeat_waits;
+use mosix_sys::waits::repeat_waits;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
@@ -195,7 +195,7 @@ pub fn enter_or_gone(dir: &Path, pid: i32) -> io::Result<()> {
 }
 
 fn is_stopped(pid: i32) -> bool {
-    mosix_ptrace::procfs::status(pid).is_ok_and(|status| status.state == 'T')
+    mosix_sys::procfs::status(pid).is_ok_and(|status| status.state == 'T')
 }
 
 /// A tree that has been dumped and is held.
@@ -242,7 +242,7 @@ pub fn dump_and_hold(
 ) -> Result<Held, CriuError> {
     // CRIU knows no others that are stopped. What cannot be helped it will refuse.
     for pid in freezer.members().into_iter().filter(|pid| is_stopped(*pid)) {
-        let _ = mosix_ptrace::forget_terminal_stop(pid, deadline);
+        let _ = mosix_sys::forget_terminal_stop(pid, deadline);
     }
     let (mut since, mut is_held) = (Instant::now(), false);
     let mut partial = PartialCalls::default();

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use mosix_ptrace::procfs::{numbers, status, text, threads};
+use mosix_sys::procfs::{numbers, status, text, threads};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

@@ -42,10 +42,10 @@ fn expect_whole_write(criu: &Criu, prelude: &str, veto: fn(Moment) -> bool, word
     let mut command = Command::new("setsid");
     let child = command.args(["perl", "-e", &program]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let pid = child.id().cast_signed();
-    while !mosix_ptrace::procfs::text(pid, "syscall").unwrap().starts_with("1 0x1 ") {
+    while !mosix_sys::procfs::text(pid, "syscall").unwrap().starts_with("1 0x1 ") {
         std::thread::sleep(Duration::from_millis(1));
     }
-    mosix_ptrace::partial::make_room(pid).unwrap();
+    mosix_sys::partial::make_room(pid).unwrap();
     let (images, freezer) = (tempfile::tempdir().unwrap(), Freezer::create(Path::new(root).join(format!("mosix-test-{pid}"))).unwrap());
     freezer.enter(pid).unwrap();
     let request = DumpRequest { pid, images_dir: images.path(), external: &[], shell_job: false };

@@ -138,7 +138,7 @@ impl Home {
 }
 
 fn let_go_if_called(tid: u32) -> Result<()> {
-    if is_called(&mosix_ptrace::procfs::text(tid, "status").unwrap_or_default()) { Err(libc::EINTR) } else { Ok(()) }
+    if is_called(&mosix_sys::procfs::text(tid, "status").unwrap_or_default()) { Err(libc::EINTR) } else { Ok(()) }
 }
 
 /// A thread that must leave its call: it has a signal, or somebody wants to stop it (CRIU). By its `status`; one that has ended has none.

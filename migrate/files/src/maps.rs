@@ -24,7 +24,7 @@ pub(crate) fn anybody(is_so: impl Fn(i32) -> bool) -> bool {
 }
 
 fn maps(pid: i32) -> String {
-    mosix_ptrace::procfs::text(pid.cast_unsigned(), "maps").unwrap_or_default()
+    mosix_sys::procfs::text(pid.cast_unsigned(), "maps").unwrap_or_default()
 }
 
 /// The file system is in no folder, so its files are right below the root. A file of that name elsewhere costs time only.

@@ -6,6 +6,7 @@
 
 use std::io::{self, Read, Write};
 
+pub use mosix_protocol::agent::Placed;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::trees::protocol::{Call, Outcome, User};
@@ -240,21 +241,6 @@ pub struct Stat {
     pub gid: u32,
     /// Seconds and nanoseconds of the last access, change of contents, change.
     pub times: [(i64, u32); 3],
-}
-
-/// Which descriptor of which of the guest's processes is which description.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placed {
-    /// The description's number in the group.
-    pub file: u16,
-    /// The process.
-    pub pid: i32,
-    /// Its descriptor.
-    pub fd: i32,
-    /// It was opened anew by the guest (`/dev/stdin`), and has a position of its own.
-    pub anew: bool,
-    /// The process may have locks on the file.
-    pub locks: bool,
 }
 
 /// Writes a message.

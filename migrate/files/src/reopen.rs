@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use mosix_ptrace::{Stopped, Threads, VisitError, procfs, visit};
+use mosix_sys::{Stopped, Threads, VisitError, procfs, visit};
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{FlockOperation, flock};
 
@@ -133,7 +133,7 @@ fn replace(stopped: &mut Stopped, pid: i32, real: &File, path: &Path, holders: &
 fn open_like(stopped: &mut Stopped, path: &Path, holder: Holder) -> Result<io::Result<(u64, u64)>, VisitError> {
     let Some((flags, position)) = holder.state() else { return Ok(Err(io::ErrorKind::NotFound.into())) };
     let name = [path.as_os_str().as_bytes(), &[0]].concat();
-    let opened = stopped.with_scratch(|stopped, scratch| match mosix_ptrace::sys::write_memory(holder.pid, scratch, &name) {
+    let opened = stopped.with_scratch(|stopped, scratch| match mosix_sys::sys::write_memory(holder.pid, scratch, &name) {
         Ok(()) => stopped.call(libc::SYS_openat, &[libc::AT_FDCWD as u64, scratch, flags]),
         Err(error) => Ok(Err(error)),
     })?;

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use mosix_ptrace::sys::{self, Stop};
+use mosix_sys::sys::{self, Stop};
 
 const EINTR: u64 = -(libc::EINTR as i64) as u64;
 const ERESTARTSYS: u64 = -512_i64 as u64;

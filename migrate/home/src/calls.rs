@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use mosix_engine::eligible::Channel;
+use mosix_eligibility::eligible::Channel;
 
 /// Request counts of one group, with at most one entry per channel.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Calls {
 mod tests {
     use std::os::fd::AsRawFd;
 
-    use mosix_engine::eligible::{ChannelKind, Descriptor};
+    use mosix_eligibility::eligible::{ChannelKind, Descriptor};
 
     use super::*;
 

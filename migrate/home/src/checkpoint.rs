@@ -17,11 +17,11 @@ use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::{PstreeItem, RegFile};
 use mosix_criu::images::written::{self, path_of};
 use mosix_criu::images::{mapped, processes_in};
-use mosix_guest::Carried;
-use mosix_link::local::MoveError;
-use mosix_node::sys::memory_bytes;
-use mosix_policy::Request;
-use mosix_ptrace::procfs::innermost_pid;
+use mosix_model::Request;
+use mosix_protocol::agent::Carried;
+use mosix_protocol::local::MoveError;
+use mosix_runtime::sys::memory_bytes;
+use mosix_sys::procfs::innermost_pid;
 use mosix_transfer::failure::classify;
 use mosix_transfer::room;
 use mosix_wire::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, VERSION, written_by_others};
@@ -158,7 +158,7 @@ fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> 
         }
     }
     // A process that has come home is a guest here, and its agent has copies of some descriptors.
-    let is_agent = |pid| mosix_ptrace::procfs::text(pid, "comm").is_ok_and(|name| mosix_engine::judging::is_ours(name.trim_end()));
+    let is_agent = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|name| mosix_eligibility::judging::is_ours(name.trim_end()));
     let is_own = |pid| innermost_pid(pid).is_none_or(|pid| checkpoint.processes.contains(&pid)) || is_agent(pid);
     let shared_files = written_by_others(&checkpoint.files, is_own);
     let manifest = Manifest::write(staged, checkpoint, shared_files)?;

@@ -1,12 +1,12 @@
-//! Data path between home and a group's holder that bypasses the deputy's event queue ([`mosix_node::shortcut`]): the task that reads a pipe writes
+//! Data path between home and a group's holder that bypasses the deputy's event queue ([`mosix_runtime::shortcut`]): the task that reads a pipe writes
 //! to the link, and the task that reads the link writes to the pipe.
 
 use std::rc::Rc;
 
-use mosix_guest::{FromAgent, ToAgent};
-use mosix_link::peer::{FromHolder, ToHolder};
-use mosix_link::sender::Sender;
-use mosix_node::shortcut::Shortcut;
+use mosix_protocol::agent::{FromAgent, ToAgent};
+use mosix_protocol::peer::{FromHolder, ToHolder};
+use mosix_protocol::sender::Sender;
+use mosix_runtime::shortcut::Shortcut;
 
 use super::deputy::Event;
 use super::flow_control::FlowControl;

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use mosix_guest::{INPUT_WINDOW_BYTES, OUTPUT_WINDOW_BYTES, message_cost};
+use mosix_protocol::agent::{INPUT_WINDOW_BYTES, OUTPUT_WINDOW_BYTES, message_cost};
 
 /// Windows of all channels of a group.
 #[derive(Default)]

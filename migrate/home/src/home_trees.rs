@@ -9,13 +9,13 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mosix_engine::eligible::Plan;
+use mosix_eligibility::eligible::Plan;
 use mosix_files::protocol::Done;
 use mosix_files::trees::protocol::{Call, Changes, User};
 use mosix_files::trees::{Held, Homecoming, Rights, Trees, has_news};
-use mosix_guest::HeldCall;
-use mosix_guest::paths::{Class, class_of};
-use mosix_node::sys;
+use mosix_protocol::agent::HeldCall;
+use mosix_protocol::agent::paths::{Class, class_of};
+use mosix_runtime::sys;
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 
 use super::deputy::{Event, recall};
@@ -51,8 +51,9 @@ impl Group {
         let (pids, deputy, runtime) = (self.pids.clone(), self.deputy.clone(), tokio::runtime::Handle::current());
         let fetch = move |text| {
             let deputy = deputy.clone();
-            runtime
-                .spawn(async move { recall(&deputy, HeldCall { text, stay: mosix_guest::Stay::ForAWhile, caller: None }).await.is_ok() });
+            runtime.spawn(async move {
+                recall(&deputy, HeldCall { text, stay: mosix_protocol::agent::Stay::ForAWhile, caller: None }).await.is_ok()
+            });
         };
         let new = move || {
             let held = Held::by(&pids);

@@ -33,19 +33,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 pub use deputy::Event;
 use deputy::SplitRequest;
-use mosix_engine::commit::MigrationId;
-use mosix_engine::eligible::Plan;
-use mosix_engine::facts::{self, Facts};
-use mosix_engine::judging::{JudgeError, judge_closely, parent_of};
-use mosix_link::clock::Lead;
-use mosix_link::local::{Moment, MoveError, Process};
-use mosix_link::peer::Share;
-use mosix_node::Node;
-use mosix_node::agent::OwnFiles;
-use mosix_node::sys::has_ended;
-use mosix_node::trees::Comparisons;
-use mosix_node::watched::Watched;
-use mosix_policy::{Features, Figures, NodeId, Request, Terms};
+use mosix_commit::MigrationId;
+use mosix_eligibility::eligible::Plan;
+use mosix_eligibility::facts::{self, Facts};
+use mosix_eligibility::judging::{JudgeError, judge_closely, parent_of};
+use mosix_model::{Features, Figures, NodeId, Request, Terms};
+use mosix_protocol::clock::Lead;
+use mosix_protocol::local::{Moment, MoveError, Process};
+use mosix_protocol::peer::Share;
+use mosix_runtime::Node;
+use mosix_runtime::agent::OwnFiles;
+use mosix_runtime::sys::has_ended;
+use mosix_runtime::trees::Comparisons;
+use mosix_runtime::watched::Watched;
 use mosix_transfer::failure::classify;
 use mosix_wire::control::Moved;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
@@ -318,7 +318,7 @@ pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
 ///
 /// # Errors
 /// It stays where it is, for this reason.
-pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_guest::HeldCall) -> Result<(), String> {
+pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_protocol::agent::HeldCall) -> Result<(), String> {
     let Ok(deputy) = deputy_of(home, stamp) else {
         let why = "home has no stub of any process of its group";
         deputy::note_failed_recall(&home.node, call.caller.unwrap_or(0), &call, why);

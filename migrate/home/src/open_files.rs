@@ -9,9 +9,9 @@ use std::fs::read_link;
 use std::os::unix::ffi::OsStrExt;
 
 use anyhow::Result;
-use mosix_engine::eligible::Descriptor;
-use mosix_link::peer::{MAX_MESSAGE_BYTES, MAX_WATCHED_FILES, Opening};
-use mosix_ptrace::procfs::{inode_of, numbers};
+use mosix_eligibility::eligible::Descriptor;
+use mosix_protocol::peer::{MAX_MESSAGE_BYTES, MAX_WATCHED_FILES, Opening};
+use mosix_sys::procfs::{inode_of, numbers};
 use mosix_wire::frame;
 use tokio::task::spawn_blocking;
 

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::Write;
 use std::rc::Rc;
 
-use mosix_guest::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, in_lines, message_cost};
+use mosix_protocol::agent::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, in_lines, message_cost};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
 
@@ -233,7 +233,7 @@ pub(super) fn is_foreground(pid: i32) -> bool {
 /// The process's group and the foreground process group of its terminal. Read from /proc, because ioctl(TIOCGPGRP) is limited to the
 /// terminal's own session.
 pub(super) fn groups(pid: i32) -> Option<(i32, i32)> {
-    let stat = mosix_ptrace::procfs::text(pid, "stat").ok()?;
+    let stat = mosix_sys::procfs::text(pid, "stat").ok()?;
     // Fields after the name in parentheses: state, ppid, pgrp, session, tty_nr, tpgid.
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(2);
     Some((fields.next()?.parse().ok()?, fields.nth(2)?.parse().ok()?))
@@ -305,7 +305,7 @@ mod tests {
         let (reader, writer) = std::io::pipe().unwrap();
         let file = File::from(std::os::fd::OwnedFd::from(writer));
         nix::fcntl::fcntl(&file, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK)).unwrap();
-        let outlet = Rc::new(Outlet::new(Output::Stream(Rc::new(mosix_node::sys::watch(file).unwrap()))));
+        let outlet = Rc::new(Outlet::new(Output::Stream(Rc::new(mosix_runtime::sys::watch(file).unwrap()))));
         let (outputs, backlog) = (Outputs::default(), &outlet.backlog);
         let write = |bytes: &[u8]| {
             let mut rest = bytes.to_vec();

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mosix_attributes::{Attribute, Cpus, Mirror, set, settings};
-use mosix_link::pace;
-use mosix_link::peer::{MAX_MESSAGE_BYTES, Opening, Settings, SettingsNews};
-use mosix_node::attributes::free_cpus;
-use mosix_policy::NodeId;
+use mosix_model::NodeId;
+use mosix_protocol::pace;
+use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, Settings, SettingsNews};
+use mosix_runtime::attributes::free_cpus;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::io::{ReadHalf, WriteHalf};

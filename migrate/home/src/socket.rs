@@ -11,12 +11,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_engine::eligible::Descriptor;
-use mosix_guest::letter::name_in;
-use mosix_guest::socket::{Received, send};
-use mosix_guest::{ListenerSpec, Socket as Kind};
-use mosix_link::local::MoveError;
-use mosix_node::sys;
+use mosix_eligibility::eligible::Descriptor;
+use mosix_protocol::agent::letter::name_in;
+use mosix_protocol::agent::socket::{Received, send};
+use mosix_protocol::agent::{ListenerSpec, Socket as Kind};
+use mosix_protocol::local::MoveError;
+use mosix_runtime::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
     AddressFamily, Backlog, Shutdown, SockFlag, SockType, UnixAddr, UnixCredentials, connect, getsockname, getsockopt, listen, shutdown,

@@ -15,12 +15,12 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use mosix_engine::eligible::{Channel, ChannelKind, Descriptor, Plan};
-use mosix_guest::socket::Received;
-use mosix_guest::{CHUNK_BYTES, ChannelSpec, DatagramSpec, Direction, Modes, Window, read_lines, read_with};
-use mosix_link::peer::ToHolder;
-use mosix_link::sender::Sender;
-use mosix_node::sys;
+use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_protocol::agent::socket::Received;
+use mosix_protocol::agent::{CHUNK_BYTES, ChannelSpec, DatagramSpec, Direction, Modes, Window, read_lines, read_with};
+use mosix_protocol::peer::ToHolder;
+use mosix_protocol::sender::Sender;
+use mosix_runtime::sys;
 use nix::sys::termios::{FlushArg, LocalFlags, tcflush, tcgetattr};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
@@ -50,7 +50,7 @@ pub(crate) struct Stdio {
     /// Open files of the pipe outputs; valid until their writer tasks end.
     pipes: BTreeMap<u16, Weak<AsyncFd<File>>>,
     /// Types of all sockets, including closed ones.
-    kinds: BTreeMap<u16, mosix_guest::Socket>,
+    kinds: BTreeMap<u16, mosix_protocol::agent::Socket>,
     listeners: BTreeMap<u16, Rc<Listener>>,
     places: BTreeMap<u16, PathBuf>,
     pub(super) flow_control: Rc<FlowControl>,
@@ -210,7 +210,7 @@ impl Stdio {
     }
 
     /// Accepts a connection as the new channel `id`.
-    pub(crate) fn accept(&mut self, listener: u16, id: u16) -> Option<mosix_guest::Socket> {
+    pub(crate) fn accept(&mut self, listener: u16, id: u16) -> Option<mosix_protocol::agent::Socket> {
         let socket = self.listeners.get(&listener)?.accept()?;
         let kind = socket.kind();
         self.add_socket(id, socket);
@@ -244,7 +244,7 @@ impl Stdio {
     }
 
     /// Sockets for incoming connections.
-    pub(crate) fn listeners(&self) -> Vec<mosix_guest::ListenerSpec> {
+    pub(crate) fn listeners(&self) -> Vec<mosix_protocol::agent::ListenerSpec> {
         self.listeners.iter().map(|(id, listener)| listener.spec(*id)).collect()
     }
 
@@ -299,7 +299,7 @@ impl Stdio {
     }
 
     /// Type of a socket; `None` for other channels.
-    pub(crate) fn socket(&self, id: u16) -> Option<mosix_guest::Socket> {
+    pub(crate) fn socket(&self, id: u16) -> Option<mosix_protocol::agent::Socket> {
         self.kinds.get(&id).copied()
     }
 
@@ -626,7 +626,7 @@ pub(super) fn reopen(Descriptor { pid, fd }: Descriptor, options: &mut OpenOptio
 
 #[cfg(test)]
 mod tests {
-    use mosix_node::shortcut::Shortcut;
+    use mosix_runtime::shortcut::Shortcut;
     use rustix::pipe::{PipeFlags, fcntl_getpipe_size, pipe_with};
 
     use super::*;

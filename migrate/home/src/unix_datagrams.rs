@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use mosix_engine::facts::datagram_names;
-use mosix_guest::Socket as Kind;
-use mosix_guest::letter::{Letter, name_in, path_of};
-use mosix_guest::socket::{Received, send, send_to};
+use mosix_eligibility::facts::datagram_names;
+use mosix_protocol::agent::Socket as Kind;
+use mosix_protocol::agent::letter::{Letter, name_in, path_of};
+use mosix_protocol::agent::socket::{Received, send, send_to};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, getpeername, socket};
 use nix::unistd::{self, Uid, setfsgid, setfsuid};
@@ -119,7 +119,7 @@ impl UnixDatagrams {
 }
 
 fn groups_of(pid: i32) -> io::Result<Vec<Gid>> {
-    let status = mosix_ptrace::procfs::text(pid, "status")?;
+    let status = mosix_sys::procfs::text(pid, "status")?;
     let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
     Ok(groups.split_ascii_whitespace().filter_map(|group| group.parse().ok()).map(Gid::from_raw).collect())
 }

@@ -1,10 +1,10 @@
 //! What is steered: connections, bound sockets, and ports set aside.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use mosix_ebpf::steering::{Address, Socket};
+pub use mosix_protocol::network::PortSlice;
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt};
 use serde::{Deserialize, Serialize};
@@ -137,34 +137,6 @@ pub(crate) fn unspecified(ip: IpAddr) -> IpAddr {
 /// `fe80::/10`. (IPv4's `169.254.0.0/16` is in use for ordinary things in clouds.)
 pub(crate) fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
-}
-
-/// Ports that home leaves to a group, for connections whose port the kernel chooses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PortSlice {
-    /// The first one.
-    pub first: u16,
-    /// How many.
-    pub count: u16,
-}
-
-impl PortSlice {
-    /// The last one.
-    #[must_use]
-    pub fn last(&self) -> u16 {
-        self.first.saturating_add(self.count.saturating_sub(1))
-    }
-
-    /// All of them.
-    pub(crate) fn numbers(self) -> RangeInclusive<u16> {
-        self.first..=self.last()
-    }
-
-    /// Whether the port is one of them.
-    #[must_use]
-    pub fn contains(&self, port: u16) -> bool {
-        self.count > 0 && (self.first..=self.last()).contains(&port)
-    }
 }
 
 #[cfg(test)]

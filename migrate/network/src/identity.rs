@@ -18,8 +18,8 @@ use aya::programs::tc::SchedClassifierLink;
 use aya::programs::{CgroupAttachMode, CgroupSock, CgroupSockAddr, TcAttachType};
 use mosix_ebpf::from_bytes;
 use mosix_ebpf::steering::{ARRIVE, BINDS, BOUND, Bound, LEAVE, REFUSALS, WAY_HOME};
+pub use mosix_protocol::network::IdentitySpec;
 use nix::sched::{CloneFlags, setns, unshare};
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::binds::Binds;
@@ -33,7 +33,7 @@ use crate::taken::Taken;
 use crate::tap::{Tap, set};
 use crate::vxlan::OVERHEAD_BYTES;
 use crate::wire::{self, MAX_FLOWS, Note};
-use crate::{Flow, Network, NetworkError, PortSlice, Protocol, Role, Surroundings, Traffic, Trust, Valve, programs, sockets, unread};
+use crate::{Flow, Network, NetworkError, Protocol, Role, Surroundings, Traffic, Trust, Valve, programs, sockets, unread};
 
 /// As long as a peer that does not answer may keep the namespace of a guest that has ended.
 const LAST_WORDS: Duration = Duration::from_secs(30);
@@ -46,19 +46,6 @@ const PATIENCE: Duration = Duration::from_millis(50);
 
 /// For IPv6 an interface must not have less.
 const LEAST_MTU_BYTES: u32 = 1280;
-
-/// What the holder must know of home to make an identity namespace. Travels with the offer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdentitySpec {
-    /// Home's addresses. Those that it has lost since the group left are among them: the group may have connections from there.
-    pub surroundings: Surroundings,
-    /// For connections that the guest makes.
-    pub ports: PortSlice,
-    /// Largest packet on home's way out.
-    pub mtu_bytes: u32,
-    /// Name of home's interface.
-    pub interface: String,
-}
 
 /// In the guest's table of connections. Whoever looks for them, as CRIU while the guest stands still, has the kernel read every row; a table for all namespaces has hundreds of
 /// thousands, for which it takes 3 ms each time.

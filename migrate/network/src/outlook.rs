@@ -1,11 +1,11 @@
 //! How home looks from outside: its addresses, and the interfaces that lead away.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+pub use mosix_protocol::network::{Network, Surroundings};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
-use serde::{Deserialize, Serialize};
 
 use crate::flow::is_link_local;
 use crate::{NetworkError, link::Links};
@@ -19,40 +19,11 @@ pub(crate) struct Uplink {
     pub(crate) is_ethernet: bool,
 }
 
-impl Network {
-    /// The address with all other bits zero.
-    pub(crate) fn first(&self) -> IpAddr {
-        let others = |bits: u32| bits - u32::from(self.prefix_bits).min(bits);
-        match self.address {
-            IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() & u32::MAX.checked_shl(others(32)).unwrap_or_default()).into(),
-            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & u128::MAX.checked_shl(others(128)).unwrap_or_default()).into(),
-        }
-    }
-}
-
 /// What there is in the thread's network namespace.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outlook {
     pub(crate) uplinks: Vec<Uplink>,
     pub(crate) surroundings: Surroundings,
-}
-
-/// From which addresses home speaks to whom.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Surroundings {
-    /// Home's own addresses, but for those of its loopback. The first one of each kind is what home sends from.
-    pub addresses: Vec<IpAddr>,
-    /// What home sends there has the address that it has there.
-    pub networks: Vec<Network>,
-}
-
-/// The machines that one of home's addresses has around it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Network {
-    /// Home's address.
-    pub address: IpAddr,
-    /// So many of its first bits are those of all of them.
-    pub prefix_bits: u8,
 }
 
 impl Outlook {

@@ -7,26 +7,9 @@
 
 use std::time::Duration;
 
+pub use mosix_model::Goal;
+
 use crate::source::Rewrites;
-
-/// What a move aims at.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Goal {
-    /// Time that the last pages may take within the blackout.
-    pub rest: Duration,
-    /// Most rounds while the program runs.
-    pub max_rounds: usize,
-    /// Most bytes sent in all, as a multiple of the first round's.
-    pub max_factor: f64,
-    /// Slow the program down, if nothing else helps, to this part of its speed at least. 1: never.
-    pub slowest: f64,
-}
-
-impl Default for Goal {
-    fn default() -> Goal {
-        Goal { rest: Duration::from_millis(5), max_rounds: 12, max_factor: 3.0, slowest: 1.0 }
-    }
-}
 
 /// Figures of one round.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]

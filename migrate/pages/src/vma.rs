@@ -141,7 +141,7 @@ pub fn read_smaps(pid: i32) -> io::Result<Vec<Vma>> {
 /// # Errors
 /// From reading `/proc/PID/status`.
 pub fn locked_kib(pid: i32) -> io::Result<Option<u64>> {
-    let text = mosix_ptrace::procfs::text(pid, "status")?;
+    let text = mosix_sys::procfs::text(pid, "status")?;
     Ok(text.lines().find_map(|line| line.strip_prefix("VmLck:")?.trim().strip_suffix("kB")?.trim().parse().ok()))
 }
 

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_holder::{Event, Host, evict_all};
 use mosix_home::Spent;
-use mosix_host::{Event, Host, evict_all};
-use mosix_link::local::{FromShim, Guest, Hello, Process, Receiver, ToShim, send, shim_dir};
-use mosix_ptrace::procfs::innermost_pid;
+use mosix_protocol::local::{FromShim, Guest, Hello, Process, Receiver, ToShim, send, shim_dir};
+use mosix_sys::procfs::innermost_pid;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -53,7 +53,7 @@ impl Control {
     pub(crate) async fn serve(self, host: Rc<Host>) {
         let control = Rc::new(self);
         loop {
-            let stream = mosix_link::streams::accept(&control.listener).await;
+            let stream = mosix_protocol::streams::accept(&control.listener).await;
             let (host, control) = (host.clone(), control.clone());
             spawn_local(async move {
                 if let Err(error) = control.serve_connection(&host, stream).await {

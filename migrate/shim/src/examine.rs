@@ -1,7 +1,7 @@
 //! The shim's part of `mosixctl doctor`: checks what this node can move, and how fast.
 
-use mosix_node::Node;
-use mosix_node::sys::memory_bytes;
+use mosix_runtime::Node;
+use mosix_runtime::sys::memory_bytes;
 use mosix_transfer::{Precopy, room};
 use mosix_wire::control::{Check, Health, MemoryMode};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};

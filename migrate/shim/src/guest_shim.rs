@@ -8,7 +8,7 @@
 //! ```
 //!
 //! No guest data passes through the node's shim, which may therefore crash and be replaced. The routes for passing connections are in the file system
-//! ([`mosix_node::routes`]). Guests offered by nodes of an older version run in the node's shim. Guests that have returned home run in the shim of their
+//! ([`mosix_runtime::routes`]). Guests offered by nodes of an older version run in the node's shim. Guests that have returned home run in the shim of their
 //! session ([`crate::session_shim`]), which is started ([`crate::launch`]) and reached in the same way.
 
 use std::net::TcpStream as StdTcpStream;
@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_config::Config;
+use mosix_holder::{Host, evict_all};
 use mosix_home::Home;
-use mosix_host::{Host, evict_all};
-use mosix_link::local::{Hello, guests_dir};
-use mosix_node::Node;
-use mosix_node::routes::{self, Routes};
+use mosix_protocol::local::{Hello, guests_dir};
+use mosix_runtime::Node;
+use mosix_runtime::routes::{self, Routes};
 use mosix_wire::cluster::Identity;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UnixStream};

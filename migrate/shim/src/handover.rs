@@ -1,4 +1,4 @@
-//! Handover of the port to a newer shim: the old shim publishes how to reach it ([`mosix_node::predecessors`]), and the new one forwards the connections that
+//! Handover of the port to a newer shim: the old shim publishes how to reach it ([`mosix_runtime::predecessors`]), and the new one forwards the connections that
 //! concern the old one's processes.
 
 use std::os::unix::fs::PermissionsExt;
@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use mosix_engine::commit::MigrationId;
-use mosix_host::Host;
-use mosix_node::Node;
-use mosix_node::predecessors::{Predecessor, find, folder};
+use mosix_commit::MigrationId;
+use mosix_holder::Host;
+use mosix_runtime::Node;
+use mosix_runtime::predecessors::{Predecessor, find, folder};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ pub(crate) fn announce(host: &Rc<Host>, control: &Path) -> Result<()> {
 /// Accepts the connections that the successor forwards.
 async fn receive(host: Rc<Host>, files: UnixListener) {
     loop {
-        let mut stream = mosix_link::streams::accept(&files).await;
+        let mut stream = mosix_protocol::streams::accept(&files).await;
         let host = host.clone();
         spawn_local(async move {
             let result = match frame::read_frame::<FilesRequest>(&mut stream, MAX_REQUEST_BYTES).await {

@@ -91,7 +91,7 @@ fn entry(line: &[u8], priority: u8) -> Vec<u8> {
 mod tests {
     use std::sync::{Arc, Mutex};
 
-    use mosix_engine::commit::MigrationId;
+    use mosix_commit::MigrationId;
 
     use super::*;
 

@@ -11,9 +11,9 @@ use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 
 use anyhow::{Context, Result};
-use mosix_host::MAX_GUESTS;
-use mosix_link::local::{Edition, FromShim, guests_dir, sessions_dir};
-use mosix_node::{Node, routes, sys};
+use mosix_holder::MAX_GUESTS;
+use mosix_protocol::local::{Edition, FromShim, guests_dir, sessions_dir};
+use mosix_runtime::{Node, routes, sys};
 use mosix_transfer::Precopy;
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Member;

@@ -42,11 +42,11 @@ use journal::Journal;
 use launch::Inherited;
 use mosix_config::Config;
 use mosix_criu::{Criu, OLDEST};
+use mosix_holder::Host;
 use mosix_home::Home;
-use mosix_host::Host;
-use mosix_link::local::{Edition, FromShim, Hello};
-use mosix_link::pace;
-use mosix_node::{Node, predecessors, routes, sys};
+use mosix_protocol::local::{Edition, FromShim, Hello};
+use mosix_protocol::pace;
+use mosix_runtime::{Node, predecessors, routes, sys};
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Identity;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -94,7 +94,7 @@ fn start(args: &Arguments) -> Result<()> {
         std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
         return check_criu(&criu);
     }
-    let filter = config.log_filter("mosix_shim", &["home", "host", "node", "transfer"]);
+    let filter = config.log_filter("mosix_shim", &["home", "holder", "runtime", "transfer"]);
     let filter = tracing_subscriber::EnvFilter::try_new(&filter).with_context(|| format!("log = {:?}", config.log))?;
     // A failed log write must only lose its line: reporting the failure would panic.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false);
@@ -155,7 +155,7 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     }
     let edition = Edition::of(Path::new(OWN_PROGRAM), &config.file).context("cannot read the program and the configuration")?;
     let criu = Criu::at(config.criu()?);
-    let precopy = mosix_node::find_precopy(&config, &criu);
+    let precopy = mosix_runtime::find_precopy(&config, &criu);
     let node = Rc::new(Node::new((config, edition.clone()), identity, predecessors, precopy)?);
     check_criu(&criu)?;
     launch::adopt_existing(&node);
@@ -172,7 +172,7 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     spawn_local(control.serve(host.clone()));
     spawn_local(handover::watch(node.clone()));
     spawn_local(members::watch(node.clone()));
-    spawn_local(mosix_node::find_precopy_later(node.clone()));
+    spawn_local(mosix_runtime::find_precopy_later(node.clone()));
     spawn_local(keep_pids_free(home.clone()));
     spawn_local(mosix_home::settings::watch(home));
     let mut signals = Signals::listen()?;
@@ -227,7 +227,7 @@ async fn until_unneeded(host: &Host) {
             return;
         }
         if is_retired {
-            mosix_host::evict_all(host, "a newer mosix-shim takes guests there from now on");
+            mosix_holder::evict_all(host, "a newer mosix-shim takes guests there from now on");
         }
         pace::sleep(Duration::from_secs(1)).await;
     }
@@ -245,7 +245,7 @@ async fn retire(host: &Rc<Host>, port: &mut Option<JoinHandle<()>>, control: &Pa
     // Refuse new moves, and let those in progress finish.
     node.closing.set(true);
     let started = Instant::now();
-    while mosix_home::is_moving(&host.home) || mosix_host::is_coming(host) {
+    while mosix_home::is_moving(&host.home) || mosix_holder::is_coming(host) {
         if started.elapsed() > RETIRE_TIMEOUT {
             node.closing.set(false);
             bail!("a move is still under way: try again later");

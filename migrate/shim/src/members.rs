@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 use std::time::Duration;
 
-use mosix_link::pace;
-use mosix_node::Node;
+use mosix_protocol::pace;
+use mosix_runtime::Node;
 use mosix_wire::cluster::{self, MEMBERS};
 
 /// Interval at which the file is polled.

@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use mosix_config::Config;
+use mosix_holder::Host;
 use mosix_home::Home;
-use mosix_host::Host;
-use mosix_link::local::{Hello, sessions_dir};
-use mosix_node::routes::{self, Routes};
-use mosix_node::{Node, predecessors, sys};
+use mosix_protocol::local::{Hello, sessions_dir};
+use mosix_runtime::routes::{self, Routes};
+use mosix_runtime::{Node, predecessors, sys};
 use mosix_wire::cluster::Identity;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::{FlockOperation, flock};

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_guest::Tree;
-use mosix_host::Host;
-use mosix_link::keepalive;
-use mosix_link::local::{FromShim, Introduction};
-use mosix_link::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
-use mosix_link::streams::{self, ACCEPT_PAUSE};
-use mosix_link::subject::Subject;
-use mosix_node::{Node, routes, same_files, trees};
+use mosix_holder::Host;
+use mosix_protocol::agent::Tree;
+use mosix_protocol::keepalive;
+use mosix_protocol::local::{FromShim, Introduction};
+use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
+use mosix_protocol::streams::{self, ACCEPT_PAUSE};
+use mosix_protocol::subject::Subject;
+use mosix_runtime::{Node, routes, same_files, trees};
 use mosix_wire::join::Joining;
 use mosix_wire::tls::{Accepted, PeerName, Stream};
 use mosix_wire::{frame, subject, transport};
@@ -129,7 +129,7 @@ async fn accept_passed(host: &Rc<Host>, connection: OwnedFd, permit: OwnedSemaph
     drop(permit);
     match first {
         Introduction { id, opening: Opening::Bridge { home, to, number }, .. } => {
-            mosix_host::call(host, id, &home, to, number, Box::new(local)).await
+            mosix_holder::call(host, id, &home, to, number, Box::new(local)).await
         }
         Introduction { opening, .. } => bail!("{opening:?} needs a connection between nodes"),
     }
@@ -197,12 +197,12 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             let (offer, trees) = trees::answer(&host.node, &mut stream, paths).await?;
             accept_offer(host, stream, peer, offer, trees).await
         }
-        Opening::Part(order) => mosix_host::split_off(host, stream, peer.name, order).await,
+        Opening::Part(order) => mosix_holder::split_off(host, stream, peer.name, order).await,
         Opening::Direct { stamp, home, to } => {
-            mosix_host::direct::serve(host, stream, peer.name, home, stamp, to).await;
+            mosix_holder::direct::serve(host, stream, peer.name, home, stamp, to).await;
             Ok(())
         }
-        Opening::Bridge { home, to, number } => mosix_host::call(host, peer.id, &home, to, number, Box::new(stream)).await,
+        Opening::Bridge { home, to, number } => mosix_holder::call(host, peer.id, &home, to, number, Box::new(stream)).await,
         Opening::Vouch { stamp, holder } => mosix_home::vouch(&host.node, stamp, holder, stream).await,
         Opening::NeverRan { stamp } => {
             if host.never_ran.borrow().contains(&stamp) {
@@ -210,9 +210,9 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             }
             Ok(stream.shutdown().await?)
         }
-        Opening::Settings { group } => mosix_host::settings::serve(host, stream, &peer.name, group).await,
-        Opening::OpenFiles { group, files } => mosix_host::open_files::serve(host, stream, &peer.name, group, files).await,
-        Opening::Processes { stamp } => mosix_host::show_processes(host, stream, &peer.name, stamp).await,
+        Opening::Settings { group } => mosix_holder::settings::serve(host, stream, &peer.name, group).await,
+        Opening::OpenFiles { group, files } => mosix_holder::open_files::serve(host, stream, &peer.name, group, files).await,
+        Opening::Processes { stamp } => mosix_holder::show_processes(host, stream, &peer.name, stamp).await,
         Opening::Sees(files) => same_files::answer(stream, files, None).await,
         Opening::SeesFor { stamp, files } => {
             let agent = host.guests.borrow().get(&stamp.group).and_then(|guest| guest.info.borrow().agent_pid);
@@ -231,8 +231,8 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             frame::write_frame(&mut stream, &result).await?;
             Ok(stream.shutdown().await?)
         }
-        Opening::Body { stamp } => mosix_host::receive_body(host, stamp, &peer, stream).await,
-        Opening::Tunnel { stamp } => mosix_host::connect_tunnel(host, stamp, &peer, stream).await,
+        Opening::Body { stamp } => mosix_holder::receive_body(host, stamp, &peer, stream).await,
+        Opening::Tunnel { stamp } => mosix_holder::connect_tunnel(host, stamp, &peer, stream).await,
         opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {
             forward_to_daemon(&host.node, stream, peer, opening).await
         }
@@ -244,7 +244,7 @@ async fn accept_offer(host: &Rc<Host>, stream: Stream, peer: PeerName, offer: Of
     if offer.request.home.0 != peer.id {
         bail!("{} offers a process of another home", peer.name);
     }
-    mosix_host::take(host, stream, peer.name, offer, trees).await
+    mosix_holder::take(host, stream, peer.name, offer, trees).await
 }
 
 /// Forwards a stream to `mosixd`. If that is not running, the stream is closed, as if the node were down.

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mosix_commit::{MigrationId, Record};
 use mosix_config::CgroupRoots;
 use mosix_criu::freezer::Freezer;
-use mosix_engine::commit::{MigrationId, Record};
-use mosix_node::cgroups::remove_when_empty;
-use mosix_node::stubs;
+use mosix_runtime::cgroups::remove_when_empty;
+use mosix_runtime::stubs;
 use mosix_transfer::files;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_config::Config;
+use mosix_holder::Host;
 use mosix_home::Home;
-use mosix_host::Host;
-use mosix_link::local::{FromShim, Hello, sessions_dir};
-use mosix_node::Node;
-use mosix_node::routes::{self, Routes};
+use mosix_protocol::local::{FromShim, Hello, sessions_dir};
+use mosix_runtime::Node;
+use mosix_runtime::routes::{self, Routes};
 use mosix_wire::cluster::Identity;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -50,7 +50,7 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     spawn_local(control.serve(host.clone()));
     spawn_local(port::serve_passed(host.clone(), passed));
     spawn_local(members::watch(node.clone()));
-    spawn_local(mosix_node::find_precopy_later(node.clone()));
+    spawn_local(mosix_runtime::find_precopy_later(node.clone()));
     spawn_local(mosix_home::settings::watch(home));
     // The parent may have exited.
     let _ = UnixStream::from_std(parent)?.write_all(READY).await;

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use mosix_criu::images::cpu_time::take_off;
-use mosix_ptrace::procfs::innermost_pid;
+use mosix_sys::procfs::innermost_pid;
 use nix::unistd::{SysconfVar, sysconf};
 
 /// Processes with a CPU time limit. Determined before the freeze, since most processes have none.
@@ -56,7 +56,7 @@ struct Used {
 
 impl Used {
     fn of(pid: i32) -> Option<Self> {
-        let ticks = used_ticks(&mosix_ptrace::procfs::text(pid, "stat").ok()?)?;
+        let ticks = used_ticks(&mosix_sys::procfs::text(pid, "stat").ok()?)?;
         let per_s = sysconf(SysconfVar::CLK_TCK).ok().flatten().and_then(|ticks| u64::try_from(ticks).ok()).filter(|ticks| *ticks > 0)?;
         Some(Self { ticks, per_s })
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use mosix_attributes::{Attribute, Cpus, Limit, set};
 use mosix_criu::images::open_files::{self, give_back};
-use mosix_ptrace::procfs::{numbers, text};
+use mosix_sys::procfs::{numbers, text};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 /// More descriptors than CRIU needs. Not a round number, because raised limits are recognised in the images by their value.

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use mosix_criu::images::parent;
 use mosix_criu::{DumpOptions, MAX_TRUSTED_RANGES, Skeleton, TrustedRange, write_trusted};
-use mosix_link::peer::Trusted;
 use mosix_pages::track::is_supported;
 use mosix_pages::{Source, TrackKind};
+use mosix_protocol::peer::Trusted;
 
 use super::Precopy;
 

@@ -4,8 +4,8 @@
 
 use mosix_criu::images::fpu;
 use mosix_criu::{CriuError, misses_file};
-use mosix_engine::judging::JudgeError;
-use mosix_link::local::{Cause, MoveError, is_passing};
+use mosix_eligibility::judging::JudgeError;
+use mosix_protocol::local::{Cause, MoveError, is_passing};
 
 use super::room::is_out_of_space;
 

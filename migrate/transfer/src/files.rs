@@ -7,8 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use mosix_guest::Carried;
-use mosix_link::peer::{ImageFrame, Trusted};
+use mosix_protocol::agent::Carried;
+use mosix_protocol::peer::{ImageFrame, Trusted};
 
 /// A dump of one process has about 20 files; each further process adds 5.
 const MAX_FILES: usize = 4096;
@@ -56,7 +56,7 @@ pub(crate) fn send(stream: &mut impl Write, dir: &Path) -> Result<u64> {
         }
         let file = File::open(entry.path()).with_context(|| format!("cannot read {}", entry.path().display()))?;
         let bytes = file.metadata()?.len();
-        mosix_guest::send(stream, &ImageFrame::File { name, bytes })?;
+        mosix_protocol::agent::send(stream, &ImageFrame::File { name, bytes })?;
         let copied = io::copy(&mut file.take(bytes), stream)?;
         ensure!(copied == bytes, "the image {} shrank while it was sent", entry.path().display());
         total += bytes;
@@ -66,7 +66,7 @@ pub(crate) fn send(stream: &mut impl Write, dir: &Path) -> Result<u64> {
 
 /// Marks the end of the files.
 pub(crate) fn end(stream: &mut impl Write, carried: Carried, trusted: Vec<Trusted>) -> Result<()> {
-    mosix_guest::send(stream, &ImageFrame::End { carried, trusted })?;
+    mosix_protocol::agent::send(stream, &ImageFrame::End { carried, trusted })?;
     Ok(stream.flush()?)
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn end(stream: &mut impl Write, carried: Carried, trusted: Vec<Truste
 pub(crate) fn receive(stream: &mut impl Read, dir: &Path, limit_bytes: u64) -> Result<(Carried, Vec<Trusted>)> {
     let mut left = limit_bytes;
     for _ in 0..MAX_FILES {
-        let (name, bytes) = match mosix_guest::receive(stream).context("the images broke off")? {
+        let (name, bytes) = match mosix_protocol::agent::receive(stream).context("the images broke off")? {
             ImageFrame::File { name, bytes } => (name, bytes),
             ImageFrame::End { carried, trusted } => return Ok((carried, trusted)),
         };

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use mosix_policy::Urgency;
-use mosix_ptrace::pause::Pause;
+use mosix_model::Urgency;
+use mosix_sys::pause::Pause;
 
 /// `mosixd` repeats an urgency with each sample. It ends by itself in case `mosixd` does.
 const LIFETIME: Duration = Duration::from_secs(2);

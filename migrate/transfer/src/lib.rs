@@ -36,9 +36,9 @@ pub mod send;
 use std::time::Duration;
 
 use anyhow::Result;
-use mosix_engine::commit::MigrationId;
-use mosix_link::peer::Opening;
-use mosix_link::streams;
+use mosix_commit::MigrationId;
+use mosix_protocol::peer::Opening;
+use mosix_protocol::streams;
 use mosix_wire::tls::{Stream, Tls};
 pub use precopy::Precopy;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The processes that a move carries.
 
-use mosix_engine::facts::{FactsError, descendants};
-use mosix_ptrace::procfs;
+use mosix_eligibility::facts::{FactsError, descendants};
+use mosix_sys::procfs;
 
 /// The pids of `pid` and its descendants, parents before their children. For the first process of a guest the trees of the guest's orphans follow: the
 /// children of its init that are in its cgroup.

@@ -16,10 +16,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use mosix_criu::images::parent::{self, Owner};
 use mosix_criu::{Region, shared_id};
-use mosix_guest::MemoryOrder;
 use mosix_pages::window::Window;
 use mosix_pages::wire::Segment;
 use mosix_pages::{Place, Room};
+use mosix_protocol::agent::MemoryOrder;
 
 use super::{PARENT_LINK, STORE_DIR};
 

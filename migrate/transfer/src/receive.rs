@@ -14,10 +14,10 @@ use mosix_criu::images::pagemap::{INHERIT, PARENT, PREMEM, PageMap, Place as Pag
 use mosix_criu::images::parent::{self, Owner};
 use mosix_criu::images::{processes_in, reserve, verify};
 use mosix_criu::lazy;
-use mosix_guest::Carried;
-use mosix_link::peer::Trusted;
 use mosix_pages::window::Dest;
 use mosix_pages::{Arrived, Limits, Sink};
+use mosix_protocol::agent::Carried;
+use mosix_protocol::peer::Trusted;
 use mosix_wire::blocking::BlockingStream;
 
 use super::page_target::PageTarget;
@@ -28,7 +28,7 @@ use super::{Form, files};
 /// # Errors
 /// The copy cannot be completed, with the reason; the original can continue.
 pub fn receive(mut stream: BlockingStream, dir: &Path, page_target: Option<PageTarget>, limit_bytes: u64) -> Result<Carried> {
-    let form: Form = mosix_guest::receive(&mut stream).context("the body broke off")?;
+    let form: Form = mosix_protocol::agent::receive(&mut stream).context("the body broke off")?;
     let Some(page_target) = page_target.filter(|_| form.pages) else {
         ensure!(!form.pages, "pages came that were not agreed on");
         return Ok(files::receive(&mut stream, dir, limit_bytes)?.0);

@@ -10,9 +10,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use mosix_engine::facts::is_network_file_system;
+use mosix_eligibility::facts::is_network_file_system;
 use mosix_files::TREES;
-use mosix_ptrace::procfs::text;
+use mosix_sys::procfs::text;
 
 /// A process must not stay frozen because a server does not answer.
 const TIMEOUT: Duration = Duration::from_secs(5);

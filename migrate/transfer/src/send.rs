@@ -19,15 +19,15 @@ use mosix_config::Moving;
 use mosix_criu::images::processes_in;
 use mosix_criu::images::restarts::Restarts;
 use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
-use mosix_deputy::stub_image::is_stub;
-use mosix_engine::eligible::restraints;
-use mosix_guest::{Carried, Placed};
-use mosix_link::local::MoveError;
-use mosix_link::peer::Trusted;
+use mosix_eligibility::eligible::restraints;
+use mosix_model::Urgency;
 use mosix_pages::precopy::{self, Goal, Reason, Step};
 use mosix_pages::source::Rewrites;
 use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
-use mosix_policy::Urgency;
+use mosix_protocol::agent::{Carried, Placed};
+use mosix_protocol::local::MoveError;
+use mosix_protocol::peer::Trusted;
+use mosix_stub::stub_image::is_stub;
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::control::{Downtime, MemoryMode, Round};
 
@@ -198,7 +198,7 @@ fn send_with(
 ) -> Result<Option<Source>> {
     let Parcel { link, dir, pid, pages, attributes } = parcel;
     let mut link = BufWriter::with_capacity(BUFFER_BYTES, link);
-    mosix_guest::send(&mut link, &Form { pages: pages.is_some() })?;
+    mosix_protocol::agent::send(&mut link, &Form { pages: pages.is_some() })?;
     let Some(pages) = pages else {
         send_images(link, (&dir, pid, &attributes, raised_limits), dumper, check, announce)?;
         return Ok(None);
@@ -292,7 +292,7 @@ fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)
 fn prepare_partial_calls(pids: &[i32]) {
     for pid in pids.iter().filter(|pid| !is_stub(**pid)) {
         // A process that cannot be visited has ended, or cannot be dumped either.
-        if let Err(error) = mosix_ptrace::partial::make_room(*pid) {
+        if let Err(error) = mosix_sys::partial::make_room(*pid) {
             tracing::debug!("{error}");
         }
     }
@@ -335,7 +335,7 @@ fn tracking_options(pages: &Pages) -> Options {
 
 /// Options common to all dumps.
 fn options() -> DumpOptions<'static> {
-    const { assert!(mosix_engine::eligible::MAX_DELETED_BYTES == GHOST_LIMIT_BYTES as u64) };
+    const { assert!(mosix_eligibility::eligible::MAX_DELETED_BYTES == GHOST_LIMIT_BYTES as u64) };
     DumpOptions { ghost_limit_bytes: Some(GHOST_LIMIT_BYTES), tcp_established: true, ..DumpOptions::default() }
 }
 

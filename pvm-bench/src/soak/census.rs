@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mosix_deputy::stub_image::is_stub;
 use mosix_lab::{Lab, Node};
+use mosix_stub::stub_image::is_stub;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;

@@ -13,7 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_link::peer::Opening;
+use mosix_protocol::peer::Opening;
 use mosix_scheduler::Node;
 use mosix_wire::checkpoint::{Checkpoint, Manifest, Plan, numbers};
 use mosix_wire::frame;

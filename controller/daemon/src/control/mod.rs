@@ -12,8 +12,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_link::local::{Cause, MoveError, is_passing};
 use mosix_policy::Balancing;
+use mosix_protocol::local::{Cause, MoveError, is_passing};
 use mosix_scheduler::birth::birthplace;
 use mosix_scheduler::{Migrator as _, Recorder as _, explain, moves, writes};
 use mosix_wire::checkpoint::Plan;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mosix_link::local::{Guest, Process};
 use mosix_policy::{Balancing, Stance};
+use mosix_protocol::local::{Guest, Process};
 use mosix_scheduler::{Migrator as _, measure, process};
 use mosix_wire::control::{GuestRow, NodeRow, ObservedRow, ProcessRow, Stats, Status};
 use mosix_wire::view::View;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use mosix_config::Config;
-use mosix_link::local::{Edition, FromShim, Hello, Receiver, ToShim, guests_dir, pid_of_socket, send, sessions_dir, shim_dir};
+use mosix_protocol::local::{Edition, FromShim, Hello, Receiver, ToShim, guests_dir, pid_of_socket, send, sessions_dir, shim_dir};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;

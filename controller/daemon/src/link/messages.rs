@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use mosix_link::local::{FromShim, ToShim};
+use mosix_protocol::local::{FromShim, ToShim};
 use mosix_scheduler::{Admission, Feedback};
 
 use crate::daemon::Daemon;

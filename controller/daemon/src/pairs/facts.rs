@@ -8,7 +8,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use mosix_engine::facts::Mount;
+use mosix_eligibility::facts::Mount;
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 
@@ -134,7 +134,7 @@ impl Facts {
             release: release(&text("/etc/os-release")),
             libc: package_version(&text("/var/lib/dpkg/status"), "libc6"),
             is_synchronised: sys::clock_is_synchronised(),
-            suspended_s: mosix_link::clock::suspended().as_secs(),
+            suspended_s: mosix_protocol::clock::suspended().as_secs(),
             users: question.users.iter().map(known).collect(),
             files: question.files.iter().map(|file| version(file)).collect(),
             home_trees,

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use mosix_engine::facts::{Mount, is_network_file_system};
+use mosix_eligibility::facts::{Mount, is_network_file_system};
 use serde::{Deserialize, Serialize};
 
 /// Folders that are compared.

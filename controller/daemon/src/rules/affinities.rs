@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use mosix_policy::{Affinity, NodeId, meeting};
 use mosix_probe::ProcessSample;
-use mosix_ptrace::procfs::text;
 use mosix_scheduler::process::Process;
 use mosix_scheduler::process_tree::{Family, Top};
 use mosix_scheduler::{Migrator as _, Node};
+use mosix_sys::procfs::text;
 use mosix_wire::rules::RuleKind;
 use tokio::task::spawn_local;
 

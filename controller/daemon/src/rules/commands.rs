@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_link::local::Cause;
 use mosix_policy::Hours;
+use mosix_protocol::local::Cause;
 use mosix_scheduler::moves::{self, migrate};
 use mosix_scheduler::process::Process;
 use mosix_scheduler::{Migrator as _, Recorder as _};

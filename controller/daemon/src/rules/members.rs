@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use mosix_engine::eligible::is_named;
+use mosix_eligibility::eligible::is_named;
 use mosix_probe::ProcessSample;
 use mosix_scheduler::process::Process;
 

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use mosix_link::peer::Opening;
 use mosix_policy::{Affinity, NodeId};
+use mosix_protocol::peer::Opening;
 use mosix_wire::frame;
 use tokio::task::JoinSet;
 

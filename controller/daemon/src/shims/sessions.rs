@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use mosix_engine::facts::descendants;
-use mosix_engine::judging::parent_of;
-use mosix_link::local::ToShim;
+use mosix_eligibility::facts::descendants;
+use mosix_eligibility::judging::parent_of;
+use mosix_protocol::local::ToShim;
 use nix::unistd::{Pid, getsid};
 use tokio::sync::oneshot;
 

@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mosix_config::Config;
-use mosix_link::local::Process;
 use mosix_probe::Overlays;
 use mosix_probe::overlay::{File, MAX_PROCESSES, Ramp, Template};
+use mosix_protocol::local::Process;
 use mosix_scheduler::{Migrator as _, Scheduler, pace};
 use nix::time::{ClockId, clock_gettime};
 use tokio::task::spawn_blocking;
@@ -138,7 +138,7 @@ impl State {
 
     fn hide(&mut self, overlays: &Overlays, pid: i32) {
         self.shown.remove(&pid);
-        mosix_ptrace::procfs::remove_overlays(pid);
+        mosix_sys::procfs::remove_overlays(pid);
         overlays.remove(pid.unsigned_abs());
     }
 }

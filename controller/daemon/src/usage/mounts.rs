@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use mosix_config::{CgroupRoots, Config};
 use mosix_probe::Overlays;
 use mosix_probe::overlay::File;
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// By which overlays are known in the mount table.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
 
-use mosix_ptrace::procfs::text;
+use mosix_sys::procfs::text;
 use object::read::elf::{ElfFile64, ProgramHeader as _};
 use object::{LittleEndian, Object as _, ObjectSymbol as _, ReadCache, ReadRef as _, elf};
 use serde::{Deserialize, Serialize};

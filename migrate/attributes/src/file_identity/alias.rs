@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 use serde::{Deserialize, Serialize};
 
 /// No file has this device. As the first entry of a table it marks an alias, and keeps the thunk from asking for the numbers of single files.

@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use mosix_ptrace::waits::{can_be_repeated, is_restarted};
+use mosix_sys::waits::{can_be_repeated, is_restarted};
 use prost::Message;
 
 use super::cores::{self, change};

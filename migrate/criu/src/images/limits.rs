@@ -73,7 +73,7 @@ fn waiting(process: i32) -> Vec<Thread> {
         let limit_ms = limit_ms(&call, |address| time_at(process, address))?;
         Some(Thread { process, number, limit_ms, runs: runs(process, number)? })
     };
-    mosix_ptrace::procfs::threads(process).unwrap_or_default().into_iter().filter_map(wait).collect()
+    mosix_sys::procfs::threads(process).unwrap_or_default().into_iter().filter_map(wait).collect()
 }
 
 /// The limit of the call in a line of `/proc/PID/task/TID/syscall`, if it has one that would begin anew. Others the kernel writes to where the program has them.
@@ -102,7 +102,7 @@ fn time_at(process: i32, address: u64) -> Option<u64> {
 }
 
 fn runs(process: i32, thread: i32) -> Option<u64> {
-    let status = mosix_ptrace::procfs::text(process, &format!("task/{thread}/status")).ok()?;
+    let status = mosix_sys::procfs::text(process, &format!("task/{thread}/status")).ok()?;
     let counts = status.lines().filter_map(|line| line.split_once("ctxt_switches:"));
     Some(counts.filter_map(|(_, count)| count.trim().parse::<u64>().ok()).sum())
 }

@@ -1,10 +1,10 @@
-//! System calls that CRIU's stop has ended with a part of their count. The copy does the rest ([`mosix_ptrace::partial`]).
+//! System calls that CRIU's stop has ended with a part of their count. The copy does the rest ([`mosix_sys::partial`]).
 
 use std::collections::HashMap;
 use std::path::Path;
 
-use mosix_ptrace::partial::{Jump, Rest};
-use mosix_ptrace::procfs::{innermost_pid, threads};
+use mosix_sys::partial::{Jump, Rest};
+use mosix_sys::procfs::{innermost_pid, threads};
 use prost::Message;
 
 use super::ImageError;

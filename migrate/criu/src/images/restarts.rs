@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use mosix_ptrace::procfs::{innermost_pid, text, threads};
+use mosix_sys::procfs::{innermost_pid, text, threads};
 
 /// Beside the images: a line for each thread, its number and that of its call.
 const FILE: &str = "restarts";

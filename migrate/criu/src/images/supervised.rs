@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use mosix_ptrace::park::{ALL_BLOCKED, Parked};
+use mosix_sys::park::{ALL_BLOCKED, Parked};
 use prost::Message;
 
 use super::ImageError;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
 
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 
 use super::calls::Calls;
 use super::guards::{Claimant, Excludes};

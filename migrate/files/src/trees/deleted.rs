@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 
 use super::openers::{FileId, Mapping};
 use super::rivals::is_stub;

@@ -145,7 +145,7 @@ impl Homecoming {
         let stopped = frozen.iter().try_for_each(|(inner, outer)| Visitor::stop(*outer).map(|visitor| visitors.push((*inner, visitor))));
         let result = stopped.and_then(|()| thaw()).and_then(|()| self.move_locks(&mut planned, &visitors));
         if result.is_err() {
-            frozen.iter().for_each(|(_, outer)| drop(mosix_ptrace::sys::kill(*outer, libc::SIGKILL)));
+            frozen.iter().for_each(|(_, outer)| drop(mosix_sys::sys::kill(*outer, libc::SIGKILL)));
         }
         // Home's descriptions must not keep a lock that the copy closes.
         drop(planned);

@@ -53,7 +53,7 @@ pub fn locked_file(pids: &[i32]) -> Option<String> {
 pub(crate) fn locked_descriptors(pids: &[i32]) -> io::Result<Vec<Descriptor>> {
     let mut found = Vec::new();
     for (pid, fd) in locked(pids) {
-        match sys::handle_at_home(mosix_ptrace::sys::fd_of(pid, fd)?.as_fd()) {
+        match sys::handle_at_home(mosix_sys::sys::fd_of(pid, fd)?.as_fd()) {
             Ok(handle) => found.push(Descriptor { pid, fd, handle }),
             // A mere path has no locks.
             Err(error) if error.raw_os_error() == Some(libc::EBADF) => {}

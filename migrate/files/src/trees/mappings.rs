@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 use rustix::fs::OFlags;
 
 use super::guest::{Guest, NOBODY};

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::{fs, io};
 
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use crate::handles::numbers;

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::attributes::PATH_AT_HOME;

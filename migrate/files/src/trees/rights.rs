@@ -39,7 +39,7 @@ impl Rights {
     pub fn of(pids: &[i32]) -> io::Result<Self> {
         let mut all: Vec<Credentials> = Vec::new();
         for pid in pids {
-            let status = mosix_ptrace::procfs::text(pid.cast_unsigned(), "status").unwrap_or_default();
+            let status = mosix_sys::procfs::text(pid.cast_unsigned(), "status").unwrap_or_default();
             all.extend(credentials(&status).filter(|found| !all.contains(found)));
         }
         if all.is_empty() { Err(io::Error::from_raw_os_error(libc::ESRCH)) } else { Ok(Self(all)) }

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use mosix_ptrace::procfs;
+use mosix_sys::procfs;
 
 use super::guards::{Claimant, Excludes};
 use super::home::Held;

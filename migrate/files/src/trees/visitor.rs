@@ -9,8 +9,8 @@ use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mosix_ptrace::sys::{fd_of, read_memory, write_memory};
-use mosix_ptrace::{Stopped, Threads, VisitError, visit};
+use mosix_sys::sys::{fd_of, read_memory, write_memory};
+use mosix_sys::{Stopped, Threads, VisitError, visit};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use rustix::fs::{SeekFrom, fcntl_getfl, fcntl_setfl, seek, tell};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -139,7 +139,7 @@ fn read_descriptor(pid: i32, address: u64) -> io::Result<u64> {
 
 /// Raises the process's limit of descriptors for [`pass`], as far as its hard limit allows.
 fn with_spare_descriptors<T>(pid: i32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let limits = mosix_ptrace::procfs::text(pid, "limits")?;
+    let limits = mosix_sys::procfs::text(pid, "limits")?;
     let hard = limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_ascii_whitespace().nth(1)?.parse().ok());
     let before = prlimit(Pid::from_raw(pid), Resource::Nofile, Rlimit { current: hard, maximum: hard });
     let result = work();

@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::time::Instant;
 
-use mosix_deputy::End as StubEnd;
-use mosix_engine::commit::State;
-use mosix_guest::{End, FromAgent, Reach, ToAgent};
-use mosix_link::local::{Cause, MoveError};
-use mosix_link::peer::ToHolder;
-use mosix_node::stubs;
+use mosix_commit::State;
+use mosix_protocol::agent::{End, FromAgent, Reach, ToAgent};
+use mosix_protocol::local::{Cause, MoveError};
+use mosix_protocol::peer::ToHolder;
+use mosix_runtime::stubs;
+use mosix_stub::End as StubEnd;
 
 use super::DeputyTask;
 

@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use mosix_guest::{FromAgent, Kin};
-use mosix_link::peer::FromHolder;
+use mosix_protocol::agent::{FromAgent, Kin};
+use mosix_protocol::peer::FromHolder;
 use tokio::sync::mpsc;
 
 use super::Event;
@@ -73,8 +73,8 @@ fn from_agent(event: &Event) -> Option<&FromAgent> {
 
 #[cfg(test)]
 mod tests {
-    use mosix_engine::commit::MigrationId;
-    use mosix_guest::End;
+    use mosix_commit::MigrationId;
+    use mosix_protocol::agent::End;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! One task for each group of this home that moves (a process with all its descendants, usually a single process): home's part of the
 //! commit protocol, and the relay between home and guest.
 //!
-//! All events arrive as an [`Event`] in one queue ([`inbox`]). The protocol's state machine (`mosix_engine::commit::Coordinator`) decides on those that
+//! All events arrive as an [`Event`] in one queue ([`inbox`]). The protocol's state machine (`mosix_commit::Coordinator`) decides on those that
 //! concern a move. The rest is relayed: the stub's signals and home's input to the guest, the guest's output and exit status to home. While
 //! the body is frozen, messages for it are kept, and delivered to whichever node has it afterwards.
 //!
@@ -33,18 +33,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox::Inbox;
-use mosix_engine::commit::{Coordinator, Event as On, MigrationId, State};
-use mosix_engine::eligible::{Descriptor, Plan};
-use mosix_guest::{End, FromAgent, Kin, Patience, ToAgent};
-use mosix_link::local::{Cause, MoveError};
-use mosix_link::peer::{FromHolder, Share, ToHolder};
-use mosix_node::Node;
-use mosix_node::agent::OwnFiles;
-use mosix_node::scheduler::Departure;
-use mosix_node::shortcut::Shortcut;
-use mosix_node::signal_queue::SignalQueue;
-use mosix_node::watched::Watched;
-use mosix_policy::{NodeId, Record};
+use mosix_commit::{Coordinator, Event as On, MigrationId, State};
+use mosix_eligibility::eligible::{Descriptor, Plan};
+use mosix_model::{NodeId, Record};
+use mosix_protocol::agent::{End, FromAgent, Kin, Patience, ToAgent};
+use mosix_protocol::local::{Cause, MoveError};
+use mosix_protocol::peer::{FromHolder, Share, ToHolder};
+use mosix_runtime::Node;
+use mosix_runtime::agent::OwnFiles;
+use mosix_runtime::scheduler::Departure;
+use mosix_runtime::shortcut::Shortcut;
+use mosix_runtime::signal_queue::SignalQueue;
+use mosix_runtime::watched::Watched;
 use mosix_transfer::failure::failure;
 use mosix_transfer::send::Sent;
 use mosix_wire::control::{Downtime, MemoryMode};
@@ -627,7 +627,7 @@ impl DeputyTask {
     }
 
     /// The holder's policy wants the guest on another node: home moves it, and reports a failure.
-    async fn wish(&mut self, target: NodeId, request: mosix_policy::Request) {
+    async fn wish(&mut self, target: NodeId, request: mosix_model::Request) {
         let (reply, answer) = tokio::sync::oneshot::channel();
         let order =
             MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked: Instant::now(), checkpoint_dir: None };

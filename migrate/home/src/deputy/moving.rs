@@ -3,15 +3,15 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use mosix_engine::commit::{Action, Event as On, MigrationId, State};
-use mosix_engine::eligible::Member;
-use mosix_guest::{FromAgent, ToAgent};
-use mosix_link::local::{Cause, MoveError};
-use mosix_link::peer::{FromHolder, Opening, ToHolder};
-use mosix_node::deferred_drop::drop_later;
-use mosix_node::same_files::{expect, files_of_plan};
-use mosix_node::scheduler::Departure;
-use mosix_node::sys;
+use mosix_commit::{Action, Event as On, MigrationId, State};
+use mosix_eligibility::eligible::Member;
+use mosix_protocol::agent::{FromAgent, ToAgent};
+use mosix_protocol::local::{Cause, MoveError};
+use mosix_protocol::peer::{FromHolder, Opening, ToHolder};
+use mosix_runtime::deferred_drop::drop_later;
+use mosix_runtime::same_files::{expect, files_of_plan};
+use mosix_runtime::scheduler::Departure;
+use mosix_runtime::sys;
 use mosix_transfer::failure::classify;
 use mosix_transfer::{in_thread, room, span};
 use mosix_wire::control::{Downtime, MemoryMode};

@@ -1,11 +1,11 @@
 //! Description of a group for its next holder.
 
-use mosix_engine::eligible::{Channel, ChannelKind};
-use mosix_engine::judging::parent_of;
+use mosix_eligibility::eligible::{Channel, ChannelKind};
+use mosix_eligibility::judging::parent_of;
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
-use mosix_guest::{ChannelSpec, Direction, ServedSpec, TtySpec, Window};
-use mosix_link::clock::Clocks;
-use mosix_link::peer::{Offer, Process, Share};
+use mosix_protocol::agent::{ChannelSpec, Direction, ServedSpec, TtySpec, Window};
+use mosix_protocol::clock::Clocks;
+use mosix_protocol::peer::{Offer, Process, Share};
 
 use super::DeputyTask;
 use crate::network::Network;

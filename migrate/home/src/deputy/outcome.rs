@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use mosix_engine::commit::Report;
-use mosix_engine::eligible::ChannelKind;
-use mosix_guest::ToAgent;
-use mosix_link::local::{FromShim, Moment, MoveError, Took};
-use mosix_node::sys::has_ended;
-use mosix_policy::NodeId;
+use mosix_commit::Report;
+use mosix_eligibility::eligible::ChannelKind;
+use mosix_model::NodeId;
+use mosix_protocol::agent::ToAgent;
+use mosix_protocol::local::{FromShim, Moment, MoveError, Took};
+use mosix_runtime::sys::has_ended;
 use mosix_wire::control::{Downtime, MemoryMode, Moved};
 use mosix_wire::events::{Move, What};
 

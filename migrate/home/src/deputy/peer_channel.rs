@@ -1,5 +1,5 @@
-//! Peer channels: guests that hold the two ends of a pipe or Unix socket exchange data directly, not through home (`mosix_host::peer_channel`). This
-//! module finds such guests, and ensures that no data is reordered, lost or duplicated ([`mosix_node::reliable_pipe`]).
+//! Peer channels: guests that hold the two ends of a pipe or Unix socket exchange data directly, not through home (`mosix_holder::peer_channel`). This
+//! module finds such guests, and ensures that no data is reordered, lost or duplicated ([`mosix_runtime::reliable_pipe`]).
 //!
 //! When a guest has settled on a node, its deputy tells the other deputies which ends it has. For each matching direction the writer's
 //! deputy sends `Join`. The holder answers `Joined` after the last byte that goes through home. When that byte is in home's pipe or socket,
@@ -10,12 +10,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosix_engine::eligible::{Channel, ChannelKind};
-use mosix_engine::facts::connections;
-use mosix_guest::FromAgent;
-use mosix_link::peer::{Inlet, ToHolder};
-use mosix_node::reliable_pipe::Outlet;
-use mosix_policy::NodeId;
+use mosix_eligibility::eligible::{Channel, ChannelKind};
+use mosix_eligibility::facts::connections;
+use mosix_model::NodeId;
+use mosix_protocol::agent::FromAgent;
+use mosix_protocol::peer::{Inlet, ToHolder};
+use mosix_runtime::reliable_pipe::Outlet;
 use serde_bytes::ByteBuf;
 use tokio::sync::{mpsc, oneshot};
 

@@ -1,7 +1,7 @@
 //! Messages that the guest cannot receive at the moment. They are kept for its next holder.
 
-use mosix_guest::{INPUT_WINDOW_BYTES, MAX_PACKET_BYTES, ToAgent, message_cost};
-use mosix_node::signal_queue::FIRST_REAL_TIME;
+use mosix_protocol::agent::{INPUT_WINDOW_BYTES, MAX_PACKET_BYTES, ToAgent, message_cost};
+use mosix_runtime::signal_queue::FIRST_REAL_TIME;
 
 /// Queue length from which further messages are dropped, except for those that must not be lost.
 const MAX_OTHERS: usize = 1024;
@@ -71,7 +71,7 @@ impl IntoIterator for PendingMessages {
 
 #[cfg(test)]
 mod tests {
-    use mosix_guest::{CHUNK_BYTES, Reach};
+    use mosix_protocol::agent::{CHUNK_BYTES, Reach};
 
     use super::*;
 

@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use mosix_engine::eligible::Member;
-use mosix_engine::judging::parent_of;
-use mosix_guest::{HeldCall, ToAgent};
-use mosix_link::local::{Cause, FromShim, MoveError};
-use mosix_link::peer::ToHolder;
-use mosix_node::Node;
+use mosix_eligibility::eligible::Member;
+use mosix_eligibility::judging::parent_of;
+use mosix_protocol::agent::{HeldCall, ToAgent};
+use mosix_protocol::local::{Cause, FromShim, MoveError};
+use mosix_protocol::peer::ToHolder;
+use mosix_runtime::Node;
 use mosix_wire::control::Moved;
 use nix::unistd::{Pid, getpgid, getsid};
 use tokio::sync::{mpsc, oneshot};

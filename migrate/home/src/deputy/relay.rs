@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mosix_deputy::{StubError, StubEvent};
-use mosix_engine::eligible::{Channel, ChannelKind, Descriptor};
-use mosix_guest::{FromAgent, Reach, ToAgent, message_cost};
+use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_protocol::agent::{FromAgent, Reach, ToAgent, message_cost};
+use mosix_stub::{StubError, StubEvent};
 
 use super::DeputyTask;
 use crate::open_files;
@@ -379,7 +379,7 @@ impl DeputyTask {
     }
 
     /// Runs a watcher operation on the root's stub. Handles a kill of the stub during the operation, which nothing else reports.
-    async fn order_root(&mut self, call: impl FnOnce(&mosix_deputy::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
+    async fn order_root(&mut self, call: impl FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
         let root = self.plan.root.pid;
         if let Err(StubError::Gone { .. }) = self.watcher_call(root, call).await {
             self.was_killed(root).await;
@@ -388,7 +388,7 @@ impl DeputyTask {
 
     pub(super) async fn watcher_call<F>(&self, pid: i32, call: F) -> Result<(), StubError>
     where
-        F: FnOnce(&mosix_deputy::Watcher, i32) -> Result<(), StubError> + Send + 'static,
+        F: FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static,
     {
         let watcher = self.node.watcher.clone();
         let result = tokio::task::spawn_blocking(move || call(&watcher, pid)).await.unwrap_or(Err(StubError::WatcherEnded));

@@ -10,9 +10,9 @@
 
 use std::time::Duration;
 
-use mosix_deputy::{Birth, Identity, StubError};
-use mosix_engine::commit::State;
-use mosix_guest::{FromAgent, Kin, ToAgent};
+use mosix_commit::State;
+use mosix_protocol::agent::{FromAgent, Kin, ToAgent};
+use mosix_stub::{Birth, Identity, StubError};
 use nix::unistd::{Pid, getsid};
 
 use super::DeputyTask;
@@ -133,7 +133,7 @@ impl DeputyTask {
     }
 
     /// Pids for processes that the group starts.
-    pub(super) fn pid_range(&self) -> mosix_guest::Numbers {
+    pub(super) fn pid_range(&self) -> mosix_protocol::agent::Numbers {
         self.home.numbers.borrow_mut().of(self.machine.stamp().group)
     }
 }

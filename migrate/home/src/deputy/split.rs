@@ -1,6 +1,6 @@
 //! Splits a process off its remote group: it becomes a group of its own, which then moves like any other.
 //!
-//! [`split_and_move`] asks the holder whether the process can be split off (`mosix_host::split`), and starts a deputy for the new group, whose guest
+//! [`split_and_move`] asks the holder whether the process can be split off (`mosix_holder::split`), and starts a deputy for the new group, whose guest
 //! is the process on its present node. The split takes effect only if the first move succeeds: when the copy runs, the old group's deputy hands over
 //! the stubs ([`super::split_off`]). If the move fails, the new deputy ends and nothing has changed. The two deputies relay signals from the
 //! remaining processes to the split-off one, and report back how it stops and ends.
@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use mosix_engine::commit::MigrationId;
-use mosix_engine::eligible::{Channel, ChannelKind, Plan};
-use mosix_guest::End;
-use mosix_link::local::{Moment, MoveError};
-use mosix_link::peer::{FromHolder, MAX_MESSAGE_BYTES, Opening, Part, PartOrder, Share, ToHolder};
-use mosix_link::streams::open;
-use mosix_node::watched::Watched;
-use mosix_policy::{NodeId, Request};
+use mosix_commit::MigrationId;
+use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
+use mosix_model::{NodeId, Request};
+use mosix_protocol::agent::End;
+use mosix_protocol::local::{Moment, MoveError};
+use mosix_protocol::peer::{FromHolder, MAX_MESSAGE_BYTES, Opening, Part, PartOrder, Share, ToHolder};
+use mosix_protocol::streams::open;
+use mosix_runtime::watched::Watched;
 use mosix_transfer::failure::{classify, from_text};
 use mosix_wire::control::Moved;
 use mosix_wire::frame;

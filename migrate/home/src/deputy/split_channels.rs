@@ -4,9 +4,9 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use anyhow::{Context, Result, bail};
-use mosix_engine::eligible::{Channel, ChannelKind, Descriptor};
-use mosix_guest::{ChannelSpec, Direction};
-use mosix_link::peer::Crossing;
+use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_protocol::agent::{ChannelSpec, Direction};
+use mosix_protocol::peer::Crossing;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 use super::DeputyTask;

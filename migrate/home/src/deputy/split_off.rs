@@ -1,19 +1,19 @@
 //! The old deputy's side of a split ([`super::split`]): its duties towards the processes that were split off its group. Its holder has a placeholder
-//! for each (`mosix_host::placeholder`).
+//! for each (`mosix_holder::placeholder`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use mosix_deputy::{StubEvent, Watcher};
-use mosix_engine::commit::MigrationId;
-use mosix_engine::eligible::{ChannelKind, Plan};
-use mosix_guest::{ChannelSpec, End};
-use mosix_link::clock::Lead;
-use mosix_link::local::{Cause, MoveError};
-use mosix_link::peer::{PartSignal, ToHolder};
-use mosix_node::signal_queue::SignalQueue;
-use mosix_policy::NodeId;
+use mosix_commit::MigrationId;
+use mosix_eligibility::eligible::{ChannelKind, Plan};
+use mosix_model::NodeId;
+use mosix_protocol::agent::{ChannelSpec, End};
+use mosix_protocol::clock::Lead;
+use mosix_protocol::local::{Cause, MoveError};
+use mosix_protocol::peer::{PartSignal, ToHolder};
+use mosix_runtime::signal_queue::SignalQueue;
+use mosix_stub::{StubEvent, Watcher};
 use nix::unistd::{Pid, getpgid};
 use tokio::sync::{mpsc, oneshot};
 

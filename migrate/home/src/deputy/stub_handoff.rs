@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
-use mosix_deputy::StubError;
-use mosix_engine::facts::descendants;
-use mosix_link::local::MoveError;
-use mosix_node::cgroups::Membership;
-use mosix_node::signal_queue::SignalQueue;
-use mosix_node::stubs;
-use mosix_node::sys::has_ended;
+use mosix_eligibility::facts::descendants;
+use mosix_protocol::local::MoveError;
+use mosix_runtime::cgroups::Membership;
+use mosix_runtime::signal_queue::SignalQueue;
+use mosix_runtime::stubs;
+use mosix_runtime::sys::has_ended;
+use mosix_stub::StubError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::inbox::Inbox;

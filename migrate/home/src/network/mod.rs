@@ -9,10 +9,10 @@ mod tunnels;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_engine::commit::MigrationId;
-use mosix_link::local::{MoveError, Receiver, send};
+use mosix_commit::MigrationId;
 use mosix_network::IdentitySpec;
-use mosix_node::Node;
+use mosix_protocol::local::{MoveError, Receiver, send};
+use mosix_runtime::Node;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 pub use service::{Link, serve_all, socket};

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Result;
-use mosix_engine::commit::MigrationId;
-use mosix_link::local::{Receiver, send, sessions_dir};
+use mosix_commit::MigrationId;
 use mosix_network::IdentitySpec;
-use mosix_node::Node;
+use mosix_protocol::local::{Receiver, send, sessions_dir};
+use mosix_runtime::Node;
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::Path;
 
 use claims::Claims;
-use mosix_guest::Numbers;
+use mosix_protocol::agent::Numbers;
 
 /// Lower pids belong to the first processes of a machine.
 const LOWEST: i32 = 300;

@@ -59,7 +59,7 @@ impl Member {
         let hashes = tracker.kind().compares().then(Mutex::default);
         Ok(Member {
             pid,
-            own_pid: mosix_ptrace::procfs::innermost_pid(pid).unwrap_or(pid),
+            own_pid: mosix_sys::procfs::innermost_pid(pid).unwrap_or(pid),
             ppid,
             process,
             announced: false,

@@ -238,7 +238,7 @@ impl Source {
                 Err(SourceError::TooMany)
             } else {
                 // One that is traced, as stubs are, cannot be visited.
-                let is_traced = mosix_ptrace::procfs::status(*pid).is_ok_and(|status| status.tracer != 0);
+                let is_traced = mosix_sys::procfs::status(*pid).is_ok_and(|status| status.tracer != 0);
                 Member::start(*pid, self.next_process, if is_traced { Some(Kind::Content) } else { track }, self.options.take)
             };
             match result {

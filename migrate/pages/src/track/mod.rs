@@ -25,40 +25,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use crate::range::{Range, RangeSet};
-
-/// How changes are found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// userfaultfd WP_ASYNC and PAGEMAP_SCAN.
-    WriteProtect,
-    /// `clear_refs` and bit 55 of the page map.
-    SoftDirty,
-    /// Everything present may have changed: who reads it compares hashes.
-    Content,
-    /// The largest mappings of a large process by write protection, everything else by contents.
-    Mixed,
-}
+pub use mosix_model::TrackKind as Kind;
 
 /// Ways that are safe for any program, the fastest first.
 pub const BEST_FIRST: [Kind; 3] = [Kind::SoftDirty, Kind::Mixed, Kind::Content];
-
-impl Kind {
-    /// What it reports may be unchanged, but for [`Tracker::exact`]: contents must be compared.
-    pub fn compares(self) -> bool {
-        matches!(self, Kind::Content | Kind::Mixed)
-    }
-}
-
-impl std::fmt::Display for Kind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Kind::WriteProtect => "write protection (userfaultfd)",
-            Kind::SoftDirty => "soft-dirty bits",
-            Kind::Content => "hashes of contents",
-            Kind::Mixed => "write protection of large mappings, hashes of the rest",
-        })
-    }
-}
 
 /// Memory to be looked at: one mapping, or a part of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use mosix_ptrace::{Threads, visit};
+use mosix_sys::{Threads, visit};
 
 use super::zeros::Zeros;
 use super::{Area, Backing, Found, Kind, Tracker};

@@ -29,7 +29,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mosix_ptrace::{Threads, VisitError, visit};
+use mosix_sys::{Threads, VisitError, visit};
 
 use super::{Area, Backing, Found, Kind, Tracker};
 use crate::pagemap::{Pagemap, populated};
@@ -186,7 +186,7 @@ pub(super) fn take_userfaultfd(pid: i32) -> Result<OwnedFd, VisitError> {
     visit(pid, Threads::All, VISIT_LIMIT, |stopped| {
         let os = |doing| move |source| VisitError::Os { pid, doing, source };
         let fd = stopped.call(libc::SYS_userfaultfd, &[sys::UFFD_FLAGS as u64])?.map_err(os("its userfaultfd()"))?;
-        let taken = mosix_ptrace::sys::fd_of(pid, fd as i32);
+        let taken = mosix_sys::sys::fd_of(pid, fd as i32);
         stopped.call(libc::SYS_close, &[fd])?.map_err(os("its close()"))?;
         taken.map_err(os("taking its userfaultfd"))
     })

@@ -177,7 +177,7 @@ fn who_looks_into_one_folder_after_the_other_has_more_asked_for_ahead() {
     let folders = Arc::new((20..60).map(|number| named(&number.to_string(), attributes(number, libc::S_IFDIR, 0))).collect::<Vec<_>>());
     names.list(HOME, as_of(0), attributes(HOME, libc::S_IFDIR, 1), &folders);
     names.complete(HOME, as_of(0), &folders);
-    assert_eq!(names.ahead(20), []);
+    assert!(names.ahead(20).is_empty());
     assert_eq!(names.ahead(21), [20, 22]);
     assert_eq!(names.ahead(23), [24, 25, 26, 27]);
     let more: usize = (28..33).map(|folder| names.ahead(folder).len()).sum();

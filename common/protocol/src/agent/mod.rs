@@ -1,0 +1,383 @@
+//! The protocol between `mosix-shim` and the agent, which restores and holds one guest (a process with all its descendants).
+//!
+//! The shim starts one `mosix-agent` for each guest, with a Unix stream socket as its standard input. Messages are
+//! length-prefixed postcard ([`ToAgent`], [`FromAgent`]), in this order:
+//!
+//! ```text
+//! shim                            agent
+//!   Setup            ------->       makes the namespaces, shadow parent, pipes, terminal       (or SetupWithTrees)
+//!                    <-------     Ready               (unless all memory is in the images, CRIU waits; it is the one process in the freezer)
+//!   Memory           ------->       memory in the waiting CRIU
+//!                    <-------     Memory              (mosixd writes the pages there itself)
+//!   Restore          ------->       criu restore ... post-restore hook
+//!                    <-------     Prepared            (restored completely, not one instruction run)
+//!   Commit | Abort   ------->
+//!                    <-------     Running             (or Failed, and the copy is gone)
+//!                    <-------     Filled              (all its memory is in; at once, unless it comes from the store)
+//!   Signal, Data, Connect, Credit, Closed, Pending, Unseen, Terminal, Borrow, BorrowWithSockets, Returned, Processes
+//!                               Data, Modes, InputFlushed, Wants, Listens, WroteAll, Eof, Stopped, Continued, Born, Changed, Exited, Empty, Lends, Recalls,
+//!                               Sent
+//!   Dump             ------->       criu dump, frozen         (the next hop)
+//!                    <-------     Step Before .. Stopped .. Held
+//!   GoOn             ------->       after Before and Held
+//!                    <-------     Data* Dumped | DumpFailed
+//!   Thaw | Release   ------->       runs on | the frozen body is killed and the agent ends
+//! ```
+//!
+//! `Born` of a process is sent before any output that it, or somebody who may know its number, wrote, and before the `Held` of a dump; `Changed` of its
+//! process group likewise for a second after its start, later within a fraction of a second. `Exited` comes after all of the process's output, but for what
+//! nobody reads (see [`Patience`]).
+//!
+//! `Processes` may come at any time after `Setup`. Those that come before `Commit` are there when the guest begins to run.
+//!
+//! If the socket ends, or nothing comes for long, not even a `Beat`, the agent kills what it holds and ends: a guest without its home may not go on.
+
+mod framing;
+mod held_call;
+mod kin;
+pub mod letter;
+mod lines;
+mod modes;
+pub mod paths;
+mod patience;
+mod processes;
+mod room;
+mod setup;
+pub mod socket;
+
+use serde::{Deserialize, Serialize};
+
+pub use framing::{ProtocolError, checked_length, encode, receive, send};
+pub use held_call::{HeldCall, Site, Stay};
+pub use kin::{COMMAND_LINE_BYTES, Kin, Numbers};
+pub use lines::{in_lines, read_lines};
+pub use modes::Modes;
+pub use patience::Patience;
+pub use processes::{HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
+pub use room::read_with;
+pub use setup::{
+    Carried, ChannelSpec, ClockOffsets, DatagramSpec, Direction, DumpStep, End, ListenerSpec, Loan, MemoryOrder, PartSpec, Placed, Reach,
+    ServedSpec, Setup, SkeletonSpec, Socket, Supply, Tree, Trees, TtySpec, Window,
+};
+
+/// Output that may be under way to home for each channel. Each message takes [`message_cost`] of it.
+pub const OUTPUT_WINDOW_BYTES: usize = 256 << 10;
+/// Output that a guest may send beyond its window when it is frozen for a hop: what the largest ordinary pipe holds. So a slow reader at home
+/// does not keep it from moving.
+pub const OVERDRAFT_BYTES: usize = 5 * OUTPUT_WINDOW_BYTES;
+/// Input that home may send for each pipe or socket without being asked again. Each message takes [`message_cost`] of it.
+pub const INPUT_WINDOW_BYTES: usize = 256 << 10;
+/// Most data bytes in one message.
+pub const CHUNK_BYTES: usize = 64 << 10;
+/// Longest accepted message in bytes: a `Dumped` with every channel's unread input is the largest.
+pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
+
+/// Largest packet of a socket that keeps the bounds of what is sent.
+pub const MAX_PACKET_BYTES: usize = 1 << 20;
+
+/// What a message with so many bytes of data takes of a window: even empty packets take something, so that their number is bounded, too.
+pub fn message_cost(length: usize) -> usize {
+    const LEAST: usize = 64;
+    length.max(LEAST)
+}
+
+/// To the agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ToAgent {
+    /// First message.
+    Setup(Box<Setup>),
+    /// For the waiting CRIU; answered by [`FromAgent::Memory`].
+    Memory(MemoryOrder),
+    /// Images are complete.
+    Restore {
+        /// What came with them.
+        carried: Carried,
+    },
+    /// Let it run.
+    Commit,
+    /// Destroy the copy.
+    Abort,
+    /// Deliver a signal to one of the guest's processes.
+    Signal {
+        /// Its pid.
+        pid: i32,
+        /// Number.
+        signo: i32,
+        /// Its value if it was sent by sigqueue(3).
+        value: Option<i64>,
+        /// Who else is to get it.
+        reach: Reach,
+    },
+    /// Input for the guest.
+    Data {
+        /// Channel.
+        id: u16,
+        /// At most [`CHUNK_BYTES`]; a packet: [`MAX_PACKET_BYTES`].
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+    },
+    /// Somebody at home has connected to one of the guest's sockets.
+    Connect {
+        /// Which.
+        listener: u16,
+        /// Number of the new channel.
+        id: u16,
+        /// Who.
+        socket: Socket,
+    },
+    /// Home's terminal has input: tell (once) when the guest waits for it.
+    Pending,
+    /// No more input will come.
+    EndOfInput {
+        /// Channel.
+        id: u16,
+    },
+    /// Home has passed on so many output bytes.
+    Credit {
+        /// Channel.
+        id: u16,
+        /// Count.
+        bytes: u32,
+    },
+    /// Home cannot pass on output any more (its reader has gone).
+    Closed {
+        /// Channel.
+        id: u16,
+    },
+    /// A process has gone on by itself, and `members` stand for it and its descendants. Of the pipes and sockets between it and the rest init takes their ends, as channels to home.
+    Take {
+        /// The process.
+        pid: i32,
+        /// Who has these ends.
+        members: Vec<i32>,
+        /// For the rest; the keys are the names of what the process had.
+        ends: Vec<ChannelSpec>,
+        /// Where it wrote, as others do: [`FromAgent::Emptied`] is to follow for each.
+        outputs: Vec<u16>,
+    },
+    /// Home has no stub of this process that was started here: what is sent to its whole group does not reach it by itself.
+    Unseen {
+        /// Its pid.
+        pid: i32,
+    },
+    /// Something of the terminal has changed at home.
+    Terminal {
+        /// Its size, and who has it.
+        window: Window,
+        /// Its settings, if somebody else than the guest has changed them.
+        modes: Option<Modes>,
+    },
+    /// Dump the guest into this existing, empty folder and keep it frozen.
+    Dump {
+        /// Folder.
+        images_dir: String,
+        /// Without memory.
+        skeleton: Option<SkeletonSpec>,
+    },
+    /// Answer to a step of the dump.
+    GoOn {
+        /// Give the dump up, for this reason.
+        veto: Option<String>,
+    },
+    /// The hop was given up: go on.
+    Thaw,
+    /// The hop is done: kill the frozen body and end.
+    Release,
+    /// Kill the guest and end (the home process was killed).
+    Kill,
+    /// Home and mosixd are there.
+    Beat,
+    /// The shim can read output pipes itself ([`FromAgent::Lends`]).
+    Borrow,
+    /// A lent output belongs to the agent again.
+    Returned {
+        /// Channel.
+        id: u16,
+        /// Change of the output's credit during the loan.
+        credit: i64,
+        /// Output that was read and not sent to home.
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+    },
+    /// Processes at home that are no part of the guest.
+    Processes(ProcessNews),
+    /// First message in place of [`Self::Setup`] if the guest is to see some of home's folders.
+    SetupWithTrees(Box<Setup>, Trees),
+    /// As [`Self::Borrow`], and the shim can read stream sockets, too.
+    BorrowWithSockets,
+    /// Comes before the set-up, from a shim that can recall guests.
+    Site(Site),
+    /// The guest cannot go home: its held calls fail.
+    Stays,
+    /// If the guest's first process has ended, this orphan takes its place. Only sent to a holder that has asked for a recall.
+    Root {
+        /// The orphan.
+        pid: i32,
+        /// Its process group. Its session is that of the first process.
+        pgid: i32,
+    },
+}
+
+impl ToAgent {
+    /// Whether this is about a channel's data, of which nothing may be lost. The windows bound what there is of it.
+    pub fn is_input(&self) -> bool {
+        matches!(self, Self::Data { .. } | Self::EndOfInput { .. } | Self::Closed { .. })
+    }
+
+    /// Whether home may order this at any time of a guest's life, without the commit protocol.
+    pub fn is_daily(&self) -> bool {
+        match self {
+            Self::Signal { .. }
+            | Self::Data { .. }
+            | Self::Connect { .. }
+            | Self::Pending
+            | Self::EndOfInput { .. }
+            | Self::Credit { .. }
+            | Self::Closed { .. }
+            | Self::Unseen { .. }
+            | Self::Terminal { .. }
+            | Self::Processes(_)
+            | Self::Root { .. }
+            | Self::Kill => true,
+            Self::Setup(_)
+            | Self::Memory(_)
+            | Self::Restore { .. }
+            | Self::Take { .. }
+            | Self::Commit
+            | Self::Abort
+            | Self::Dump { .. }
+            | Self::GoOn { .. }
+            | Self::Thaw
+            | Self::Release
+            | Self::Beat
+            | Self::SetupWithTrees(..)
+            | Self::Site(_)
+            | Self::Stays
+            | Self::Borrow
+            | Self::BorrowWithSockets
+            | Self::Returned { .. } => false,
+        }
+    }
+}
+
+/// From the agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FromAgent {
+    /// Namespaces stand; nothing restored. The CRIU keys of the new pipes, of home's files and of the terminal, for the next hop.
+    Ready {
+        /// Channel and key.
+        keys: Vec<(u16, String)>,
+    },
+    /// Answer to [`ToAgent::Memory`]: what [`MemoryOrder`] says, or why not.
+    Memory(Result<u64, String>),
+    /// The dump has come so far.
+    Step(DumpStep),
+    /// Restored, waiting for the word.
+    Prepared,
+    /// It runs.
+    Running {
+        /// Channels from which it reads, init's descriptors of their other ends, and the inode numbers of these (a descriptor may be something else by now).
+        /// mosixd may write there, too, if it closes its copies before it says that no more comes.
+        inputs: Vec<(u16, i32, u64)>,
+    },
+    /// All its memory is in. It cannot be dumped before.
+    Filled,
+    /// Could not restore, or aborted; nothing is left.
+    Failed {
+        /// Why, in words.
+        why: String,
+        /// No instruction of it has run, although it was told to.
+        never_ran: bool,
+    },
+    /// Output of the guest.
+    Data {
+        /// Channel.
+        id: u16,
+        /// At most [`CHUNK_BYTES`]; a packet: [`MAX_PACKET_BYTES`].
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+    },
+    /// The guest waits for input of its terminal. Of a pipe or socket, which nobody else reads: there is room for so much more.
+    Wants {
+        /// Channel.
+        id: u16,
+        /// How much it asks for. Of a terminal and of a stream never deliver more.
+        bytes: u32,
+    },
+    /// The guest has changed the settings of its terminal. Takes a byte's credit of the terminal.
+    Modes(Modes),
+    /// The guest throws away what was typed and not yet read.
+    InputFlushed,
+    /// The guest (all its processes) closed this channel.
+    Eof {
+        /// Channel.
+        id: u16,
+    },
+    /// The guest waits for connections at this socket from now on.
+    Listens {
+        /// Which.
+        id: u16,
+    },
+    /// The guest writes no more to this socket, and may still read.
+    WroteAll {
+        /// Channel.
+        id: u16,
+    },
+    /// The guest sent something through this socket that cannot be carried. The socket was closed; unless it is for datagrams by name, of which one was lost.
+    Uncarried {
+        /// Channel.
+        id: u16,
+        /// What.
+        what: String,
+    },
+    /// Answer to [`ToAgent::Take`]: who stood for that process may close them.
+    Took {
+        /// The process.
+        pid: i32,
+    },
+    /// All that this process had written there before it left has gone out.
+    Emptied {
+        /// The process.
+        pid: i32,
+        /// Channel.
+        id: u16,
+    },
+    /// Stopped by a signal.
+    Stopped {
+        /// Which.
+        signal: i32,
+    },
+    /// Continued.
+    Continued,
+    /// The guest started a process.
+    Born(Kin),
+    /// One of its processes has another process group, session or name.
+    Changed(Kin),
+    /// The root, or another process that came with it or is [`Born`](Self::Born), ended; all output so far has been sent before. How others than the root ended is known
+    /// only to their parents: for them it is `Exited(0)`.
+    Exited {
+        /// Which.
+        pid: i32,
+        /// How.
+        end: End,
+        /// CPU time that it and its waited-for children used since it came here, ms.
+        cpu_ms: u64,
+    },
+    /// The root has ended, and so have all that descended from it.
+    Empty,
+    /// CRIU has let go of the frozen guest.
+    Dumped,
+    /// No dump; the guest runs on.
+    DumpFailed {
+        /// Why.
+        why: String,
+    },
+    /// The shim may read this output, until it returns it or the agent recalls it. The answer is [`ToAgent::Returned`].
+    Lends(Loan),
+    /// The agent needs all lent outputs.
+    Recalls,
+    /// One of its processes has sent a signal to one at home ([`ToAgent::Processes`]).
+    Sent(SentSignal),
+    /// The guest waits in a call that only its home can run. The answer is a hop, or [`ToAgent::Stays`].
+    Held(HeldCall),
+}

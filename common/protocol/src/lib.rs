@@ -1,0 +1,24 @@
+//! The messages that the programs exchange.
+//!
+//! | module | between |
+//! |---|---|
+//! | [`peer`] | the shims of two nodes: on [`streams`], sent by [`sender`], routed by [`subject`] |
+//! | [`local`] | `mosixd` and the shims of its node |
+//! | [`agent`] | a shim and the agent of a guest |
+//!
+//! [`attribute`], [`named_file`], [`network`] and [`plan`] are parts of these messages. [`pace`] has the periodic timers of both programs.
+//! `mosixctl` talks to `mosixd` by `mosix_wire::control`.
+
+pub mod agent;
+pub mod attribute;
+pub mod clock;
+pub mod keepalive;
+pub mod local;
+pub mod named_file;
+pub mod network;
+pub mod pace;
+pub mod peer;
+pub mod plan;
+pub mod sender;
+pub mod streams;
+pub mod subject;

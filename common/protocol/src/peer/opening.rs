@@ -1,0 +1,227 @@
+//! First messages of streams.
+
+use std::net::IpAddr;
+
+use crate::agent::Tree;
+use crate::named_file::NamedFile;
+use mosix_model::MigrationId;
+use mosix_model::{Affinity, NodeId};
+use mosix_wire::cluster::SignedMembers;
+use serde::{Deserialize, Serialize};
+
+use super::{Lease, Offer};
+
+/// First message of a stream.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Opening {
+    /// A group stream.
+    Offer(Box<Offer>),
+    /// A body stream.
+    Body {
+        /// ID from the offer.
+        stamp: MigrationId,
+    },
+    /// A tunnel.
+    Tunnel {
+        /// Group and epoch.
+        stamp: MigrationId,
+    },
+    /// A direct connection for a guest.
+    Direct {
+        /// The guest's group and epoch.
+        stamp: MigrationId,
+        /// Home of the guest.
+        home: String,
+        /// The other end.
+        to: Whom,
+    },
+    /// A peer channel: data written by one guest and read by another guest of the same home.
+    Bridge {
+        /// Home of both guests.
+        home: String,
+        /// The reading end.
+        to: Inlet,
+        /// Number of home's attempt.
+        number: u32,
+    },
+    /// Asks for the node's load record.
+    Record,
+    /// Makes a part of a group held there a group of its own.
+    Part(PartOrder),
+    /// From home, after the link broke during the commit: was the copy dropped before it ran? The answer is `true`; otherwise the stream is
+    /// closed.
+    NeverRan {
+        /// Group and epoch of the copy.
+        stamp: MigrationId,
+    },
+    /// To home: asks whether this node holds the group.
+    Vouch {
+        /// Group and epoch.
+        stamp: MigrationId,
+        /// The node that claims to hold it.
+        holder: String,
+    },
+    /// A file stream.
+    Files {
+        /// ID from the offer.
+        stamp: MigrationId,
+    },
+    /// Question or order about the list of members.
+    Membership(Box<Notice>),
+    /// Compatibility check of the two nodes.
+    Pair,
+    /// Asks whether these files exist there, too.
+    Sees(Vec<NamedFile>),
+    /// A settings stream.
+    Settings {
+        /// The guest's group.
+        group: u64,
+    },
+    /// Affinities of the sender's guests there, by group. Its other guests have none.
+    Affinities(Vec<(u64, Affinity)>),
+    /// A process stream.
+    Processes {
+        /// ID from the offer.
+        stamp: MigrationId,
+    },
+    /// A copy of a checkpoint.
+    Checkpoint,
+    /// A tree comparison, of these absolute paths. [`AfterTrees`] follow.
+    Trees(Vec<String>),
+    /// Asks whether the offered group will find these files.
+    SeesFor {
+        /// ID from the offer.
+        stamp: MigrationId,
+        /// Its files.
+        files: Vec<NamedFile>,
+    },
+    /// From the shim with the port to that of a guest on the same node: a member has opened a stream without a subject.
+    Relayed {
+        /// Its name.
+        name: String,
+        /// Its number.
+        id: u32,
+        /// Its first message.
+        opening: Box<Opening>,
+    },
+    /// An open files stream.
+    OpenFiles {
+        /// The guest's group.
+        group: u64,
+        /// Process at home and descriptor; [`super::MAX_WATCHED_FILES`] at most.
+        files: Vec<(i32, i32)>,
+    },
+    /// To home: a guest waits in a call that only home can run. The answer, a `Result<(), String>`, comes when it is at home or must stay.
+    Recall {
+        /// The guest's group and epoch.
+        stamp: MigrationId,
+        /// The call.
+        call: crate::agent::HeldCall,
+    },
+    /// As [`Self::SeesFor`], and compares the contents of mapped files.
+    CompareFiles {
+        /// ID from the offer.
+        stamp: MigrationId,
+        /// Its files, with the sender's version of those that are mapped.
+        files: Vec<(NamedFile, Option<FileVersion>)>,
+    },
+}
+
+/// Identifies a file and its state on all nodes that have it from the same file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileVersion {
+    /// Inode number.
+    pub inode: u64,
+    /// Size.
+    pub bytes: u64,
+    /// Modification time: seconds and nanoseconds.
+    pub modified: (i64, i64),
+    /// Status change time, which no user can set.
+    pub changed: (i64, i64),
+}
+
+/// What home says after the answer to an [`Opening::Trees`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum AfterTrees {
+    /// Does the target see these files? It answers a `Vec<bool>`.
+    Files(Vec<String>),
+    /// The stream is from now on the group stream of a group that is to see these folders of its home.
+    Offer(Box<Offer>, Vec<Tree>),
+}
+
+/// What a node has at the path of a folder tree.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum TreeMark {
+    /// No folder that could be replaced by home's: it does not exist. Older nodes also say so of the root directory, and of a
+    /// folder with files of this software.
+    Unusable,
+    /// A folder.
+    Folder {
+        /// Boot ID of the kernel: two nodes can share one.
+        boot: String,
+        /// Device of the file system.
+        device: u64,
+        /// Inode of the folder.
+        inode: u64,
+        /// Other machines may have the same file system.
+        is_remote: bool,
+    },
+    /// A mount point of the automounter, which is set up alike on all nodes.
+    Automounted,
+    /// The root directory of a node that can give its guests that of their home. Older nodes never ask for it.
+    Root {
+        /// The node's mount points: a tree that both nodes have may differ there.
+        mounts: Vec<String>,
+    },
+}
+
+/// The process that is to become a group of its own.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct PartOrder {
+    /// ID of the new group.
+    pub stamp: MigrationId,
+    /// ID of the group to which it belongs.
+    pub whole: MigrationId,
+    /// Its first process, by its PID at home.
+    pub pid: i32,
+    /// Lease of the new group.
+    pub lease: Lease,
+}
+
+/// Remote end of a direct connection.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum Whom {
+    /// A guest of the same home.
+    Guest(MigrationId),
+    /// The node's own processes, for packets between these two addresses.
+    Node {
+        /// Address of home.
+        home: IpAddr,
+        /// Address of the node.
+        own: IpAddr,
+    },
+}
+
+/// Reading end of a pipe or Unix socket between two guests of the same home.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Inlet {
+    /// Node of the reader.
+    pub node: NodeId,
+    /// Group of the reader.
+    pub group: u64,
+    /// Channel of the reader.
+    pub channel: u16,
+}
+
+/// Question or order about the list of members.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Notice {
+    /// A new list. The answer is `true`.
+    News(SignedMembers),
+    /// Asks for a list newer than this version. The answer is that list, or `None`.
+    Since(u64),
+    /// Asks whether this node holds the cluster's authority. The answer is a `bool`.
+    IsAuthority,
+    /// The sender leaves the cluster. The authority answers `true` after it has removed the sender; any other node answers `false`.
+    Leave,
+}

@@ -1,0 +1,31 @@
+//! Other processes: reading `/proc`, stopping them under ptrace, and making them run system calls.
+//!
+//! * [`sys`]: the system calls on tracees, each wrapped once. All `unsafe` calls are there.
+//! * [`tracee`]: [`Injector`](tracee::Injector), by which a stopped process runs system calls.
+//! * [`mod@visit`]: the short visit: stop a running process, make some calls, let it go on as if nothing had happened.
+//! * [`waits`]: calls that a stop has ended are made again.
+//! * [`park`]: a thread waits for its move before it makes a call.
+//! * [`pause`]: a process stands still for a while.
+//! * [`partial`]: calls that a stop has shortened are completed.
+//! * [`procfs`]: readers of `/proc`. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
+//!
+//! No instruction of the program is changed, so its other threads may run meanwhile.
+
+#[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
+compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere else");
+
+mod cpus;
+pub mod park;
+pub mod partial;
+pub mod path_text;
+pub mod pause;
+pub mod procfs;
+mod stop_signal;
+pub mod sys;
+pub mod tracee;
+pub mod visit;
+pub mod waits;
+
+pub use cpus::Cpus;
+pub use stop_signal::forget_terminal_stop;
+pub use visit::{Stopped, Threads, VisitError, visit};

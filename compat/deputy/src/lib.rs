@@ -1,0 +1,3 @@
+//! The released name of `mosix-stub`.
+
+pub use mosix_stub::*;

@@ -1,0 +1,3 @@
+//! The released name of `mosix-holder`.
+
+pub use mosix_holder::*;

@@ -1,0 +1,3 @@
+//! The released name of `mosix-protocol`.
+
+pub use mosix_protocol::*;

@@ -1,0 +1,3 @@
+//! The released name of `mosix-runtime`.
+
+pub use mosix_runtime::*;

@@ -1,0 +1,3 @@
+//! The released name of `mosix-sys`.
+
+pub use mosix_sys::*;

@@ -1,0 +1,139 @@
+//! The way to mosixd.
+//!
+//! While mosixd does not take what it is told it may itself be waiting until an order is taken. So whoever waits here to tell something takes orders meanwhile, and keeps them.
+//! There are no more of them than home has been asked for.
+
+use std::collections::VecDeque;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use mosix_protocol::agent::{FromAgent, ProtocolError, ToAgent, encode, receive};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::{MsgFlags, send};
+
+pub(crate) struct Control {
+    socket: UnixStream,
+    /// Taken while something was told.
+    orders: VecDeque<ToAgent>,
+    last_word: Instant,
+}
+
+/// Readable when there is an order that has not been taken.
+impl AsFd for Control {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl Control {
+    pub(crate) fn new(socket: UnixStream) -> Self {
+        Self { socket, orders: VecDeque::new(), last_word: Instant::now() }
+    }
+
+    /// Orders have been taken and not been heard.
+    pub(crate) fn has_orders(&self) -> bool {
+        !self.orders.is_empty()
+    }
+
+    /// Waits at most so long for an order. An error counts as one: [`Self::hear`] reports it.
+    pub(crate) fn has_order_within(&self, limit: Duration) -> bool {
+        let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
+        self.has_orders() || poll(&mut fds, PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX)) != Ok(0)
+    }
+
+    /// The next order; waits for it.
+    pub(crate) fn hear(&mut self) -> Result<ToAgent, ProtocolError> {
+        self.orders.pop_front().map_or_else(|| self.receive(), Ok)
+    }
+
+    /// Waits for an order of this kind, and keeps all others for [`Self::hear`]. An error if nothing comes for so long.
+    pub(crate) fn wait_for(&mut self, is_it: impl Fn(&ToAgent) -> bool, silence: Duration) -> Result<ToAgent> {
+        if let Some(order) = self.orders.iter().position(&is_it).and_then(|place| self.orders.remove(place)) {
+            return Ok(order);
+        }
+        loop {
+            let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
+            match poll(&mut fds, PollTimeout::try_from(silence).unwrap_or(PollTimeout::MAX)) {
+                Ok(0) => bail!("mosixd is silent, so the guest has no home any more"),
+                Ok(_) => {}
+                Err(Errno::EINTR) => continue,
+                Err(errno) => return Err(errno).context("waiting for mosixd"),
+            }
+            let order = self.receive().context("mosixd has gone")?;
+            if is_it(&order) {
+                return Ok(order);
+            }
+            self.orders.push_back(order);
+        }
+    }
+
+    fn receive(&mut self) -> Result<ToAgent, ProtocolError> {
+        let order = receive(&mut self.socket)?;
+        self.last_word = Instant::now();
+        Ok(order)
+    }
+
+    /// For how long nothing has come.
+    pub(crate) fn silence(&self) -> Duration {
+        self.last_word.elapsed()
+    }
+
+    /// Returns when mosixd has it, or the system for it.
+    pub(crate) fn tell(&mut self, message: &FromAgent) -> Result<()> {
+        let bytes = encode(message)?;
+        let mut rest = bytes.as_slice();
+        while !rest.is_empty() {
+            match send(self.socket.as_raw_fd(), rest, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL) {
+                Ok(count) => rest = rest.get(count..).unwrap_or_default(),
+                Err(Errno::EINTR) => {}
+                Err(Errno::EAGAIN) => self.take_orders_until_it_has_room()?,
+                Err(errno) => return Err(errno).context("mosixd has gone"),
+            }
+        }
+        Ok(())
+    }
+
+    fn take_orders_until_it_has_room(&mut self) -> Result<()> {
+        loop {
+            let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN | PollFlags::POLLOUT)];
+            match poll(&mut fds, PollTimeout::NONE) {
+                Ok(_) | Err(Errno::EINTR) => {}
+                Err(errno) => return Err(errno).context("waiting for mosixd"),
+            }
+            let events = fds[0].revents().unwrap_or(PollFlags::empty());
+            if events.intersects(!PollFlags::POLLOUT) {
+                let order = self.receive().context("mosixd has gone")?;
+                self.orders.push_back(order);
+            }
+            if events.contains(PollFlags::POLLOUT) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn two_who_both_talk_without_listening_come_to_an_end() {
+        const COUNT: u32 = 20_000;
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let other = thread::spawn(move || {
+            (0..COUNT).for_each(|bytes| mosix_protocol::agent::send(&mut theirs, &ToAgent::Credit { id: 1, bytes }).unwrap());
+            (0..COUNT).for_each(|bytes| assert_eq!(receive::<FromAgent>(&mut theirs).unwrap(), FromAgent::Wants { id: 1, bytes }));
+        });
+        let mut control = Control::new(ours);
+        (0..COUNT).for_each(|bytes| control.tell(&FromAgent::Wants { id: 1, bytes }).unwrap());
+        (0..COUNT).for_each(|bytes| assert_eq!(control.hear().unwrap(), ToAgent::Credit { id: 1, bytes }));
+        assert!(!control.has_orders());
+        other.join().unwrap();
+        assert!(control.tell(&FromAgent::Running { inputs: Vec::new() }).is_err());
+    }
+}

@@ -1,0 +1,104 @@
+//! Recalls a guest that opens a FIFO or a device in a served directory, or sends to a socket there. This node's kernel would do that by itself; the
+//! file server only sees the lookup of the name, and holds it.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::{Duration, Instant};
+
+use mosix_eligibility::calls;
+use mosix_files::trees::{OnSpecialFile, SpecialKind, SpecialLookup};
+use mosix_protocol::agent::HeldCall;
+use mosix_sys::procfs;
+
+use super::register::{self, Ending};
+
+/// A thread that has sent its request may still be runnable, and shows its call only when it sleeps.
+const SLEEP_LIMIT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
+
+/// The callback for the file server. Its thread starts with the first lookup; the queue holds at most one lookup of each thread.
+pub(crate) fn on_lookup() -> OnSpecialFile {
+    let queue = OnceLock::new();
+    Arc::new(move |lookup| {
+        let start = || {
+            let (queue, queued) = mpsc::channel();
+            std::thread::Builder::new().spawn(move || queued.into_iter().for_each(answer)).map(|_| queue)
+        };
+        match queue.get_or_init(start) {
+            Ok(queue) => drop(queue.send(lookup)),
+            Err(_) => lookup.fail(libc::ENOMEM),
+        }
+    })
+}
+
+fn answer(lookup: SpecialLookup) {
+    let tid = lookup.tid().cast_signed();
+    // The agent's own processes have no filter, but those that CRIU is restoring do.
+    if !register::is_open() || !procfs::status(tid).is_ok_and(|status| status.seccomp) {
+        return lookup.proceed();
+    }
+    let path: PathBuf = lookup.path().components().collect();
+    let Some((number, arguments)) = current_call(tid) else { return lookup.fail(libc::ENOMEM) };
+    if !reaches_object(lookup.kind(), number, arguments) || is_mount_point(tid, &path) {
+        return lookup.proceed();
+    }
+    let call = HeldCall::new(&calls::name(number as u32), &path.display().to_string(), false);
+    register::hold(tid, call, libc::EIO, |ending| match ending {
+        // After another error the kernel might repeat the lookup, and the thread would not stop.
+        Ending::Interrupted | Ending::Failed(libc::EIO) => lookup.fail(libc::EINTR),
+        Ending::Failed(errno) => lookup.fail(errno),
+    });
+}
+
+/// Whether the file is covered: the agent mounts its relays on the sockets of home for which they stand.
+fn is_mount_point(tid: i32, path: &Path) -> bool {
+    let escape = |path: String, (plain, escaped)| path.replace(plain, escaped);
+    let listed = [('\\', "\\134"), (' ', "\\040"), ('\t', "\\011"), ('\n', "\\012")].into_iter().fold(path.display().to_string(), escape);
+    procfs::text(tid, "mountinfo").is_ok_and(|mounts| mounts.lines().any(|mount| mount.split(' ').nth(4) == Some(&listed)))
+}
+
+/// Number and first three arguments of the call in which a thread sleeps.
+fn current_call(tid: i32) -> Option<(i64, [u64; 3])> {
+    let deadline = Instant::now() + SLEEP_LIMIT;
+    loop {
+        let text = procfs::text(tid, "syscall").ok()?;
+        let mut words = text.split_ascii_whitespace();
+        if let Ok(number) = words.next()?.parse() {
+            let mut argument = || words.next().and_then(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16).ok()).unwrap_or(0);
+            return Some((number, [argument(), argument(), argument()]));
+        }
+        if Instant::now() > deadline {
+            return None;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Whether a call goes through the name to the pipe, device or socket behind it.
+fn reaches_object(kind: SpecialKind, number: i64, [_, second, third]: [u64; 3]) -> bool {
+    const EXCLUSIVE: i32 = libc::O_CREAT | libc::O_EXCL;
+    let opens = |flags: i32| flags & (libc::O_PATH | libc::O_DIRECTORY) == 0 && flags & EXCLUSIVE != EXCLUSIVE;
+    match (kind, number) {
+        (SpecialKind::Socket, _) => [libc::SYS_connect, libc::SYS_sendto, libc::SYS_sendmsg, libc::SYS_sendmmsg].contains(&number),
+        (_, libc::SYS_open) => opens(second as i32),
+        (_, libc::SYS_openat) => opens(third as i32),
+        (_, libc::SYS_creat | libc::SYS_openat2) => true,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_calls_that_use_the_object_are_recalls() {
+        let opens = |flags: i32| reaches_object(SpecialKind::Fifo, libc::SYS_openat, [0, 0, flags as u64]);
+        assert!(opens(libc::O_RDONLY) && opens(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC));
+        assert!(!opens(libc::O_PATH) && !opens(libc::O_DIRECTORY) && !opens(libc::O_CREAT | libc::O_EXCL));
+        assert!(!reaches_object(SpecialKind::BlockDevice, libc::SYS_statx, [0; 3]));
+        assert!(
+            reaches_object(SpecialKind::Socket, libc::SYS_sendto, [0; 3]) && !reaches_object(SpecialKind::Socket, libc::SYS_open, [0; 3])
+        );
+    }
+}

@@ -1,0 +1,100 @@
+//! `mosix-agent`: restores one guest, stands in for its parent, and carries its input, output, signals and exit status.
+//!
+//! Started by `mosixd` only, with the control socket as standard input (protocol: the crate's library), and a socket to home as standard output if the guest has
+//! files that stay there. If it is at home its arguments are these files, as `NUMBER=DESCRIPTOR` of `mosixd`. The processes of one guest:
+//!
+//! ```text
+//! mosix-agent (in the node's pid namespace; waits)
+//!  `- init      pid 1 of the guest's namespaces: event loop, reaper           agent::init
+//!      |- server    only with files or folders that stay at home              agent::files
+//!      |- supervisor  answers the calls that the seccomp filter holds          agent::recall
+//!      `- leader    only if the session's leader is another process           agent::family
+//!          `- parent    the number of the guest's parent; runs CRIU, waits    agent::parent
+//!              `- guest     the restored process, its own number; with what came with it and what it starts    agent::tree
+//! ```
+//!
+//! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`agent::part`).
+
+mod agent;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use mosix_protocol::agent::{Setup, Site, ToAgent, Trees, receive};
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
+
+use agent::Home;
+
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("mosix-agent: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run() -> Result<()> {
+    let (stream, files) = (home_socket()?, own_files());
+    let mut control = control_socket()?;
+    let home = Home { stream, files, shim: control.try_clone()? };
+    let (site, first) = site(&mut control)?;
+    let (setup, trees) = first_message(first)?;
+    agent::start(control, home, setup, trees, site)
+}
+
+fn control_socket() -> Result<UnixStream> {
+    let stdin = nix::unistd::dup(std::io::stdin()).context("standard input")?;
+    let null = std::fs::File::open("/dev/null")?;
+    nix::unistd::dup2_stdin(&null)?;
+    nix::fcntl::fcntl(&stdin, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))?;
+    let is_socket = nix::sys::stat::fstat(&stdin).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFSOCK);
+    if !is_socket {
+        bail!("standard input is not a socket: mosixd starts this program, there is nothing to do by hand");
+    }
+    Ok(UnixStream::from(stdin))
+}
+
+/// `None` if standard output is something else.
+fn home_socket() -> Result<Option<UnixStream>> {
+    let is_socket = nix::sys::stat::fstat(std::io::stdout()).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFSOCK);
+    if !is_socket {
+        return Ok(None);
+    }
+    let socket = std::io::stdout().as_fd().try_clone_to_owned().context("standard output")?;
+    nix::unistd::dup2_stdout(std::io::stderr())?;
+    Ok(Some(UnixStream::from(socket)))
+}
+
+/// Those that cannot be had are served.
+fn own_files() -> BTreeMap<u16, File> {
+    let Some(mosixd) = getppid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else { return BTreeMap::new() };
+    let take = |argument: String| {
+        let (number, descriptor) = argument.split_once('=')?;
+        let file = pidfd_getfd(&mosixd, descriptor.parse().ok()?, PidfdGetfdFlags::empty()).ok()?;
+        Some((number.parse().ok()?, File::from(file)))
+    };
+    std::env::args().skip(1).filter_map(take).collect()
+}
+
+/// Where the guest is, which an older shim does not say, and the next message.
+fn site(control: &mut UnixStream) -> Result<(Option<Site>, ToAgent)> {
+    let mut next = || receive(control).context("no set-up from mosixd");
+    match next()? {
+        ToAgent::Site(site) => Ok((Some(site), next()?)),
+        first => Ok((None, first)),
+    }
+}
+
+fn first_message(first: ToAgent) -> Result<(Setup, Trees)> {
+    match first {
+        ToAgent::Setup(setup) => Ok((*setup, Trees::default())),
+        ToAgent::SetupWithTrees(setup, trees) => Ok((*setup, trees)),
+        other => bail!("the first message must be the set-up, not {other:?}"),
+    }
+}

@@ -1,0 +1,72 @@
+//! A guest that returns to its home takes over the locks that home has held for it: [`mosix_files::trees::Homecoming`].
+//!
+//! Its processes with such locks wait in a cgroup below the guest's, which the agent freezes just before CRIU detaches.
+
+use std::io;
+
+use anyhow::{Context, Result, ensure};
+use mosix_criu::freezer::{Freezer, WAITING_ROOM};
+use mosix_files::trees::Homecoming;
+use mosix_runtime::cgroups::remove_when_empty;
+use mosix_sys::procfs::innermost_pid;
+use tokio::task::spawn_blocking;
+
+use super::GuestTask;
+
+/// A move home, until the guest runs.
+pub(super) struct Return {
+    homecoming: Homecoming,
+    room: Option<WaitingRoom>,
+}
+
+/// The cgroup is removed when this is dropped.
+struct WaitingRoom {
+    cgroup: Freezer,
+    /// Its processes: their PIDs at home, and on this node.
+    pids: Vec<(i32, i32)>,
+}
+
+impl Drop for WaitingRoom {
+    fn drop(&mut self) {
+        // After a failed move its processes are still being killed.
+        if !self.cgroup.remove_within(std::time::Duration::ZERO) {
+            let cgroup = self.cgroup.clone();
+            let _ = std::thread::Builder::new().name("cgroup".into()).spawn(move || remove_when_empty(&cgroup));
+        }
+    }
+}
+
+impl GuestTask {
+    /// The agent has been started. Does nothing unless this shim has the guest's deputy.
+    pub(super) async fn begin_return(&mut self, agent: i32) {
+        if self.checkpoint_dir.is_none() && self.home == self.node.identity.name() {
+            let homecoming = mosix_home::homecoming(&self.host.home, self.stamp, agent).await;
+            self.returning = homecoming.map(|homecoming| Return { homecoming, room: None });
+        }
+    }
+
+    /// The copy is complete: keeps the processes that lack locks from running.
+    pub(super) fn hold_for_locks(&mut self) -> Result<()> {
+        let Some(returning) = &mut self.returning else { return Ok(()) };
+        let wanted = returning.homecoming.restored();
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let members = self.freezer.members().into_iter().filter_map(|outer| Some((innermost_pid(outer)?, outer)));
+        let pids: Vec<(i32, i32)> = members.filter(|(inner, _)| wanted.contains(inner)).collect();
+        ensure!(pids.len() == wanted.len(), "a process with file locks was not restored");
+        let room = returning.room.insert(WaitingRoom { cgroup: Freezer::create(self.freezer.dir().join(WAITING_ROOM))?, pids });
+        room.pids.iter().try_for_each(|(_, outer)| room.cgroup.enter(*outer)).context("cannot hold a process until it has its file locks")
+    }
+
+    /// CRIU has detached: gives the guest its locks, and lets it run.
+    pub(super) async fn finish_return(&mut self) -> Result<()> {
+        let Some(Return { homecoming, room }) = self.returning.take() else { return Ok(()) };
+        let freezer = self.freezer.clone();
+        let take_over = move || -> io::Result<()> {
+            let pids = room.as_ref().map_or(&[][..], |room| &room.pids);
+            homecoming.take_over(pids, || pids.iter().try_for_each(|(_, outer)| freezer.enter(*outer)))
+        };
+        spawn_blocking(take_over).await?.context("cannot give the process its file locks")
+    }
+}

@@ -1,0 +1,62 @@
+//! Asks home to take a guest back that waits in a call which only home can run.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::Result;
+use mosix_commit::MigrationId;
+use mosix_protocol::agent::HeldCall;
+use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
+use mosix_protocol::streams::open;
+use mosix_runtime::Node;
+use mosix_sys::procfs::innermost_pid;
+use mosix_wire::frame;
+use tokio::sync::mpsc;
+
+use super::{Event, GuestTask};
+
+/// A home that does not answer is asked this often to take the guest back, at this interval.
+const EVICTIONS: u32 = 60;
+const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until the guest has left this node, or must stay.
+pub(super) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: HeldCall, events: mpsc::Sender<Event>) {
+    let why = format!("{} needs its home", call.text);
+    let asking = async {
+        match ask(&node, &home, &Opening::Recall { stamp, call }).await {
+            Ok(result) => result,
+            // An older home knows only evictions, and does not say what became of them.
+            Err(error) => {
+                for _ in 0..EVICTIONS {
+                    let _ = events.send(Event::Evict { why: why.clone() }).await;
+                    tokio::time::sleep(EVICTION_INTERVAL).await;
+                }
+                Err(format!("{error:#}"))
+            }
+        }
+    };
+    tokio::select! {
+        result = asking => if let Err(error) = result {
+            tracing::warn!(group = stamp.group, "{why}, and fails: {error}");
+            let _ = events.send(Event::RecallFailed).await;
+        },
+        () = events.closed() => {}
+    }
+}
+
+impl GuestTask {
+    /// Home has made an orphan the guest's first process.
+    pub(super) fn replace_root(&mut self, pid: i32, pgid: i32) {
+        if pid != self.process.pid {
+            (self.process.pid, self.process.ppid, self.process.pgid) = (pid, 1, pgid);
+            let outer = self.freezer_members().into_iter().find(|outer| innermost_pid(*outer) == Some(pid));
+            let mut info = self.info.borrow_mut();
+            (info.outer_pid, info.running) = (outer, outer.is_some());
+        }
+    }
+}
+
+async fn ask(node: &Node, home: &str, opening: &Opening) -> Result<Result<(), String>> {
+    let mut stream = open(&node.tls, home, node.config.connect_timeout(), opening).await?;
+    Ok(frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?)
+}

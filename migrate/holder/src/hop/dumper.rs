@@ -1,0 +1,99 @@
+//! The sending thread's interface to CRIU, which the guest's agent runs.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+use mosix_criu::{DumpOptions, Skeleton};
+use mosix_protocol::agent::{DumpStep, SkeletonSpec, ToAgent};
+use mosix_transfer::send::{DumpStage, Dumper};
+use tokio::sync::mpsc;
+
+use crate::guest::Event;
+
+/// Lets the sending thread continue, or tells it why the hop is cancelled.
+pub(crate) type Go = SyncSender<Result<(), String>>;
+
+/// Messages from the agent to the sending thread.
+pub(super) enum News {
+    Step(DumpStep),
+    Dumped,
+    Failed(String),
+}
+
+/// CRIU, run by the agent.
+pub(super) struct AgentDumper {
+    pub(super) agent: mpsc::Sender<ToAgent>,
+    pub(super) events: mpsc::Sender<Event>,
+    pub(super) news: Receiver<News>,
+    pub(super) images_dir: PathBuf,
+    pub(super) deadline: Duration,
+    /// The guest's placeholders; complete by the time it is stopped.
+    pub(super) placeholders: Arc<Mutex<BTreeSet<i32>>>,
+}
+
+impl Dumper for AgentDumper {
+    fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
+        let skeleton = skeleton(options);
+        self.order(ToAgent::Dump { images_dir: text(&self.images_dir), skeleton })?;
+        let mut veto = None;
+        loop {
+            match self.news.recv_timeout(self.deadline).context("the guest's agent does not answer")? {
+                News::Step(DumpStep::Before) => {
+                    let agreed =
+                        on_stage(DumpStage::Ready).and_then(|()| self.ask(Event::HopFreezes)).and_then(|()| on_stage(DumpStage::Quiet));
+                    self.order(ToAgent::GoOn { veto: agreed.err() })?;
+                }
+                News::Step(DumpStep::Stopped { waits: true }) => {
+                    let agreed = on_stage(DumpStage::Stopped).and_then(|()| self.ask(Event::HopStopped));
+                    self.order(ToAgent::GoOn { veto: agreed.err() })?;
+                }
+                // CRIU does not wait here, so a veto is reported at the next step.
+                News::Step(DumpStep::Stopped { waits: false }) => veto = on_stage(DumpStage::Stopped).err(),
+                News::Step(DumpStep::Held { mut carried, frozen_us }) => {
+                    carried.placeholders.extend(&*self.placeholders.lock().unwrap_or_else(PoisonError::into_inner));
+                    let now = Instant::now();
+                    let since = now.checked_sub(Duration::from_micros(frozen_us)).unwrap_or(now);
+                    let veto = veto.take().or_else(|| on_stage(DumpStage::Held { since, carried }).err());
+                    self.order(ToAgent::GoOn { veto })?;
+                }
+                News::Dumped => return Ok(()),
+                News::Failed(why) => bail!("{why}"),
+            }
+        }
+    }
+}
+
+impl AgentDumper {
+    /// Reports the progress to the guest task and waits for its permission to continue.
+    fn ask(&self, event: impl FnOnce(Go) -> Event) -> Result<(), String> {
+        let ended = || "the guest has just ended".to_owned();
+        let (go, answer) = sync_channel(1);
+        self.events.blocking_send(event(go)).map_err(|_| ended())?;
+        answer.recv_timeout(self.deadline).map_err(|_| ended())?
+    }
+
+    fn order(&self, order: ToAgent) -> Result<()> {
+        self.agent.blocking_send(order).map_err(|_| anyhow!("the guest's agent has gone"))
+    }
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// Converts the options for the agent; `None`: the images contain all memory.
+fn skeleton(options: &DumpOptions<'_>) -> Option<SkeletonSpec> {
+    match (options.skeleton?, options.trust, options.smaps, options.kerndat) {
+        (Skeleton::Plain { parent, kerndat_dir }, ..) => {
+            Some(SkeletonSpec::Plain { parent: parent.to_owned(), kerndat_dir: text(kerndat_dir) })
+        }
+        (Skeleton::Patched { .. }, Some(trust), Some(smaps), Some(kerndat)) => {
+            Some(SkeletonSpec::Patched { trust: text(trust), smaps: text(smaps), kerndat: text(kerndat) })
+        }
+        (Skeleton::Patched { .. }, ..) => None,
+    }
+}

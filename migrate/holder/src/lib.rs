@@ -1,0 +1,237 @@
+//! Guests: processes of other homes, and returned ones of this home, that this node holds, is about to receive, or sends on.
+//!
+//! Each offer starts a guest task ([`guest::run`]). It runs the destination's side of the commit protocol, owns the agent, and is the
+//! source of a hop ([`hop`]). The guest reaches its files at home through [`files`] and other guests of the same home through a
+//! [`peer_channel`]; [`input`] writes its input. One of its processes can be split off and move alone ([`split`], [`placeholder`]).
+//!
+//! The return home is an ordinary hop: the target is home's own agent, and the body at home stays a stub. So there is one kind of move, and
+//! no code that turns a stub back into its process.
+
+mod clock;
+mod cpu;
+mod data_path;
+pub mod direct;
+mod files;
+mod guest;
+mod hop;
+mod input;
+mod libraries;
+mod loans;
+mod network;
+pub mod open_files;
+mod peer_channel;
+mod placeholder;
+mod processes;
+pub mod settings;
+mod split;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail};
+pub use guest::Event;
+use mosix_attributes::carried::Group;
+use mosix_commit::MigrationId;
+use mosix_criu::freezer::Freezer;
+use mosix_home::{Connection, Home};
+use mosix_model::{Features, NodeId};
+use mosix_protocol::agent::Tree;
+use mosix_protocol::local::{self, Moment};
+use mosix_protocol::peer::{Inlet, Lease, Offer, PartOrder, Share};
+use mosix_runtime::watched::Watched;
+use mosix_runtime::{Node, predecessors};
+use mosix_wire::tls::{PeerName, Stream};
+use peer_channel::Caller;
+pub use processes::serve as show_processes;
+use tokio::sync::mpsc;
+
+use crate::cpu::Needs;
+
+/// Upper limit of guests on a node, independent of its policy.
+pub const MAX_GUESTS: usize = 4096;
+/// Maximum number of remembered copies that never ran.
+const MAX_NEVER_RAN: usize = 1000;
+
+/// The guests of this shim and their shared state.
+pub struct Host {
+    /// State that all tasks of the shim share.
+    pub node: Rc<Node>,
+    /// Home's half of this shim, for processes that have returned home.
+    pub home: Rc<Home>,
+    /// Groups that run here or are arriving, by group number.
+    pub guests: Watched<BTreeMap<u64, Guest>>,
+    /// Tasks that receive the images of a checkpoint. Their groups run elsewhere, or here as guests.
+    copies: RefCell<BTreeMap<u64, Guest>>,
+    /// The newest copies that were complete here and never ran.
+    pub never_ran: RefCell<VecDeque<MigrationId>>,
+    /// Time until which homes may ask about the copies in `never_ran`.
+    pub asked_until: Cell<Option<Instant>>,
+}
+
+impl Host {
+    /// Creates a host without guests.
+    pub fn new(home: Rc<Home>) -> Self {
+        let node = home.node.clone();
+        let never_ran = predecessors::never_ran(&node.predecessors.borrow());
+        Self {
+            guests: Watched::new(BTreeMap::new(), &node.changed),
+            copies: RefCell::default(),
+            never_ran: RefCell::new(never_ran),
+            asked_until: Cell::default(),
+            node,
+            home,
+        }
+    }
+
+    /// Records that a copy was dropped before it ran. Its home needs up to one lease period to notice the lost link, and then asks for another one.
+    fn note_never_ran(&self, stamp: MigrationId, lease: Lease) {
+        self.asked_until.set(self.asked_until.get().max(Some(Instant::now() + 2 * lease.home())));
+        let mut known = self.never_ran.borrow_mut();
+        if known.len() >= MAX_NEVER_RAN {
+            known.pop_front();
+        }
+        known.push_back(stamp);
+    }
+}
+
+/// State of a guest that other tasks can read.
+#[derive(Debug, Clone)]
+pub struct Info {
+    /// Name of its home node.
+    pub home: String,
+    /// Pid in this node's namespace, once the guest runs.
+    pub outer_pid: Option<i32>,
+    /// Pid of its agent, once that has been started.
+    pub agent_pid: Option<i32>,
+    pub(crate) since: Moment,
+    /// Work done before the guest arrived.
+    pub(crate) work_before_s: f64,
+    pub(crate) age_before_s: f64,
+    pub(crate) share_before: Share,
+    pub(crate) memory_bytes: u64,
+    pub(crate) needs: Needs,
+    /// `needs` as last measured.
+    pub(crate) features: Features,
+    /// Its first process runs here.
+    pub(crate) running: bool,
+    /// It has started here; its first process may have exited since.
+    pub(crate) has_arrived: bool,
+}
+
+/// Handle of a guest task.
+pub struct Guest {
+    pub(crate) stamp: MigrationId,
+    /// Node that may send its images.
+    pub(crate) source: String,
+    /// Event queue of the task.
+    pub events: mpsc::Sender<Event>,
+    /// State of the guest.
+    pub info: Rc<Watched<Info>>,
+    pub(crate) freezer: Freezer,
+    pub(crate) attributes: Arc<Group>,
+}
+
+impl Guest {
+    /// State for `mosixd`.
+    pub fn state(&self) -> local::Guest {
+        let info = self.info.borrow();
+        local::Guest {
+            home: info.home.clone(),
+            outer_pid: info.outer_pid,
+            since: info.since,
+            work_before_s: info.work_before_s,
+            age_before_s: info.age_before_s,
+            lag_before_s: info.share_before.lag_s,
+            restless: info.share_before.restless,
+            memory_bytes: info.memory_bytes,
+            needs: info.features,
+            running: info.running,
+        }
+    }
+
+    /// Whether the guest belongs to another home; false for a process of this home that has returned.
+    pub fn is_foreign(&self, host: &Host) -> bool {
+        self.info.borrow().home != host.node.identity.name()
+    }
+}
+
+/// Handles home's offer of a group; `trees` are the folders of home that the group is to see. Returns when the guest has ended here.
+///
+/// # Errors
+/// The limit of guests is reached.
+pub async fn take(host: &Rc<Host>, stream: Stream, home: String, offer: Offer, trees: Vec<Tree>) -> Result<()> {
+    if host.guests.borrow().len() >= MAX_GUESTS {
+        bail!("{MAX_GUESTS} guests are here already");
+    }
+    guest::run(host.clone(), stream, home, offer, trees, None).await;
+    Ok(())
+}
+
+/// Splits a process off a guest, so that it can move alone.
+///
+/// # Errors
+/// The answer cannot be sent to home. A refusal is reported to home and is not an error.
+pub async fn split_off(host: &Rc<Host>, stream: Stream, home: String, order: PartOrder) -> Result<()> {
+    split::run(host, stream, home, order).await
+}
+
+/// Accepts a peer channel: a guest of `home` on the node `peer` writes to a channel that a guest here reads.
+///
+/// # Errors
+/// The reading guest is not here.
+pub async fn call(host: &Host, peer: u32, home: &str, to: Inlet, number: u32, stream: Box<dyn Connection>) -> Result<()> {
+    let caller = Caller { node: NodeId(peer), id: to.channel, number, stream };
+    peer_channel::call(host, home, to.group, caller).await
+}
+
+/// Receives the body of an offered group.
+///
+/// # Errors
+/// The group was not offered, or `peer` is not its source.
+pub async fn receive_body(host: &Host, stamp: MigrationId, peer: &PeerName, stream: Stream) -> Result<()> {
+    let events = {
+        let (guests, copies) = (host.guests.borrow(), host.copies.borrow());
+        let mut known = [guests.get(&stamp.group), copies.get(&stamp.group)].into_iter().flatten();
+        let guest = known.find(|guest| guest.stamp == stamp).context("the body of a process that was not offered")?;
+        if guest.source != peer.name {
+            bail!("{} sends a body that {} should send", peer.name, guest.source);
+        }
+        guest.events.clone()
+    };
+    let _ = events.send(Event::BodyStream(Box::new(stream))).await;
+    Ok(())
+}
+
+/// Connects home's network tunnel to a guest.
+///
+/// # Errors
+/// The guest is not here, or `peer` is not its home.
+pub async fn connect_tunnel(host: &Host, stamp: MigrationId, peer: &PeerName, stream: Stream) -> Result<()> {
+    let events = {
+        let guests = host.guests.borrow();
+        let guest = guests.get(&stamp.group).filter(|guest| guest.stamp == stamp).context("a tunnel to a process that is not here")?;
+        if guest.info.borrow().home != peer.name {
+            bail!("{} makes a tunnel to a process of another home", peer.name);
+        }
+        guest.events.clone()
+    };
+    let _ = events.send(Event::Tunnel(Box::new(stream))).await;
+    Ok(())
+}
+
+/// Whether a guest is being moved here.
+pub fn is_coming(host: &Host) -> bool {
+    host.guests.borrow().values().any(|guest| !guest.info.borrow().has_arrived)
+}
+
+/// Asks the homes of all guests to take them back.
+pub fn evict_all(host: &Host, why: &str) {
+    for guest in host.guests.borrow().values().filter(|guest| guest.is_foreign(host)) {
+        if guest.events.try_send(Event::Evict { why: why.to_owned() }).is_err() {
+            tracing::warn!("a guest could not be told to go home");
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Placeholders: stubs in a guest's process tree for processes that were split off. Through its placeholder the parent sends a process
+//! signals and learns how it stops or ends. A placeholder has no open descriptors.
+//!
+//! At a hop placeholders move with the guest as ordinary small processes: the shim detaches from them before the dump, and the shim of the
+//! next node adopts them again. Signals stay pending meanwhile. After a failed hop this shim adopts them again in the same way.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mosix_criu::freezer::Freezer;
+use mosix_eligibility::judging::parent_of;
+use mosix_protocol::agent::{ChannelSpec, End, ToAgent};
+use mosix_protocol::peer::{FromHolder, PartSignal};
+use mosix_runtime::signal_queue::SignalQueue;
+use mosix_runtime::stubs;
+use mosix_runtime::sys::has_ended;
+use mosix_stub::{End as StubEnd, StubError, StubEvent};
+use mosix_sys::procfs::innermost_pid;
+use tokio::task::JoinHandle;
+
+use super::guest::{Event, GuestTask};
+
+/// The agent's pid in the guest's pid namespace.
+const INIT: i32 = 1;
+
+/// Placeholders and channels that remain here of a split-off process and its descendants.
+pub struct Left {
+    pub(super) pid: i32,
+    /// (Pid at home, pid on this node).
+    pub(super) pids: Vec<(i32, i32)>,
+    /// Processes that were killed before they had a placeholder.
+    pub(super) killed: Vec<i32>,
+    pub(super) signal_queue: Arc<SignalQueue>,
+    /// Channels that replace pipes and sockets to the process in the rest of the guest.
+    pub(super) ends: Vec<ChannelSpec>,
+    /// Output channels to home that the process shared with the rest of the guest.
+    pub(super) outputs: Vec<u16>,
+    /// Until this is dropped, the guest keeps home's messages about these processes.
+    pub(super) _hold: Arc<()>,
+}
+
+/// The placeholders of a guest, by pid at home.
+#[derive(Default)]
+pub(super) struct Placeholders {
+    /// Watched placeholders, with their pids on this node.
+    watched: BTreeMap<i32, i32>,
+    /// Placeholders that are detached for a hop. The sending thread reads this and reports them to the next node.
+    detached: Arc<Mutex<BTreeSet<i32>>>,
+    /// Placeholders that are being adopted again.
+    reattaching: BTreeSet<i32>,
+    /// Split-off processes whose pipes and sockets the agent is taking over.
+    taken: BTreeMap<i32, Left>,
+    /// Exit statuses of processes whose placeholders are not watched yet.
+    ended: BTreeMap<i32, StubEnd>,
+    /// Stop signals of processes whose placeholders are not watched yet; `None`: continued.
+    stops: BTreeMap<i32, Option<i32>>,
+    /// Stopped placeholders that could not close their descriptors yet.
+    open: BTreeSet<i32>,
+    /// Each task forwards the events of some placeholders, as long as one of them is watched.
+    tasks: Vec<(BTreeSet<i32>, JoinHandle<()>)>,
+}
+
+/// The placeholder was killed, so the process must be, too.
+fn kill(pid: i32) -> FromHolder {
+    FromHolder::PartSignal(PartSignal { pid, signo: libc::SIGKILL, value: None, of_key: false })
+}
+
+impl Placeholders {
+    /// Registers the placeholders of a guest that has arrived; they are still detached.
+    pub(super) fn register_detached(&self, pids: &[i32]) {
+        lock(&self.detached).extend(pids);
+    }
+
+    pub(super) fn detached(&self) -> Arc<Mutex<BTreeSet<i32>>> {
+        self.detached.clone()
+    }
+
+    /// Whether some placeholders are still being adopted or set up.
+    pub(super) fn has_pending(&self) -> bool {
+        !self.reattaching.is_empty() || !self.taken.is_empty()
+    }
+
+    /// Stops watching a placeholder. Returns its pid on this node if it was watched.
+    fn unwatch(&mut self, pid: i32) -> Option<i32> {
+        let outer = self.watched.remove(&pid)?;
+        self.tasks.retain_mut(|(pids, task)| {
+            pids.remove(&pid);
+            if pids.is_empty() {
+                task.abort();
+            }
+            !pids.is_empty()
+        });
+        Some(outer)
+    }
+
+    /// Call this when all placeholders are watched. The remaining messages have no receiver, and must not apply to a later process with the same pid.
+    pub(super) fn drop_stale_messages(&mut self) {
+        self.ended.clear();
+        self.stops.clear();
+    }
+}
+
+impl GuestTask {
+    /// A process has left the guest.
+    pub(super) async fn has_left(&mut self, left: Left) {
+        // Home must order this output with what the process writes from its new node, so it goes through home.
+        self.end_peer_channels_from(&left.outputs).await;
+        let (pid, members) = (left.pid, left.pids.iter().map(|(pid, _)| *pid).collect());
+        let order = ToAgent::Take { pid, members, ends: left.ends.clone(), outputs: left.outputs.clone() };
+        self.placeholders.taken.insert(pid, left);
+        self.tell_agent(order).await;
+    }
+
+    /// The agent has taken over the pipes and sockets to the process.
+    pub(super) async fn ends_are_taken(&mut self, root: i32) {
+        let Some(Left { mut pids, mut killed, signal_queue, .. }) = self.placeholders.taken.remove(&root) else { return };
+        for (pid, outer) in &pids {
+            self.close_all(*pid, *outer).await;
+        }
+        // Signals that the frozen bodies received are in no image, so they are all forwarded, whoever sent them.
+        for (outer, event) in signal_queue.take() {
+            let Some(pid) = pids.iter().find(|(_, own)| *own == outer).map(|(pid, _)| *pid) else { continue };
+            match event {
+                StubEvent::Signal { signo, code, value, .. } => {
+                    let signal = PartSignal { pid, signo, value: (code == libc::SI_QUEUE).then_some(value), of_key: false };
+                    self.tell_home(FromHolder::PartSignal(signal)).await;
+                }
+                StubEvent::Gone { .. } => killed.push(pid),
+            }
+        }
+        pids.retain(|(pid, _)| !killed.contains(pid));
+        for pid in killed {
+            self.tell_home(kill(pid)).await;
+        }
+        self.watch(pids, signal_queue).await;
+        self.tell_home(FromHolder::PartSettled { pid: root }).await;
+    }
+
+    /// Closes the placeholder's descriptors; else readers would never see the end of a pipe that it holds open.
+    async fn close_all(&mut self, pid: i32, outer: i32) {
+        let fds = std::fs::read_dir(format!("/proc/{outer}/fd")).into_iter().flatten().flatten();
+        let fds: Vec<i32> = fds.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+        let watcher = self.node.watcher.clone();
+        match tokio::task::spawn_blocking(move || watcher.close(outer, &fds)).await {
+            Ok(Err(StubError::Stopped { .. })) => drop(self.placeholders.open.insert(pid)),
+            result => {
+                self.placeholders.open.remove(&pid);
+                self.killed_if_gone(pid, result).await;
+            }
+        }
+    }
+
+    /// A placeholder that was killed just before an order sends no event: only the error of the order reports it.
+    async fn killed_if_gone<E>(&mut self, pid: i32, result: Result<Result<(), StubError>, E>) {
+        if let Ok(Err(StubError::Gone { .. })) = result {
+            self.placeholders.unwatch(pid);
+            self.tell_home(kill(pid)).await;
+        }
+    }
+
+    /// This shim watches these placeholders from now on.
+    pub(super) async fn watch(&mut self, pids: Vec<(i32, i32)>, signal_queue: Arc<SignalQueue>) {
+        for (pid, outer) in &pids {
+            self.placeholders.reattaching.remove(pid);
+            match self.placeholders.ended.remove(pid) {
+                Some(end) => self.end_placeholder(*outer, end).await,
+                None => drop(self.placeholders.watched.insert(*pid, *outer)),
+            }
+            if let Some(signal) = self.placeholders.stops.remove(pid) {
+                self.part_stopped(*pid, signal).await;
+            }
+        }
+        let own: BTreeSet<i32> = pids.iter().map(|(pid, _)| *pid).filter(|pid| self.placeholders.watched.contains_key(pid)).collect();
+        if own.is_empty() {
+            return;
+        }
+        let events = self.events.clone();
+        let passing_on = tokio::task::spawn_local(async move {
+            loop {
+                tokio::select! { () = signal_queue.wait() => {}, () = events.closed() => return }
+                for (outer, event) in signal_queue.take() {
+                    let Some((pid, _)) = pids.iter().find(|(_, own)| *own == outer) else { continue };
+                    if events.send(Event::Left { pid: *pid, event }).await.is_err() {
+                        return;
+                    }
+                }
+            }
+        });
+        self.placeholders.tasks.push((own, passing_on));
+    }
+
+    /// Forwards a signal that a placeholder received to its process. If the guest's agent sent it to a whole job because of a key in the
+    /// terminal, home checks whether the process already got its own.
+    pub(super) async fn placeholder_event(&mut self, pid: i32, event: StubEvent) {
+        let signal = match event {
+            StubEvent::Signal { code: libc::SI_KERNEL, .. } => return,
+            StubEvent::Signal { signo, code, value, sender_pid, .. } => {
+                let outer = self.placeholders.watched.get(&pid).copied().filter(|_| signo == libc::SIGCONT);
+                if let Some(outer) = outer.filter(|_| self.placeholders.open.contains(&pid)) {
+                    self.close_all(pid, outer).await;
+                }
+                PartSignal { pid, signo, value: (code == libc::SI_QUEUE).then_some(value), of_key: sender_pid == INIT }
+            }
+            StubEvent::Gone { .. } => {
+                let was_there = self.placeholders.unwatch(pid).is_some() || self.placeholders.reattaching.remove(&pid);
+                // At the end of the guest's pid namespace the kernel kills all placeholders; their processes must survive that.
+                if was_there && !self.init().is_none_or(has_ended) {
+                    self.tell_home(kill(pid)).await;
+                }
+                return;
+            }
+        };
+        self.tell_home(FromHolder::PartSignal(signal)).await;
+    }
+
+    /// Home reports how a process has ended.
+    pub(super) async fn part_ended(&mut self, pid: i32, end: End) {
+        let end = match end {
+            End::Exited(code) => StubEnd::Exited(code as u8),
+            End::Signaled { signal, core } => StubEnd::Signaled { signal, core },
+        };
+        match self.placeholders.unwatch(pid) {
+            Some(outer) => self.end_placeholder(outer, end).await,
+            // The placeholder was killed here, and this is home's answer. Keep nothing: the pid may be reused.
+            None if !self.is_incomplete() => {}
+            None => drop(self.placeholders.ended.insert(pid, end)),
+        }
+    }
+
+    /// Home reports that a process was stopped or continued; its parent may wait for that.
+    pub(super) async fn part_stopped(&mut self, pid: i32, signal: Option<i32>) {
+        let Some(outer) = self.placeholders.watched.get(&pid).copied() else {
+            if self.is_incomplete() {
+                self.placeholders.stops.insert(pid, signal);
+            }
+            return;
+        };
+        let watcher = self.node.watcher.clone();
+        let order = move || signal.map_or_else(|| watcher.cont(outer), |signal| watcher.stop(outer, signal));
+        let done = tokio::task::spawn_blocking(order).await;
+        self.killed_if_gone(pid, done).await;
+        if signal.is_none() && self.placeholders.open.contains(&pid) {
+            self.close_all(pid, outer).await;
+        }
+    }
+
+    async fn end_placeholder(&self, outer: i32, end: StubEnd) {
+        stubs::finish(&self.node.watcher, outer, end).await;
+    }
+
+    /// Detaches from all placeholders, before the guest is dumped.
+    pub(super) async fn detach_placeholders(&mut self) -> Result<(), String> {
+        while let Some((pid, outer)) = self.placeholders.watched.first_key_value().map(|(pid, outer)| (*pid, *outer)) {
+            if parent_of(outer) == self.init() {
+                // Its parent has exited. It is no longer in the tree that CRIU dumps.
+                self.placeholders.unwatch(pid);
+                self.end_placeholder(outer, StubEnd::Exited(0)).await;
+                self.tell_home(FromHolder::PartForgotten { pid }).await;
+                continue;
+            }
+            let watcher = self.node.watcher.clone();
+            match tokio::task::spawn_blocking(move || watcher.lay_down(outer)).await {
+                Ok(Ok(())) => {
+                    self.placeholders.unwatch(pid);
+                    lock(&self.placeholders.detached).insert(pid);
+                }
+                gone @ Ok(Err(StubError::Gone { .. })) => self.killed_if_gone(pid, gone).await,
+                other => return Err(format!("what stands for process {pid} cannot go along: {other:?}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adopts the placeholders again: the guest has arrived, or stays after all.
+    pub(super) fn reattach_placeholders(&mut self) {
+        let detached = std::mem::take(&mut *lock(&self.placeholders.detached));
+        for pid in detached {
+            self.placeholders.reattaching.insert(pid);
+            let (events, watcher, freezer) = (self.events.clone(), self.node.watcher.clone(), self.freezer().clone());
+            tokio::task::spawn_local(async move {
+                // The temporary cgroup is below the guest's, so the guest's cgroup is not empty meanwhile.
+                if let Some(outer) = find_detached(&freezer, pid).await.filter(|_| !events.is_closed()) {
+                    let signal_queue = Arc::new(SignalQueue::default());
+                    let (dir, back) = (freezer.dir().join(outer.to_string()), stubs::place_of(outer, &freezer.dir().to_owned()));
+                    if stubs::raise(&watcher, outer, dir, &signal_queue, &back).await {
+                        return drop(events.send(Event::IsWatched { pid, outer, signal_queue }).await);
+                    }
+                }
+                let killed = StubEvent::Gone { status: StubEnd::Signaled { signal: libc::SIGKILL, core: false } };
+                let _ = events.send(Event::Left { pid, event: killed }).await;
+            });
+        }
+    }
+}
+
+/// Finds the placeholder for `pid` in the cgroup. `None` counts as killed and has the real process killed, so failed reads (e.g. without a
+/// free file descriptor) are repeated.
+async fn find_detached(freezer: &Freezer, pid: i32) -> Option<i32> {
+    const RETRY_DELAY: Duration = Duration::from_millis(100);
+    loop {
+        if let Ok(members) = freezer.read_members() {
+            let found = members.iter().copied().find(|outer| innermost_pid(*outer) == Some(pid));
+            if found.is_some() || members.iter().all(|outer| innermost_pid(*outer).is_some() || has_ended(*outer)) {
+                return found;
+            }
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn lock(detached: &Mutex<BTreeSet<i32>>) -> MutexGuard<'_, BTreeSet<i32>> {
+    detached.lock().unwrap_or_else(PoisonError::into_inner)
+}

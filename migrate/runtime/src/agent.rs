@@ -1,0 +1,180 @@
+//! Starts a `mosix-agent` and communicates with it over its socket.
+
+use std::fs::File;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::path::Path;
+use std::process::Stdio;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use mosix_protocol::agent::{FromAgent, Setup, Site, ToAgent, Trees, checked_length, encode};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedReadHalf;
+use tokio::sync::mpsc;
+
+use crate::deferred_drop::Shared;
+
+/// Files that a process uses directly after its return home, by their numbers in the group.
+pub type OwnFiles = Vec<(u16, Shared<File>)>;
+
+/// Maximum number of orders queued for a busy agent. Data is limited by credit; other orders are rare.
+const QUEUE: usize = 256;
+
+/// Time limit for an agent's exit, which takes some milliseconds, or seconds on a busy machine.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Sending half of an agent's socket. Dropping it closes the socket, which ends the agent and everything in its namespaces.
+#[derive(Debug)]
+pub struct Agent {
+    orders: mpsc::Sender<ToAgent>,
+    ending: Ending,
+}
+
+/// The process of an agent.
+#[derive(Debug)]
+pub struct Ending {
+    pid: i32,
+    waiting: JoinHandle<()>,
+}
+
+impl Ending {
+    /// Blocks until the agent's namespaces are empty, so that CRIU writes no more files. Kills an agent that hangs.
+    pub fn join(self) {
+        let started = Instant::now();
+        while !self.waiting.is_finished() && started.elapsed() < EXIT_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        if !self.waiting.is_finished() {
+            tracing::warn!(pid = self.pid, "an agent does not end and is killed");
+            let _ = kill(Pid::from_raw(self.pid), Signal::SIGKILL);
+        }
+        let _ = self.waiting.join();
+    }
+}
+
+impl Agent {
+    /// Starts an agent. `on_news` receives its messages, and `None` at the end. If files or folders of the guest stay at home, the returned
+    /// second socket must be connected to home. If the guest is at home, `own` holds these files; they must stay open until the agent has
+    /// answered.
+    ///
+    /// # Errors
+    /// The sockets, the agent's process or the thread that waits for it cannot be created.
+    pub fn start<F>(program: &Path, setup: Setup, trees: Trees, own: &OwnFiles, on_news: F) -> Result<(Self, Option<UnixStream>)>
+    where
+        F: AsyncFn(Option<FromAgent>) + 'static,
+    {
+        Self::start_at(None, program, setup, trees, own, on_news)
+    }
+
+    /// The same for a guest that is to run at `site`: its calls that need home are held ([`FromAgent::Held`]).
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_at<F>(
+        site: Option<Site>,
+        program: &Path,
+        setup: Setup,
+        trees: Trees,
+        own: &OwnFiles,
+        on_news: F,
+    ) -> Result<(Self, Option<UnixStream>)>
+    where
+        F: AsyncFn(Option<FromAgent>) + 'static,
+    {
+        let (ours, theirs) = StdUnixStream::pair().context("cannot make a socket pair")?;
+        let mut command = std::process::Command::new(program);
+        command.stdin(Stdio::from(OwnedFd::from(theirs)));
+        command.args(own.iter().map(|(number, file)| format!("{number}={}", file.as_raw_fd())));
+        let mut files = None;
+        if !setup.served.is_empty() || !trees.folders.is_empty() {
+            let (ours, theirs) = StdUnixStream::pair().context("cannot make a socket pair")?;
+            ours.set_nonblocking(true)?;
+            files = Some(UnixStream::from_std(ours)?);
+            command.stdout(Stdio::from(OwnedFd::from(theirs)));
+        }
+        let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+        // Closes the shim's copies of the agent's socket ends; otherwise there would be no end-of-file when the agent exits.
+        drop(command);
+        // A thread instead of tokio's child handling: the watcher forbids waiting for arbitrary children.
+        let pid = i32::try_from(child.id()).context("an agent without a number")?;
+        // If no thread can be started, the socket closes and the agent ends by itself.
+        let waiting = std::thread::Builder::new().spawn(move || drop(child.wait())).context("no thread can be had")?;
+        ours.set_nonblocking(true)?;
+        let (reader, mut writer) = UnixStream::from_std(ours)?.into_split();
+        let (orders, mut queue) = mpsc::channel(QUEUE);
+        tokio::task::spawn_local(async move {
+            while let Some(order) = queue.recv().await {
+                let Ok(bytes) = encode(&order) else { continue };
+                if writer.write_all(&bytes).await.is_err() {
+                    break;
+                }
+            }
+        });
+        tokio::task::spawn_local(listen(reader, on_news));
+        let agent = Self { orders, ending: Ending { pid, waiting } };
+        let setup = Box::new(setup);
+        let first = if trees.folders.is_empty() { ToAgent::Setup(setup) } else { ToAgent::SetupWithTrees(setup, trees) };
+        for message in site.map(ToAgent::Site).into_iter().chain([first]) {
+            agent.orders.try_send(message).context("the agent's queue is full")?;
+        }
+        Ok((agent, files))
+    }
+
+    /// PID of the agent.
+    pub fn pid(&self) -> i32 {
+        self.ending.pid
+    }
+
+    /// The agent's only child, which holds the guest's ends of the channels.
+    pub fn init(&self) -> Option<i32> {
+        init_of(self.ending.pid)
+    }
+
+    /// Closes the socket, which ends the agent.
+    pub fn end(self) -> Ending {
+        self.ending
+    }
+
+    /// A sender for orders from other tasks and threads. The agent does not end before all senders are dropped.
+    pub fn sender(&self) -> mpsc::Sender<ToAgent> {
+        self.orders.clone()
+    }
+
+    /// Queues an order. The agent's exit is reported through `on_news`.
+    pub async fn tell(&self, order: ToAgent) {
+        let _ = self.orders.send(order).await;
+    }
+}
+
+/// The first process in the namespaces of an agent's guest.
+pub(crate) fn init_of(agent: i32) -> Option<i32> {
+    std::fs::read_to_string(format!("/proc/{agent}/task/{agent}/children")).ok()?.trim().parse().ok()
+}
+
+async fn listen<F>(reader: OwnedReadHalf, on_news: F)
+where
+    F: AsyncFn(Option<FromAgent>),
+{
+    // Most messages are small: with a buffer, one read(2) is enough.
+    let mut reader = BufReader::new(reader);
+    loop {
+        match receive(&mut reader).await {
+            Ok(news) => on_news(Some(news)).await,
+            Err(_) => return on_news(None).await,
+        }
+    }
+}
+
+async fn receive(reader: &mut BufReader<OwnedReadHalf>) -> Result<FromAgent> {
+    let mut length = [0; 4];
+    reader.read_exact(&mut length).await?;
+    let mut bytes = vec![0; checked_length(length)?];
+    reader.read_exact(&mut bytes).await?;
+    Ok(postcard::from_bytes(&bytes)?)
+}

@@ -1,0 +1,94 @@
+//! Operations on stubs, for processes of this home and for placeholders of guests.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use mosix_criu::freezer::Freezer;
+use mosix_criu::images::signals::Signals;
+use mosix_stub::stub_image::is_stub;
+use mosix_stub::{End, Member, StubError, Watcher};
+
+use crate::cgroups::{Membership, Mounts, Occupant};
+use crate::signal_queue::SignalQueue;
+use crate::sys::has_ended;
+
+/// Pause before a busy watcher is asked again.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Describes a body that is to become a stub. Its events go to `signal_queue`; `signals` are those in the images, which its copy already has.
+pub fn member(pid: i32, signals: &Signals, signal_queue: Arc<SignalQueue>) -> Member {
+    // Stubs discard the signals of POSIX timers (timer_create(2)) themselves.
+    let swallow = signals.pending.iter().filter(|pending| pending.code != libc::SI_TIMER).map(|pending| pending.signo).collect();
+    let (was_stopped, has_alarm) = (signals.is_stopped, signals.has_alarm);
+    Member { pid, swallow, was_stopped, has_alarm, on_event: Box::new(move |event| signal_queue.put(pid, event)) }
+}
+
+/// Ends a stub with the exit status of its process. If the watcher is busy, this is retried in the background; otherwise the parent would wait forever.
+pub async fn finish(watcher: &Arc<Watcher>, pid: i32, end: End) {
+    if is_unfinished(watcher, pid, end).await {
+        let watcher = watcher.clone();
+        tokio::task::spawn_local(async move {
+            while is_unfinished(&watcher, pid, end).await {
+                tokio::time::sleep(PAUSE).await;
+            }
+        });
+    }
+}
+
+async fn is_unfinished(watcher: &Arc<Watcher>, pid: i32, end: End) -> bool {
+    let watcher = watcher.clone();
+    let result = tokio::task::spawn_blocking(move || watcher.finish(pid, end)).await;
+    if let Ok(Err(error)) = &result {
+        tracing::debug!(pid, "stub: {error}");
+    }
+    matches!(result, Ok(Err(StubError::Busy | StubError::Timeout { .. })))
+}
+
+/// The stub's cgroup in the hierarchy that contains `dir`.
+pub fn place_of(pid: i32, dir: &PathBuf) -> Membership {
+    Membership::of(pid).touched_by([dir].into_iter(), &Mounts::read())
+}
+
+/// Watches a detached stub again, with events to `signal_queue`; retries until that succeeds. False if the stub has ended. The stub is frozen
+/// alone in the temporary cgroup `dir`, and then returns to the cgroups `back`.
+pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> bool {
+    while !has_ended(pid) {
+        let (watcher, dir, signal_queue, back) = (watcher.clone(), dir.clone(), signal_queue.clone(), back.clone());
+        match tokio::task::spawn_blocking(move || adopt(&watcher, pid, dir, &signal_queue, &back)).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(error)) => tracing::error!(pid, "what stands for a process that is elsewhere cannot be watched yet: {error:#}"),
+            Err(error) => tracing::error!(pid, "{error}"),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    false
+}
+
+fn adopt(watcher: &Watcher, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> Result<()> {
+    let alone = Freezer::create(dir)?;
+    let occupants =
+        back.watched().map(|dir| Occupant::of(dir)).collect::<Result<Vec<_>, _>>().context("its control group would be empty")?;
+    let signal_queue = signal_queue.clone();
+    let result = alone.enter(pid).and_then(|()| alone.freeze()).context("it cannot be held").and_then(|()| {
+        let adopted = watcher.adopt(pid, alone.dir(), &[], Box::new(move |event| signal_queue.put(pid, event)));
+        Ok(adopted?)
+    });
+    let _ = alone.thaw();
+    back.restore(pid);
+    drop(occupants);
+    alone.remove();
+    result
+}
+
+/// Whether `pid` is a stub of this home without a watcher: its shim died while the stub was detached. Stubs of other nodes on the same machine (a
+/// lab) are in another network namespace, and those that represent processes in a guest are in another pid namespace.
+pub fn is_forsaken(pid: i32) -> bool {
+    let is_here = |namespace: &str| {
+        let of = |whose: &str| std::fs::read_link(format!("/proc/{whose}/ns/{namespace}")).ok();
+        of(&pid.to_string()) == of("self")
+    };
+    let is_watched = || mosix_sys::procfs::status(pid).is_ok_and(|status| status.tracer != 0);
+    is_stub(pid) && is_here("net") && is_here("pid") && !is_watched()
+}

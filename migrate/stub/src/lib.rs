@@ -1,0 +1,64 @@
+//! What stays at home when a process has been migrated: the stub that its body becomes, the injector that
+//! makes it so, and the watcher that lets it stop, continue and die exactly as the guest does.
+//!
+//! # How it works
+//!
+//! Once the guest runs elsewhere, the frozen home body is of no more use but for what the kernel ties to
+//! its pid: parent, process group, session, terminal, open file descriptions, locks, and the `wait()` of
+//! its parent. [`Watcher::adopt`] keeps exactly that:
+//!
+//! 1. every thread is seized by ptrace and stopped while the cgroup freezer still holds it, so none of
+//!    them ever executes another instruction of the program (module `inject`);
+//! 2. its other threads end, its memory is unmapped, and a page with a few bytes of code takes their place (module `strip`; the
+//!    [code](stub_image)'s only instruction is `pause()`). No program is executed: all that is named above remains, and home's tools go on
+//!    seeing the process that was there;
+//! 3. one thread of the daemon traces all stubs and sees each signal before it acts. It is suppressed and
+//!    handed on as a [`StubEvent`]; what the guest then did comes back through [`Watcher::stop`],
+//!    [`Watcher::cont`] and [`Watcher::finish`].
+//!
+//! The stub has no code to attack, no descriptor of ours and no connection: the daemon does all pumping
+//! itself, with pipes and terminals that it opens anew through `/proc/PID/fd`. If the daemon dies, its stubs are killed by the kernel
+//! (`PTRACE_O_EXITKILL`), so that nothing looks alive that is not.
+//!
+//! Of a process that is started while its group is away [`Watcher::bear`] makes a stub with the same number, as a child of its parent's stub.
+//!
+//! # What a stub keeps and what it does not
+//!
+//! Kept: pid, parent, process group, session, terminal, cgroup, namespaces, credentials, nice value, limits, all descriptors, POSIX and
+//! flock locks; in `/proc/PID`, `exe`, `comm`, `cwd`, `root`, `auxv`, the first 64 KiB of each of `cmdline` and `environ`, and who may read them;
+//! pending signals (reported one by one).
+//! Changed: one thread; hardly any memory; all timers are gone, because the guest has them; terminal stops have their default dispositions, but
+//! SIGCHLD is ignored, so that stubs of children leave no zombies; a pending SIGCHLD is dropped by that.
+//!
+//! # Rules for the program that uses it
+//!
+//! * No thread may call `waitpid(-1)` or `wait()` without `__WNOTHREAD`: it would take the watcher's events.
+//! * The process gets a SIGCHLD for each ptrace stop, as any tracer does: a handler must look by pid whose it is.
+//! * A child of the daemon's own process cannot be adopted ([`AdoptReason::OwnChild`]): to the kernel tracer
+//!   and parent would be the same, and job control would be hidden from the parent.
+//! * Not for a memory map, descriptor table or tree shared with processes outside the group: whoever
+//!   chooses what to migrate must have refused those.
+
+#[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
+compile_error!("mosix-stub injects x86_64 Linux system calls and runs nowhere else");
+
+mod birth;
+mod error;
+mod freezer;
+mod inject;
+mod keeper;
+mod locks;
+mod memory;
+mod procfs;
+mod send;
+mod strip;
+pub mod stub_image;
+mod sys;
+mod watcher;
+
+pub use birth::{Birth, Identity};
+pub use error::{AdoptError, AdoptReason, StubError};
+pub use keeper::{Member, StubEvent};
+pub use locks::RecordLock;
+pub use mosix_sys::sys::End;
+pub use watcher::Watcher;
