@@ -108,6 +108,23 @@ impl Injector {
         self.result()
     }
 
+    /// Calls execveat(2), which ends all other threads.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    #[deprecated = "a stub is created without execve"]
+    pub fn exec(&mut self, args: &[u64]) -> Result<io::Result<()>, Failure> {
+        self.set_up(libc::SYS_execveat, args)?;
+        self.next_stop()?;
+        // A successful call reports an event before its exit.
+        if self.next_stop()? == Stop::Syscall {
+            return Ok(self.result()?.map(drop));
+        }
+        self.next_stop()?;
+        self.base = sys::registers(self.pid).map_err(os("reading registers"))?;
+        Ok(Ok(()))
+    }
+
     fn set_up(&self, number: libc::c_long, args: &[u64]) -> Result<(), Failure> {
         let arg = |i: usize| args.get(i).copied().unwrap_or(0);
         let regs = user_regs_struct {

@@ -387,6 +387,10 @@ pub enum MemoryMode {
     Patched,
 }
 
+/// The first release's name of [`MemoryMode`].
+#[deprecated = "use `MemoryMode`"]
+pub type Way = MemoryMode;
+
 impl std::fmt::Display for MemoryMode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {

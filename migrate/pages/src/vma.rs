@@ -8,6 +8,10 @@ use std::io;
 
 use crate::range::Range;
 
+/// Twice the kernel's default limit of mappings, rounded up.
+#[deprecated = "the number of mappings is not limited"]
+pub const MAX_VMAS: usize = 1 << 17;
+
 /// The kernel's default limit of mappings.
 const USUAL_VMAS: usize = 65_530;
 
