@@ -68,6 +68,11 @@ fn lab_each_damage_is_refused_by_name_and_changes_no_file() {
         fs::write(&path, good).unwrap();
     }
     assert!(fs::read(&file).unwrap() == output);
+    let aside = file.with_extension("aside");
+    fs::rename(&file, &aside).unwrap();
+    let said = ctl(&bed, 0, &["restore", &dir]).unwrap_err();
+    assert!(said.contains(&format!("missing on this node: {}", file.display())), "{said}");
+    fs::rename(&aside, &file).unwrap();
     // Where CRIU was does not matter.
     run(&bed, &format!(r#"sed -i 's|"criu": .*|"criu": "/nowhere/criu",|' {dir}/checkpoint.json"#));
     finish(&bed, &dir, &file);

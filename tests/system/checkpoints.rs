@@ -53,7 +53,7 @@ fn lab_a_saved_process_goes_on_from_where_it_was() {
     let saved: Checkpoint = serde_json::from_str(&said).unwrap();
     assert!(saved.pid == job.pid() && saved.files.iter().any(|written| written.path == file), "{said}");
     let (status, said) = bed.node(0).output(mosixctl(&["restore"], &last)).unwrap();
-    assert!(!status.success() && said.contains("whose number the saved one needs"), "{said}");
+    assert!(!status.success() && said.contains("is in use by"), "{said}");
     bed.signal(job.pid(), "KILL");
     bed::status(&mut job);
     // Its number is free a moment before it is gone.

@@ -9,7 +9,7 @@ use std::io;
 use crate::range::Range;
 
 /// Twice the kernel's default limit of mappings, rounded up.
-#[deprecated = "the number of mappings is not limited"]
+#[deprecated = "the limit follows vm.max_map_count"]
 pub const MAX_VMAS: usize = 1 << 17;
 
 /// The kernel's default limit of mappings.

@@ -3,10 +3,25 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 
-use anyhow::{Context, Result};
-use mosix_wire::checkpoint::{Manifest, SavedFile, written_by_others};
+use anyhow::{Context, Result, anyhow};
+use mosix_criu::{CriuError, misses_file};
+use mosix_wire::checkpoint::{Checkpoint, Manifest, SavedFile, written_by_others};
 use mosix_wire::words::files;
 use nix::unistd::{Uid, setfsuid};
+
+/// Names the output files that do not exist here, if CRIU has failed for want of a file. They are not checked before: CRIU restores deleted ones.
+pub(super) fn explain(saved: &Checkpoint, error: CriuError) -> anyhow::Error {
+    let text = error.to_string();
+    let is_named = |file: &SavedFile| text.contains(file.path.to_string_lossy().trim_start_matches('/'));
+    let missing: Vec<&SavedFile> = saved.files.iter().filter(|file| !file.path.exists()).collect();
+    if !misses_file(&text) || !missing.iter().any(|file| is_named(file)) {
+        return error.into();
+    }
+    anyhow!(
+        "its output is missing on this node: {}. A checkpoint does not contain these files: copy them here",
+        files(missing.iter().copied())
+    )
+}
 
 /// What is to become of them.
 pub(super) struct Changed<'a> {

@@ -74,11 +74,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     let taken = only_one::taken(saved, is_home);
     if let Some(taken) = taken.as_ref().filter(|taken| !options.own_pids || taken.is_same && !options.force) {
         let hint = if taken.is_same { "" } else { ", or add --own-pids" };
-        bail!(
-            "there is a process {} ({}), whose number the saved one needs: end it, or wait until it has ended{hint}",
-            taken.pid,
-            clean(&taken.name)
-        );
+        bail!("cannot restore: PID {} is in use by {}: end it, or wait until it has ended{hint}", taken.pid, clean(&taken.name));
     }
     let _claim = (!options.force).then(|| only_one::claim(saved)).transpose()?;
     if taken.is_some() { in_namespace(&dir) } else { restore(options, (&dir, &manifest), false, client, output) }
@@ -115,6 +111,7 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
     };
     let pid = criu
         .restore(&request, &RestoreOptions::default(), PATIENCE, &mut judge)
+        .map_err(|error| files::explain(saved, error))
         .with_context(|| format!("process {} could not be restored", saved.pid))?;
     let replaced = images.replaced.iter().map(|path| format!("{} has changed: the process keeps its own", clean(&path.to_string_lossy())));
     let notes: Vec<String> = changed.notes().chain(replaced).collect();
