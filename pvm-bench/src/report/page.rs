@@ -26,7 +26,7 @@ pub struct Part {
     pub missing: Vec<String>,
 }
 
-/// All parts, with a table of the paper's claims first.
+/// The page: the first part's figure, a table of the paper's claims, then all parts.
 ///
 /// # Errors
 /// If a figure cannot be drawn.
@@ -38,14 +38,18 @@ pub fn page(parts: &[Part]) -> Result<String> {
     );
     html += "<p class=\"lead\">The experiments of Barak, Braverman, Gilderman and Laden, \u{201c}Performance of PVM with the MOSIX Preemptive Process Migration \
              Scheme\u{201d}, repeated with the same PVM and with <code>mosixd</code>, which moves running processes on today\u{2019}s Linux.</p>\n";
+    if let Some(Part { name, section, .. }) = parts.first().filter(|part| !part.runs.is_empty() && !part.section.charts.is_empty()) {
+        let _ = writeln!(html, "<p><a href=\"#{name}\">{}</a></p>", escape(&section.title));
+        html += &figure(&section.charts)?;
+    }
     let claims: Vec<&Claim> = parts.iter().flat_map(|part| &part.section.claims).collect();
     if !claims.is_empty() {
         html += &table("claims", &claims_grid(&claims));
     }
     html += "<p>All times are in seconds of the paper, in which a process takes 300 s on an idle workstation. Where a point was measured several times, the median is \
              given, with the range in brackets. <i>Ideal</i> is what the paper calls optimal: the same balancing with perfect knowledge and moves that cost nothing.</p>\n";
-    for part in parts {
-        html += &part_html(part)?;
+    for (at, part) in parts.iter().enumerate() {
+        html += &part_html(part, at > 0)?;
     }
     html += &conditions(parts);
     html += "</main>\n</body>\n</html>\n";
@@ -57,14 +61,11 @@ fn claims_grid(claims: &[&Claim]) -> Grid {
         let ideal = claim.ideal.clone().unwrap_or_else(|| NOTHING.into());
         vec![claim.what.clone(), claim.source.to_owned(), claim.paper.clone(), claim.here.clone(), ideal]
     };
-    Grid {
-        head: ["What takes longer", "in the paper", "by, paper", "by, here", "by, ideally"].map(str::to_owned).to_vec(),
-        rows: claims.iter().map(row).collect(),
-    }
-    .compact()
+    Grid { head: ["Extra time of", "source", "paper", "here", "ideal"].map(str::to_owned).to_vec(), rows: claims.iter().map(row).collect() }
+        .compact()
 }
 
-fn part_html(Part { name, section, runs, command, missing }: &Part) -> Result<String> {
+fn part_html(Part { name, section, runs, command, missing }: &Part, with_figure: bool) -> Result<String> {
     let mut html = format!("<section id=\"{name}\">\n<h2>{}</h2>\n", escape(&section.title));
     for text in &section.text {
         let _ = writeln!(html, "<p>{}</p>", escape(text));
@@ -73,7 +74,9 @@ fn part_html(Part { name, section, runs, command, missing }: &Part) -> Result<St
         let _ = writeln!(html, "<p class=\"warning\">Not measured: {}</p>", escape(why));
     }
     if !runs.is_empty() {
-        html += &figure(&section.charts)?;
+        if with_figure {
+            html += &figure(&section.charts)?;
+        }
         html += &table("", &section.grid);
         let _ = writeln!(
             html,
