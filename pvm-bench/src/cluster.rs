@@ -158,10 +158,7 @@ fn purpose(shim: i32) -> Option<Purpose> {
 
 /// When a shim was started, in clock ticks since the boot. `None` for its helpers.
 fn start_of_shim(pid: i32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (name, rest) = stat.rsplit_once(") ")?;
-    let is_shim = name.ends_with("(mosix-shim") && !rest.starts_with('Z');
-    rest.split(' ').nth(19)?.parse().ok().filter(|_| is_shim)
+    mosix_sys::procfs::Stat::read(pid).ok().filter(|stat| stat.name() == "mosix-shim" && stat.state() != 'Z')?.start_ticks()
 }
 
 impl Cluster {

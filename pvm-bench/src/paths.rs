@@ -175,8 +175,7 @@ fn body_of(port: u16, home: &File) -> Result<i32> {
     let argument = format!("\0{ANY}:{port}\0");
     let inode = |found: std::io::Result<fs::Metadata>| found.map(|found| found.ino());
     let home = inode(home.metadata()).map_err(failed("looking at home's network"))?;
-    let processes = fs::read_dir("/proc").map_err(failed("looking for a guest"))?.flatten();
-    let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    let mut pids = mosix_sys::procfs::pids().map_err(failed("looking for a guest"))?.into_iter();
     let has_arguments = |pid: &i32| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|found| found.ends_with(argument.as_bytes()));
     let is_away = |pid: &i32| inode(fs::metadata(format!("/proc/{pid}/ns/net"))).is_ok_and(|network| network != home);
     pids.find(|pid| has_arguments(pid) && is_away(pid) && listens(*pid, port)).ok_or_else(|| bad("a guest has gone"))

@@ -110,8 +110,8 @@ fn with_stopped(
 #[must_use]
 pub fn own_filters(pid: impl std::fmt::Display) -> u32 {
     let status = crate::procfs::text(&pid, "status").unwrap_or_default();
-    let count: u32 = status.lines().find_map(|line| line.strip_prefix("Seccomp_filters:")?.trim().parse().ok()).unwrap_or(0);
-    let is_strict = count == 0 && status.lines().any(|line| line == "Seccomp:\t1");
+    let count: u32 = crate::procfs::number(&status, "Seccomp_filters").unwrap_or(0);
+    let is_strict = count == 0 && crate::procfs::field(&status, "Seccomp") == Some("1");
     let is_supervised = count > 0 && std::path::Path::new(&format!("/proc/{pid}/root{REGISTER}")).exists();
     count + u32::from(is_strict) - u32::from(is_supervised)
 }

@@ -18,7 +18,7 @@ use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, getxattr, statx};
 
 use self::code::Shape;
 use self::rule::{Condition, Rule, rule};
-use crate::procfs::text;
+use crate::procfs::{fdinfo, open_flags, text};
 use crate::sys::{self, read_memory};
 use crate::tracee::{Failure, Injector};
 use crate::visit::{CS_64, Threads, VisitError, failed, visit};
@@ -157,8 +157,7 @@ fn holds(tid: i32, condition: Condition) -> bool {
 }
 
 fn blocks(tid: i32, fd: c_int) -> bool {
-    let flags = |info: String| info.lines().find_map(|line| c_int::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
-    text(tid, &format!("fdinfo/{fd}")).ok().and_then(flags).is_some_and(|flags| flags & libc::O_NONBLOCK == 0)
+    fdinfo(tid, fd).ok().and_then(|info| open_flags(&info)).is_some_and(|flags| flags & libc::O_NONBLOCK == 0)
 }
 
 /// Asks no file server: it may be waiting for the caller.

@@ -1,6 +1,20 @@
-//! What is read about a process from `/proc`.
+//! Readers and parsers of `/proc`, as in proc(5).
+//!
+//! Names of processes and files are arbitrary bytes. No parser depends on their contents, and none panics.
 
+mod maps;
+mod mounts;
+mod stat;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
 use std::io;
+use std::str::FromStr;
+
+pub use maps::{MapEntry, maps};
+pub use mounts::{MountEntry, mountinfo, mounts};
+pub use stat::Stat;
 
 /// Some lines of `/proc/PID/status`.
 #[derive(Debug, Default)]
@@ -23,8 +37,9 @@ pub struct Status {
 ///
 /// # Errors
 /// From reading it.
-pub fn text(pid: impl std::fmt::Display, name: &str) -> io::Result<String> {
-    std::fs::read(format!("/proc/{pid}/{name}")).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+pub fn text(pid: impl Display, name: &str) -> io::Result<String> {
+    let bytes = std::fs::read(format!("/proc/{pid}/{name}"))?;
+    Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
 /// The same of the first thread. `stat` and `status` of a stub may have overlays, which lack addresses and show some fields late; these files never have.
@@ -53,6 +68,7 @@ pub fn status(pid: i32) -> io::Result<Status> {
 
 fn parse_status(text: &str) -> Status {
     let mut status = Status { state: '?', ..Status::default() };
+    // One pass is faster than a search for each field.
     for (key, value) in text.lines().filter_map(|line| line.split_once(':')) {
         let value = value.trim();
         let number = || value.parse().unwrap_or(0);
@@ -68,6 +84,68 @@ fn parse_status(text: &str) -> Status {
         }
     }
     status
+}
+
+/// The trimmed value of the first line `NAME: VALUE` in `status`, `fdinfo` or `meminfo`. The kernel escapes newlines in a command name there.
+#[inline]
+#[must_use]
+pub fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim_ascii)
+}
+
+/// The first word of a [`field`] as a decimal number, e.g. the real ID of `Uid`, or the KiB of `VmRSS`.
+#[must_use]
+pub fn number<T: FromStr>(text: &str, name: &str) -> Option<T> {
+    field(text, name)?.split_ascii_whitespace().next()?.parse().ok()
+}
+
+/// A hexadecimal [`field`], such as a set of signals or capabilities.
+#[must_use]
+pub fn hex(text: &str, name: &str) -> Option<u64> {
+    u64::from_str_radix(field(text, name)?, 16).ok()
+}
+
+/// The decimal numbers in a list that is separated by white space, such as `children` or the field `NSpid`.
+pub fn list<T: FromStr>(text: &str) -> impl DoubleEndedIterator<Item = T> {
+    text.split_ascii_whitespace().filter_map(|word| word.parse().ok())
+}
+
+/// Reads `/proc/PID/fdinfo/FD`.
+///
+/// # Errors
+/// The process or the file descriptor does not exist, or access is denied.
+pub fn fdinfo(pid: impl Display, fd: i32) -> io::Result<String> {
+    text(pid, &format!("fdinfo/{fd}"))
+}
+
+/// The access mode and status flags in the text of [`fdinfo`], including `O_CLOEXEC`.
+#[must_use]
+pub fn open_flags(fdinfo: &str) -> Option<i32> {
+    i32::from_str_radix(field(fdinfo, "flags")?, 8).ok()
+}
+
+/// The PIDs of all processes.
+///
+/// # Errors
+/// From reading `/proc`.
+pub fn pids() -> io::Result<Vec<i32>> {
+    numbers("/proc")
+}
+
+/// The open file descriptors of a process.
+///
+/// # Errors
+/// From reading `/proc/PID/fd`.
+pub fn fds(pid: impl Display) -> io::Result<Vec<i32>> {
+    numbers(&format!("/proc/{pid}/fd"))
+}
+
+/// The children of one thread. The list is exact only while the thread and its children are stopped or frozen.
+///
+/// # Errors
+/// The thread does not exist, or the kernel lacks `CONFIG_PROC_CHILDREN`.
+pub fn children(pid: i32, tid: i32) -> io::Result<Vec<i32>> {
+    Ok(list(&text(pid, &format!("task/{tid}/children"))?).collect())
 }
 
 /// Thread ids of a process.
@@ -87,14 +165,13 @@ pub fn highest_thread(pids: &[i32]) -> i32 {
 /// The number by which a process knows itself: the last in its list of numbers.
 #[must_use]
 pub fn innermost_pid(pid: i32) -> Option<i32> {
-    let status = text(pid, "status").ok()?;
-    status.lines().find_map(|line| line.strip_prefix("NSpid:")?.split_ascii_whitespace().last()?.parse().ok())
+    list(field(&text(pid, "status").ok()?, "NSpid")?).next_back()
 }
 
 /// The inode of an open file. Unlike stat(2) this asks no file system, which may have to ask others.
 #[must_use]
 pub fn inode_of(pid: i32, fd: i32) -> Option<u64> {
-    text(pid, &format!("fdinfo/{fd}")).ok()?.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok())
+    number(&fdinfo(pid, fd).ok()?, "ino")
 }
 
 /// The names in a directory that are numbers.
@@ -114,38 +191,22 @@ pub fn numbers(dir: &str) -> io::Result<Vec<i32>> {
 /// # Errors
 /// From reading `/proc/PID/maps`.
 pub fn executable_ranges(pid: i32) -> io::Result<Vec<(u64, u64)>> {
-    let text = std::fs::read(format!("/proc/{pid}/maps"))?;
-    Ok(parse_maps(&String::from_utf8_lossy(&text)))
+    Ok(executable_in(&text(pid, "maps")?))
 }
 
-fn parse_maps(text: &str) -> Vec<(u64, u64)> {
+fn executable_in(text: &str) -> Vec<(u64, u64)> {
     let mut ranges = Vec::new();
-    for line in text.lines() {
-        let mut words = line.split_ascii_whitespace();
-        let (Some(range), Some(mode)) = (words.next(), words.next()) else { continue };
-        let hex = |text| u64::from_str_radix(text, 16).ok();
-        let ends = range.split_once('-').and_then(|(from, to)| Some((hex(from)?, hex(to)?)));
-        let Some(ends) = ends else { continue };
-        // [vsyscall] is emulated by the kernel: no instruction may be run there
-        if !(mode.starts_with("r-x") || mode.starts_with("rwx")) || line.ends_with("[vsyscall]") {
-            continue;
-        }
-        let place = if line.ends_with("[vdso]") { 0 } else { ranges.len() };
-        ranges.insert(place, ends);
+    // [vsyscall] is emulated by the kernel: no instruction may be run there
+    for entry in maps(text).filter(|entry| entry.is_readable() && entry.is_executable() && entry.name != "[vsyscall]") {
+        let Some(range) = entry.addresses() else { continue };
+        ranges.insert(if entry.name == "[vdso]" { 0 } else { ranges.len() }, (range.start, range.end));
     }
     ranges
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn procfs_parsing() {
-        let status = parse_status("State:\tT (stopped)\nPPid:\t7\nTracerPid:\t9\nSigPnd:\t1\nShdPnd:\t2\nSeccomp:\t2\nSigIgn:\t4000\n");
-        assert_eq!((status.state, status.ppid, status.tracer, status.seccomp), ('T', 7, 9, true));
-        assert_eq!((status.pending, status.ignored), (3, 0x4000));
-        let maps = "400000-401000 r-xp 0 0:0 1 /bin/x\n500000-501000 rw-p 0 0:0 0\n7f0000-7f1000 r-xp 0 0:0 0 [vdso]\nffffffffff600000-ffffffffff601000 --xp 0 0:0 0 [vsyscall]\n";
-        assert_eq!(parse_maps(maps), [(0x7f0000, 0x7f1000), (0x400000, 0x401000)]);
-    }
+/// Parses `MAJOR:MINOR` into a `dev_t`.
+#[inline]
+fn device(text: &str, radix: u32) -> Option<u64> {
+    let (major, minor) = text.split_once(':')?;
+    Some(libc::makedev(u32::from_str_radix(major, radix).ok()?, u32::from_str_radix(minor, radix).ok()?))
 }

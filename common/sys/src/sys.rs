@@ -3,9 +3,11 @@
 //! All `unsafe` of the crate is here. Errors are the kernel's own (`io::Error` with its errno).
 
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use libc::{c_int, c_long, c_void, pid_t, user_regs_struct};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd};
 
 /// ptrace options of a thread that is to become a stub. `EXITKILL`: a dead daemon must not leave stubs that look alive.
 pub const STUB_OPTIONS: c_int = libc::PTRACE_O_TRACEEXEC | libc::PTRACE_O_EXITKILL | libc::PTRACE_O_TRACESYSGOOD;
@@ -274,22 +276,15 @@ pub fn kill(pid: pid_t, signal: c_int) -> io::Result<()> {
     check(c_long::from(unsafe { libc::kill(pid, signal) })).map(drop)
 }
 
-/// A duplicate of descriptor `fd` of process `pid`.
-pub fn fd_of(pid: pid_t, fd: c_int) -> io::Result<OwnedFd> {
-    let pidfd = own_fd(|| {
-        // SAFETY: no memory is involved.
-        unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) }
-    })?;
-    own_fd(|| {
-        // SAFETY: no memory is involved; `pidfd` is open.
-        unsafe { libc::syscall(libc::SYS_pidfd_getfd, std::os::fd::AsRawFd::as_raw_fd(&pidfd), fd, 0) }
-    })
+/// `pidfd_open(2)`.
+pub fn pidfd_open(pid: pid_t) -> io::Result<OwnedFd> {
+    // A `Pid` must be positive; the kernel answers EINVAL, too.
+    Ok(rustix::process::pidfd_open(Pid::from_raw(pid.max(0)).ok_or(Errno::INVAL)?, PidfdFlags::empty())?)
 }
 
-fn own_fd(open: impl FnOnce() -> c_long) -> io::Result<OwnedFd> {
-    let fd = check(open())? as c_int;
-    // SAFETY: the kernel just made this descriptor for us; nobody else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+/// Duplicates descriptor `fd` of process `pid`; both refer to the same open file description (`pidfd_getfd(2)`).
+pub fn fd_of(pid: pid_t, fd: c_int) -> io::Result<OwnedFd> {
+    Ok(pidfd_getfd(pidfd_open(pid)?, fd, PidfdGetfdFlags::empty())?)
 }
 
 /// Reads foreign memory; returns how many bytes could be read.

@@ -135,8 +135,7 @@ fn wait_for_news(pid: i32) -> (i32, i32) {
 /// Who is let go by its tracer runs within the kernel for a moment, until it finds that it is to stand still.
 fn state_at_rest(pid: i32) -> char {
     loop {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-        match stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap() {
+        match mosix_sys::procfs::Stat::read(pid).unwrap().state() {
             'R' | 't' => std::thread::sleep(Duration::from_millis(1)),
             state => return state,
         }

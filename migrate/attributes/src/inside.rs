@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use libc::c_long;
 use mosix_sys::park::own_filters;
-use mosix_sys::procfs::{innermost_pid, text};
+use mosix_sys::procfs::{self, innermost_pid, text};
 use mosix_sys::sys::read_memory;
 use mosix_sys::{Stopped, Threads, VisitError, visit};
 use rustix::process::{getegid, geteuid};
@@ -86,12 +86,11 @@ struct Identity {
 impl Identity {
     fn of(pid: i32) -> Option<Self> {
         let status = text(pid, "status").ok()?;
-        let first = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.split_ascii_whitespace().next());
         Some(Self {
-            user: first("Uid:")?.parse().ok()?,
-            group: first("Gid:")?.parse().ok()?,
-            permitted: u64::from_str_radix(first("CapPrm:")?, 16).ok()?,
-            is_restricted: is_wine(pid) || first("NoNewPrivs:").is_some_and(|value| value != "0") || own_filters(pid) > 0,
+            user: procfs::number(&status, "Uid")?,
+            group: procfs::number(&status, "Gid")?,
+            permitted: procfs::hex(&status, "CapPrm")?,
+            is_restricted: is_wine(pid) || procfs::field(&status, "NoNewPrivs").is_some_and(|value| value != "0") || own_filters(pid) > 0,
         })
     }
 }

@@ -111,15 +111,15 @@ fn parse_policy(line: &str) -> Option<Attribute> {
 /// What a thread does not let the CPU speculate on, by its `/proc/PID/status`.
 pub(crate) fn speculation(status: &str) -> Vec<Attribute> {
     /// As `linux/prctl.h` numbers them.
-    const MISFEATURES: [(&str, u32); 2] = [("Speculation_Store_Bypass:", 0), ("SpeculationIndirectBranch:", 1)];
+    const MISFEATURES: [(&str, u32); 2] = [("Speculation_Store_Bypass", 0), ("SpeculationIndirectBranch", 1)];
     const CONTROLS: [(&str, u32); 4] =
         [("thread mitigated", 4), ("thread force mitigated", 8), ("conditional disabled", 4), ("conditional force disabled", 8)];
-    let of_line = |line: &str| {
-        let (misfeature, state) = MISFEATURES.iter().find_map(|(name, number)| Some((*number, line.strip_prefix(name)?.trim())))?;
+    let of_field = |(name, misfeature)| {
+        let state = mosix_sys::procfs::field(status, name)?;
         let (_, control) = CONTROLS.iter().find(|(name, _)| *name == state)?;
         Some(Attribute::Speculation { misfeature, control: *control })
     };
-    status.lines().filter_map(of_line).collect()
+    MISFEATURES.into_iter().filter_map(of_field).collect()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use mosix_sys::procfs::{numbers, status, text, threads};
+use mosix_sys::procfs::{self, MapEntry, status, text, threads};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -24,7 +24,7 @@ pub fn kill_dumping(criu: i32, patience: Duration) -> bool {
         while !stands_still() && started.elapsed() < patience {
             std::thread::sleep(Duration::from_micros(20));
         }
-        let all = numbers("/proc").unwrap_or_default();
+        let all = procfs::pids().unwrap_or_default();
         let is_traced = |pid: &i32| status(*pid).is_ok_and(|status| status.tracer == criu);
         // What is seen of them holds only as long as it stands still.
         if stands_still() && !all.is_empty() && all.into_iter().filter(is_traced).all(are_themselves) {
@@ -49,11 +49,8 @@ fn is_itself(pid: i32, leads: bool) -> bool {
     let call = text(pid, "syscall").unwrap_or_default();
     let Some(at) = call.split_ascii_whitespace().last().and_then(hex) else { return false };
     let maps = text(pid, "maps").unwrap_or_default();
-    let is_text = |line: &&str| ["r-xp", "rwxp", "r-xs"].iter().any(|mode| line.contains(mode));
-    let mut texts = maps.lines().filter(is_text).filter_map(|line| {
-        let (start, end) = line.split(' ').next()?.split_once('-')?;
-        Some((hex(start)?..hex(end)?, line.contains("CRIUMFD")))
-    });
+    let is_text = |entry: &MapEntry<'_>| matches!(entry.permissions, "r-xp" | "rwxp" | "r-xs");
+    let mut texts = procfs::maps(&maps).filter(is_text).filter_map(|entry| Some((entry.addresses()?, entry.name.contains("CRIUMFD"))));
     match texts.find(|(range, _)| range.contains(&at)) {
         Some((_, true)) => leads && status(pid).is_ok_and(|status| status.state != 't'),
         Some((range, false)) => !(range.start..range.start + PATCH_BYTES).contains(&at),

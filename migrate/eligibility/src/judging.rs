@@ -39,14 +39,7 @@ pub fn is_ours(comm: &str) -> bool {
 /// PID of the parent.
 #[must_use]
 pub fn parent_of(pid: i32) -> Option<i32> {
-    fields(pid)?.get(1)?.parse().ok()
-}
-
-/// Fields of `/proc/PID/stat`, starting with the state.
-fn fields(pid: i32) -> Option<Vec<String>> {
-    // The name before it may hold any byte.
-    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    Some(String::from_utf8_lossy(&stat).rsplit_once(") ")?.1.split(' ').map(str::to_owned).collect())
+    mosix_sys::procfs::Stat::read(pid).ok()?.ppid()
 }
 
 /// Removes `stubs`, which represent processes that are elsewhere, from a group.

@@ -375,8 +375,7 @@ fn everybody_can_be_judged() {
     let own = Own::collect(&[]).expect("own facts");
     let us = std::process::id().cast_signed();
     assert!(own.pids.contains(&us) && own.pids.len() >= 2);
-    for entry in std::fs::read_dir("/proc").expect("proc").flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+    for pid in mosix_sys::procfs::pids().expect("proc") {
         match collect(pid) {
             Ok(facts) => {
                 let verdict = judge(&Group::of_one(facts), &own);

@@ -448,7 +448,7 @@ pub(crate) fn lock_of(request: &Request, process: i32, (start, end): (u64, u64),
 /// The process of a thread.
 pub(crate) fn process_of(tid: u32) -> i32 {
     let status = mosix_sys::procfs::text(tid, "status").unwrap_or_default();
-    status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok()).unwrap_or(tid.cast_signed())
+    mosix_sys::procfs::number(&status, "Tgid").unwrap_or(tid.cast_signed())
 }
 
 pub(crate) fn attributes(node: INodeNo, kind: FileType, stat: &Stat) -> FileAttr {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use mosix_sys::procfs::{self, fdinfo, number, open_flags};
+
 use crate::home::lock;
 use crate::protocol::{Jump, Place};
 use crate::sys;
@@ -30,16 +32,16 @@ pub(crate) struct Copy {
 impl Copy {
     /// Read from `/proc`: asked for by lseek(2), it would wait for a read that is under way.
     fn position(self) -> u64 {
-        self.info("pos:").unwrap_or(0)
+        self.info("pos").unwrap_or(0)
     }
 
     /// The kernel's number of the mount.
     pub(crate) fn mount(self) -> i32 {
-        self.info("mnt_id:").unwrap_or(-1)
+        self.info("mnt_id").unwrap_or(-1)
     }
 
     fn info<T: std::str::FromStr>(self, name: &str) -> Option<T> {
-        field(&std::fs::read_to_string(format!("/proc/{}/fdinfo/{}", self.pid, self.fd)).ok()?, name)
+        number(&fdinfo(self.pid, self.fd).ok()?, name)
     }
 }
 
@@ -143,8 +145,8 @@ pub(crate) struct Holder {
 impl Holder {
     /// Flags, with `O_CLOEXEC`, and position.
     pub(crate) fn state(self) -> Option<(u64, u64)> {
-        let info = std::fs::read_to_string(format!("/proc/{}/fdinfo/{}", self.pid, self.fd)).ok()?;
-        Some((u64::from_str_radix(&field::<String>(&info, "flags:")?, 8).ok()?, field(&info, "pos:")?))
+        let info = fdinfo(self.pid, self.fd).ok()?;
+        Some((open_flags(&info)?.cast_unsigned().into(), number(&info, "pos")?))
     }
 
     pub(crate) fn has(self, copy: Copy) -> bool {
@@ -158,28 +160,19 @@ impl Holder {
 /// closes files).
 pub(crate) fn holders(mount: i32, copies: &[Copy], node_of: impl Fn(u64) -> Option<u16>) -> Vec<Holder> {
     let mut found = Vec::new();
-    for pid in numbers("/proc") {
-        for fd in numbers(&format!("/proc/{pid}/fdinfo")).into_iter().filter(|fd| !copies.contains(&Copy { pid, fd: *fd })) {
-            let info = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
-            if field(&info, "mnt_id:") == Some(mount)
-                && let Some(node) = field::<u64>(&info, "ino:").and_then(&node_of)
+    for pid in procfs::pids().unwrap_or_default() {
+        let fds = procfs::numbers(&format!("/proc/{pid}/fdinfo")).unwrap_or_default();
+        for fd in fds.into_iter().filter(|fd| !copies.contains(&Copy { pid, fd: *fd })) {
+            let info = fdinfo(pid, fd).unwrap_or_default();
+            if number(&info, "mnt_id") == Some(mount)
+                && let Some(node) = number(&info, "ino").and_then(&node_of)
             {
-                let flags = field::<String>(&info, "flags:").and_then(|flags| i32::from_str_radix(&flags, 8).ok()).unwrap_or(0);
+                let flags = open_flags(&info).unwrap_or(0);
                 found.push(Holder { node, pid, fd, access: flags & libc::O_ACCMODE });
             }
         }
     }
     found
-}
-
-/// The names in a folder that are numbers.
-pub(crate) fn numbers(path: &str) -> Vec<i32> {
-    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
-}
-
-fn field<T: std::str::FromStr>(info: &str, name: &str) -> Option<T> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }
 
 const NAME: &str = "mosix-home-file-";

@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mosix_sys::procfs;
 use serde::Serialize;
 
 use crate::execute::execute;
@@ -138,15 +139,14 @@ impl Home {
 }
 
 fn let_go_if_called(tid: u32) -> Result<()> {
-    if is_called(&mosix_sys::procfs::text(tid, "status").unwrap_or_default()) { Err(libc::EINTR) } else { Ok(()) }
+    if is_called(&procfs::text(tid, "status").unwrap_or_default()) { Err(libc::EINTR) } else { Ok(()) }
 }
 
 /// A thread that must leave its call: it has a signal, or somebody wants to stop it (CRIU). By its `status`; one that has ended has none.
 fn is_called(status: &str) -> bool {
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim();
-    let set = |name: &str| u64::from_str_radix(field(name), 16).unwrap_or(0);
-    let pending = (set("SigPnd:") | set("ShdPnd:")) & !set("SigBlk:") & !set("SigIgn:");
-    status.is_empty() || pending != 0 || field("TracerPid:") != "0"
+    let set = |name| procfs::hex(status, name).unwrap_or(0);
+    let pending = (set("SigPnd") | set("ShdPnd")) & !set("SigBlk") & !set("SigIgn");
+    pending != 0 || procfs::field(status, "TracerPid") != Some("0")
 }
 
 fn forever() -> ! {

@@ -1,39 +1,36 @@
 //! Which of the guest's processes have a served file in their memory.
 
-use crate::handles::{name_of, numbers};
+use mosix_sys::procfs::{self, MapEntry};
+
+use crate::handles::name_of;
 
 /// Whether a process has mapped the file so that what it writes there goes to the file.
 pub(crate) fn writes_to(pid: i32, node: u16) -> bool {
-    maps(pid).lines().any(|line| leads_to(line, node) && permissions(line).is_some_and(|has| has.contains('w') && has.ends_with('s')))
+    has_mapping(pid, |entry| entry.writes_to_file() && leads_to(entry.name, node))
 }
 
 /// Whether a process has mapped the file at all.
 pub(crate) fn has_mapped(pid: i32, node: u16) -> bool {
-    maps(pid).lines().any(|line| leads_to(line, node))
+    has_mapping(pid, |entry| leads_to(entry.name, node))
 }
 
 /// Whether a process has mapped the file with this inode number so that what it writes there goes to the file. One of another file system costs time only.
 pub(crate) fn shares(pid: i32, inode: u64) -> bool {
-    let is_it = |line: &str| line.split_ascii_whitespace().nth(4).and_then(|found| found.parse().ok()) == Some(inode);
-    maps(pid).lines().any(|line| permissions(line).is_some_and(|has| has.contains('w') && has.ends_with('s')) && is_it(line))
+    has_mapping(pid, |entry| entry.writes_to_file() && entry.inode() == Some(inode))
 }
 
 /// Whether this is so for any process.
 pub(crate) fn anybody(is_so: impl Fn(i32) -> bool) -> bool {
-    numbers("/proc").into_iter().any(is_so)
+    procfs::pids().unwrap_or_default().into_iter().any(is_so)
 }
 
-fn maps(pid: i32) -> String {
-    mosix_sys::procfs::text(pid.cast_unsigned(), "maps").unwrap_or_default()
+fn has_mapping(pid: i32, is_wanted: impl Fn(MapEntry<'_>) -> bool) -> bool {
+    procfs::maps(&procfs::text(pid, "maps").unwrap_or_default()).any(is_wanted)
 }
 
 /// The file system is in no folder, so its files are right below the root. A file of that name elsewhere costs time only.
-fn leads_to(line: &str, node: u16) -> bool {
-    line.split('/').next_back() == Some(&name_of(node))
-}
-
-fn permissions(line: &str) -> Option<&str> {
-    line.split(' ').nth(1)
+fn leads_to(path: &str, node: u16) -> bool {
+    path.rsplit_once('/').is_some_and(|(_, name)| name == name_of(node))
 }
 
 #[cfg(test)]
@@ -41,10 +38,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_tell_the_file_and_whether_it_is_written() {
-        let line = "7f1c-7f1d rw-s 00000000 00:2f 5    /mosix-home-file-3";
-        assert!(leads_to(line, 3) && !leads_to(line, 33) && !leads_to(line, 1));
-        assert_eq!(permissions(line), Some("rw-s"));
-        assert!(!leads_to("7f1c-7f1d rw-p 00000000 00:00 0 ", 3));
+    fn a_path_leads_to_one_file() {
+        let path = "/mosix-home-file-3";
+        assert!(leads_to(path, 3) && !leads_to(path, 33) && !leads_to(path, 1));
+        assert!(!leads_to("", 3));
     }
 }

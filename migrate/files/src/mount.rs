@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
+use mosix_sys::procfs;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
@@ -109,8 +110,7 @@ impl Mount {
     /// # Errors
     /// From `/proc`.
     pub fn id(&self) -> io::Result<i32> {
-        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", self.tree.as_raw_fd()))?;
-        let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
+        let id = procfs::number(&procfs::fdinfo("self", self.tree.as_raw_fd())?, "mnt_id");
         id.ok_or_else(|| io::Error::other("this kernel does not tell the number of a mount"))
     }
 }

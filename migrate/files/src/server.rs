@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
 use rustix::fs::fsync;
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
+use rustix::process::{Pid, getppid};
 use serde::{Deserialize, Serialize};
 
 use crate::delegation::wait_for;
@@ -101,9 +101,7 @@ impl Orders {
     pub fn settle(&mut self, placed: &[Placed]) -> io::Result<()> {
         for placed in placed {
             let (pid, fd) = (placed.pid, placed.fd);
-            let taken = Pid::from_raw(pid)
-                .ok_or(rustix::io::Errno::SRCH)
-                .and_then(|pid| pidfd_getfd(pidfd_open(pid, PidfdFlags::empty())?, fd, PidfdGetfdFlags::empty()));
+            let taken = mosix_sys::sys::fd_of(pid, fd);
             let copy = taken.map_err(|error| io::Error::other(format!("descriptor {fd} of process {pid} was not restored: {error}")))?;
             self.order(&Order::Expect(*placed, copy.as_raw_fd()))?;
             if fsync(&copy).err().map(rustix::io::Errno::raw_os_error) != Some(MET) {

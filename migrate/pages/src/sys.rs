@@ -247,10 +247,7 @@ pub(crate) fn write_memory(pid: i32, pieces: &[Range], bytes: &[u8]) -> io::Resu
 /// Makes a range of another process's memory huge pages, where the kernel can; what is in it stays.
 pub(crate) fn collapse(pid: i32, range: Range) -> io::Result<()> {
     const MADV_COLLAPSE: c_int = 25;
-    // SAFETY: no memory is involved.
-    let fd = check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as c_int;
-    // SAFETY: the kernel just made this descriptor for us; nobody else owns it.
-    let process = unsafe { OwnedFd::from_raw_fd(fd) };
+    let process = mosix_sys::sys::pidfd_open(pid)?;
     let remote = foreign(&[range]);
     // SAFETY: the kernel reads one iovec; the addresses in it are the other process's, and the advice changes no contents.
     let done = unsafe {

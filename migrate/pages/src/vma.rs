@@ -6,6 +6,8 @@
 
 use std::io;
 
+use mosix_sys::procfs::{self, MapEntry};
+
 use crate::range::Range;
 
 /// Twice the kernel's default limit of mappings, rounded up.
@@ -145,8 +147,7 @@ pub fn read_smaps(pid: i32) -> io::Result<Vec<Vma>> {
 /// # Errors
 /// From reading `/proc/PID/status`.
 pub fn locked_kib(pid: i32) -> io::Result<Option<u64>> {
-    let text = mosix_sys::procfs::text(pid, "status")?;
-    Ok(text.lines().find_map(|line| line.strip_prefix("VmLck:")?.trim().strip_suffix("kB")?.trim().parse().ok()))
+    Ok(procfs::number(&procfs::text(pid, "status")?, "VmLck"))
 }
 
 /// Gives each mapping the flags of the known ones that it overlaps. `false`: some are uncertain, because a mapping overlaps none
@@ -216,25 +217,18 @@ fn parse_within(text: &[u8], most: usize) -> io::Result<Vec<Vma>> {
 
 /// A line of `maps`; `None` for the other lines of `smaps`, and for `[vsyscall]`, which lies outside of user addresses.
 fn parse_line(line: &str) -> Option<Vma> {
-    let mut words = line.splitn(6, ' ');
-    let (start, end) = words.next()?.split_once('-')?;
-    let hex = |text| u64::from_str_radix(text, 16).ok();
-    let range = Range::checked(hex(start)?, hex(end)?)?;
-    let mode = words.next()?.as_bytes();
-    let [read, write, exec, shared] = *mode else { return None };
-    let (offset, device) = (hex(words.next()?)?, words.next()?.to_owned());
-    let inode = words.next()?.parse().ok()?;
-    let name = words.next().unwrap_or_default().trim_start().to_owned();
+    let entry = MapEntry::parse(line)?;
+    let addresses = entry.addresses()?;
     Some(Vma {
-        range,
-        read: read == b'r',
-        write: write == b'w',
-        exec: exec == b'x',
-        shared: shared == b's',
-        offset,
-        device,
-        inode,
-        name,
+        range: Range::checked(addresses.start, addresses.end)?,
+        read: entry.is_readable(),
+        write: entry.is_writable(),
+        exec: entry.is_executable(),
+        shared: entry.is_shared(),
+        offset: entry.offset()?,
+        device: entry.printed_device.to_owned(),
+        inode: entry.inode().unwrap_or(0),
+        name: entry.name.to_owned(),
         flags: None,
     })
 }

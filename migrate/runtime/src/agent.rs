@@ -154,7 +154,8 @@ impl Agent {
 
 /// The first process in the namespaces of an agent's guest.
 pub(crate) fn init_of(agent: i32) -> Option<i32> {
-    std::fs::read_to_string(format!("/proc/{agent}/task/{agent}/children")).ok()?.trim().parse().ok()
+    let [init] = mosix_sys::procfs::children(agent, agent).ok()?[..] else { return None };
+    Some(init)
 }
 
 async fn listen<F>(reader: OwnedReadHalf, on_news: F)

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mosix_criu::freezer::{Freezer, enter_cgroup};
 use mosix_stub::stub_image::stub_image;
+use mosix_sys::procfs::{self, MountEntry};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -29,7 +30,7 @@ impl Membership {
     /// Reads the cgroups of `pid`; omits hierarchies that are not mounted here.
     pub fn of(pid: i32) -> Self {
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        let mounts = procfs::mountinfo("self").unwrap_or_default();
         Self(parse(&groups, &mounts))
     }
 
@@ -116,8 +117,8 @@ pub struct Mounts(Vec<PathBuf>);
 impl Mounts {
     /// Reads the mount points from `/proc/self/mountinfo`.
     pub fn read() -> Self {
-        let text = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        Self(text.lines().filter_map(|line| hierarchy(line).map(|(mount, ..)| mount)).collect())
+        let text = procfs::mountinfo("self").unwrap_or_default();
+        Self(procfs::mounts(&text).filter_map(hierarchy).map(|(mount, ..)| mount).collect())
     }
 
     fn same(&self, a: &Path, b: &Path) -> bool {
@@ -127,30 +128,25 @@ impl Mounts {
     }
 }
 
-/// Parses a line of mountinfo: mount point, root inside the hierarchy, and controllers (none for v2).
-fn hierarchy(line: &str) -> Option<(PathBuf, PathBuf, Vec<String>)> {
-    let (left, right) = line.split_once(" - ")?;
-    let mut fields = left.split(' ').skip(3);
-    let (root, mount) = (PathBuf::from(fields.next()?), PathBuf::from(fields.next()?));
-    let mut fields = right.split(' ');
-    let kind = fields.next()?;
-    let options = fields.nth(1).unwrap_or_default();
-    match kind {
-        "cgroup2" => Some((mount, root, Vec::new())),
-        "cgroup" => Some((mount, root, options.split(',').map(str::to_owned).collect())),
-        _ => None,
-    }
+/// Mount point, root inside the hierarchy, and controllers (none for v2) of a cgroup mount.
+fn hierarchy(mount: MountEntry<'_>) -> Option<(PathBuf, PathBuf, Vec<&str>)> {
+    let controllers = match mount.kind {
+        "cgroup2" => Vec::new(),
+        "cgroup" => mount.super_options.split(',').collect(),
+        _ => return None,
+    };
+    Some((mount.mount_point(), mount.root(), controllers))
 }
 
 fn parse(groups: &str, mountinfo: &str) -> Vec<PathBuf> {
-    let mounts: Vec<_> = mountinfo.lines().filter_map(hierarchy).collect();
+    let mounts: Vec<_> = procfs::mounts(mountinfo).filter_map(hierarchy).collect();
     let one = |line: &str| {
         let mut fields = line.splitn(3, ':').skip(1);
         let (controllers, path) = (fields.next()?, fields.next()?);
         let wanted: Vec<&str> = controllers.split(',').filter(|name| !name.is_empty()).collect();
-        let (mount, root, _) = mounts.iter().find(|(_, _, have)| {
-            if wanted.is_empty() { have.is_empty() } else { wanted.iter().all(|name| have.iter().any(|other| other == name)) }
-        })?;
+        let (mount, root, _) = mounts
+            .iter()
+            .find(|(_, _, have)| if wanted.is_empty() { have.is_empty() } else { wanted.iter().all(|name| have.contains(name)) })?;
         let inside = Path::new(path).strip_prefix(root).ok()?;
         Some(mount.join(inside))
     };

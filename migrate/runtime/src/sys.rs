@@ -3,13 +3,16 @@
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use mosix_sys::procfs::{self, Stat};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+pub use mosix_sys::sys::fd_of as take_descriptor;
 
 /// Makes the allocator return unused memory. A move uses several short-lived threads with large buffers, and without this each of them
 /// leaves some MiB in an arena that no other thread uses. Call this before any other thread exists.
@@ -27,37 +30,12 @@ pub fn keep_memory_small() {
 #[cfg(not(target_env = "gnu"))]
 pub fn keep_memory_small() {}
 
-/// Duplicates descriptor `fd` of process `pid`; both refer to the same open file description (pidfd_getfd(2)).
-///
-/// # Errors
-/// The process or the descriptor does not exist, access is denied, or this process has no free descriptor.
-pub fn take_descriptor(pid: i32, fd: i32) -> io::Result<OwnedFd> {
-    let pidfd = open_process(pid)?;
-    // SAFETY: the call takes only integers and returns a new descriptor that we own, or -1.
-    unsafe { owned(libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), fd, 0)) }
-}
-
 /// A descriptor that becomes readable when the process ends.
 ///
 /// # Errors
 /// The process does not exist, or the descriptor cannot be opened or registered with the event loop.
 pub fn process_descriptor(pid: i32) -> io::Result<AsyncFd<File>> {
-    watch(File::from(open_process(pid)?))
-}
-
-fn open_process(pid: i32) -> io::Result<OwnedFd> {
-    // SAFETY: the call takes only integers and returns a new descriptor that we own, or -1.
-    unsafe { owned(libc::syscall(libc::SYS_pidfd_open, pid, 0)) }
-}
-
-/// # Safety
-/// `result` must be negative, or a new descriptor without another owner.
-unsafe fn owned(result: libc::c_long) -> io::Result<OwnedFd> {
-    if result < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: guaranteed by the caller.
-    Ok(unsafe { OwnedFd::from_raw_fd(result as i32) })
+    watch(File::from(mosix_sys::sys::pidfd_open(pid)?))
 }
 
 /// Whether a read would return at once, with data or end of file.
@@ -76,15 +54,11 @@ pub(crate) fn end_with_this_thread(command: &mut Command) -> &mut Command {
 
 /// Whether the process is gone, a zombie or exiting: the kernel then no longer moves it to another cgroup.
 pub fn has_ended(pid: i32) -> bool {
-    const PF_EXITING: u64 = 4;
-    let stat = match mosix_sys::procfs::text(pid, "stat") {
-        Ok(stat) => stat,
+    match procfs::text(pid, "stat") {
+        Ok(text) => Stat::parse(text).is_none_or(|stat| stat.is_exiting()),
         // Any other error, such as a lack of free descriptors, does not mean that the process has ended.
-        Err(error) => return [Some(libc::ENOENT), Some(libc::ESRCH)].contains(&error.raw_os_error()),
-    };
-    let Some((_, rest)) = stat.rsplit_once(") ") else { return true };
-    let flags: Option<u64> = rest.split(' ').nth(6).and_then(|flags| flags.parse().ok());
-    rest.starts_with(['Z', 'X']) || flags.is_none_or(|flags| flags & PF_EXITING != 0)
+        Err(error) => matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)),
+    }
 }
 
 /// Registers an open file with the event loop.
@@ -132,8 +106,7 @@ pub(crate) fn choose_port_from(socket: BorrowedFd<'_>, ports: &RangeInclusive<u1
 /// Value of a line in `/proc/meminfo`, in bytes; 0 if there is none.
 pub fn memory_bytes(what: &str) -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix(what)?.strip_prefix(':'));
-    line.and_then(|line| line.split_ascii_whitespace().next()?.parse::<u64>().ok()).map_or(0, |kib| kib << 10)
+    procfs::number::<u64>(&text, what).map_or(0, |kib| kib << 10)
 }
 
 /// Resident memory of a process.

@@ -4,6 +4,8 @@ use std::collections::HashSet;
 use std::fs;
 use std::os::fd::OwnedFd;
 
+use mosix_sys::procfs;
+
 use crate::sys;
 
 /// Duplicates the sockets with unread data of these stopped processes. Usually there are none, and this takes almost no time.
@@ -16,9 +18,9 @@ pub fn sockets(pids: &[i32]) -> Vec<OwnedFd> {
     }
     let of_process = |pid: &i32| {
         let pid = *pid;
-        let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        let is_waiting = |entry: &fs::DirEntry| fs::read_link(entry.path()).is_ok_and(|link| waiting.contains(&*link.to_string_lossy()));
-        let numbers = entries.filter(is_waiting).filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let is_waiting =
+            |fd: &i32| fs::read_link(format!("/proc/{pid}/fd/{fd}")).is_ok_and(|link| waiting.contains(&*link.to_string_lossy()));
+        let numbers = procfs::fds(pid).unwrap_or_default().into_iter().filter(is_waiting);
         numbers.filter_map(|number| sys::take_descriptor(pid, number).ok()).collect::<Vec<_>>()
     };
     pids.iter().flat_map(of_process).collect()

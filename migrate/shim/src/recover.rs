@@ -105,8 +105,7 @@ pub(crate) fn kill_abandoned_stubs(cgroups: &CgroupRoots) {
 }
 
 fn abandoned_stubs() -> BTreeSet<i32> {
-    let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(|pid| stubs::is_forsaken(*pid)).collect()
+    mosix_sys::procfs::pids().unwrap_or_default().into_iter().filter(|pid| stubs::is_forsaken(*pid)).collect()
 }
 
 fn kill_stub(pid: i32) {

@@ -14,12 +14,12 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::time::{Duration, Instant};
 
+use mosix_sys::procfs::Stat;
 use mosix_sys::sys::{self, SigInfo, Stop};
 use mosix_sys::tracee::{self, Failure, Injector};
 
 use crate::error::StubError;
 use crate::keeper::{Handler, Keeper, ORDER_LIMIT, Stub, go_on, pause_again};
-use crate::memory;
 use crate::procfs;
 use crate::stub_image;
 
@@ -314,8 +314,7 @@ fn show_command_line(stub: &mut Injector, command_line: &[u8]) -> Result<(), Fai
     let end = start + text.len() as u64;
     let code = stub_image::ENTRY & !0xfff;
     let (code_end, heap) = (stub_image::ENTRY + 9, code + 0x10000);
-    let stat = mosix_sys::procfs::leader_text(stub.pid, "stat").unwrap_or_default();
-    let environment = memory::places(&stat).map_or(end..end, |[_, environment]| environment);
+    let environment = Stat::of_thread(stub.pid, stub.pid).ok().and_then(|stat| stat.environment()).unwrap_or(end..end);
     // struct prctl_mm_map: code, data, heap, stack, arguments, environment, no new auxiliary vector, no new program file
     let texts = [start, end, environment.start, environment.end];
     let map: [&[u64]; 3] = [&[code, code_end, code, code_end, heap, heap, stub.base.rsp], &texts, &[0, u64::from(u32::MAX) << 32]];

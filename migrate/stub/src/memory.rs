@@ -6,6 +6,8 @@
 use std::io;
 use std::ops::Range;
 
+use mosix_sys::procfs::{self, Stat};
+
 use crate::stub_image;
 
 const PAGE: u64 = 4096;
@@ -30,13 +32,13 @@ impl Clearance {
     /// # Errors
     /// From reading `/proc/PID`.
     pub(crate) fn of(pid: i32, gate: u64) -> io::Result<Self> {
-        let stat = mosix_sys::procfs::leader_text(pid, "stat")?;
-        let maps = mosix_sys::procfs::text(pid, "maps")?;
+        let stat = Stat::of_thread(pid, pid)?;
+        let maps = procfs::text(pid, "maps")?;
         Ok(Self::plan(&maps, &texts(&stat), gate))
     }
 
     fn plan(maps: &str, texts: &[Range<u64>], gate: u64) -> Self {
-        let all: Vec<(Range<u64>, &str)> = maps.lines().filter_map(mapping).collect();
+        let all: Vec<(Range<u64>, &str)> = procfs::maps(maps).filter_map(|entry| Some((entry.addresses()?, entry.name))).collect();
         let mut kept: Vec<Range<u64>> = texts.iter().map(pages).collect();
         kept.extend(all.iter().filter(|(_, name)| is_the_kernels(name)).map(|(range, _)| range.clone()));
         let is_kept = |address: u64| kept.iter().any(|range| range.contains(&address));
@@ -92,27 +94,13 @@ fn pages(range: &Range<u64>) -> Range<u64> {
     range.start / PAGE * PAGE..range.end.div_ceil(PAGE) * PAGE
 }
 
-/// A line of `/proc/PID/maps`: where, and what.
-fn mapping(line: &str) -> Option<(Range<u64>, &str)> {
-    let (from, rest) = line.split_once('-')?;
-    let (to, rest) = rest.split_once(' ')?;
-    let hex = |text| u64::from_str_radix(text, 16).ok();
-    // protection, offset, device, inode, name
-    let name = rest.splitn(5, ' ').nth(4).unwrap_or_default().trim_start();
-    Some((hex(from)?..hex(to)?, name))
-}
-
 /// Where arguments and environment are, as far as they stay.
-fn texts(stat: &str) -> Vec<Range<u64>> {
-    let texts = places(stat).into_iter().flatten().map(|text| text.start..text.end.min(text.start.saturating_add(TEXT_BYTES)));
+fn texts(stat: &Stat) -> Vec<Range<u64>> {
+    let texts = [stat.arguments(), stat.environment()]
+        .into_iter()
+        .flatten()
+        .map(|text| text.start..text.end.min(text.start.saturating_add(TEXT_BYTES)));
     texts.filter(|text| text.start > 0 && text.start < text.end).collect()
-}
-
-/// Arguments and environment, by fields 48 to 51 of `/proc/PID/stat` in proc(5).
-pub(crate) fn places(stat: &str) -> Option<[Range<u64>; 2]> {
-    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(45).map_while(|field| field.parse().ok());
-    let mut text = || Some(fields.next()?..fields.next()?);
-    Some([text()?, text()?])
 }
 
 #[cfg(test)]
@@ -148,10 +136,10 @@ mod tests {
 
     #[test]
     fn deputy_keeps_a_bounded_part_of_long_texts() {
-        let fields = |texts: &str| format!("1 (a) b) S {}{texts} 0", "1 ".repeat(44));
+        let fields = |texts: &str| Stat::parse(format!("1 (a) b) S {}{texts} 0", "1 ".repeat(44))).unwrap();
         assert_eq!(texts(&fields("4096 5000 5000 900000")), [4096..5000, 5000..5000 + TEXT_BYTES]);
-        assert!(texts(&fields("0 0 7 7")).is_empty() && texts("1 (a) S").is_empty());
-        let own = std::fs::read_to_string("/proc/self/stat").unwrap();
+        assert!(texts(&fields("0 0 7 7")).is_empty() && texts(&Stat::parse("1 (a) S").unwrap()).is_empty());
+        let own = Stat::read("self").unwrap();
         assert_eq!(texts(&own).len(), 2);
     }
 }

@@ -36,16 +36,10 @@ fn own_pid() -> i32 {
     std::process::id() as i32
 }
 
-/// Field of `/proc/PID/stat` by its number in proc(5).
-fn stat(bed: &Bed, field: usize) -> String {
-    let text = bed.read("stat");
-    let rest = text.rsplit_once(')').unwrap().1;
-    rest.split_ascii_whitespace().nth(field - 3).unwrap().to_string()
-}
-
 fn identity(bed: &Bed) -> Vec<String> {
-    // parent, group, session, terminal, nice
-    let mut all: Vec<String> = [4, 5, 6, 7, 19].map(|field| stat(bed, field)).to_vec();
+    let stat = mosix_sys::procfs::Stat::parse(bed.read("stat")).unwrap();
+    let numbers = [stat.ppid(), stat.pgid(), stat.session(), stat.nice()].map(Option::unwrap);
+    let mut all = vec![format!("{numbers:?} {}", stat.tty().unwrap())];
     all.extend([bed.read("comm"), bed.read("cmdline"), bed.read("cgroup"), bed.status("Uid")]);
     all.extend(["cwd", "root", "exe"].map(|link| std::fs::read_link(bed.proc(link)).unwrap().display().to_string()));
     all.extend(["environ", "auxv"].map(|file| format!("{:?}", std::fs::read(bed.proc(file)).unwrap())));

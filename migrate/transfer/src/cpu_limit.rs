@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use mosix_criu::images::cpu_time::take_off;
-use mosix_sys::procfs::innermost_pid;
+use mosix_sys::procfs::{Stat, innermost_pid};
 use nix::unistd::{SysconfVar, sysconf};
 
 /// Processes with a CPU time limit. Determined before the freeze, since most processes have none.
@@ -56,7 +56,8 @@ struct Used {
 
 impl Used {
     fn of(pid: i32) -> Option<Self> {
-        let ticks = used_ticks(&mosix_sys::procfs::text(pid, "stat").ok()?)?;
+        let stat = Stat::read(pid).ok()?;
+        let ticks = stat.user_ticks()? + stat.system_ticks()?;
         let per_s = sysconf(SysconfVar::CLK_TCK).ok().flatten().and_then(|ticks| u64::try_from(ticks).ok()).filter(|ticks| *ticks > 0)?;
         Some(Self { ticks, per_s })
     }
@@ -68,20 +69,13 @@ impl Used {
     }
 }
 
-/// User and system time: fields 14 and 15. The second field, the name, may contain blanks.
-fn used_ticks(stat: &str) -> Option<u64> {
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
-    Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn proc_limits_and_stat_are_parsed() {
+    fn proc_limits_are_parsed() {
         let limits = |soft: &str| format!("Limit  Soft Limit  Hard Limit  Units\nMax cpu time     {soft}     unlimited     seconds\n");
         assert_eq!([&limits("3600"), &limits("unlimited"), ""].map(limit_s), [Some(3600), None, None]);
-        assert_eq!(used_ticks("7 (a) b) R 1 7 7 0 -1 0 1 2 3 4 250 30 9 9 20"), Some(280));
     }
 }

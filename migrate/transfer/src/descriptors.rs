@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use mosix_attributes::{Attribute, Cpus, Limit, set};
 use mosix_criu::images::open_files::{self, give_back};
-use mosix_sys::procfs::{numbers, text};
+use mosix_sys::procfs::{fds, number, text};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 /// More descriptors than CRIU needs. Not a round number, because raised limits are recognised in the images by their value.
@@ -43,10 +43,10 @@ impl RaisedLimits {
         let read = |name: &str| text(pid, name).unwrap_or_default();
         let Some(before) = limit_of(&read("limits")) else { return Ok(()) };
         // Most descriptor tables are far smaller than the limit, so the descriptors need not be counted.
-        if raised(before, table_size(&read("status"))).is_none() {
+        if raised(before, number(&read("status"), "FDSize").unwrap_or(u64::MAX)).is_none() {
             return Ok(());
         }
-        let open = numbers(&format!("/proc/{pid}/fd")).unwrap_or_default().len() as u64;
+        let open = fds(pid).unwrap_or_default().len() as u64;
         let Some(now) = raised(before, open) else { return Ok(()) };
         set_limit(pid, now).with_context(|| {
             let (most, more) = (before.hard, now.hard);
@@ -89,11 +89,6 @@ fn limit_of(limits: &str) -> Option<open_files::Limit> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     let mut values = line.split_ascii_whitespace().map_while(|value| value.parse().ok());
     Some(open_files::Limit { soft: values.next()?, hard: values.next()? })
-}
-
-/// Size of the descriptor table, from the text of `/proc/PID/status`.
-fn table_size(status: &str) -> u64 {
-    status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -18,10 +18,8 @@ pub fn with_orphans(pid: i32) -> Result<Vec<i32>, FactsError> {
     let cgroup = |pid: i32| procfs::text(pid, "cgroup").ok()?.lines().find(|line| line.starts_with("0::")).map(str::to_owned);
     let own = cgroup(pid);
     // Init has one thread.
-    let children = procfs::text(init, &format!("task/{init}/children")).unwrap_or_default();
-    for orphan in
-        children.split_ascii_whitespace().flat_map(str::parse).filter(|child| *child != pid && own.is_some() && cgroup(*child) == own)
-    {
+    let children = procfs::children(init, init).unwrap_or_default();
+    for orphan in children.into_iter().filter(|child| *child != pid && own.is_some() && cgroup(*child) == own) {
         pids.extend(descendants(orphan).unwrap_or_default());
     }
     Ok(pids)

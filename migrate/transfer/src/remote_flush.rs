@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use mosix_eligibility::facts::is_network_file_system;
 use mosix_files::TREES;
-use mosix_sys::procfs::text;
+use mosix_sys::procfs::{self, MapEntry};
 
 /// A process must not stay frozen because a server does not answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn flush(pids: &[i32]) -> Result<()> {
     let Some(first) = pids.first() else { return Ok(()) };
     // All processes of a tree have the same mounts.
-    let mounts = Mounts::served(&text(first, "mountinfo").unwrap_or_default());
+    let mounts = Mounts::served(&procfs::mountinfo(first).unwrap_or_default());
     if mounts.devices.is_empty() {
         return Ok(());
     }
@@ -49,8 +49,8 @@ pub(super) fn flush(pids: &[i32]) -> Result<()> {
 /// Mounts, by mount ID and by device.
 #[derive(Debug, Default, PartialEq)]
 struct Mounts {
-    ids: BTreeSet<u32>,
-    devices: BTreeSet<(u32, u32)>,
+    ids: BTreeSet<i32>,
+    devices: BTreeSet<u64>,
 }
 
 impl Mounts {
@@ -62,49 +62,32 @@ impl Mounts {
     }
 
     fn of(mountinfo: &str, is_wanted: impl Fn(&str) -> bool) -> Self {
-        // "36 35 0:47 /root /mnt rw,noatime master:1 - nfs4 server:/ rw"
-        let parse = |line: &str| {
-            let (mount, system) = line.split_once(" - ")?;
-            let mut fields = mount.split(' ');
-            let id = fields.next()?.parse::<u32>().ok()?;
-            let (major, minor) = fields.nth(1)?.split_once(':')?;
-            is_wanted(system.split(' ').next()?).then_some((id, (major.parse().ok()?, minor.parse().ok()?)))
-        };
-        let (ids, devices) = mountinfo.lines().filter_map(parse).unzip();
+        let (ids, devices) = procfs::mounts(mountinfo).filter(|mount| is_wanted(mount.kind)).map(|mount| (mount.id, mount.device)).unzip();
         Self { ids, devices }
     }
 
     /// Opens the files on these mounts that a process has open for writing or mapped shared.
     fn open_written_files(&self, pid: i32, files: &mut Vec<File>) -> io::Result<()> {
-        for entry in fs::read_dir(format!("/proc/{pid}/fdinfo"))? {
-            let entry = entry?;
+        for fd in procfs::fds(pid)? {
             // The file was closed meanwhile, which has flushed it.
-            let info = fs::read_to_string(entry.path()).unwrap_or_default();
-            if self.is_written(&info) {
-                open(&format!("/proc/{pid}/fd/{}", entry.file_name().to_string_lossy()), files)?;
+            if self.is_written(&procfs::fdinfo(pid, fd).unwrap_or_default()) {
+                open(&format!("/proc/{pid}/fd/{fd}"), files)?;
             }
         }
-        for range in text(pid, "maps")?.lines().filter_map(|line| self.mapped(line)) {
-            open(&format!("/proc/{pid}/map_files/{range}"), files)?;
+        for mapping in procfs::maps(&procfs::text(pid, "maps")?).filter(|mapping| self.is_mapped_shared(mapping)) {
+            open(&mapping.link(pid), files)?;
         }
         Ok(())
     }
 
     fn is_written(&self, fdinfo: &str) -> bool {
-        let field = |name: &str| fdinfo.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let flags = field("flags:").and_then(|flags| i32::from_str_radix(flags, 8).ok()).unwrap_or(libc::O_PATH);
-        let mount = field("mnt_id:").and_then(|id| id.parse().ok());
+        let flags = procfs::open_flags(fdinfo).unwrap_or(libc::O_PATH);
+        let mount = procfs::number::<i32>(fdinfo, "mnt_id");
         flags & libc::O_PATH == 0 && flags & libc::O_ACCMODE != libc::O_RDONLY && mount.is_some_and(|id| self.ids.contains(&id))
     }
 
-    /// The address range of a line of `maps`, if it is a shared mapping of a file on these mounts.
-    fn mapped<'a>(&self, line: &'a str) -> Option<&'a str> {
-        // "7f00-7f10 rw-s 00000000 00:2f 5   /mnt/data"
-        let mut fields = line.split(' ');
-        let (range, mode, device) = (fields.next()?, fields.next()?, fields.nth(1)?);
-        let (major, minor) = device.split_once(':')?;
-        let device = (u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?);
-        (mode.ends_with('s') && self.devices.contains(&device)).then_some(range)
+    fn is_mapped_shared(&self, mapping: &MapEntry<'_>) -> bool {
+        mapping.is_shared() && mapping.device().is_some_and(|device| self.devices.contains(&device))
     }
 }
 
@@ -129,11 +112,12 @@ mod tests {
     #[test]
     fn only_network_mounts_are_selected() {
         let text = "36 35 0:47 / /mnt rw master:1 - nfs4 server:/ rw\n37 35 8:1 / / rw - ext4 /dev/sda1 rw\n39 35 0:51 /0 /home rw - fuse.mosix mosix-home rw\n38 35 0:50 / /s rw - fuse.sshfs s: rw\n\n";
-        let wanted = Mounts { ids: [36, 38].into(), devices: [(0, 47), (0, 50), (0, 51)].into() };
+        let wanted = Mounts { ids: [36, 38].into(), devices: [47, 50, 51].map(|minor| libc::makedev(0, minor)).into() };
         assert_eq!(Mounts::served(text), wanted);
-        assert_eq!(wanted.mapped("7f00-7f10 rw-s 00000000 00:2f 5   /mnt/data"), Some("7f00-7f10"));
-        assert_eq!(wanted.mapped("7f00-7f10 rw-p 00000000 00:2f 5   /mnt/data"), None);
-        assert_eq!(wanted.mapped("7f00-7f10 rw-s 00000000 08:01 5   /data"), None);
+        let is_flushed = |line| wanted.is_mapped_shared(&MapEntry::parse(line).unwrap());
+        assert!(is_flushed("7f00-7f10 rw-s 00000000 00:2f 5   /mnt/data"));
+        assert!(!is_flushed("7f00-7f10 rw-p 00000000 00:2f 5   /mnt/data"));
+        assert!(!is_flushed("7f00-7f10 rw-s 00000000 08:01 5   /data"));
     }
 
     #[test]
@@ -143,7 +127,7 @@ mod tests {
         let (written, read) = (dir.path().join("written"), dir.path().join("read"));
         let _open = (File::create(&written).unwrap(), File::create(&read).map(drop).and_then(|()| File::open(&read)).unwrap());
         // Treats all mounts as network file systems.
-        let all = Mounts::of(&fs::read_to_string("/proc/self/mountinfo").unwrap(), |_| true);
+        let all = Mounts::of(&procfs::mountinfo("self").unwrap(), |_| true);
         let mut files = Vec::new();
         all.open_written_files(own, &mut files).unwrap();
         let has = |path: &std::path::Path| files.iter().any(|file| file.metadata().unwrap().ino() == fs::metadata(path).unwrap().ino());

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mosix_sys::procfs;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup_remove;
@@ -50,21 +51,17 @@ impl Hierarchy {
     /// # Errors
     /// [`LabError::NoCpuController`] if it is in none of the mounted hierarchies.
     pub fn detect() -> Result<Self> {
-        let path = "/proc/self/mountinfo";
-        let text = fs::read_to_string(path).map_err(failed(format!("reading {path}")))?;
+        let text = procfs::mountinfo("self").map_err(failed("reading /proc/self/mountinfo"))?;
         Self::from_mountinfo(&text)
     }
 
     /// As [`Self::detect`], from the text of a mountinfo file.
     pub fn from_mountinfo(text: &str) -> Result<Self> {
         let (mut v1_cpu, mut v1_account, mut unified) = (None, None, None);
-        for line in text.lines() {
-            let Some((left, right)) = line.split_once(" - ") else { continue };
-            let Some(mount) = left.split(' ').nth(4).map(PathBuf::from) else { continue };
-            let mut right = right.split(' ');
-            let kind = right.next().unwrap_or_default();
-            let options: Vec<&str> = right.nth(1).unwrap_or_default().split(',').collect();
-            match kind {
+        for entry in procfs::mounts(text) {
+            let mount = entry.mount_point();
+            let options: Vec<&str> = entry.super_options.split(',').collect();
+            match entry.kind {
                 "cgroup2" => _ = unified.get_or_insert(mount),
                 "cgroup" => {
                     if options.contains(&"cpu") {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mosix_sys::procfs;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -48,11 +49,9 @@ fn remove_groups(hierarchy: &Hierarchy, id: &str) -> Result<()> {
 
 /// Unmounts what may be mounted below a lab's folder and removes it.
 fn remove_dir(dir: &Path) -> Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").map_err(failed("reading /proc/self/mountinfo"))?;
-    for mount in mounts.lines().rev().filter_map(|line| line.split(' ').nth(4)) {
-        if Path::new(mount).starts_with(dir) {
-            umount2(mount, MntFlags::MNT_DETACH).map_err(failed(format!("unmounting {mount}")))?;
-        }
+    let mounts = procfs::mountinfo("self").map_err(failed("reading /proc/self/mountinfo"))?;
+    for mount in procfs::mounts(&mounts).rev().map(|mount| mount.mount_point()).filter(|mount| mount.starts_with(dir)) {
+        umount2(&mount, MntFlags::MNT_DETACH).map_err(failed(format!("unmounting {}", mount.display())))?;
     }
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed(format!("removing {}", dir.display()))(error)),

@@ -1,7 +1,7 @@
 //! Running programs in a node, from outside or from another node.
 
 use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::Read;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use mosix_sys::procfs;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 
@@ -217,9 +218,7 @@ fn spawn(node: &str, node_dir: &Path, mut exec: Exec) -> Result<Child> {
 
 /// The pid behind a pidfd, as this process sees it: the kernel translates it to the namespace of our `/proc`.
 fn pid_of(pidfd: &OwnedFd) -> Option<i32> {
-    let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd())).ok()?;
-    let pid = text.lines().find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok())?;
-    (pid > 0).then_some(pid)
+    procfs::number(&procfs::fdinfo("self", pidfd.as_raw_fd()).ok()?, "Pid").filter(|pid| *pid > 0)
 }
 
 impl Child {

@@ -12,6 +12,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use mosix_sys::procfs;
 use rustix::fs::CWD;
 use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
 
@@ -62,17 +63,12 @@ fn reconfigure<'a>(unified: &Path, options: impl Iterator<Item = &'a str>) -> io
 }
 
 fn options_of(unified: &Path) -> Vec<String> {
-    parse(&fs::read_to_string("/proc/self/mountinfo").unwrap_or_default(), unified)
+    parse(&procfs::mountinfo("self").unwrap_or_default(), unified)
 }
 
 /// The options of the file system mounted at `unified`, without `rw`.
 fn parse(mountinfo: &str, unified: &Path) -> Vec<String> {
-    let options = |line: &str| {
-        let (left, right) = line.split_once(" - ")?;
-        let here = left.split(' ').nth(4).is_some_and(|mount| Path::new(mount) == unified);
-        here.then(|| right.split(' ').nth(2).unwrap_or_default().to_owned())
-    };
-    let found = mountinfo.lines().find_map(options).unwrap_or_default();
+    let found = procfs::mounts(mountinfo).find(|mount| mount.mount_point() == unified).map_or("", |mount| mount.super_options);
     found.split(',').filter(|option| !matches!(*option, "" | "rw")).map(str::to_owned).collect()
 }
 

@@ -7,6 +7,7 @@ use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use mosix_sys::procfs::Stat;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::{CpuGroup, Hierarchy};
@@ -32,22 +33,14 @@ pub struct ProcessId {
 impl ProcessId {
     /// Identifies a running process; `None` if there is none with this pid.
     pub fn of(pid: i32) -> Option<Self> {
-        let (start_ticks, _) = stat_of(pid)?;
+        let start_ticks = Stat::read(pid).ok()?.start_ticks()?;
         Some(Self { pid, start_ticks })
     }
 
     /// Whether exactly this process still runs (a zombie does not).
     pub fn is_alive(&self) -> bool {
-        stat_of(self.pid).is_some_and(|(start, state)| start == self.start_ticks && !matches!(state, 'Z' | 'X'))
+        Stat::read(self.pid).is_ok_and(|stat| stat.start_ticks() == Some(self.start_ticks) && !stat.has_exited())
     }
-}
-
-/// Start time and state letter from `/proc/PID/stat`. The name in it may hold spaces and brackets, so count from the last `)`.
-fn stat_of(pid: i32) -> Option<(u64, char)> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace();
-    let state = fields.next()?.chars().next()?;
-    Some((fields.nth(18)?.parse().ok()?, state))
 }
 
 /// One workstation.

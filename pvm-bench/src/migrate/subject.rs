@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mosix_lab::{LabError, StopFlag};
+use mosix_sys::procfs;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
@@ -254,9 +255,7 @@ pub(crate) fn now_ms() -> f64 {
 }
 
 fn rss_bytes(pid: i32) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.trim().trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
+    Some(procfs::number::<u64>(&procfs::text(pid, "status").ok()?, "VmRSS")? << 10)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mosix_lab::{Lab, Node};
 use mosix_stub::stub_image::is_stub;
+use mosix_sys::procfs::{self, Stat};
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
@@ -150,8 +151,7 @@ impl Census {
 }
 
 fn pids() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+    procfs::pids().unwrap_or_default().into_iter()
 }
 
 /// Living processes, but no stubs, whose environment has a variable that begins so.
@@ -160,19 +160,10 @@ pub(super) fn with_environment(beginning: &str) -> usize {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(beginning.as_bytes()))
     };
-    let state = |pid: &i32| {
-        let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        text.rsplit_once(')')?.1.trim_start().chars().next()
-    };
     // A child that is just being forked has its parent's environment; so has what is about to become another program.
-    let is_child = |pid: &i32| {
-        let parent = fs::read_to_string(format!("/proc/{pid}/stat"))
-            .ok()
-            .and_then(|text| text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok());
-        parent.is_some_and(|parent| has(&parent))
-    };
-    let lives = |pid: &i32| state(pid).is_some_and(|state| !matches!(state, 'Z' | 'X'));
-    pids().filter(has).filter(|pid| lives(pid) && !is_stub(*pid) && !is_child(pid)).count()
+    let is_child = |stat: &Stat| stat.ppid().is_some_and(|parent| has(&parent));
+    let counts = |pid: &i32| Stat::read(pid).is_ok_and(|stat| !stat.has_exited() && !is_stub(*pid) && !is_child(&stat));
+    pids().filter(has).filter(counts).count()
 }
 
 /// Folders below this one.

@@ -267,8 +267,7 @@ impl Gate {
 
     /// Those who work once it opens; not the shells that started them.
     fn waiting(&self) -> Result<Vec<ProcessId>> {
-        let processes = fs::read_dir("/proc").map_err(failed("looking for processes"))?.flatten();
-        let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+        let pids = mosix_sys::procfs::pids().map_err(failed("looking for processes"))?.into_iter();
         let is_it = |pid: &i32| {
             let read = |file| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
             read("comm") == b"burn\n" && ends_with(&read("cmdline"), &self.0)

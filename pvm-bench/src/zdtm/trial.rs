@@ -98,8 +98,8 @@ impl<'a> Trial<'a> {
     fn is_gone(&self) -> bool {
         let Some(holder) = self.node.holder else { return true };
         // The process's own file may have an overlay, which is empty for readers outside of the node.
-        let stat = fs::read_to_string(format!("/proc/{}/root/proc/{pid}/task/{pid}/stat", holder.pid, pid = self.pid));
-        stat.map_or(true, |stat| stat.rsplit_once(") ").is_none_or(|(_, state)| state.starts_with(['Z', 'X'])))
+        let stat = mosix_sys::procfs::Stat::read(format_args!("{}/root/proc/{pid}/task/{pid}", holder.pid, pid = self.pid));
+        stat.map_or(true, |stat| stat.has_exited())
     }
 
     /// The end of what the test wrote.

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use super::code::{BYTES, CODE};
-use crate::procfs::{leader_text, text};
+use crate::procfs::{MapEntry, Stat, text};
 use crate::sys::read_memory;
 use crate::tracee::{Failure, Injector};
 
@@ -63,9 +63,8 @@ fn is_program_text(tid: i32, address: u64) -> bool {
 }
 
 fn ends_code_of_file(line: &str, end: u64) -> bool {
-    let mut fields = line.split(' ');
-    let last = fields.next().and_then(|range| u64::from_str_radix(range.split_once('-')?.1, 16).ok());
-    last == Some(end) && fields.next() == Some("r-xp") && fields.nth(2).is_some_and(|inode| inode != "0")
+    let is_code = |entry: &MapEntry<'_>| entry.permissions == "r-xp" && entry.inode().is_some();
+    MapEntry::parse(line).filter(is_code).and_then(|entry| entry.addresses()).is_some_and(|range| range.end == end)
 }
 
 /// Addresses of the program's segments.
@@ -78,9 +77,9 @@ struct Segments {
 impl Segments {
     /// From the fields `endcode` and `start_data` of proc_pid_stat(5).
     fn of(tid: i32) -> Option<Self> {
-        let stat = leader_text(tid, "stat").ok()?;
-        let field = |number: usize| stat.rsplit_once(") ")?.1.split(' ').nth(number - 3)?.parse().ok().filter(|at| *at != 0);
-        Some(Self { end_of_code: field(27)?, start_of_last: field(45)? })
+        let stat = Stat::of_thread(tid, tid).ok()?;
+        let (end_of_code, start_of_last) = (stat.end_code()?, stat.start_data()?);
+        (end_of_code != 0 && start_of_last != 0).then_some(Self { end_of_code, start_of_last })
     }
 
     /// Address for the code. Behind the last segment is no padding, but uninitialized data.

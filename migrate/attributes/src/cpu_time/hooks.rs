@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
 
-use mosix_sys::procfs::text;
+use mosix_sys::procfs::{MapEntry, text};
 use object::read::elf::{ElfFile64, ProgramHeader as _};
 use object::{LittleEndian, Object as _, ObjectSymbol as _, ReadCache, ReadRef as _, elf};
 use serde::{Deserialize, Serialize};
@@ -157,7 +157,7 @@ impl Library {
 
 /// Libraries that have been read, by device and inode: the processes of a group mostly share them.
 #[derive(Default)]
-pub(crate) struct Libraries(BTreeMap<(String, String), Option<Library>>);
+pub(crate) struct Libraries(BTreeMap<(u64, u64), Option<Library>>);
 
 impl Libraries {
     /// `None`: the process has ended, or has no C library that can be hooked.
@@ -194,14 +194,11 @@ impl Libraries {
 
     /// The library with this name, and the address at which it is loaded.
     fn mapped(&mut self, pid: i32, maps: &str, name: &str) -> Option<(u64, Library)> {
-        let mappings = maps.lines().filter(|line| line.ends_with(name)).map(|line| line.split_ascii_whitespace().take(5).collect());
-        let mappings: Vec<Vec<&str>> = mappings.collect();
+        let mappings: Vec<_> = maps.lines().filter(|line| line.ends_with(name)).filter_map(MapEntry::parse).collect();
         // The loader puts the code right behind the headers. A program may also map the file as data.
-        let is_loaded = |pair: &&[Vec<&str>]| pair[0].get(2) == Some(&"00000000") && pair[1].get(1) == Some(&"r-xp");
-        let [range, _, _, device, inode] = mappings.windows(2).rfind(is_loaded)?[0][..] else { return None };
-        let base = u64::from_str_radix(range.split('-').next()?, 16).ok()?;
-        let read = || Library::read(&format!("/proc/{pid}/map_files/{range}"));
-        Some((base, self.0.entry((device.to_owned(), inode.to_owned())).or_insert_with(read).clone()?))
+        let headers = mappings.windows(2).rfind(|pair| pair[0].offset() == Some(0) && pair[1].permissions == "r-xp")?[0];
+        let library = self.0.entry((headers.device()?, headers.inode()?)).or_insert_with(|| Library::read(&headers.link(pid)));
+        Some((headers.addresses()?.start, library.clone()?))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use mosix_sys::procfs::{innermost_pid, text, threads};
+use mosix_sys::procfs::{self, innermost_pid, text, threads};
 use serde::{Deserialize, Serialize};
 
 use super::table::{CHILDREN, PROCESS};
@@ -119,9 +119,9 @@ struct Stat {
 
 impl Stat {
     fn parse(stat: &str) -> Option<Self> {
-        // Fields 11 to 17 of proc_pid_stat(5). The second, the name, may contain blanks.
-        let fields: Vec<u64> = stat.rsplit_once(") ")?.1.split(' ').skip(8).take(7).map_while(|field| field.parse().ok()).collect();
-        let &[child_faults, _, _, user, system, child_user, child_system] = fields.as_slice() else { return None };
+        let stat = procfs::Stat::parse(stat)?;
+        let (user, system, child_faults) = (stat.user_ticks()?, stat.system_ticks()?, stat.child_minor_faults()?);
+        let (child_user, child_system) = (stat.child_user_ticks()?, stat.child_system_ticks()?);
         let times =
             |total: u64, user: u64, system: u64| Times { total_ns: total * TICK_NS, user_ns: user * TICK_NS, system_ns: system * TICK_NS };
         // Every child has page faults, so without any there is nothing that was rounded.

@@ -53,7 +53,7 @@ impl Alias {
 
 /// The devices of the root directory, the working directory, and the open files and directories of a process, each once.
 pub(super) fn devices_used_by(pid: i32) -> Vec<u64> {
-    let fds = procfs::numbers(&format!("/proc/{pid}/fd")).unwrap_or_default().into_iter().map(|fd| format!("fd/{fd}"));
+    let fds = procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("fd/{fd}"));
     let mut devices = Vec::new();
     for link in ["root".to_owned(), "cwd".to_owned()].into_iter().chain(fds) {
         let found = fs::metadata(format!("/proc/{pid}/{link}")).ok().filter(|found| found.is_file() || found.is_dir());

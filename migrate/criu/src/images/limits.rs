@@ -103,8 +103,8 @@ fn time_at(process: i32, address: u64) -> Option<u64> {
 
 fn runs(process: i32, thread: i32) -> Option<u64> {
     let status = mosix_sys::procfs::text(process, &format!("task/{thread}/status")).ok()?;
-    let counts = status.lines().filter_map(|line| line.split_once("ctxt_switches:"));
-    Some(counts.filter_map(|(_, count)| count.trim().parse::<u64>().ok()).sum())
+    let counts = ["voluntary_ctxt_switches", "nonvoluntary_ctxt_switches"].map(|name| mosix_sys::procfs::number::<u64>(&status, name));
+    Some(counts.into_iter().flatten().sum())
 }
 
 #[cfg(test)]

@@ -181,8 +181,7 @@ impl Drop for Subject {
 
 /// Whether a process with this number exists and is not a zombie.
 pub fn alive(pid: i32) -> bool {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    text.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
+    mosix_sys::procfs::Stat::read(pid).is_ok_and(|stat| stat.state() != 'Z')
 }
 
 /// The process has been killed: it ends soon.

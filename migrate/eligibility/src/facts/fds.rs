@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use mosix_sys::procfs;
 use nix::sys::stat::{lstat, stat};
 use nix::sys::statfs::{FsType, statfs};
 
@@ -19,7 +20,7 @@ pub(super) fn read(proc: &Proc) -> Result<Vec<Fd>, FactsError> {
     }
     // One with a changed root is shown only the mounts below it; but its files may be from outside, and it has our mount namespace, or stays for that.
     let asked = if proc.link("root")? == "/" { proc } else { &Proc { pid: std::process::id().cast_signed() } };
-    let mounts = mount_ids(&asked.text("mountinfo")?);
+    let mounts: Vec<i32> = procfs::mounts(&asked.text("mountinfo")?).map(|mount| mount.id).collect();
     let mut fds = Vec::with_capacity(numbers.len());
     for number in numbers {
         match read_one(proc, number) {
@@ -30,11 +31,6 @@ pub(super) fn read(proc: &Proc) -> Result<Vec<Fd>, FactsError> {
     }
     find_duplicates(proc, &mut fds)?;
     Ok(fds)
-}
-
-/// The mounts that the process can name: first field of each line of mountinfo.
-fn mount_ids(mountinfo: &str) -> Vec<i32> {
-    mountinfo.lines().filter_map(|line| line.split(' ').next()?.parse().ok()).collect()
 }
 
 fn read_one(proc: &Proc, number: i32) -> Result<Fd, FactsError> {

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use mosix_sys::procfs::{self, MapEntry};
+
 use super::{FactsError, Proc, UnixSocket, unix};
 
 /// Descriptors, children, directories, what Unix sockets are connected to, and the mappings that are not plain memory.
@@ -36,7 +38,7 @@ impl Fingerprint {
         let mut children = Vec::new();
         for thread in proc.numbers("task")? {
             match proc.text(&format!("task/{thread}/children")) {
-                Ok(text) => children.extend(text.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok())),
+                Ok(text) => children.extend(procfs::list::<i32>(&text)),
                 Err(FactsError::Gone { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -79,8 +81,8 @@ fn lasting(info: &str) -> String {
 
 /// Shared mappings, and those of devices and of files that are no more.
 fn is_telling(line: &str) -> bool {
-    let shared = line.split(' ').nth(1).is_some_and(|mode| mode.ends_with('s'));
-    shared || line.ends_with(" (deleted)") || line.contains(" /dev/") || line.contains(" /anon_hugepage")
+    let is_special = |name: &str| name.ends_with(" (deleted)") || name.starts_with("/dev/") || name.starts_with("/anon_hugepage");
+    MapEntry::parse(line).is_some_and(|entry| entry.is_shared() || is_special(entry.name))
 }
 
 #[cfg(test)]

@@ -42,6 +42,7 @@ pub use fingerprint::Fingerprint;
 pub use group::{Group, MAX_MEMBERS, collect_group, descendants};
 pub use inet::{Flow, InetProtocol, InetSocket, Sockets};
 use mosix_sys::path_text::text_of;
+use mosix_sys::procfs;
 pub use mounts::Mount;
 pub use named::{NamedFile, is_network_file_system, named_files};
 pub use own::Own;
@@ -368,7 +369,7 @@ fn children(proc: &Proc, threads: &[Thread]) -> Result<Vec<i32>, FactsError> {
     let mut children = Vec::new();
     for thread in threads {
         match proc.text(&format!("task/{}/children", thread.tid)) {
-            Ok(text) => children.extend(text.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok())),
+            Ok(text) => children.extend(procfs::list::<i32>(&text)),
             // Without CONFIG_PROC_CHILDREN the file is missing for a thread that exists; ask everybody for their parent.
             Err(FactsError::Gone { .. }) if Path::new(&proc.path(&format!("task/{}/stat", thread.tid))).exists() => {
                 return share::children_by_parent(proc);
@@ -443,8 +444,7 @@ impl Proc {
     }
 
     fn numbers(&self, name: &str) -> Result<Vec<i32>, FactsError> {
-        let entries = std::fs::read_dir(self.path(name)).map_err(|source| self.io(name, source))?;
-        let mut numbers: Vec<i32> = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
+        let mut numbers = procfs::numbers(&self.path(name)).map_err(|source| self.io(name, source))?;
         numbers.sort_unstable();
         Ok(numbers)
     }

@@ -1,6 +1,6 @@
 //! What is mounted.
 
-use std::fs;
+use mosix_sys::procfs::{self, MountEntry};
 
 /// A line of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,24 +13,24 @@ pub struct Mount {
     pub options: Vec<String>,
 }
 
+impl From<MountEntry<'_>> for Mount {
+    fn from(entry: MountEntry<'_>) -> Self {
+        let options = entry.options.split(',').chain(entry.super_options.split(',')).map(str::to_owned).collect();
+        Self { path: entry.mount_point().to_string_lossy().into_owned(), kind: entry.kind.to_owned(), options }
+    }
+}
+
 impl Mount {
     /// Those that this process sees, later ones above earlier ones.
     #[must_use]
     pub fn all() -> Vec<Self> {
-        fs::read_to_string("/proc/self/mountinfo").unwrap_or_default().lines().filter_map(Self::parse).collect()
+        procfs::mounts(&procfs::mountinfo("self").unwrap_or_default()).map(Self::from).collect()
     }
 
     /// Reads a line; `None` if it is none.
     #[must_use]
     pub fn parse(line: &str) -> Option<Self> {
-        let (left, right) = line.split_once(" - ")?;
-        let mut left = left.split(' ').skip(4);
-        let (path, own) = (left.next()?, left.next()?);
-        let mut right = right.split(' ');
-        let (kind, whole) = (right.next()?, right.nth(1)?);
-        // The kernel writes these characters so.
-        let path = path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\");
-        Some(Self { path, kind: kind.to_owned(), options: own.split(',').chain(whole.split(',')).map(str::to_owned).collect() })
+        MountEntry::parse(line).map(Self::from)
     }
 
     /// It has this option.

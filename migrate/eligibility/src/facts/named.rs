@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use mosix_protocol::named_file::NamedFile;
+use mosix_sys::procfs;
 use nix::sys::stat::{FileStat, stat};
 
-use super::{FactsError, Proc, fds, parse};
+use super::{FactsError, Proc, fds};
 
 /// Longest list, in bytes of names; what does not fit is left out.
 const MAX_NAMES_BYTES: usize = 1 << 20;
@@ -45,8 +46,9 @@ fn add_all(proc: &Proc, stay: &BTreeSet<(i32, i32)>, found: &mut BTreeMap<String
         add(proc, &format!("fd/{fd}"), false, found)?;
     }
     let mut mapped = BTreeMap::new();
-    for map in parse::all_maps(&proc.text("maps")?).filter(|map| map.name.starts_with('/')) {
-        mapped.entry(map.name).or_insert((map.range, !map.shared || !map.writable));
+    let maps = proc.text("maps")?;
+    for map in procfs::maps(&maps).filter(|map| map.name.starts_with('/')) {
+        mapped.entry(map.name).or_insert((map.range, !map.writes_to_file()));
     }
     mapped.into_values().try_for_each(|(range, is_library)| add(proc, &format!("map_files/{range}"), is_library, found))
 }

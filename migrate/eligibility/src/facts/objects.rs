@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::ffi::CString;
 
+use mosix_sys::procfs;
 use nix::dir::Dir;
 use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::{FileStat, Mode, fstatat, stat};
@@ -100,11 +101,12 @@ fn is_nameless(fd: &Fd) -> bool {
 fn found_in(other: i32, wanted: &Wanted) -> Vec<Place> {
     let mut found = Vec::new();
     let maps = Proc { pid: other }.text("maps").unwrap_or_default();
-    for line in maps.lines() {
-        let Some(printed) = printed_identity(line) else { continue };
-        let cached = wanted.cached.get(&printed.1).into_iter().flatten();
-        let is_it = |(_, device, path): &&(usize, String, String)| *device == printed.0 || line.ends_with(path);
-        found.extend(cached.filter(|_| is_written(line)).filter(is_it).map(|(index, ..)| Place::Written(*index)));
+    for entry in procfs::maps(&maps) {
+        let Some(inode) = entry.inode() else { continue };
+        let printed = (entry.printed_device.to_owned(), inode);
+        let cached = wanted.cached.get(&inode).into_iter().flatten();
+        let is_it = |(_, device, path): &&(usize, String, String)| *device == printed.0 || entry.name.ends_with(path);
+        found.extend(cached.filter(|_| entry.writes_to_file()).filter(is_it).map(|(index, ..)| Place::Written(*index)));
         found.extend(wanted.printed.get(&printed).into_iter().flatten());
     }
     if wanted.inodes.is_empty() {
@@ -125,36 +127,4 @@ fn found_in(other: i32, wanted: &Wanted) -> Vec<Place> {
 fn printed_device(device: u64) -> String {
     let device = Device::from_raw(device);
     format!("{:02x}:{:02x}", device.major, device.minor)
-}
-
-/// Whether what is written to the mapping of a line of `maps` goes to its file.
-fn is_written(line: &str) -> bool {
-    line.split(' ').nth(1).is_some_and(|has| has.contains('w') && has.ends_with('s'))
-}
-
-/// Device and inode of a line of `maps`; none for plain memory.
-pub(super) fn printed_identity(line: &str) -> Option<(String, u64)> {
-    let mut fields = line.split(' ').skip(3);
-    let device = fields.next()?.to_owned();
-    let inode = fields.next()?.parse().ok()?;
-    (inode != 0).then_some((device, inode))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lines_of_maps_name_their_object() {
-        let line = "7f00-7f10 rw-s 00000000 00:01 1034                       /dev/zero (deleted)";
-        assert_eq!(printed_identity(line), Some(("00:01".to_owned(), 1034)));
-        assert_eq!(printed_identity("7f00-7f10 rw-p 00000000 00:00 0 "), None);
-        assert_eq!(printed_identity("7f00"), None);
-    }
-
-    #[test]
-    fn only_shared_mappings_that_can_be_written_change_a_file() {
-        let line = |permissions: &str| format!("7f00-7f10 {permissions} 00000000 00:01 1034                       /tmp/jobs.db");
-        assert!(is_written(&line("rw-s")) && !is_written(&line("rw-p")) && !is_written(&line("r--s")));
-    }
 }

@@ -1,12 +1,9 @@
 //! The texts of `/proc`, as pure functions. None panics, whatever the text.
 
+use mosix_sys::procfs::{self, MapEntry, Stat, field, hex, list, number};
 use serde::{Deserialize, Serialize};
 
-use super::objects::printed_identity;
 use super::{Facts, Fd, Thread};
-
-/// `PF_KTHREAD` in the flags of `/proc/PID/stat`.
-const KERNEL_THREAD: u64 = 0x0020_0000;
 
 /// A device number in its two parts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,67 +79,42 @@ pub fn is_silly_rename(path: &str) -> bool {
 
 /// `/proc/PID/stat` into the fields it has; everything else is default.
 pub(super) fn stat(text: &str) -> Option<Facts> {
-    // The name may hold blanks and parentheses: it ends at the last one.
-    let (pid, rest) = text.split_once(" (")?;
-    let (comm, rest) = rest.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    // Fields are numbered from 1 in proc(5); the state is number 3.
-    let field = |number: usize| fields.get(number.checked_sub(3)?).copied();
-    let number = |at: usize| field(at)?.parse::<i64>().ok();
-    let small = |at: usize| i32::try_from(number(at)?).ok();
-    // The kernel prints the packed number as a signed one.
-    let tty = u64::from(u32::from_ne_bytes(small(7)?.to_ne_bytes()));
-    let device =
-        Device { major: u32::try_from((tty >> 8) & 0xfff).ok()?, minor: u32::try_from((tty & 0xff) | ((tty >> 12) & 0xf_ff00)).ok()? };
+    let stat = Stat::parse(text)?;
+    let tty = stat.tty()?;
     Some(Facts {
-        pid: pid.trim().parse().ok()?,
-        comm: comm.to_owned(),
-        state: field(3)?.chars().next()?,
-        ppid: small(4)?,
-        pgid: small(5)?,
-        sid: small(6)?,
-        tty: (tty != 0).then_some(device),
-        tpgid: small(8)?,
-        kernel_thread: field(9)?.parse::<u64>().ok()? & KERNEL_THREAD != 0,
-        nice: small(19)?,
-        start_time_ticks: field(22)?.parse().ok()?,
-        // SCHED_FIFO, SCHED_RR, SCHED_DEADLINE.
-        realtime: matches!(number(41)?, 1 | 2 | 6),
+        pid: stat.pid()?,
+        comm: stat.name().to_owned(),
+        state: stat.state(),
+        ppid: stat.ppid()?,
+        pgid: stat.pgid()?,
+        sid: stat.session()?,
+        tty: (tty != 0).then(|| Device::from_raw(tty)),
+        tpgid: stat.tpgid()?,
+        kernel_thread: stat.is_kernel_thread(),
+        nice: stat.nice()?,
+        start_time_ticks: stat.start_ticks()?,
+        realtime: matches!(stat.policy()?, libc::SCHED_FIFO | libc::SCHED_RR | libc::SCHED_DEADLINE),
         ..Facts::default()
     })
 }
 
 /// `/proc/PID/status`: who it is, what is pending, how much memory.
 pub(super) fn status(text: &str, facts: &mut Facts) -> Option<()> {
-    facts.uids = four(value(text, "Uid")?)?;
-    facts.gids = four(value(text, "Gid")?)?;
-    facts.ns_pids = value(text, "NSpid").map(numbers).unwrap_or_default();
-    let signals = |name| u64::from_str_radix(value(text, name)?.trim(), 16).ok();
-    facts.pending_signals = signals("SigPnd")? | signals("ShdPnd")?;
+    let ids = |name| list(field(text, name)?).collect::<Vec<u32>>().try_into().ok();
+    facts.uids = ids("Uid")?;
+    facts.gids = ids("Gid")?;
+    facts.ns_pids = list(field(text, "NSpid").unwrap_or_default()).collect();
+    facts.pending_signals = hex(text, "SigPnd")? | hex(text, "ShdPnd")?;
     // A process that is just ending has no memory lines.
-    let rss_kib = value(text, "VmRSS").and_then(|rss| rss.split_ascii_whitespace().next()?.parse::<u64>().ok());
-    facts.memory_bytes = rss_kib.unwrap_or(0).saturating_mul(1024);
+    facts.memory_bytes = number::<u64>(text, "VmRSS").unwrap_or(0).saturating_mul(1024);
     Some(())
 }
 
 /// `/proc/PID/task/TID/status`: what may differ from thread to thread.
 pub(super) fn thread_status(text: &str, thread: &mut Thread) {
-    let number = |name| value(text, name).and_then(|number| number.trim().parse::<i32>().ok());
-    thread.tracer_pid = number("TracerPid").unwrap_or(0);
+    thread.tracer_pid = number(text, "TracerPid").unwrap_or(0);
     // A kernel without seccomp has no such line.
-    thread.seccomp_mode = number("Seccomp").and_then(|mode| u32::try_from(mode).ok()).unwrap_or(0);
-}
-
-fn value<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-}
-
-fn numbers<T: std::str::FromStr>(text: &str) -> Vec<T> {
-    text.split_ascii_whitespace().filter_map(|number| number.parse().ok()).collect()
-}
-
-fn four(text: &str) -> Option<[u32; 4]> {
-    numbers(text).try_into().ok()
+    thread.seccomp_mode = number(text, "Seccomp").unwrap_or(0);
 }
 
 /// The profile in a label of AppArmor such as `/usr/bin/man (enforce)`, unless it forbids nothing. Labels of other security modules have no mode.
@@ -162,26 +134,25 @@ pub(super) fn cmdline(bytes: &[u8]) -> Vec<String> {
 
 /// `/proc/PID/fdinfo/N` into the fields it has.
 pub(super) fn fdinfo(text: &str) -> Option<Fd> {
-    let flags = i32::from_str_radix(value(text, "flags")?.trim(), 8).ok()?;
+    let flags = procfs::open_flags(text)?;
     let locks = text.lines().filter_map(|line| line.strip_prefix("lock:")).map(|lock| lock.trim().to_owned());
     Some(Fd {
         flags: flags & !libc::O_CLOEXEC,
         cloexec: flags & libc::O_CLOEXEC != 0,
-        pos: value(text, "pos")?.trim().parse().ok()?,
-        mnt_id: value(text, "mnt_id")?.trim().parse().ok()?,
+        pos: number(text, "pos")?,
+        mnt_id: number(text, "mnt_id")?,
         locks: locks.collect(),
-        handle_of: value(text, "Pid").and_then(|pid| pid.trim().parse().ok()),
+        handle_of: number(text, "Pid"),
         odd: odd_eventfd(text).map(str::to_owned),
-        master_of: value(text, "tty-index").and_then(|index| index.trim().parse().ok()),
+        master_of: number(text, "tty-index"),
         ..Fd::default()
     })
 }
 
 /// CRIU makes a plain one again, with a count of at most 32 bits. Older kernels do not tell of the mode.
 fn odd_eventfd(text: &str) -> Option<&'static str> {
-    let is_semaphore = value(text, "eventfd-semaphore").is_some_and(|mode| mode.trim() == "1");
-    let count = value(text, "eventfd-count").and_then(|count| u64::from_str_radix(count.trim(), 16).ok());
-    match count {
+    let is_semaphore = field(text, "eventfd-semaphore") == Some("1");
+    match hex(text, "eventfd-count") {
         _ if is_semaphore => Some("eventfd-semaphore"),
         Some(count) if u32::try_from(count).is_err() => Some("eventfd-count"),
         _ => None,
@@ -190,22 +161,18 @@ fn odd_eventfd(text: &str) -> Option<&'static str> {
 
 /// `/proc/PID/maps`: only what is shared or has a name that is not an existing path or one of the kernel's plain areas.
 pub(super) fn maps(text: &str) -> Vec<Mapping> {
-    all_maps(text).filter(|map| map.shared || is_special(&map.name)).collect()
+    procfs::maps(text).filter(|entry| entry.is_shared() || is_special(entry.name)).map(mapping).collect()
 }
 
-/// The same with everything.
-pub(super) fn all_maps(text: &str) -> impl Iterator<Item = Mapping> {
-    text.lines().filter_map(mapping)
-}
-
-fn mapping(line: &str) -> Option<Mapping> {
-    let mut fields = line.splitn(6, ' ');
-    let range = fields.next()?.to_owned();
-    let permissions = fields.next()?;
-    let name = fields.nth(3).unwrap_or_default().trim_start().to_owned();
-    let printed = printed_identity(line).unwrap_or_default();
-    let (shared, writable) = (permissions.contains('s'), permissions.contains('w'));
-    Some(Mapping { range, name, shared, writable, printed, ..Mapping::default() })
+fn mapping(entry: MapEntry<'_>) -> Mapping {
+    Mapping {
+        range: entry.range.to_owned(),
+        name: entry.name.to_owned(),
+        shared: entry.is_shared(),
+        writable: entry.is_writable(),
+        printed: entry.inode().map(|inode| (entry.printed_device.to_owned(), inode)).unwrap_or_default(),
+        ..Mapping::default()
+    }
 }
 
 /// Plain are: nothing, `[heap]` and its like, and files that exist.

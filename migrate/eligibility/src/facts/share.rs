@@ -7,13 +7,14 @@ use std::collections::HashMap;
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 
+use mosix_sys::procfs::{self, Stat};
 use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, readlinkat};
 use nix::sys::stat::{Mode, fstatat};
 
 use super::sys::{Kcmp, kcmp};
-use super::{Facts, FactsError, Fd, Holder, Proc, SharedWhat, SharedWith, parse};
+use super::{Facts, FactsError, Fd, Holder, Proc, SharedWhat, SharedWith};
 use mosix_sys::path_text::bytes_of;
 
 /// Descriptors whose sharing matters, by the text of their link: which member has it, and where in its list.
@@ -46,10 +47,8 @@ pub(super) fn survey(members: &mut [&mut Facts]) -> Result<(), FactsError> {
 /// The kernel's threads, which share nothing with us and are half of all tasks of a small machine: the children of number 2, if that
 /// is the kernel's. Sorted. Empty where they cannot be told from others, which only costs time.
 fn kernel_threads() -> Vec<i32> {
-    let parent = Proc { pid: 2 };
-    let is_kernel = parent.text("stat").ok().and_then(|text| parse::stat(&text)).is_some_and(|stat| stat.kernel_thread);
-    let text = if is_kernel { parent.text("task/2/children").unwrap_or_default() } else { String::new() };
-    let mut threads: Vec<i32> = text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect();
+    let is_kernel = Stat::read(2).is_ok_and(|stat| stat.is_kernel_thread());
+    let mut threads = if is_kernel { procfs::children(2, 2).unwrap_or_default() } else { Vec::new() };
     threads.sort_unstable();
     threads
 }
@@ -117,14 +116,7 @@ fn look_at(other: i32, wanted: &Wanted, members: &mut [&mut Facts]) -> Result<()
 
 /// The children, where the kernel does not list them.
 pub(super) fn children_by_parent(proc: &Proc) -> Result<Vec<i32>, FactsError> {
-    let mut children = Vec::new();
-    for pid in all_pids(proc)? {
-        let stat = Proc { pid }.text("stat").ok().and_then(|text| parse::stat(&text));
-        if stat.is_some_and(|stat| stat.ppid == proc.pid) {
-            children.push(pid);
-        }
-    }
-    Ok(children)
+    Ok(all_pids(proc)?.into_iter().filter(|pid| Stat::read(pid).is_ok_and(|stat| stat.ppid() == Some(proc.pid))).collect())
 }
 
 /// All processes but this one that have a program.
@@ -135,8 +127,7 @@ pub(super) fn others(proc: &Proc) -> Result<Vec<i32>, FactsError> {
 
 /// All processes.
 pub(super) fn all_pids(proc: &Proc) -> Result<Vec<i32>, FactsError> {
-    let entries = std::fs::read_dir("/proc").map_err(|source| proc.io("/proc", source))?;
-    Ok(entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect())
+    procfs::pids().map_err(|source| proc.io("/proc", source))
 }
 
 /// `kcmp`, where a process that ended or a descriptor that was closed shares nothing.

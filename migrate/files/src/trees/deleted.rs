@@ -5,9 +5,8 @@ use std::os::unix::fs::MetadataExt;
 
 use mosix_sys::procfs;
 
-use super::openers::{FileId, Mapping};
+use super::openers::FileId;
 use super::rivals::is_stub;
-use crate::handles::numbers;
 
 const DELETED: &str = " (deleted)";
 
@@ -22,13 +21,14 @@ pub fn shared_deleted_file(pids: &[i32]) -> Option<(String, i32)> {
     let namespace = |pid: &i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let guests = pids.iter().find_map(namespace);
     let shares = |pid: i32| Some((deleted_files(pid).iter().find_map(|(id, _)| own.get(id))?.clone(), pid)).filter(|_| !is_stub(pid));
-    numbers("/proc").into_iter().filter(|pid| namespace(pid) != guests).find_map(shares)
+    procfs::pids().unwrap_or_default().into_iter().filter(|pid| namespace(pid) != guests).find_map(shares)
 }
 
 fn deleted_files(pid: i32) -> Vec<(FileId, String)> {
     let maps = procfs::text(pid, "maps").unwrap_or_default();
-    let mapped = maps.lines().filter(|line| line.ends_with(DELETED)).filter_map(Mapping::parse).filter(|mapping| mapping.is_shared);
-    let open = numbers(&format!("/proc/{pid}/fd")).into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}"));
+    let mapped =
+        maps.lines().filter(|line| line.ends_with(DELETED)).filter_map(procfs::MapEntry::parse).filter(|mapping| mapping.is_shared());
+    let open = procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}"));
     let deleted = |link: String| {
         let name = std::fs::read_link(&link).ok()?.to_string_lossy().strip_suffix(DELETED)?.to_owned();
         // Anonymous memory never had a name by which others could have opened it. The shim opens it to copy it.

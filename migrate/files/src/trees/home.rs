@@ -11,6 +11,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 
+use mosix_sys::procfs;
 use nix::sched::{CloneFlags, unshare};
 
 use super::calls::Calls;
@@ -18,7 +19,6 @@ use super::guards::Guards;
 use super::homecoming::Plan;
 use super::protocol::{Call, Changes, Inode, News, Outcome, User, Value};
 use super::rights::Rights;
-use crate::handles::numbers;
 use crate::home::lock;
 use crate::protocol::Done;
 
@@ -208,8 +208,7 @@ impl HeldFile {
     /// By a descriptor of a process.
     fn at(pid: i32, fd: i32) -> Option<Self> {
         let found = std::fs::metadata(format!("/proc/{pid}/fd/{fd}")).ok().filter(std::fs::Metadata::is_file)?;
-        let info = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
-        let flags = info.lines().find_map(|line| i32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok())?;
+        let flags = procfs::open_flags(&procfs::fdinfo(pid, fd).ok()?)?;
         Some(Self::new((found.dev(), found.ino()), flags))
     }
 }
@@ -219,7 +218,7 @@ impl Held {
     pub fn by(pids: &[i32]) -> Self {
         let of = |pid: &i32| {
             let pid = *pid;
-            numbers(&format!("/proc/{pid}/fd")).into_iter().filter_map(move |fd| HeldFile::at(pid, fd))
+            procfs::fds(pid).unwrap_or_default().into_iter().filter_map(move |fd| HeldFile::at(pid, fd))
         };
         Self { files: Mutex::new(pids.iter().flat_map(of).collect()), guards: Guards::of(pids), ..Self::default() }
     }

@@ -7,13 +7,13 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use mosix_sys::procfs;
 use serde::{Deserialize, Serialize};
 
 use super::attributes::LOCKED;
 use super::guest::{Guest, NOBODY};
 use super::mappings::{is_open_elsewhere, refusal};
 use super::protocol::{Call, GUARDS, LockedDescriptor, MAX_HANDED_LOCKS, ONLY_HOME, Value};
-use crate::handles::numbers;
 use crate::home::lock;
 use crate::protocol::{Lock, Owner};
 use crate::sys;
@@ -30,7 +30,7 @@ pub(crate) struct Descriptor {
 fn locked(pids: &[i32]) -> impl Iterator<Item = (i32, i32)> {
     // The kernel says of a handle on a process that each attribute is there, and empty.
     let is_locked = |(pid, fd): &(i32, i32)| rustix::fs::getxattr(link(*pid, *fd), LOCKED, &mut [0u8; 1]).is_ok_and(|length| length > 0);
-    let all = pids.iter().flat_map(|pid| numbers(&format!("/proc/{pid}/fd")).into_iter().map(|fd| (*pid, fd)));
+    let all = pids.iter().flat_map(|pid| procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| (*pid, fd)));
     all.filter(move |descriptor| is_locked(descriptor) || is_deleted_and_shared(&link(descriptor.0, descriptor.1)))
 }
 

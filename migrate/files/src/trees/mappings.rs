@@ -10,7 +10,7 @@ use mosix_sys::procfs;
 use rustix::fs::OFlags;
 
 use super::guest::{Guest, NOBODY};
-use super::openers::{Mapping, is_written};
+use super::openers::is_written;
 use super::protocol::{Call, GUARDS, Value};
 use crate::home::lock;
 
@@ -41,10 +41,10 @@ pub fn claim_mappings_of(pids: &[i32], device: u64) -> io::Result<()> {
     let mut claimed = BTreeSet::new();
     for pid in pids {
         let maps = procfs::text(pid, "maps")?;
-        for mapping in maps.lines().filter_map(Mapping::parse).filter(|mapping| mapping.is_shared && mapping.device == device) {
+        for mapping in procfs::maps(&maps).filter(|mapping| mapping.is_shared() && mapping.device() == Some(device)) {
             let link = mapping.link(*pid);
             let is_writable = is_written(&link).unwrap_or(true);
-            if !claimed.insert((mapping.inode, is_writable)) {
+            if !claimed.insert((mapping.inode(), is_writable)) {
                 continue;
             }
             let mut value = [0; MAX_REASON_BYTES];

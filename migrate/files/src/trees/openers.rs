@@ -8,8 +8,6 @@ use std::{fs, io};
 use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-use crate::handles::numbers;
-
 /// Maximum number of looks for processes that were forked during the search.
 const MAX_ROUNDS: usize = 8;
 
@@ -35,16 +33,16 @@ pub(super) struct Opener {
 pub(super) fn openers(file: FileId) -> Vec<Opener> {
     let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
     for _ in 0..MAX_ROUNDS {
-        let new: Vec<i32> = numbers("/proc").into_iter().filter(|pid| seen.insert(*pid)).collect();
+        let new: Vec<i32> = procfs::pids().unwrap_or_default().into_iter().filter(|pid| seen.insert(*pid)).collect();
         if new.is_empty() {
             break;
         }
         for pid in new {
             // Descriptors first: a file is mapped before it is closed.
-            let fds = numbers(&format!("/proc/{pid}/fd")).into_iter();
+            let fds = procfs::fds(pid).unwrap_or_default().into_iter();
             found.extend(fds.filter_map(|fd| opener(file, &format!("/proc/{pid}/fd/{fd}"), pid, Some(fd))));
             let maps = procfs::text(pid, "maps").unwrap_or_default();
-            let mapped = maps.lines().filter_map(Mapping::parse).filter(|mapping| mapping.inode == file.1);
+            let mapped = procfs::maps(&maps).filter(|mapping| mapping.inode() == Some(file.1));
             found.extend(mapped.filter_map(|mapping| opener(file, &mapping.link(pid), pid, None)));
         }
     }
@@ -70,34 +68,6 @@ fn access(link: &str) -> Option<(bool, bool)> {
     (mode & (libc::S_IRUSR | libc::S_IWUSR) != 0).then_some((mode & libc::S_IRUSR != 0, mode & libc::S_IWUSR != 0))
 }
 
-/// A line of `/proc/PID/maps`.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Mapping {
-    range: (u64, u64),
-    pub(super) is_shared: bool,
-    pub(super) device: u64,
-    pub(super) inode: u64,
-}
-
-impl Mapping {
-    pub(super) fn parse(line: &str) -> Option<Self> {
-        let pair = |field: &str, separator: char| {
-            let (one, other) = field.split_once(separator)?;
-            u64::from_str_radix(one, 16).ok().zip(u64::from_str_radix(other, 16).ok())
-        };
-        let mut fields = line.split_ascii_whitespace();
-        let (range, is_shared) = (pair(fields.next()?, '-')?, fields.next()?.ends_with('s'));
-        let (major, minor) = pair(fields.nth(1)?, ':')?;
-        let device = libc::makedev(major.try_into().ok()?, minor.try_into().ok()?);
-        Some(Self { range, is_shared, device, inode: fields.next()?.parse().ok()? })
-    }
-
-    /// The way to its file.
-    pub(super) fn link(&self, pid: i32) -> String {
-        format!("/proc/{pid}/map_files/{:x}-{:x}", self.range.0, self.range.1)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsRawFd;
@@ -115,12 +85,5 @@ mod tests {
         let own = openers(id_of(&reader).unwrap()).into_iter().filter(|opener| opener.pid == pid);
         let found: BTreeSet<_> = own.map(|opener| (opener.fd, opener.writes)).collect();
         assert_eq!(found, [(Some(writer.as_raw_fd()), true), (Some(reader.as_raw_fd()), false)].into());
-    }
-
-    #[test]
-    fn a_mapping_has_its_link_without_leading_zeros() {
-        let mapping = Mapping::parse("00400000-00401000 r--s 00000000 103:2f 5    /a file").unwrap();
-        assert_eq!((mapping.is_shared, mapping.device, mapping.inode), (true, libc::makedev(0x103, 0x2f), 5));
-        assert_eq!(mapping.link(7), "/proc/7/map_files/400000-401000");
     }
 }

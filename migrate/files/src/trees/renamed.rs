@@ -9,8 +9,6 @@ use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::attributes::PATH_AT_HOME;
-use super::openers::Mapping;
-use crate::handles::numbers;
 
 /// The present paths of such files among the descriptors, mappings and working directories of these processes, by CRIU's names of them
 /// (`file[MNT:INODE]`). `device` is that of the served trees. Deleted files are left out.
@@ -38,8 +36,8 @@ pub fn renamed_files(pids: &[i32], device: u64) -> BTreeMap<String, PathBuf> {
 
 fn links(pid: i32, device: u64) -> Vec<String> {
     let (maps, mut inodes) = (procfs::text(pid, "maps").unwrap_or_default(), BTreeSet::new());
-    let mapped = maps.lines().filter_map(Mapping::parse).filter(|mapping| mapping.device == device && inodes.insert(mapping.inode));
-    let open = numbers(&format!("/proc/{pid}/fd")).into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}"));
+    let mapped = procfs::maps(&maps).filter(|mapping| mapping.device() == Some(device) && inodes.insert(mapping.inode()));
+    let open = procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}"));
     open.chain(mapped.map(|mapping| mapping.link(pid))).chain([format!("/proc/{pid}/cwd")]).collect()
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Mutex;
 
+use mosix_sys::procfs::Stat;
+
 use super::batch::{Job, Known, Reader};
 use super::kin::Parent;
 use super::{Outlet, RoundFigures, SourceError};
@@ -328,19 +330,8 @@ pub(super) fn has_ended(pid: i32) -> bool {
 
 /// When a process was started, in clock ticks, and its parent. `None`: it has ended.
 fn born(pid: i32) -> Option<(u64, i32)> {
-    /// The kernel's mark of a task on its way out, which takes a moment to become a zombie.
-    const PF_EXITING: u64 = 4;
-    let text = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let text = String::from_utf8_lossy(&text);
-    let mut words = text.rsplit_once(')')?.1.split_ascii_whitespace();
-    let state = words.next()?;
-    if matches!(state, "Z" | "X") {
-        return None;
-    }
-    let ppid = words.next()?.parse().ok()?;
-    let flags: u64 = words.nth(4)?.parse().ok()?;
-    let born = words.nth(12)?.parse().ok()?;
-    (flags & PF_EXITING == 0).then_some((born, ppid))
+    let stat = Stat::read(pid).ok().filter(|stat| !stat.is_exiting())?;
+    stat.start_ticks().zip(stat.ppid())
 }
 
 fn failed(pid: i32, doing: &'static str) -> impl FnOnce(io::Error) -> SourceError {

@@ -14,6 +14,7 @@ use mosix_pages::vma::{self, Class};
 use mosix_pages::window::{Dest, Window};
 use mosix_pages::wire::Segment;
 use mosix_pages::{Arrived, Final, Limits, Outlet, OutletOptions, Place, Room, Sink, SinkError, Source, check_map};
+use mosix_sys::procfs::{Stat, threads};
 
 /// Longest wait for anything that a test expects to happen.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -88,12 +89,8 @@ pub(crate) fn signal(pid: i32, name: &str) {
 pub(crate) fn stop(pid: i32) {
     signal(pid, "STOP");
     let until = Instant::now() + PATIENCE;
-    let stopped = || {
-        std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().all(|task| {
-            let stat = std::fs::read_to_string(task.unwrap().path().join("stat")).unwrap_or_default();
-            stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('T') || rest.starts_with('Z'))
-        })
-    };
+    let is_stopped = |tid| Stat::of_thread(pid, tid).map_or(true, |stat| matches!(stat.state(), 'T' | 'Z'));
+    let stopped = || threads(pid).unwrap().into_iter().all(is_stopped);
     while !stopped() {
         assert!(Instant::now() < until, "{pid} does not stop");
         std::thread::sleep(Duration::from_millis(1));
@@ -300,8 +297,7 @@ impl Delivered {
 }
 
 fn parent_of(pid: i32) -> i32 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    stat.rsplit_once(") ").unwrap().1.split(' ').nth(1).unwrap().parse().unwrap()
+    Stat::read(pid).unwrap().ppid().unwrap()
 }
 
 /// All of it reads as zeros.

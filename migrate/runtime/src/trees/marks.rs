@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use mosix_eligibility::facts::Mount;
 use mosix_files::is_local;
 use mosix_protocol::peer::TreeMark;
+use mosix_sys::procfs;
 use rustix::fs::{Mode, OFlags};
 
 /// Maximum number of cached marks.
@@ -28,7 +29,7 @@ pub(super) struct Scan {
 
 impl Scan {
     pub(super) fn new() -> Self {
-        let table = String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").unwrap_or_default()).into_owned();
+        let table = procfs::mountinfo("self").unwrap_or_default();
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
         let marks = if cache.0 == table { cache.1.clone() } else { BTreeMap::new() };
@@ -68,26 +69,21 @@ impl Drop for Scan {
 
 /// The mounts of a `mountinfo` that their paths lead to.
 fn visible(table: &str) -> Vec<Mount> {
-    let parse = |line| {
-        let mount = Mount::parse(line)?;
-        let mut ids = line.split(' ');
-        Some((ids.next()?, (ids.next()?, mount)))
-    };
-    let all: BTreeMap<&str, (&str, Mount)> = table.lines().filter_map(parse).collect();
-    let places: BTreeMap<(&str, &Path), &str> = all.iter().map(|(id, (parent, mount))| ((*parent, Path::new(&mount.path)), *id)).collect();
+    let all: BTreeMap<i32, (i32, Mount)> = procfs::mounts(table).map(|entry| (entry.id, (entry.parent, entry.into()))).collect();
+    let places: BTreeMap<(i32, &Path), i32> = all.iter().map(|(id, (parent, mount))| ((*parent, Path::new(&mount.path)), *id)).collect();
     let root = all.iter().find(|(id, (parent, mount))| mount.path == "/" && (parent == *id || !all.contains_key(parent)));
     // Walks a path as the kernel does: at each directory to the topmost mount. A chroot has no line for its root.
     let leads_to = |path: &Path| {
         let mut at = *root?.0;
         for directory in path.ancestors().collect::<Vec<_>>().into_iter().rev() {
             while let Some(above) = places.get(&(at, directory)).filter(|above| **above != at) {
-                at = above;
+                at = *above;
             }
         }
         Some(at)
     };
-    let is_visible = |id: &str, mount: &Mount| leads_to(Path::new(&mount.path)).is_none_or(|found| found == id);
-    all.iter().filter(|(id, (_, mount))| is_visible(id, mount)).map(|(_, (_, mount))| mount.clone()).collect()
+    let is_visible = |id: i32, mount: &Mount| leads_to(Path::new(&mount.path)).is_none_or(|found| found == id);
+    all.iter().filter(|(id, (_, mount))| is_visible(**id, mount)).map(|(_, (_, mount))| mount.clone()).collect()
 }
 
 #[cfg(test)]

@@ -8,15 +8,14 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use mosix_stub::{AdoptError, StubEvent, Watcher};
+use mosix_sys::procfs;
 
 /// Long enough for any machine: reached only when a test fails.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The cgroup-v2 hierarchy, if we may make groups in it.
 pub(crate) fn cgroup_root() -> Option<PathBuf> {
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
-    let line = mounts.lines().find(|line| line.contains(" - cgroup2 "))?;
-    let root = PathBuf::from(line.split(' ').nth(4)?);
+    let root = procfs::mounts(&procfs::mountinfo("self").ok()?).find(|mount| mount.kind == "cgroup2")?.mount_point();
     let probe = root.join(format!("deputy-probe-{}-{}", std::process::id(), next_number()));
     std::fs::create_dir(&probe).ok()?;
     std::fs::remove_dir(&probe).ok()?;
@@ -127,8 +126,7 @@ impl Bed {
 
     /// One line of `/proc/PID/status`.
     pub(crate) fn status(&self, key: &str) -> String {
-        let text = self.read("status");
-        text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':')).unwrap().trim().to_string()
+        procfs::field(&self.read("status"), key).unwrap().to_string()
     }
 
     /// What it has in memory for itself. `VmRSS` is a rough count.

@@ -52,9 +52,8 @@ fn free_block() -> (UnixListener, Range<i32>) {
 
 /// Parent, process group and session.
 fn family(pid: i32) -> [i32; 3] {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    let mut words = text.rsplit_once(')').unwrap().1.split_ascii_whitespace().skip(1);
-    [(); 3].map(|()| words.next().unwrap().parse().unwrap())
+    let stat = mosix_sys::procfs::Stat::read(pid).unwrap();
+    [stat.ppid(), stat.pgid(), stat.session()].map(Option::unwrap)
 }
 
 fn identity(group: i32, session: i32) -> Identity {
