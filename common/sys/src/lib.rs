@@ -7,13 +7,14 @@
 //! * [`park`]: a thread waits for its move before it makes a call.
 //! * [`pause`]: a process stands still for a while.
 //! * [`partial`]: calls that a stop has shortened are completed.
-//! * [`procfs`]: readers of `/proc`. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
+//! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
 //!
 //! No instruction of the program is changed, so its other threads may run meanwhile.
 
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
 compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere else");
 
+pub mod cgroup;
 mod cpus;
 pub mod park;
 pub mod partial;

@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mosix_sys::cgroup::Cgroup;
 use mosix_sys::waits::repeat_waits;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
@@ -23,7 +24,7 @@ const COMMITTED: &str = "user.mosix.committed";
 /// One cgroup-v2 folder used as a freezer.
 #[derive(Debug, Clone)]
 pub struct Freezer {
-    dir: PathBuf,
+    cgroup: Cgroup,
 }
 
 impl Freezer {
@@ -34,19 +35,19 @@ impl Freezer {
     pub fn create(dir: impl Into<PathBuf>) -> io::Result<Self> {
         let dir = dir.into();
         match fs::create_dir_all(&dir) {
-            Ok(()) => Ok(Self { dir }),
+            Ok(()) => Ok(Self::known(dir)),
             Err(error) => Err(io::Error::new(error.kind(), format!("cannot make the cgroup {}: {error}", dir.display()))),
         }
     }
 
     /// One that was made before, and may be gone by now: then it stays so.
     pub fn known(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into() }
+        Self { cgroup: Cgroup::new(dir) }
     }
 
     /// The cgroup folder.
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.cgroup.dir()
     }
 
     /// Moves a process with all its threads into the group.
@@ -54,7 +55,7 @@ impl Freezer {
     /// # Errors
     /// From the kernel; the process stays where it was.
     pub fn enter(&self, pid: i32) -> io::Result<()> {
-        enter_cgroup(&self.dir, pid)
+        enter_cgroup(self.dir(), pid)
     }
 
     /// Holds everything in the group; returns at once, the hold takes effect as each task leaves the kernel (or CRIU's stop).
@@ -62,7 +63,7 @@ impl Freezer {
     /// # Errors
     /// From the kernel.
     pub fn freeze(&self) -> io::Result<()> {
-        self.write("1").map_err(|error| self.unwritten("1", &error))
+        self.cgroup.freeze().map_err(|error| self.unwritten("1", &error))
     }
 
     /// Thaws the cgroup; blocked system calls resume. A cgroup that is gone held nobody.
@@ -72,10 +73,10 @@ impl Freezer {
     pub fn thaw(&self) -> io::Result<()> {
         /// For each process. One that does not stand still yet in spite of its freezer learns of it.
         const LIMIT: Duration = Duration::from_millis(100);
-        if fs::read_to_string(self.dir.join("cgroup.freeze")).is_ok_and(|state| state.trim() == "1") {
+        if self.cgroup.is_freezing().unwrap_or(false) {
             self.members().into_iter().for_each(|pid| drop(repeat_waits(pid, LIMIT)));
         }
-        match self.write("0") {
+        match self.cgroup.thaw() {
             Err(error) if is_gone(&error) => Ok(()),
             result => result.map_err(|error| self.unwritten("0", &error)),
         }
@@ -88,9 +89,9 @@ impl Freezer {
     /// From the kernel; the mark is unchanged.
     pub fn set_committed(&self, is_committed: bool) -> io::Result<()> {
         if is_committed {
-            return Ok(setxattr(&self.dir, COMMITTED, b"1", XattrFlags::empty())?);
+            return Ok(setxattr(self.dir(), COMMITTED, b"1", XattrFlags::empty())?);
         }
-        match removexattr(&self.dir, COMMITTED) {
+        match removexattr(self.dir(), COMMITTED) {
             Err(Errno::NODATA | Errno::NOENT) => Ok(()),
             result => Ok(result?),
         }
@@ -101,7 +102,7 @@ impl Freezer {
     /// # Errors
     /// From the kernel: the processes must then stay frozen.
     pub fn is_committed(&self) -> io::Result<bool> {
-        match getxattr(&self.dir, COMMITTED, &mut [0_u8; 1]) {
+        match getxattr(self.dir(), COMMITTED, &mut [0_u8; 1]) {
             Ok(_) => Ok(true),
             Err(Errno::NODATA | Errno::NOENT) => Ok(false),
             Err(error) => Err(error.into()),
@@ -118,11 +119,7 @@ impl Freezer {
     /// # Errors
     /// From the kernel, e.g. for want of a descriptor. That the group is gone is none: nobody is in it.
     pub fn read_members(&self) -> io::Result<Vec<i32>> {
-        match fs::read_to_string(self.dir.join("cgroup.procs")) {
-            Ok(text) => Ok(text.lines().filter_map(|line| line.parse().ok()).collect()),
-            Err(error) if is_gone(&error) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
+        self.cgroup.processes().or_else(|error| if is_gone(&error) { Ok(Vec::new()) } else { Err(error) })
     }
 
     /// Kills everybody in the group at once, frozen or not, with those that are just being started.
@@ -130,13 +127,12 @@ impl Freezer {
     /// # Errors
     /// From the kernel: some may live. That the group is gone is none.
     pub fn kill(&self) -> io::Result<()> {
-        fs::write(self.dir.join("cgroup.kill"), "1").or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
+        fs::write(self.dir().join("cgroup.kill"), "1").or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
     }
 
     /// Whether there are processes in it, or in groups below it.
     pub fn holds_anybody(&self) -> bool {
-        let events = fs::read_to_string(self.dir.join("cgroup.events"));
-        events.map_or_else(|_| !self.members().is_empty(), |events| events.lines().any(|line| line == "populated 1"))
+        self.cgroup.is_populated().unwrap_or_else(|_| !self.members().is_empty())
     }
 
     /// Removes the empty group; one that is still emptying is tried for a short time.
@@ -150,7 +146,7 @@ impl Freezer {
         let started = Instant::now();
         loop {
             let waited = started.elapsed();
-            match fs::remove_dir(&self.dir) {
+            match fs::remove_dir(self.dir()) {
                 Ok(()) => return true,
                 Err(error) if error.raw_os_error() == Some(nix::errno::Errno::EBUSY as i32) && waited < patience => {
                     std::thread::sleep((waited / 20).clamp(Duration::from_millis(2), Duration::from_millis(100)));
@@ -160,12 +156,8 @@ impl Freezer {
         }
     }
 
-    fn write(&self, value: &str) -> io::Result<()> {
-        fs::write(self.dir.join("cgroup.freeze"), value)
-    }
-
     fn unwritten(&self, value: &str, error: &io::Error) -> io::Error {
-        io::Error::new(error.kind(), format!("cannot write {value} to {}/cgroup.freeze: {error}", self.dir.display()))
+        io::Error::new(error.kind(), format!("cannot write {value} to {}/cgroup.freeze: {error}", self.dir().display()))
     }
 }
 

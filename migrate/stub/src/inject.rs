@@ -8,8 +8,8 @@
 use std::time::{Duration, Instant};
 
 use crate::error::{AdoptError, AdoptReason};
-use crate::freezer::Freezer;
 use crate::strip::strip;
+use mosix_sys::cgroup::Cgroup;
 use mosix_sys::sys::{self, SigInfo, Stop};
 use mosix_sys::tracee::{self, Failure, Injector};
 
@@ -40,7 +40,7 @@ pub(crate) struct Made {
 /// Makes stubs of all `pids`. `known` are stubs that may share the cgroup. What was made is in `made`, also on error.
 pub(crate) fn make_stubs(
     pids: &[i32],
-    freezer: &Freezer,
+    freezer: &Cgroup,
     known: &dyn Fn(i32) -> bool,
     deadline: Instant,
     made: &mut Vec<Made>,
@@ -73,7 +73,7 @@ pub(crate) fn make_stubs(
     result
 }
 
-fn check_group(pids: &[i32], freezer: &Freezer, known: &dyn Fn(i32) -> bool) -> Result<(), (i32, AdoptReason)> {
+fn check_group(pids: &[i32], freezer: &Cgroup, known: &dyn Fn(i32) -> bool) -> Result<(), (i32, AdoptReason)> {
     let first = pids.first().copied().unwrap_or(0);
     let at = |pid: i32| move |reason: AdoptReason| (pid, reason);
     let io = |doing| move |e| (first, AdoptReason::os(doing)(e));
@@ -88,7 +88,7 @@ fn check_group(pids: &[i32], freezer: &Freezer, known: &dyn Fn(i32) -> bool) -> 
     }
     let inside = freezer.processes().map_err(io("reading cgroup.procs"))?;
     if let Some(pid) = pids.iter().find(|pid| !inside.contains(pid)) {
-        return Err((*pid, AdoptReason::NotInCgroup { cgroup: freezer.to_string() }));
+        return Err((*pid, AdoptReason::NotInCgroup { cgroup: freezer.dir().display().to_string() }));
     }
     match inside.into_iter().find(|pid| !pids.contains(pid) && !known(*pid)) {
         Some(other) => Err((first, AdoptReason::NotAlone { other })),
@@ -111,7 +111,7 @@ fn check_process(pid: i32) -> Result<(), AdoptReason> {
 }
 
 /// Freezes the group again and lets go of it. Failures here only concern processes that have died.
-fn release(bodies: &mut [Body], freezer: &Freezer) {
+fn release(bodies: &mut [Body], freezer: &Cgroup) {
     bodies.iter_mut().for_each(Body::undo);
     if let Err(error) = freezer.freeze() {
         // Detaching now would let the program run a second time. So it stays in its ptrace stop: the

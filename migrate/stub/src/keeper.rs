@@ -13,11 +13,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::error::{AdoptError, StubError};
-use crate::freezer::Freezer;
 use crate::inject::{self, Made, is_stop_signal};
 use crate::procfs;
 use crate::strip::reset_action;
 use crate::stub_image;
+use mosix_sys::cgroup::Cgroup;
 use mosix_sys::sys::{self, End, SigInfo, Stop};
 use mosix_sys::tracee::{self, Failure, Injector};
 
@@ -149,7 +149,7 @@ impl Keeper {
         let mut made = Vec::new();
         let deadline = Instant::now() + ADOPT_LIMIT;
         let known = |pid: i32| self.stubs.contains_key(&pid);
-        let result = inject::make_stubs(&pids, &Freezer::new(freezer_dir), &known, deadline, &mut made);
+        let result = inject::make_stubs(&pids, &Cgroup::new(freezer_dir), &known, deadline, &mut made);
         let mut members: HashMap<i32, Member> = members.into_iter().map(|member| (member.pid, member)).collect();
         for new in made {
             if let Some(member) = members.remove(&new.pid) {

@@ -44,7 +44,6 @@ compile_error!("mosix-stub injects x86_64 Linux system calls and runs nowhere el
 
 mod birth;
 mod error;
-mod freezer;
 mod inject;
 mod keeper;
 mod locks;

@@ -1,6 +1,6 @@
-//! The cgroup-v2 freezer of one group.
+//! The interface files of a cgroup v2: its processes and its freezer. Errors are the kernel's own.
 //!
-//! Unlike SIGSTOP it is invisible to the parent, and a frozen thread still answers ptrace: it reports its
+//! Unlike SIGSTOP the freezer is invisible to the parent, and a frozen thread still answers ptrace: it reports its
 //! stop without ever going back to its program.
 
 use std::io;
@@ -9,28 +9,38 @@ use std::time::{Duration, Instant};
 
 /// One cgroup directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Freezer {
+pub struct Cgroup {
     dir: PathBuf,
 }
 
-impl std::fmt::Display for Freezer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.dir.display().fmt(f)
+impl Cgroup {
+    /// Refers to a directory, which need not exist.
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: dir.into() }
     }
-}
 
-impl Freezer {
-    pub(crate) fn new(dir: &Path) -> Freezer {
-        Freezer { dir: dir.to_path_buf() }
+    /// The directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Whether the cgroup or one of its descendants has processes.
+    pub fn is_populated(&self) -> io::Result<bool> {
+        self.has_line("cgroup.events", "populated 1")
+    }
+
+    /// Whether the cgroup was told to freeze; its tasks may not yet be at rest.
+    pub fn is_freezing(&self) -> io::Result<bool> {
+        self.has_line("cgroup.freeze", "1")
     }
 
     /// Whether all tasks in it have come to rest.
-    pub(crate) fn is_frozen(&self) -> io::Result<bool> {
+    fn is_frozen(&self) -> io::Result<bool> {
         self.has_line("cgroup.events", "frozen 1")
     }
 
     /// Whether other cgroups hang below it, which freeze and thaw with it.
-    pub(crate) fn has_children(&self) -> io::Result<bool> {
+    pub fn has_children(&self) -> io::Result<bool> {
         Ok(!self.has_line("cgroup.stat", "nr_descendants 0")?)
     }
 
@@ -39,22 +49,22 @@ impl Freezer {
     }
 
     /// Processes in it.
-    pub(crate) fn processes(&self) -> io::Result<Vec<i32>> {
-        let text = std::fs::read_to_string(self.dir.join("cgroup.procs"))?;
-        Ok(text.lines().filter_map(|line| line.parse().ok()).collect())
+    pub fn processes(&self) -> io::Result<Vec<i32>> {
+        Ok(crate::procfs::list(&std::fs::read_to_string(self.dir.join("cgroup.procs"))?).collect())
     }
 
-    pub(crate) fn thaw(&self) -> io::Result<()> {
+    /// Lets all tasks resume.
+    pub fn thaw(&self) -> io::Result<()> {
         std::fs::write(self.dir.join("cgroup.freeze"), "0")
     }
 
     /// Returns when every task is *marked*: none returns to its program any more, though some may not yet be at rest.
-    pub(crate) fn freeze(&self) -> io::Result<()> {
+    pub fn freeze(&self) -> io::Result<()> {
         std::fs::write(self.dir.join("cgroup.freeze"), "1")
     }
 
     /// Waits until all tasks are at rest; false if they are not within `limit`.
-    pub(crate) fn wait_frozen(&self, limit: Duration) -> io::Result<bool> {
+    pub fn wait_frozen(&self, limit: Duration) -> io::Result<bool> {
         let deadline = Instant::now() + limit;
         while !self.is_frozen()? {
             if Instant::now() > deadline {
