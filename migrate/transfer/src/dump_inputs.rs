@@ -50,9 +50,10 @@ impl DumpInputs {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error).context(format!("cannot create {}", path.display())),
             _ => Ok(path),
         };
+        make(dir.join(FOLDER))?;
         match precopy {
             Precopy::Patched { kerndat, .. } => {
-                let smaps = make(make(dir.join(FOLDER))?.join("smaps"))?;
+                let smaps = make(dir.join(FOLDER).join("smaps"))?;
                 Ok(Self::Patched { trust: dir.join(FOLDER).join("trust"), smaps, kerndat: kerndat.clone() })
             }
             Precopy::Plain { kerndat_dir, .. } => {
