@@ -12,7 +12,7 @@ use std::fmt::Display;
 use std::io;
 use std::str::FromStr;
 
-pub use maps::{MapEntry, maps};
+pub use maps::{MapEntry, map_file, maps};
 pub use mounts::{MountEntry, mountinfo, mounts};
 pub use stat::Stat;
 

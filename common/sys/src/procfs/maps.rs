@@ -27,6 +27,14 @@ pub fn maps(text: &str) -> impl DoubleEndedIterator<Item = MapEntry<'_>> {
     text.split('\n').filter_map(MapEntry::parse)
 }
 
+/// The link below `/proc/PID` for a [range](MapEntry::range). Unlike `maps`, `map_files` has no leading zeros.
+#[must_use]
+pub fn map_file(range: &str) -> String {
+    let (start, end) = range.split_once('-').unwrap_or_default();
+    let [start, end] = [start, end].map(|address| u64::from_str_radix(address, 16).unwrap_or(0));
+    format!("map_files/{start:x}-{end:x}")
+}
+
 impl<'a> MapEntry<'a> {
     /// Parses a line; `None` for the additional lines of `smaps`.
     #[inline]
@@ -107,8 +115,7 @@ impl<'a> MapEntry<'a> {
     /// The link to the mapped file. Unlike `maps`, `map_files` has no leading zeros.
     #[must_use]
     pub fn link(&self, pid: i32) -> String {
-        let Range { start, end } = self.addresses().unwrap_or_default();
-        format!("/proc/{pid}/map_files/{start:x}-{end:x}")
+        format!("/proc/{pid}/{}", map_file(self.range))
     }
 
     #[inline]

@@ -50,7 +50,7 @@ fn add_all(proc: &Proc, stay: &BTreeSet<(i32, i32)>, found: &mut BTreeMap<String
     for map in procfs::maps(&maps).filter(|map| map.name.starts_with('/')) {
         mapped.entry(map.name).or_insert((map.range, !map.writes_to_file()));
     }
-    mapped.into_values().try_for_each(|(range, is_library)| add(proc, &format!("map_files/{range}"), is_library, found))
+    mapped.into_values().try_for_each(|(range, is_library)| add(proc, &procfs::map_file(range), is_library, found))
 }
 
 /// Adds what a link of `/proc/PID` leads to, if that is a file or folder with a name.

@@ -39,7 +39,7 @@ pub(super) fn survey(facts: &mut Facts) -> Result<(), FactsError> {
     let proc = &Proc { pid: facts.pid };
     for map in &mut facts.maps {
         // One that is gone again is not there when the process is frozen, either.
-        let link = format!("map_files/{}", map.range);
+        let link = procfs::map_file(&map.range);
         let Ok(found) = stat(proc.path(&link).as_str()) else { continue };
         (map.dev, map.inode, map.links, map.allocated_bytes) = identity(&found);
         // `maps` writes some names in another way.
