@@ -1,29 +1,18 @@
 //! Guests: processes of other homes, and returned ones of this home, that this node holds, is about to receive, or sends on.
 //!
-//! Each offer starts a guest task ([`guest::run`]). It runs the destination's side of the commit protocol, owns the agent, and is the
+//! Each offer starts a guest task ([`task::run`]). It runs the destination's side of the commit protocol, owns the agent, and is the
 //! source of a hop ([`hop`]). The guest reaches its files at home through [`files`] and other guests of the same home through a
 //! [`peer_channel`]; [`input`] writes its input. One of its processes can be split off and move alone ([`split`], [`placeholder`]).
 //!
 //! The return home is an ordinary hop: the target is home's own agent, and the body at home stays a stub. So there is one kind of move, and
 //! no code that turns a stub back into its process.
 
-mod clock;
-mod cpu;
-mod data_path;
-pub mod direct;
+mod channels;
 mod files;
-mod guest;
-mod hop;
-mod input;
-mod libraries;
-mod loans;
+mod migration;
 mod network;
-pub mod open_files;
-mod peer_channel;
-mod placeholder;
 mod processes;
-pub mod settings;
-mod split;
+mod task;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -32,7 +21,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-pub use guest::Event;
+use channels::peer_channel::{self, Caller};
+pub use files::open_files;
 use mosix_attributes::carried::Group;
 use mosix_commit::MigrationId;
 use mosix_criu::freezer::Freezer;
@@ -44,11 +34,13 @@ use mosix_protocol::peer::{Inlet, Lease, Offer, PartOrder, Share};
 use mosix_runtime::watched::Watched;
 use mosix_runtime::{Node, predecessors};
 use mosix_wire::tls::{PeerName, Stream};
-use peer_channel::Caller;
-pub use processes::serve as show_processes;
+pub use network::direct;
+pub use processes::proxies::serve as show_processes;
+pub use processes::settings;
+pub use task::Event;
 use tokio::sync::mpsc;
 
-use crate::cpu::Needs;
+use crate::migration::cpu::Needs;
 
 /// Upper limit of guests on a node, independent of its policy.
 pub const MAX_GUESTS: usize = 4096;
@@ -166,7 +158,7 @@ pub async fn take(host: &Rc<Host>, stream: Stream, home: String, offer: Offer, t
     if host.guests.borrow().len() >= MAX_GUESTS {
         bail!("{MAX_GUESTS} guests are here already");
     }
-    guest::run(host.clone(), stream, home, offer, trees, None).await;
+    task::run(host.clone(), stream, home, offer, trees, None).await;
     Ok(())
 }
 
@@ -175,7 +167,7 @@ pub async fn take(host: &Rc<Host>, stream: Stream, home: String, offer: Offer, t
 /// # Errors
 /// The answer cannot be sent to home. A refusal is reported to home and is not an error.
 pub async fn split_off(host: &Rc<Host>, stream: Stream, home: String, order: PartOrder) -> Result<()> {
-    split::run(host, stream, home, order).await
+    processes::split::run(host, stream, home, order).await
 }
 
 /// Accepts a peer channel: a guest of `home` on the node `peer` writes to a channel that a guest here reads.

@@ -10,7 +10,7 @@ use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::io::AsyncReadExt;
 
-use super::Host;
+use crate::Host;
 
 /// Polling interval; the release of a deleted file can be delayed by this long.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -22,11 +22,11 @@ use mosix_wire::control::MemoryMode;
 use mosix_wire::tls::Stream;
 use tokio::sync::mpsc;
 
-use super::{Event, GuestTask, Receiving};
-use crate::clock;
-use crate::data_path::from_agent;
-use crate::files::connect;
-use crate::network::Network;
+use crate::channels::data_path::from_agent;
+use crate::files::relay::connect;
+use crate::migration::clock;
+use crate::network::namespace::Network;
+use crate::task::{Event, GuestTask, Receiving};
 
 /// Added to the longest duration of a move for the lease of its reservation.
 const LEASE_SLACK: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ const LEASE_SLACK: Duration = Duration::from_secs(5);
 const TCP_TIMESTAMP_ADVANCE_MS: u32 = 200;
 
 impl GuestTask {
-    pub(super) async fn step(&mut self, event: On) {
+    pub(crate) async fn step(&mut self, event: On) {
         let before = self.machine.state();
         let actions = match self.machine.on(self.stamp, event) {
             Ok(actions) => actions,
@@ -53,7 +53,7 @@ impl GuestTask {
         }
     }
 
-    pub(super) fn arm_timeout(&self, state: DestinationState) {
+    pub(crate) fn arm_timeout(&self, state: DestinationState) {
         if !matches!(state, DestinationState::Accepted | DestinationState::Prepared) {
             return;
         }
@@ -68,7 +68,7 @@ impl GuestTask {
         });
     }
 
-    pub(super) async fn act(&mut self, action: Do) {
+    pub(crate) async fn act(&mut self, action: Do) {
         match action {
             Do::Admit => self.admit().await,
             Do::Run => self.tell_agent(ToAgent::Commit).await,
@@ -91,7 +91,7 @@ impl GuestTask {
     }
 
     /// Reserves room or refuses, then prepares what the copy needs.
-    pub(super) async fn admit(&mut self) {
+    pub(crate) async fn admit(&mut self) {
         if let Err(why) = self.reserve().await {
             return Box::pin(self.step(On::Denied { why })).await;
         }
@@ -133,7 +133,7 @@ impl GuestTask {
         self.precopy.as_ref().map_or(MemoryMode::Images, Precopy::memory_mode)
     }
 
-    pub(super) async fn start_agent(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn start_agent(&mut self) -> anyhow::Result<()> {
         files::make_dir(&self.images_dir)?;
         if let Some(spec) = self.process.network.take() {
             let has_lanes = !self.node.links.all().is_empty();
@@ -225,7 +225,7 @@ impl GuestTask {
     }
 
     /// Starts the thread that receives the body. Its requests and its result arrive as events.
-    pub(super) fn receive_body(&mut self, stream: Stream) -> anyhow::Result<()> {
+    pub(crate) fn receive_body(&mut self, stream: Stream) -> anyhow::Result<()> {
         if self.receiving.is_some() {
             anyhow::bail!("it came a second time");
         }
@@ -271,7 +271,7 @@ impl GuestTask {
     }
 
     /// Destination of the pages that arrive before the images.
-    pub(super) fn page_target(&self) -> Option<PageTarget> {
+    pub(crate) fn page_target(&self) -> Option<PageTarget> {
         let orders = self.events.clone();
         let windows = match self.precopy.as_ref()? {
             Precopy::Plain { lazy, .. } => Windows::Refused { lazy: *lazy },

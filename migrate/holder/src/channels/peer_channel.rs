@@ -33,9 +33,9 @@ use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::Host;
-use super::guest::{Event, GuestTask};
-use super::input::Inputs;
+use crate::Host;
+use crate::channels::input::Inputs;
+use crate::task::{Event, GuestTask};
 
 /// Maximum number of peer channels of one guest in each direction. Further channels go through home.
 const MAX_PEER_CHANNELS: usize = 64;
@@ -60,11 +60,11 @@ pub enum News {
 
 /// Connection from the holder of a guest that writes to a channel which our guest reads.
 pub struct Caller {
-    pub(super) node: NodeId,
+    pub(crate) node: NodeId,
     /// The channel of our guest.
-    pub(super) id: u16,
-    pub(super) number: u32,
-    pub(super) stream: Box<dyn Connection>,
+    pub(crate) id: u16,
+    pub(crate) number: u32,
+    pub(crate) stream: Box<dyn Connection>,
 }
 
 /// This guest's end of a peer channel.
@@ -198,7 +198,7 @@ fn saturating_u32(bytes: usize) -> u32 {
 
 /// The peer channels of one guest, by channel number.
 #[derive(Default)]
-pub(super) struct PeerChannels {
+pub(crate) struct PeerChannels {
     out: BTreeMap<u16, PeerChannel<Writer>>,
     into: BTreeMap<u16, PeerChannel<Reader>>,
     /// Attempts that home has requested and that are not connected yet, by channel.
@@ -209,12 +209,12 @@ pub(super) struct PeerChannels {
 
 impl PeerChannels {
     /// Allows peer channels from now on.
-    pub(super) fn allow(&mut self, agent: mpsc::Sender<ToAgent>) {
+    pub(crate) fn allow(&mut self, agent: mpsc::Sender<ToAgent>) {
         self.agent = Some(agent);
     }
 
     /// Ends all peer channels. [`GuestTask::reap_peer_channels`] must follow.
-    pub(super) fn forbid(&mut self) {
+    pub(crate) fn forbid(&mut self) {
         self.agent = None;
         self.wanted.clear();
         self.out.values().for_each(|peer_channel| peer_channel.end.has_ended.set(true));
@@ -229,7 +229,7 @@ impl PeerChannels {
     }
 
     /// Whether all output goes to home.
-    pub(super) fn has_no_outputs(&self) -> bool {
+    pub(crate) fn has_no_outputs(&self) -> bool {
         self.out.is_empty()
     }
 
@@ -258,7 +258,7 @@ fn open(end: &End<Reader>, room: usize) {
 
 impl GuestTask {
     /// Home has found a reader for output channel `id`: connects to it.
-    pub(super) async fn join(&mut self, id: u16, number: u32, to: Option<Inlet>) {
+    pub(crate) async fn join(&mut self, id: u16, number: u32, to: Option<Inlet>) {
         // An existing peer channel has lost its reader.
         self.end_peer_channels_from(&[id]).await;
         let Some(to) = to.filter(|_| self.peer_channels.agent.is_some()) else { return };
@@ -272,12 +272,12 @@ impl GuestTask {
     }
 
     /// Sends these outputs through home again.
-    pub(super) async fn end_peer_channels_from(&mut self, outputs: &[u16]) {
+    pub(crate) async fn end_peer_channels_from(&mut self, outputs: &[u16]) {
         outputs.iter().for_each(|id| self.peer_channels.end(*id, false));
         self.reap_peer_channels().await;
     }
 
-    pub(super) async fn on_peer_channel_event(&mut self, news: News) {
+    pub(crate) async fn on_peer_channel_event(&mut self, news: News) {
         match news {
             News::Reached { id, number, stream } => self.reached(id, number, stream).await,
             News::Called(caller) => self.called(caller),
@@ -311,7 +311,7 @@ impl GuestTask {
 
     /// Home has sent everything that precedes the peer channel from `node`, and the guest accepts `room` more bytes. If the peer channel has
     /// ended, home continues to supply the input.
-    pub(super) async fn open_peer_channel(&mut self, id: u16, number: u32, node: NodeId, room: u32) {
+    pub(crate) async fn open_peer_channel(&mut self, id: u16, number: u32, node: NodeId, room: u32) {
         let peer_channel = self.peer_channels.into.get(&id).map(|peer_channel| &peer_channel.end);
         match peer_channel.filter(|end| (end.number, end.node) == (number, node) && !end.has_ended.get()) {
             Some(end) => open(end, room as usize),
@@ -324,7 +324,7 @@ impl GuestTask {
     }
 
     /// Returns the undelivered data and the counters of ended peer channels to home.
-    pub(super) async fn reap_peer_channels(&mut self) {
+    pub(crate) async fn reap_peer_channels(&mut self) {
         let ended: Vec<_> = self.peer_channels.out.extract_if(.., |_, peer_channel| peer_channel.end.has_ended.get()).collect();
         for (id, PeerChannel { end, .. }) in &ended {
             let (given, parts) = end.state.borrow_mut().end();
@@ -339,7 +339,7 @@ impl GuestTask {
     }
 
     /// Sends a message of the guest's agent to home, unless a peer channel takes it.
-    pub(super) async fn pass_on(&mut self, news: FromAgent) {
+    pub(crate) async fn pass_on(&mut self, news: FromAgent) {
         let news = match news {
             FromAgent::Data { id, bytes } => match self.peer_channels.take(id, bytes) {
                 Ok(()) if self.peer_channels.out.get(&id).is_some_and(|peer_channel| peer_channel.end.has_ended.get()) => {
@@ -389,7 +389,7 @@ async fn connect(host: &Host, home: String, to: Inlet, number: u32) -> Result<Bo
 }
 
 /// Another guest connects to a channel that a guest here reads.
-pub(super) async fn call(host: &Host, home: &str, group: u64, caller: Caller) -> Result<()> {
+pub(crate) async fn call(host: &Host, home: &str, group: u64, caller: Caller) -> Result<()> {
     let events = {
         let guests = host.guests.borrow();
         let found = guests.get(&group).filter(|guest| guest.info.borrow().home == home);

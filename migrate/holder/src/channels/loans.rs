@@ -23,26 +23,26 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::{OwnedPermit, Sender};
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::data_path::DataPath;
+use crate::channels::data_path::DataPath;
 
 /// Enough for the process list of a group whose agent lends outputs. A longer list differs in any case.
 const LIST_BYTES: usize = 256;
 
 /// The outputs that a guest's agent has lent, by channel.
 #[derive(Default)]
-pub(super) struct Loans {
+pub(crate) struct Loans {
     lender: RefCell<Option<Lender>>,
     loans: RefCell<BTreeMap<u16, Borrowed>>,
 }
 
 #[derive(Clone)]
-pub(super) struct Lender {
+pub(crate) struct Lender {
     /// Sender to the agent; keeps the agent alive.
-    pub(super) orders: Sender<ToAgent>,
+    pub(crate) orders: Sender<ToAgent>,
     /// The agent's process that has the outputs.
-    pub(super) init: i32,
+    pub(crate) init: i32,
     /// Path of the guest's `cgroup.procs`.
-    pub(super) list: PathBuf,
+    pub(crate) list: PathBuf,
 }
 
 struct Borrowed {
@@ -119,12 +119,12 @@ impl Borrowed {
 
 impl Loans {
     /// Accepts outputs from now on. The agent offers them after [`ToAgent::BorrowWithSockets`].
-    pub(super) fn allow(&self, lender: Lender) {
+    pub(crate) fn allow(&self, lender: Lender) {
         *self.lender.borrow_mut() = Some(lender);
     }
 
     /// Drops all outputs without returning them, because the agent is ending.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         *self.lender.borrow_mut() = None;
         for loan in std::mem::take(&mut *self.loans.borrow_mut()).into_values() {
             loan.reader.iter().for_each(JoinHandle::abort);
@@ -132,7 +132,7 @@ impl Loans {
     }
 
     /// Begins to read an output.
-    pub(super) async fn begin(self: &Rc<Self>, loan: Loan, path: &Rc<DataPath>) {
+    pub(crate) async fn begin(self: &Rc<Self>, loan: Loan, path: &Rc<DataPath>) {
         let Some(lender) = self.lender.borrow().clone() else { return };
         let Ok(answer) = lender.orders.clone().reserve_owned().await else { return };
         let opened = sys::take_descriptor(lender.init, loan.fd).map(File::from).and_then(|end| {
@@ -155,14 +155,14 @@ impl Loans {
     }
 
     /// Returns all outputs.
-    pub(super) fn give_back(&self) {
+    pub(crate) fn give_back(&self) {
         for (id, loan) in std::mem::take(&mut *self.loans.borrow_mut()) {
             loan.give_back(id, Vec::new());
         }
     }
 
     /// Adds home's credit to a borrowed output. False if the agent has the output and must get the credit.
-    pub(super) fn grant(&self, id: u16, bytes: u32) -> bool {
+    pub(crate) fn grant(&self, id: u16, bytes: u32) -> bool {
         let mut loans = self.loans.borrow_mut();
         loans.get_mut(&id).map(|loan| loan.spend(-i64::from(bytes))).is_some()
     }
@@ -217,8 +217,8 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio::task::LocalSet;
 
-    use super::super::data_path::Direct;
     use super::*;
+    use crate::channels::data_path::Direct;
 
     #[tokio::test]
     async fn output_goes_past_the_agent_while_home_knows_all_processes() {

@@ -22,7 +22,7 @@ use mosix_wire::tls::Stream;
 use tokio::io::AsyncReadExt as _;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking, spawn_local};
 
-use super::Host;
+use crate::Host;
 
 /// Opens direct connections for a guest as long as this exists.
 pub(crate) struct Dialer(JoinHandle<()>);

@@ -13,14 +13,14 @@ use mosix_sys::procfs::innermost_pid;
 use mosix_wire::frame;
 use tokio::sync::mpsc;
 
-use super::{Event, GuestTask};
+use crate::task::{Event, GuestTask};
 
 /// A home that does not answer is asked this often to take the guest back, at this interval.
 const EVICTIONS: u32 = 60;
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the guest has left this node, or must stay.
-pub(super) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: HeldCall, events: mpsc::Sender<Event>) {
+pub(crate) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: HeldCall, events: mpsc::Sender<Event>) {
     let why = format!("{} needs its home", call.text);
     let asking = async {
         match ask(&node, &home, &Opening::Recall { stamp, call }).await {
@@ -46,7 +46,7 @@ pub(super) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: 
 
 impl GuestTask {
     /// Home has made an orphan the guest's first process.
-    pub(super) fn replace_root(&mut self, pid: i32, pgid: i32) {
+    pub(crate) fn replace_root(&mut self, pid: i32, pgid: i32) {
         if pid != self.process.pid {
             (self.process.pid, self.process.ppid, self.process.pgid) = (pid, 1, pgid);
             let outer = self.freezer_members().into_iter().find(|outer| innermost_pid(*outer) == Some(pid));

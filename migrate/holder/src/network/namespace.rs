@@ -17,7 +17,7 @@ use mosix_wire::tls::Stream;
 use nix::sched::{CloneFlags, setns};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking, spawn_local};
 
-use super::direct::{Caller, Dialer};
+use crate::network::direct::{Caller, Dialer};
 
 /// Limit for packets in flight to arrive after home has shut its valve or direct connections were closed; normally they need far less.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_CALLERS: usize = 256;
 
 /// The network of one guest.
-pub(super) struct Network {
+pub(crate) struct Network {
     identity: Shared<Identity>,
     valve: Valve,
     relay: Option<JoinHandle<()>>,
@@ -44,18 +44,18 @@ pub(super) struct Network {
 
 impl Network {
     /// Creates the network namespace. `cgroup` is the guest's cgroup; `has_lanes`: this node has trusted links.
-    pub(super) async fn make(spec: IdentitySpec, cgroup: PathBuf, has_lanes: bool) -> Result<Self> {
+    pub(crate) async fn make(spec: IdentitySpec, cgroup: PathBuf, has_lanes: bool) -> Result<Self> {
         let identity = spawn_blocking(move || Identity::make(&spec, &cgroup, has_lanes)).await??;
         Ok(Self { identity: Shared::new(identity), valve: Valve::new(true), relay: None, dialer: None, callers: JoinSet::new() })
     }
 
     /// Path of the network namespace, for the agent.
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.identity.namespace().as_raw_fd())
     }
 
     /// Home has opened the tunnel, for the first time or again.
-    pub(super) fn connect(&mut self, stream: Stream, trust: Arc<Trust>) {
+    pub(crate) fn connect(&mut self, stream: Stream, trust: Arc<Trust>) {
         self.disconnect();
         let (identity, valve) = (self.identity.clone(), self.valve.clone());
         self.relay = Some(spawn_local(async move {
@@ -65,7 +65,7 @@ impl Network {
     }
 
     /// The guest runs: from now on packets may bypass home.
-    pub(super) fn begin(&mut self, node: &Rc<Node>, home: &str, stamp: MigrationId) {
+    pub(crate) fn begin(&mut self, node: &Rc<Node>, home: &str, stamp: MigrationId) {
         // After a hop that failed early the direct connections still exist.
         if !self.identity.allows_bypasses() {
             self.dialer = Dialer::start(node, self.identity.clone(), home.to_owned(), stamp);
@@ -73,7 +73,7 @@ impl Network {
     }
 
     /// Accepts a direct connection from another guest of the same home.
-    pub(super) fn admit(&mut self, caller: Caller) {
+    pub(crate) fn admit(&mut self, caller: Caller) {
         while self.callers.try_join_next().is_some() {}
         if self.callers.len() < MAX_CALLERS {
             self.callers.spawn_local(caller.meet(self.identity.clone()));
@@ -86,7 +86,7 @@ impl Network {
     /// # Errors
     /// The connections do not settle in time. CRIU cannot dump connections that have not been accepted, and peers of unfinished ones would
     /// miss the end of the data.
-    pub(super) fn settled(&self, pids: Vec<i32>) -> impl Future<Output = Result<(), String>> + 'static {
+    pub(crate) fn settled(&self, pids: Vec<i32>) -> impl Future<Output = Result<(), String>> + 'static {
         let identity = self.identity.clone();
         async move {
             close_direct_connections(&identity).await;
@@ -95,13 +95,13 @@ impl Network {
     }
 
     /// Waits again, for what the guest did between [`Self::settled`] and the stop.
-    pub(super) fn drained(&self, pids: Vec<i32>) -> impl Future<Output = Result<(), String>> + 'static {
+    pub(crate) fn drained(&self, pids: Vec<i32>) -> impl Future<Output = Result<(), String>> + 'static {
         wait_until_settled(self.identity.clone(), pids, CLOSE_TIMEOUT)
     }
 
     /// Call this when the guest is stopped. Resolves when all packets that home sent before `mark` have arrived, and unread datagrams are
     /// on their way back to home, which delivers them to the guest at its next node.
-    pub(super) fn emptied(&self, mark: u32, pids: Vec<i32>) -> impl Future<Output = ()> + 'static {
+    pub(crate) fn emptied(&self, mark: u32, pids: Vec<i32>) -> impl Future<Output = ()> + 'static {
         let (identity, valve) = (self.identity.clone(), self.valve.clone());
         async move {
             // On a link this slow, peers retransmit what did not arrive.
@@ -111,7 +111,7 @@ impl Network {
     }
 
     /// The guest has ended: keeps the namespace until its last output has reached the peers.
-    pub(super) async fn finish(self) {
+    pub(crate) async fn finish(self) {
         close_direct_connections(&self.identity).await;
         if let Err(error) = self.identity.finish(&self.valve).await {
             tracing::warn!("the connections of a guest that has ended are cut off: {error}");

@@ -8,17 +8,17 @@ use mosix_protocol::peer::{FromHolder, ToHolder};
 use mosix_protocol::sender::Sender;
 use mosix_runtime::shortcut::Shortcut;
 
-use super::guest::Event;
-use super::input::Inputs;
+use crate::channels::input::Inputs;
+use crate::task::Event;
 
 /// The bypass; open while the guest task is idle.
-pub(super) type DataPath = Shortcut<Event, Direct>;
+pub(crate) type DataPath = Shortcut<Event, Direct>;
 
 /// Forwarding state for both directions.
-pub(super) struct Direct {
+pub(crate) struct Direct {
     /// `None` while other guests read some of the output.
-    pub(super) home: Option<Sender<FromHolder>>,
-    pub(super) inputs: Rc<Inputs>,
+    pub(crate) home: Option<Sender<FromHolder>>,
+    pub(crate) inputs: Rc<Inputs>,
 }
 
 impl Direct {
@@ -46,7 +46,7 @@ impl Direct {
 }
 
 /// Handles a message from home as far as that is possible without the guest task. Returns the event for that task.
-pub(super) fn from_home(path: &DataPath, message: ToHolder) -> Option<Event> {
+pub(crate) fn from_home(path: &DataPath, message: ToHolder) -> Option<Event> {
     match path.get() {
         Some(direct) => direct.deliver(message),
         None => Some(Event::Home(message)),
@@ -54,7 +54,7 @@ pub(super) fn from_home(path: &DataPath, message: ToHolder) -> Option<Event> {
 }
 
 /// Like [`from_home`], for a message from the agent. `news` is `None` if the agent has ended.
-pub(super) fn from_agent(path: &DataPath, news: Option<FromAgent>) -> Option<Event> {
+pub(crate) fn from_agent(path: &DataPath, news: Option<FromAgent>) -> Option<Event> {
     match (news, path.get()) {
         (Some(news), Some(direct)) => direct.send_output(news).map(|news| Event::Agent(Some(news))),
         (news, _) => Some(Event::Agent(news)),

@@ -4,9 +4,6 @@
 //! messages from home until shortly before it is stopped ([`quiet`]). Later ones are queued; they return to home with the result, or go to the
 //! guest if it stays.
 
-mod dumper;
-mod quiet;
-
 use std::path::PathBuf;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Instant;
@@ -30,27 +27,27 @@ use mosix_wire::control::{Downtime, MemoryMode};
 use mosix_wire::events::What;
 use tracing::Instrument;
 
-pub(super) use self::dumper::Go;
-use self::dumper::{AgentDumper, News};
-use super::guest::{Event, GuestTask, is_urgent};
-use super::split::{MembershipCheck, Origin};
-use crate::cpu::Needs;
+pub(crate) use super::dumper::Go;
+use super::dumper::{AgentDumper, News};
+use crate::migration::cpu::Needs;
+use crate::processes::split::{MembershipCheck, Origin};
+use crate::task::{Event, GuestTask, is_urgent};
 
 /// Maximum number of queued orders, not counting input, which is limited by what the guest's agent has asked for.
 const MAX_LATE: usize = 4096;
 
 /// Home's order for a hop.
-pub(super) struct HopOrder {
-    pub(super) stamp: MigrationId,
-    pub(super) target: String,
+pub(crate) struct HopOrder {
+    pub(crate) stamp: MigrationId,
+    pub(crate) target: String,
     /// How the target receives memory.
-    pub(super) takes: MemoryMode,
+    pub(crate) takes: MemoryMode,
     /// CPU features that the target was asked for.
-    pub(super) needs: Features,
+    pub(crate) needs: Features,
 }
 
 /// A hop under way.
-pub(super) struct Hop {
+pub(crate) struct Hop {
     /// Time of home's order, or of the request by this node's policy.
     begun: Instant,
     stamp: MigrationId,
@@ -65,13 +62,13 @@ pub(super) struct Hop {
     /// Home has cancelled the hop; the sending thread must finish before the thaw.
     thaw_waits: bool,
     /// Orders from home are queued instead of delivered.
-    freezing: bool,
+    pub(super) freezing: bool,
     /// The sending thread waits for home's answer.
-    asked: Option<Go>,
-    quiet: bool,
+    pub(super) asked: Option<Go>,
+    pub(super) quiet: bool,
     late: Vec<ToAgent>,
     /// The body was sent before home said `Quiet`.
-    sent: Option<Sent>,
+    pub(super) sent: Option<Sent>,
     /// When the guest was frozen, and the timing of the dump.
     left: Option<(Instant, Downtime)>,
     /// The body has been sent: whatever happens to CRIU, the dump is complete and the guest frozen.
@@ -121,7 +118,7 @@ impl GuestTask {
     }
 
     /// Starts a hop that home has ordered.
-    pub(super) async fn start_hop(&mut self, order: HopOrder) {
+    pub(crate) async fn start_hop(&mut self, order: HopOrder) {
         if let Err(error) = self.try_start_hop(&order).instrument(span(order.stamp)).await {
             self.tell_home(FromHolder::DumpFailed { why: format!("{error:#}") }).await;
         }
@@ -206,7 +203,7 @@ impl GuestTask {
     }
 
     /// Passes the agent's progress reports on to the sending thread.
-    pub(super) async fn hop_news(&self, news: FromAgent) {
+    pub(crate) async fn hop_news(&self, news: FromAgent) {
         let waits = matches!(&news, FromAgent::Step(step) if *step != DumpStep::Stopped { waits: false });
         let told = match (&self.hop, news) {
             (Some(hop), FromAgent::Step(step)) => hop.news.send(News::Step(step)).is_ok(),
@@ -221,7 +218,7 @@ impl GuestTask {
     }
 
     /// An order from home for the guest. It is queued if the guest is about to be stopped.
-    pub(super) async fn deliver_or_queue(&mut self, order: ToAgent) {
+    pub(crate) async fn deliver_or_queue(&mut self, order: ToAgent) {
         match &mut self.hop {
             Some(hop) if hop.freezing && !is_urgent(&order) => {
                 if order.is_input() || hop.late.len() < MAX_LATE {
@@ -235,7 +232,7 @@ impl GuestTask {
     }
 
     /// The guest is frozen and its body has been sent.
-    pub(super) async fn hop_sent(&mut self, sent: Sent) {
+    pub(crate) async fn hop_sent(&mut self, sent: Sent) {
         let Some(hop) = &mut self.hop else { return };
         hop.is_complete = true;
         if !hop.quiet {
@@ -252,7 +249,7 @@ impl GuestTask {
     }
 
     /// CRIU has detached, or the guest continues.
-    pub(super) async fn hop_dumped(&mut self, result: Result<Option<mosix_pages::Source>, String>) {
+    pub(crate) async fn hop_dumped(&mut self, result: Result<Option<mosix_pages::Source>, String>) {
         let Some(hop) = &mut self.hop else { return result.map_or((), drop_later) };
         hop.working = false;
         let thaws = std::mem::take(&mut hop.thaw_waits);
@@ -273,7 +270,7 @@ impl GuestTask {
 
     /// Thaws the guest after a cancelled hop, whether or not the dump was complete. The sending thread must finish first, or it would freeze
     /// the guest again afterwards.
-    pub(super) async fn thaw(&mut self) {
+    pub(crate) async fn thaw(&mut self) {
         self.hop_waits = None;
         if let Some(hop) = self.hop.as_mut().filter(|hop| hop.working) {
             hop.breaker.cut();
@@ -300,11 +297,11 @@ impl GuestTask {
     }
 
     /// The next node has the complete body, and home has not decided yet which copy runs.
-    pub(super) fn has_been_sent(&self) -> bool {
+    pub(crate) fn has_been_sent(&self) -> bool {
         self.hop.as_ref().is_some_and(|hop| hop.is_complete)
     }
 
-    pub(super) async fn release(&mut self) {
+    pub(crate) async fn release(&mut self) {
         if let Some(origin) = &mut self.origin
             && self.hop.as_ref().is_some_and(|hop| hop.working)
         {
@@ -331,11 +328,11 @@ impl GuestTask {
     }
 
     /// Image folder of the current hop.
-    pub(super) fn hop_dir(&self) -> Option<PathBuf> {
+    pub(crate) fn hop_dir(&self) -> Option<PathBuf> {
         self.hop.as_ref().map(|hop| hop.dir.clone())
     }
 
-    pub(super) fn end_hop(&mut self, left: bool) {
+    pub(crate) fn end_hop(&mut self, left: bool) {
         if let Some(hop) = self.hop.take() {
             drop_later(hop.tracker);
             files::discard(&hop.dir);
@@ -346,7 +343,7 @@ impl GuestTask {
         self.node.scheduler.wish_is_answered(self.key());
     }
 
-    pub(super) fn wish_done(&mut self, key: Option<u64>, target: u32, why: String, refused: bool, record: Option<mosix_model::Record>) {
+    pub(crate) fn wish_done(&mut self, key: Option<u64>, target: u32, why: String, refused: bool, record: Option<mosix_model::Record>) {
         if let Some(record) = record {
             self.node.scheduler.heard(record);
         }

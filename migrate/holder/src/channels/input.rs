@@ -4,7 +4,7 @@
 //! requested as much as it was given: it requests more only after it has delivered everything. From the start of a hop, all data goes to
 //! the agent, permanently.
 //!
-//! For output see [`super::loans`].
+//! For output see [`crate::channels::loans`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,11 +17,11 @@ use mosix_protocol::agent::socket::send;
 use mosix_protocol::agent::{FromAgent, INPUT_WINDOW_BYTES, ToAgent, in_lines, message_cost};
 use mosix_runtime::sys;
 
-use super::guest::GuestTask;
+use crate::task::GuestTask;
 
 /// Input ends of one guest's channels, shared by home's link and the peer channels.
 #[derive(Default)]
-pub(super) struct Inputs(RefCell<BTreeMap<u16, Input>>);
+pub(crate) struct Inputs(RefCell<BTreeMap<u16, Input>>);
 
 struct Input {
     end: File,
@@ -82,7 +82,7 @@ fn write_lines(end: &mut File, bytes: &[u8]) -> io::Result<usize> {
 impl Inputs {
     /// Duplicates the ends that the agent's process `pid` holds, given as channel, descriptor and inode number. If that fails for an end,
     /// the agent delivers its data.
-    pub(super) fn take(&self, pid: i32, ends: &[(u16, i32, u64)]) {
+    pub(crate) fn take(&self, pid: i32, ends: &[(u16, i32, u64)]) {
         for (id, fd, inode) in ends {
             let end = sys::take_descriptor(pid, *fd).map(File::from);
             if let Ok(input) = end.and_then(Input::new)
@@ -94,12 +94,12 @@ impl Inputs {
     }
 
     /// Writes as much as fits, and removes it from `bytes`. Returns whether that was everything.
-    pub(super) fn write_now(&self, id: u16, bytes: &mut Vec<u8>) -> bool {
+    pub(crate) fn write_now(&self, id: u16, bytes: &mut Vec<u8>) -> bool {
         self.0.borrow_mut().get_mut(&id).is_some_and(|input| input.write_now(bytes))
     }
 
     /// Returns the data that the agent must deliver.
-    pub(super) fn put(&self, id: u16, bytes: Vec<u8>) -> Option<Vec<u8>> {
+    pub(crate) fn put(&self, id: u16, bytes: Vec<u8>) -> Option<Vec<u8>> {
         match self.0.borrow_mut().get_mut(&id) {
             Some(input) => input.put(bytes),
             None => Some(bytes),
@@ -107,32 +107,32 @@ impl Inputs {
     }
 
     /// Records that the agent has requested `bytes` more, which implies that it has delivered that many.
-    pub(super) fn asked(&self, id: u16, bytes: usize) {
+    pub(crate) fn asked(&self, id: u16, bytes: usize) {
         if let Some(input) = self.0.borrow_mut().get_mut(&id) {
             input.with_agent = input.with_agent.saturating_sub(bytes);
         }
     }
 
     /// Credit to be requested in addition to the agent's own requests, once it is worth a message.
-    pub(super) fn ask(&self, id: u16) -> Option<u32> {
+    pub(crate) fn ask(&self, id: u16) -> Option<u32> {
         let mut inputs = self.0.borrow_mut();
         let input = inputs.get_mut(&id).filter(|input| input.unreturned_credit >= INPUT_WINDOW_BYTES / 2)?;
         u32::try_from(std::mem::take(&mut input.unreturned_credit)).ok()
     }
 
     /// Closes the duplicate of an end that the agent closes or replaces: otherwise the guest would not get end-of-file.
-    pub(super) fn close(&self, id: u16) {
+    pub(crate) fn close(&self, id: u16) {
         self.0.borrow_mut().remove(&id);
     }
 
-    pub(super) fn close_all(&self) {
+    pub(crate) fn close_all(&self) {
         self.0.borrow_mut().clear();
     }
 }
 
 impl GuestTask {
     /// Executes an order of home for the agent, without the agent if possible.
-    pub(super) async fn deliver(&mut self, order: ToAgent) {
+    pub(crate) async fn deliver(&mut self, order: ToAgent) {
         let order = match order {
             ToAgent::Data { id, bytes } => {
                 let left = self.inputs.put(id, bytes);

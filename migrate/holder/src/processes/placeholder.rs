@@ -19,30 +19,30 @@ use mosix_stub::{End as StubEnd, StubError, StubEvent};
 use mosix_sys::procfs::innermost_pid;
 use tokio::task::JoinHandle;
 
-use super::guest::{Event, GuestTask};
+use crate::task::{Event, GuestTask};
 
 /// The agent's pid in the guest's pid namespace.
 const INIT: i32 = 1;
 
 /// Placeholders and channels that remain here of a split-off process and its descendants.
 pub struct Left {
-    pub(super) pid: i32,
+    pub(crate) pid: i32,
     /// (Pid at home, pid on this node).
-    pub(super) pids: Vec<(i32, i32)>,
+    pub(crate) pids: Vec<(i32, i32)>,
     /// Processes that were killed before they had a placeholder.
-    pub(super) killed: Vec<i32>,
-    pub(super) signal_queue: Arc<SignalQueue>,
+    pub(crate) killed: Vec<i32>,
+    pub(crate) signal_queue: Arc<SignalQueue>,
     /// Channels that replace pipes and sockets to the process in the rest of the guest.
-    pub(super) ends: Vec<ChannelSpec>,
+    pub(crate) ends: Vec<ChannelSpec>,
     /// Output channels to home that the process shared with the rest of the guest.
-    pub(super) outputs: Vec<u16>,
+    pub(crate) outputs: Vec<u16>,
     /// Until this is dropped, the guest keeps home's messages about these processes.
-    pub(super) _hold: Arc<()>,
+    pub(crate) _hold: Arc<()>,
 }
 
 /// The placeholders of a guest, by pid at home.
 #[derive(Default)]
-pub(super) struct Placeholders {
+pub(crate) struct Placeholders {
     /// Watched placeholders, with their pids on this node.
     watched: BTreeMap<i32, i32>,
     /// Placeholders that are detached for a hop. The sending thread reads this and reports them to the next node.
@@ -68,16 +68,16 @@ fn kill(pid: i32) -> FromHolder {
 
 impl Placeholders {
     /// Registers the placeholders of a guest that has arrived; they are still detached.
-    pub(super) fn register_detached(&self, pids: &[i32]) {
+    pub(crate) fn register_detached(&self, pids: &[i32]) {
         lock(&self.detached).extend(pids);
     }
 
-    pub(super) fn detached(&self) -> Arc<Mutex<BTreeSet<i32>>> {
+    pub(crate) fn detached(&self) -> Arc<Mutex<BTreeSet<i32>>> {
         self.detached.clone()
     }
 
     /// Whether some placeholders are still being adopted or set up.
-    pub(super) fn has_pending(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         !self.reattaching.is_empty() || !self.taken.is_empty()
     }
 
@@ -95,7 +95,7 @@ impl Placeholders {
     }
 
     /// Call this when all placeholders are watched. The remaining messages have no receiver, and must not apply to a later process with the same pid.
-    pub(super) fn drop_stale_messages(&mut self) {
+    pub(crate) fn drop_stale_messages(&mut self) {
         self.ended.clear();
         self.stops.clear();
     }
@@ -103,7 +103,7 @@ impl Placeholders {
 
 impl GuestTask {
     /// A process has left the guest.
-    pub(super) async fn has_left(&mut self, left: Left) {
+    pub(crate) async fn has_left(&mut self, left: Left) {
         // Home must order this output with what the process writes from its new node, so it goes through home.
         self.end_peer_channels_from(&left.outputs).await;
         let (pid, members) = (left.pid, left.pids.iter().map(|(pid, _)| *pid).collect());
@@ -113,7 +113,7 @@ impl GuestTask {
     }
 
     /// The agent has taken over the pipes and sockets to the process.
-    pub(super) async fn ends_are_taken(&mut self, root: i32) {
+    pub(crate) async fn ends_are_taken(&mut self, root: i32) {
         let Some(Left { mut pids, mut killed, signal_queue, .. }) = self.placeholders.taken.remove(&root) else { return };
         for (pid, outer) in &pids {
             self.close_all(*pid, *outer).await;
@@ -160,7 +160,7 @@ impl GuestTask {
     }
 
     /// This shim watches these placeholders from now on.
-    pub(super) async fn watch(&mut self, pids: Vec<(i32, i32)>, signal_queue: Arc<SignalQueue>) {
+    pub(crate) async fn watch(&mut self, pids: Vec<(i32, i32)>, signal_queue: Arc<SignalQueue>) {
         for (pid, outer) in &pids {
             self.placeholders.reattaching.remove(pid);
             match self.placeholders.ended.remove(pid) {
@@ -192,7 +192,7 @@ impl GuestTask {
 
     /// Forwards a signal that a placeholder received to its process. If the guest's agent sent it to a whole job because of a key in the
     /// terminal, home checks whether the process already got its own.
-    pub(super) async fn placeholder_event(&mut self, pid: i32, event: StubEvent) {
+    pub(crate) async fn placeholder_event(&mut self, pid: i32, event: StubEvent) {
         let signal = match event {
             StubEvent::Signal { code: libc::SI_KERNEL, .. } => return,
             StubEvent::Signal { signo, code, value, sender_pid, .. } => {
@@ -215,7 +215,7 @@ impl GuestTask {
     }
 
     /// Home reports how a process has ended.
-    pub(super) async fn part_ended(&mut self, pid: i32, end: End) {
+    pub(crate) async fn part_ended(&mut self, pid: i32, end: End) {
         let end = match end {
             End::Exited(code) => StubEnd::Exited(code as u8),
             End::Signaled { signal, core } => StubEnd::Signaled { signal, core },
@@ -229,7 +229,7 @@ impl GuestTask {
     }
 
     /// Home reports that a process was stopped or continued; its parent may wait for that.
-    pub(super) async fn part_stopped(&mut self, pid: i32, signal: Option<i32>) {
+    pub(crate) async fn part_stopped(&mut self, pid: i32, signal: Option<i32>) {
         let Some(outer) = self.placeholders.watched.get(&pid).copied() else {
             if self.is_incomplete() {
                 self.placeholders.stops.insert(pid, signal);
@@ -250,7 +250,7 @@ impl GuestTask {
     }
 
     /// Detaches from all placeholders, before the guest is dumped.
-    pub(super) async fn detach_placeholders(&mut self) -> Result<(), String> {
+    pub(crate) async fn detach_placeholders(&mut self) -> Result<(), String> {
         while let Some((pid, outer)) = self.placeholders.watched.first_key_value().map(|(pid, outer)| (*pid, *outer)) {
             if parent_of(outer) == self.init() {
                 // Its parent has exited. It is no longer in the tree that CRIU dumps.
@@ -273,7 +273,7 @@ impl GuestTask {
     }
 
     /// Adopts the placeholders again: the guest has arrived, or stays after all.
-    pub(super) fn reattach_placeholders(&mut self) {
+    pub(crate) fn reattach_placeholders(&mut self) {
         let detached = std::mem::take(&mut *lock(&self.placeholders.detached));
         for pid in detached {
             self.placeholders.reattaching.insert(pid);

@@ -16,13 +16,13 @@ use mosix_transfer::send::Sent;
 use mosix_wire::tls::Stream;
 use tokio::sync::oneshot;
 
-use super::GuestTask;
-use crate::direct::Caller;
-use crate::hop::{Go, HopOrder};
-use crate::peer_channel::News;
-use crate::placeholder::Left;
-use crate::processes::Replies;
-use crate::split::Whole;
+use crate::channels::peer_channel::News;
+use crate::migration::hop::{Go, HopOrder};
+use crate::network::direct::Caller;
+use crate::processes::placeholder::Left;
+use crate::processes::proxies::Replies;
+use crate::processes::split::Whole;
+use crate::task::GuestTask;
 
 /// Events of a guest task.
 pub enum Event {
@@ -126,7 +126,7 @@ pub enum Event {
 }
 
 impl GuestTask {
-    pub(super) async fn take(&mut self, event: Event) {
+    pub(crate) async fn take(&mut self, event: Event) {
         match event {
             Event::Home(message) => self.on_home_message(message).await,
             // Home has released the group, and closes the link. The body must still become a placeholder.
@@ -309,7 +309,13 @@ impl GuestTask {
                 self.tell_home(FromHolder::Agent(news)).await;
             }
             FromAgent::Held(call) => {
-                tokio::task::spawn_local(super::recall::run(self.node.clone(), self.home.clone(), self.stamp, call, self.events.clone()));
+                tokio::task::spawn_local(crate::migration::recall::run(
+                    self.node.clone(),
+                    self.home.clone(),
+                    self.stamp,
+                    call,
+                    self.events.clone(),
+                ));
             }
             FromAgent::Sent(signal) => self.replies.iter().for_each(|replies| replies.send(signal)),
             FromAgent::Took { pid } => {

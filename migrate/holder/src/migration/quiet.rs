@@ -14,7 +14,8 @@
 
 use mosix_protocol::peer::FromHolder;
 
-use super::{Event, Go, GuestTask};
+use super::dumper::Go;
+use crate::task::{Event, GuestTask};
 
 impl GuestTask {
     /// CRIU is about to stop the guest. Connections that peers have begun are completed first.

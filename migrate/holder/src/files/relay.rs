@@ -10,7 +10,7 @@ use mosix_protocol::streams::open;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::Host;
+use crate::Host;
 
 /// Size of the relay buffer; large, because file contents arrive in large messages.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -19,7 +19,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 ///
 /// # Errors
 /// The connection to home failed or was closed: the guest has lost its home.
-pub(super) async fn connect(host: Rc<Host>, home: String, stamp: MigrationId, mut agent: UnixStream) -> Result<()> {
+pub(crate) async fn connect(host: Rc<Host>, home: String, stamp: MigrationId, mut agent: UnixStream) -> Result<()> {
     if mosix_home::has(&host.home, stamp) {
         return mosix_home::serve_files(&host.home, stamp, home, Box::new(agent)).await;
     }

@@ -1,14 +1,9 @@
 //! One task for each guest, from the offer to its end on this node.
 //!
-//! All events arrive as an [`Event`] in one queue ([`events`]); only data may bypass it ([`super::data_path`]). [`arrival`] executes the actions
+//! All events arrive as an [`Event`] in one queue ([`events`]); only data may bypass it ([`crate::channels::data_path`]). [`arrival`] executes the actions
 //! of the commit protocol's state machine, [`departure`] cleans up at the end.
 
-mod arrival;
-mod attributes;
-mod departure;
 mod events;
-mod homecoming;
-mod recall;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,104 +40,104 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tracing::Instrument;
 
-use super::data_path::{DataPath, Direct, from_home};
-use super::hop::{Hop, HopOrder};
-use super::input::Inputs;
-use super::loans::{Lender, Loans};
-use super::network::Network;
-use super::peer_channel::PeerChannels;
-use super::placeholder::Placeholders;
-use super::processes::Replies;
-use super::split::{Origin, Whole};
-use super::{Guest, Host, Info};
-use crate::cpu::Needs;
+use crate::channels::data_path::{DataPath, Direct, from_home};
+use crate::channels::input::Inputs;
+use crate::channels::loans::{Lender, Loans};
+use crate::channels::peer_channel::PeerChannels;
+use crate::migration::cpu::Needs;
+use crate::migration::hop::{Hop, HopOrder};
+use crate::network::namespace::Network;
+use crate::processes::placeholder::Placeholders;
+use crate::processes::proxies::Replies;
+use crate::processes::split::{Origin, Whole};
+use crate::{Guest, Host, Info};
 
 /// Queue length of a guest task, in events.
 const QUEUE: usize = 512;
 
-pub(super) struct GuestTask {
-    pub(super) host: Rc<Host>,
-    pub(super) node: Rc<Node>,
-    pub(super) home: String,
-    pub(super) stamp: MigrationId,
-    pub(super) process: Process,
+pub(crate) struct GuestTask {
+    pub(crate) host: Rc<Host>,
+    pub(crate) node: Rc<Node>,
+    pub(crate) home: String,
+    pub(crate) stamp: MigrationId,
+    pub(crate) process: Process,
     /// Folders of its home that it is to see.
-    trees: Vec<Tree>,
-    pub(super) request: Request,
-    machine: Destination,
-    pub(super) events: mpsc::Sender<Event>,
+    pub(crate) trees: Vec<Tree>,
+    pub(crate) request: Request,
+    pub(crate) machine: Destination,
+    pub(crate) events: mpsc::Sender<Event>,
     /// Lets data bypass this task.
-    shortcut: Rc<DataPath>,
-    to_home: Sender<FromHolder>,
-    pub(super) info: Rc<Watched<Info>>,
-    pub(super) agent: Option<Agent>,
+    pub(crate) shortcut: Rc<DataPath>,
+    pub(crate) to_home: Sender<FromHolder>,
+    pub(crate) info: Rc<Watched<Info>>,
+    pub(crate) agent: Option<Agent>,
     /// Files of a process that has returned home; kept open until the agent has taken them.
-    own_files: OwnFiles,
+    pub(crate) own_files: OwnFiles,
     /// Set while a process returns home.
-    returning: Option<homecoming::Return>,
-    pub(super) peer_channels: PeerChannels,
-    pub(super) inputs: Rc<Inputs>,
-    pub(super) loans: Rc<Loans>,
+    pub(crate) returning: Option<crate::files::homecoming::Return>,
+    pub(crate) peer_channels: PeerChannels,
+    pub(crate) inputs: Rc<Inputs>,
+    pub(crate) loans: Rc<Loans>,
     /// Home's addresses, if the guest has sockets.
-    pub(super) network: Option<Network>,
+    pub(crate) network: Option<Network>,
     /// The thread that receives the body.
-    receiving: Option<Receiving>,
+    pub(crate) receiving: Option<Receiving>,
     /// The agent, after its socket was closed.
-    ending: Option<Ending>,
-    keys: Vec<(u16, String)>,
-    lease: Lease,
+    pub(crate) ending: Option<Ending>,
+    pub(crate) keys: Vec<(u16, String)>,
+    pub(crate) lease: Lease,
     /// Time of home's last message.
-    heard: Rc<Cell<Instant>>,
+    pub(crate) heard: Rc<Cell<Instant>>,
     /// Lead of home's clocks over this node's.
-    clocks: ClockOffsets,
-    freezer: Freezer,
-    images_dir: PathBuf,
+    pub(crate) clocks: ClockOffsets,
+    pub(crate) freezer: Freezer,
+    pub(crate) images_dir: PathBuf,
     /// Set for a checkpoint: the images are saved in this folder and not restored.
-    checkpoint_dir: Option<PathBuf>,
+    pub(crate) checkpoint_dir: Option<PathBuf>,
     /// How memory is received that is not in the images.
-    precopy: Option<Precopy>,
+    pub(crate) precopy: Option<Precopy>,
     /// Pages arrive before the freeze.
-    takes_pages: bool,
+    pub(crate) takes_pages: bool,
     /// Pid on this node of the CRIU that waits for the pages.
-    waiting_pid: Option<i32>,
+    pub(crate) waiting_pid: Option<i32>,
     /// Receivers of the waiting CRIU's answers, in order.
-    memory_orders: VecDeque<SyncSender<Result<u64, String>>>,
+    pub(crate) memory_orders: VecDeque<SyncSender<Result<u64, String>>>,
     /// The hop under way.
-    pub(super) hop: Option<Hop>,
-    pub(super) attributes: Arc<Group>,
+    pub(crate) hop: Option<Hop>,
+    pub(crate) attributes: Arc<Group>,
     /// Attributes that the guest's threads must set themselves once they run.
-    own_attributes: BTreeMap<i32, Vec<Attribute>>,
+    pub(crate) own_attributes: BTreeMap<i32, Vec<Attribute>>,
     /// Reserved room, until the guest runs.
-    reservation: Option<Reservation>,
+    pub(crate) reservation: Option<Reservation>,
     /// This node's load record at the admission or refusal.
-    record: Option<Record>,
+    pub(crate) record: Option<Record>,
     /// While set, the guest counts towards the next node's load.
-    pub(super) departure: Option<Departure>,
+    pub(crate) departure: Option<Departure>,
     /// Time of this node's request for a hop.
-    pub(super) wished: Option<Instant>,
+    pub(crate) wished: Option<Instant>,
     /// All memory has arrived; a guest cannot be dumped before.
-    filled: bool,
+    pub(crate) filled: bool,
     /// A hop that waits until the guest is complete.
-    pub(super) hop_waits: Option<HopOrder>,
+    pub(crate) hop_waits: Option<HopOrder>,
     /// Set if the group was split off another guest and has not left yet.
-    pub(super) origin: Option<Origin>,
-    pub(super) placeholders: Placeholders,
+    pub(crate) origin: Option<Origin>,
+    pub(crate) placeholders: Placeholders,
     /// Sender for signals to home's other processes.
-    replies: Option<Replies>,
+    pub(crate) replies: Option<Replies>,
     /// Policy keys of processes that this node wants elsewhere, until home has answered.
-    pub(super) wishes: BTreeSet<u64>,
+    pub(crate) wishes: BTreeSet<u64>,
     /// Home has cancelled the move, and will not ask what became of the copy.
-    is_aborted: bool,
+    pub(crate) is_aborted: bool,
     /// Cloned while one of the guest's processes is being split off.
-    hold: Arc<()>,
-    pub(super) over: bool,
+    pub(crate) hold: Arc<()>,
+    pub(crate) over: bool,
 }
 
 /// A thread that receives a body.
-struct Receiving {
-    breaker: Breaker,
+pub(crate) struct Receiving {
+    pub(crate) breaker: Breaker,
     /// Carries no messages; closed when the thread ends.
-    end: std::sync::mpsc::Receiver<()>,
+    pub(crate) end: std::sync::mpsc::Receiver<()>,
 }
 
 /// Runs until the guest has ended or moved on, or was not taken. With an `origin` the group is already here.
@@ -353,11 +348,11 @@ impl GuestTask {
     }
 
     /// Pid 1 of the guest's namespaces.
-    pub(super) fn init(&self) -> Option<i32> {
+    pub(crate) fn init(&self) -> Option<i32> {
         self.agent.as_ref().and_then(Agent::init)
     }
 
-    pub(super) fn freezer(&self) -> &Freezer {
+    pub(crate) fn freezer(&self) -> &Freezer {
         &self.freezer
     }
 
@@ -388,7 +383,7 @@ impl GuestTask {
     }
 
     /// The guest runs here: allows peer channels and network traffic.
-    pub(super) fn enable_direct_paths(&mut self) {
+    pub(crate) fn enable_direct_paths(&mut self) {
         if let Some(agent) = &self.agent {
             self.peer_channels.allow(agent.sender());
             if let Some(init) = agent.init() {
@@ -402,7 +397,7 @@ impl GuestTask {
     }
 
     /// A move of this guest, for the event log.
-    pub(super) fn movement(&self, id: MigrationId, from: String, to: String) -> Move {
+    pub(crate) fn movement(&self, id: MigrationId, from: String, to: String) -> Move {
         let Process { pid, uid, .. } = self.process;
         Move { id: id.to_string(), pid, command: self.process.comm.clone(), uid, home: self.home.clone(), from, to, why: String::new() }
     }
@@ -436,12 +431,12 @@ impl GuestTask {
         }
     }
 
-    pub(super) async fn tell_home(&self, message: FromHolder) {
+    pub(crate) async fn tell_home(&self, message: FromHolder) {
         self.to_home.catch_up().await;
         self.to_home.send(&message);
     }
 
-    pub(super) async fn tell_agent(&self, order: ToAgent) {
+    pub(crate) async fn tell_agent(&self, order: ToAgent) {
         if let Some(agent) = &self.agent {
             agent.tell(order).await;
         }
@@ -449,6 +444,6 @@ impl GuestTask {
 }
 
 /// Orders that are delivered even while the guest is being stopped.
-pub(super) fn is_urgent(order: &ToAgent) -> bool {
+pub(crate) fn is_urgent(order: &ToAgent) -> bool {
     matches!(order, ToAgent::Kill)
 }

@@ -11,10 +11,10 @@ use mosix_runtime::cgroups::remove_when_empty;
 use mosix_sys::procfs::innermost_pid;
 use tokio::task::spawn_blocking;
 
-use super::GuestTask;
+use crate::task::GuestTask;
 
 /// A move home, until the guest runs.
-pub(super) struct Return {
+pub(crate) struct Return {
     homecoming: Homecoming,
     room: Option<WaitingRoom>,
 }
@@ -38,7 +38,7 @@ impl Drop for WaitingRoom {
 
 impl GuestTask {
     /// The agent has been started. Does nothing unless this shim has the guest's deputy.
-    pub(super) async fn begin_return(&mut self, agent: i32) {
+    pub(crate) async fn begin_return(&mut self, agent: i32) {
         if self.checkpoint_dir.is_none() && self.home == self.node.identity.name() {
             let homecoming = mosix_home::homecoming(&self.host.home, self.stamp, agent).await;
             self.returning = homecoming.map(|homecoming| Return { homecoming, room: None });
@@ -46,7 +46,7 @@ impl GuestTask {
     }
 
     /// The copy is complete: keeps the processes that lack locks from running.
-    pub(super) fn hold_for_locks(&mut self) -> Result<()> {
+    pub(crate) fn hold_for_locks(&mut self) -> Result<()> {
         let Some(returning) = &mut self.returning else { return Ok(()) };
         let wanted = returning.homecoming.restored();
         if wanted.is_empty() {
@@ -60,7 +60,7 @@ impl GuestTask {
     }
 
     /// CRIU has detached: gives the guest its locks, and lets it run.
-    pub(super) async fn finish_return(&mut self) -> Result<()> {
+    pub(crate) async fn finish_return(&mut self) -> Result<()> {
         let Some(Return { homecoming, room }) = self.returning.take() else { return Ok(()) };
         let freezer = self.freezer.clone();
         let take_over = move || -> io::Result<()> {

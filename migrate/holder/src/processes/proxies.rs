@@ -14,8 +14,8 @@ use mosix_wire::tls::Stream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::guest::Event;
 use crate::Host;
+use crate::task::Event;
 
 /// Maximum number of signals queued for a slow link. Further ones are dropped, as if they had merged.
 const MAX_SIGNALS: usize = 256;
@@ -75,7 +75,7 @@ pub async fn serve(host: &Rc<Host>, mut stream: Stream, home: &str, stamp: Migra
 pub struct Replies(mpsc::Sender<ProcessReply>);
 
 impl Replies {
-    pub(super) fn send(&self, signal: SentSignal) {
+    pub(crate) fn send(&self, signal: SentSignal) {
         if self.0.try_send(ProcessReply::Signal(signal)).is_err() {
             tracing::warn!(?signal, "a signal of a guest is lost on its way home");
         }

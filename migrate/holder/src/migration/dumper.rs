@@ -12,27 +12,27 @@ use mosix_protocol::agent::{DumpStep, SkeletonSpec, ToAgent};
 use mosix_transfer::send::{DumpStage, Dumper};
 use tokio::sync::mpsc;
 
-use crate::guest::Event;
+use crate::task::Event;
 
 /// Lets the sending thread continue, or tells it why the hop is cancelled.
 pub(crate) type Go = SyncSender<Result<(), String>>;
 
 /// Messages from the agent to the sending thread.
-pub(super) enum News {
+pub(crate) enum News {
     Step(DumpStep),
     Dumped,
     Failed(String),
 }
 
 /// CRIU, run by the agent.
-pub(super) struct AgentDumper {
-    pub(super) agent: mpsc::Sender<ToAgent>,
-    pub(super) events: mpsc::Sender<Event>,
-    pub(super) news: Receiver<News>,
-    pub(super) images_dir: PathBuf,
-    pub(super) deadline: Duration,
+pub(crate) struct AgentDumper {
+    pub(crate) agent: mpsc::Sender<ToAgent>,
+    pub(crate) events: mpsc::Sender<Event>,
+    pub(crate) news: Receiver<News>,
+    pub(crate) images_dir: PathBuf,
+    pub(crate) deadline: Duration,
     /// The guest's placeholders; complete by the time it is stopped.
-    pub(super) placeholders: Arc<Mutex<BTreeSet<i32>>>,
+    pub(crate) placeholders: Arc<Mutex<BTreeSet<i32>>>,
 }
 
 impl Dumper for AgentDumper {

@@ -7,8 +7,8 @@ use mosix_runtime::agent::Ending;
 use mosix_runtime::cgroups::remove_when_empty;
 use mosix_transfer::files;
 
-use super::{GuestTask, Receiving};
-use crate::hop::HopOrder;
+use crate::migration::hop::HopOrder;
+use crate::task::{GuestTask, Receiving};
 
 /// How often, and at what interval, the processes of a cancelled split are moved back to their old group.
 const REJOIN_ATTEMPTS: u32 = 300;
@@ -16,7 +16,7 @@ const REJOIN_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl GuestTask {
     /// Removes the guest from the node's list, unless a later epoch has replaced it.
-    pub(super) fn unregister(&self) {
+    pub(crate) fn unregister(&self) {
         let mut guests = self.host.guests.borrow_mut();
         if guests.get(&self.stamp.group).is_some_and(|guest| guest.stamp == self.stamp) {
             guests.remove(&self.stamp.group);
@@ -28,7 +28,7 @@ impl GuestTask {
     }
 
     /// Orders a hop. It starts when all memory has arrived and all placeholders are watched; a guest cannot be dumped before.
-    pub(super) async fn hop_ordered(&mut self, order: HopOrder) {
+    pub(crate) async fn hop_ordered(&mut self, order: HopOrder) {
         self.hop_waits = Some(order);
         self.hop_if_complete().await;
     }
@@ -55,7 +55,7 @@ impl GuestTask {
     }
 
     /// Closes the agent's socket. The agent then exits, and the kernel kills everything in its pid namespace.
-    pub(super) fn dismiss_agent(&mut self) {
+    pub(crate) fn dismiss_agent(&mut self) {
         self.inputs.close_all();
         self.loans.forget();
         self.peer_channels.forbid();
@@ -64,7 +64,7 @@ impl GuestTask {
         }
     }
 
-    pub(super) async fn clean_up(mut self, writer_task: tokio::task::JoinHandle<()>) {
+    pub(crate) async fn clean_up(mut self, writer_task: tokio::task::JoinHandle<()>) {
         self.dismiss_agent();
         self.returning = None;
         self.reap_peer_channels().await;

@@ -6,11 +6,11 @@ use mosix_attributes::carried::{Group, Restored};
 use mosix_attributes::own;
 use tokio::task::spawn_blocking;
 
-use super::GuestTask;
+use crate::task::GuestTask;
 
 impl GuestTask {
     /// Sets all attributes that can be set from outside. Call this when the guest is restored and does not run yet.
-    pub(super) async fn restore_attributes(&mut self) {
+    pub(crate) async fn restore_attributes(&mut self) {
         let (attributes, pids, dir) = (self.attributes.clone(), self.freezer.members(), self.images_dir.clone());
         let restored = spawn_blocking(move || {
             attributes.yield_memory(&pids);
@@ -28,7 +28,7 @@ impl GuestTask {
 
     /// Makes the guest's threads set the remaining attributes themselves. This needs ptrace, which CRIU holds until the guest runs, so the guest
     /// lacks these attributes for about a millisecond. Only a program that it starts in that time is affected.
-    pub(super) fn set_own_attributes(&mut self) {
+    pub(crate) fn set_own_attributes(&mut self) {
         for (thread, attributes) in std::mem::take(&mut self.own_attributes) {
             let group = self.stamp.group;
             spawn_blocking(move || match own::set(thread, &attributes) {
@@ -39,7 +39,7 @@ impl GuestTask {
     }
 
     /// Sets the attribute state of a group that was split off another guest.
-    pub(super) fn take_attributes(&mut self, attributes: Group) {
+    pub(crate) fn take_attributes(&mut self, attributes: Group) {
         self.attributes = Arc::new(attributes);
         if let Some(guest) = self.host.guests.borrow_mut().get_mut(&self.stamp.group) {
             guest.attributes = self.attributes.clone();

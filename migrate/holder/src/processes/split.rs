@@ -11,7 +11,7 @@
 //!                          <----  PartSignal   a process here has sent it a signal
 //! ```
 //!
-//! For placeholders see [`super::placeholder`]. Until the release the process fully belongs to the old group, and it returns there if the
+//! For placeholders see [`crate::processes::placeholder`]. Until the release the process fully belongs to the old group, and it returns there if the
 //! move fails. Its open descriptors may refer to files, to home through the group's channels, or to the rest of the guest through pipes and
 //! sockets. The latter become channels of both groups, which home connects.
 //!
@@ -49,9 +49,9 @@ use mosix_wire::tls::Stream;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::sync::{mpsc, oneshot};
 
-use super::guest::{self, Event, GuestTask};
-use super::placeholder::Left;
 use crate::Host;
+use crate::processes::placeholder::Left;
+use crate::task::{self, Event, GuestTask};
 
 const GONE: &str = "those with whom it runs have just moved, or have ended: try again in a moment";
 /// Pause before the next attempt to turn a body into a placeholder.
@@ -65,19 +65,19 @@ const TERMINAL: u16 = mosix_home::TERMINAL;
 #[derive(Clone)]
 pub struct Whole {
     /// Pid 1 of its namespaces.
-    pub(super) init: i32,
-    pub(super) freezer: Freezer,
+    pub(crate) init: i32,
+    pub(crate) freezer: Freezer,
     /// Its channels, with CRIU's names.
-    pub(super) keys: Vec<(u16, String)>,
-    pub(super) process: Process,
-    pub(super) request: Request,
+    pub(crate) keys: Vec<(u16, String)>,
+    pub(crate) process: Process,
+    pub(crate) request: Request,
     /// Lead of its clocks over this node's.
-    pub(super) clocks: ClockOffsets,
-    pub(super) needs: Features,
-    pub(super) attributes: Arc<Group>,
-    pub(super) events: mpsc::Sender<Event>,
+    pub(crate) clocks: ClockOffsets,
+    pub(crate) needs: Features,
+    pub(crate) attributes: Arc<Group>,
+    pub(crate) events: mpsc::Sender<Event>,
     /// The guest makes no hop while a clone of this exists.
-    pub(super) hold: Arc<()>,
+    pub(crate) hold: Arc<()>,
 }
 
 /// Signal state from the images, by pid at home.
@@ -85,32 +85,32 @@ type AllSignals = Arc<Mutex<BTreeMap<i32, Signals>>>;
 
 /// State of a split-off group that ties it to its original guest.
 pub(crate) struct Origin {
-    pub(super) whole: Whole,
+    pub(crate) whole: Whole,
     /// All its processes, by pid on this node.
-    pub(super) pids: Vec<i32>,
+    pub(crate) pids: Vec<i32>,
     /// All its processes except the first one, by pid at home.
     others: Vec<i32>,
     external: Vec<String>,
     /// Sockets that connect it with the rest of the guest, as in `Carried`.
     sockets: Vec<(u16, u32)>,
     /// Channels that replace its pipes and sockets in the rest of the guest.
-    pub(super) ends: Vec<ChannelSpec>,
+    pub(crate) ends: Vec<ChannelSpec>,
     /// Output channels to home that it shares with the rest of the guest.
     outputs: Vec<u16>,
     signals: AllSignals,
     /// Home has released it, but CRIU has not detached yet.
-    pub(super) release_waits: bool,
+    pub(crate) release_waits: bool,
 }
 
 impl Origin {
     /// Key of the process in the policy.
-    pub(super) fn key(&self) -> Option<u64> {
+    pub(crate) fn key(&self) -> Option<u64> {
         self.pids.first().map(|pid| *pid as u64)
     }
 }
 
 /// Handles home's order to split a process off. Serves the new group until it has left, or has returned to the guest.
-pub(super) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order: PartOrder) -> Result<()> {
+pub(crate) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order: PartOrder) -> Result<()> {
     let whole = {
         let guests = host.guests.borrow();
         let guest = guests.get(&order.whole.group).filter(|guest| guest.stamp == order.whole && guest.info.borrow().home == home);
@@ -122,7 +122,7 @@ pub(super) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order
             let offer = offer(host, &order, &part, &origin.whole);
             let told = frame::write_frame(&mut stream, &FromHolder::Part(Box::new(part))).await;
             if told.is_ok() {
-                guest::run(host.clone(), stream, home, offer, Vec::new(), Some(origin)).await;
+                task::run(host.clone(), stream, home, offer, Vec::new(), Some(origin)).await;
             }
             told.map_err(anyhow::Error::from)
         }
@@ -300,7 +300,7 @@ fn offer(host: &Host, order: &PartOrder, part: &Part, whole: &Whole) -> Offer {
 
 impl GuestTask {
     /// Starts a split-off group as a guest of its own.
-    pub(super) fn begin_part(&mut self, origin: Origin) -> Result<()> {
+    pub(crate) fn begin_part(&mut self, origin: Origin) -> Result<()> {
         let spec = PartSpec { init: origin.whole.init, external: origin.external.clone(), sockets: origin.sockets.clone() };
         let there = origin.whole.freezer.members();
         let pids = self.origin.insert(origin).pids.clone();
@@ -318,7 +318,7 @@ impl GuestTask {
 
     /// The group has left: turns its frozen body into placeholders, which represent it to its parent. Returns when they exist, or when the
     /// old guest has ended.
-    pub(super) async fn leave_placeholder(&mut self, origin: Origin) {
+    pub(crate) async fn leave_placeholder(&mut self, origin: Origin) {
         let signals = std::mem::take(&mut *origin.signals.lock().unwrap_or_else(PoisonError::into_inner));
         let signal_queue = Arc::new(SignalQueue::default());
         let pids = loop {
@@ -349,7 +349,7 @@ impl GuestTask {
     }
 
     /// The group has not left: returns its processes to the old guest's cgroups. Returns false if some may be left, for example for want of a descriptor.
-    pub(super) fn rejoin(&self, origin: &Origin) -> bool {
+    pub(crate) fn rejoin(&self, origin: &Origin) -> bool {
         /// Each round finds only processes that were forked during the one before.
         const MAX_ROUNDS: usize = 16;
         let groups = self.node.config.node.guest_cgroups.iter().map(PathBuf::as_path).chain([origin.whole.freezer.dir()]);
@@ -423,18 +423,18 @@ fn make_placeholders(
 
 /// Checks that the group still has the processes that home knows, once it is frozen and its images are complete. Also reads the pending
 /// signals from the images.
-pub(super) struct MembershipCheck {
+pub(crate) struct MembershipCheck {
     pids: Vec<i32>,
     images_dir: PathBuf,
     signals: AllSignals,
 }
 
 impl MembershipCheck {
-    pub(super) fn new(origin: &Origin, images_dir: PathBuf) -> Self {
+    pub(crate) fn new(origin: &Origin, images_dir: PathBuf) -> Self {
         Self { pids: origin.pids.clone(), images_dir, signals: origin.signals.clone() }
     }
 
-    pub(super) fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         let Some(root) = self.pids.first() else { return Ok(()) };
         let mut now = descendants(*root)?;
         now.retain(|pid| !has_ended(*pid));

@@ -1,0 +1,4 @@
+//! A guest's network.
+
+pub mod direct;
+pub(crate) mod namespace;
