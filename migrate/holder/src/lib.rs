@@ -1,8 +1,14 @@
 //! Guests: processes of other homes, and returned ones of this home, that this node holds, is about to receive, or sends on.
 //!
-//! Each offer starts a guest task ([`task::run`]). It runs the destination's side of the commit protocol, owns the agent, and is the
-//! source of a hop ([`hop`]). The guest reaches its files at home through [`files`] and other guests of the same home through a
-//! [`peer_channel`]; [`input`] writes its input. One of its processes can be split off and move alone ([`split`], [`placeholder`]).
+//! Each offer starts a guest task (`task`): an event loop that owns the components of the five other modules.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `migration` | the phases of an arrival and of a hop |
+//! | `channels` | pipes and Unix sockets |
+//! | `files` | files that stay at home |
+//! | `network` | the network namespace, and direct connections |
+//! | `processes` | the group, splits, placeholders, proxies and attributes |
 //!
 //! The return home is an ordinary hop: the target is home's own agent, and the body at home stays a stub. So there is one kind of move, and
 //! no code that turns a stub back into its process.
@@ -21,7 +27,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use channels::peer_channel::{self, Caller};
 pub use files::open_files;
 use mosix_attributes::carried::Group;
 use mosix_commit::MigrationId;
@@ -40,6 +45,9 @@ pub use processes::settings;
 pub use task::Event;
 use tokio::sync::mpsc;
 
+use crate::channels::peer_channel::Caller;
+use crate::channels::peer_connection;
+use crate::migration::arrival::ArrivalEvent;
 use crate::migration::cpu::Needs;
 
 /// Upper limit of guests on a node, independent of its policy.
@@ -75,6 +83,31 @@ impl Host {
             asked_until: Cell::default(),
             node,
             home,
+        }
+    }
+
+    /// Adds a guest to the node's list, or to that of the checkpoints.
+    fn register(&self, guest: Guest, is_checkpoint: bool) {
+        let group = guest.stamp.group;
+        if is_checkpoint {
+            self.copies.borrow_mut().insert(group, guest);
+            return;
+        }
+        self.guests.borrow_mut().insert(group, guest);
+        if let Some(Err(error)) = self.node.routes.as_ref().map(|routes| routes.add(group)) {
+            tracing::error!(group, "other nodes cannot reach a guest: {error}");
+        }
+    }
+
+    /// Removes the guest from the node's list, unless a later epoch has replaced it.
+    fn unregister(&self, stamp: MigrationId) {
+        let mut guests = self.guests.borrow_mut();
+        if guests.get(&stamp.group).is_some_and(|guest| guest.stamp == stamp) {
+            guests.remove(&stamp.group);
+        }
+        let mut copies = self.copies.borrow_mut();
+        if copies.get(&stamp.group).is_some_and(|copy| copy.stamp == stamp) {
+            copies.remove(&stamp.group);
         }
     }
 
@@ -176,7 +209,7 @@ pub async fn split_off(host: &Rc<Host>, stream: Stream, home: String, order: Par
 /// The reading guest is not here.
 pub async fn call(host: &Host, peer: u32, home: &str, to: Inlet, number: u32, stream: Box<dyn Connection>) -> Result<()> {
     let caller = Caller { node: NodeId(peer), id: to.channel, number, stream };
-    peer_channel::call(host, home, to.group, caller).await
+    peer_connection::call(host, home, to.group, caller).await
 }
 
 /// Receives the body of an offered group.
@@ -193,7 +226,7 @@ pub async fn receive_body(host: &Host, stamp: MigrationId, peer: &PeerName, stre
         }
         guest.events.clone()
     };
-    let _ = events.send(Event::BodyStream(Box::new(stream))).await;
+    let _ = events.send(ArrivalEvent::BodyStream(Box::new(stream)).into()).await;
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use mosix_protocol::peer::{FromHolder, ToHolder};
 use mosix_protocol::sender::Sender;
 use mosix_runtime::shortcut::Shortcut;
 
-use crate::channels::input::Inputs;
+use super::input::Inputs;
 use crate::task::Event;
 
 /// The bypass; open while the guest task is idle.
@@ -17,8 +17,8 @@ pub(crate) type DataPath = Shortcut<Event, Direct>;
 /// Forwarding state for both directions.
 pub(crate) struct Direct {
     /// `None` while other guests read some of the output.
-    pub(crate) home: Option<Sender<FromHolder>>,
-    pub(crate) inputs: Rc<Inputs>,
+    pub(super) home: Option<Sender<FromHolder>>,
+    pub(super) inputs: Rc<Inputs>,
 }
 
 impl Direct {

@@ -4,7 +4,7 @@
 //! requested as much as it was given: it requests more only after it has delivered everything. From the start of a hop, all data goes to
 //! the agent, permanently.
 //!
-//! For output see [`crate::channels::loans`].
+//! For output see [`super::loans`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,10 +14,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use mosix_protocol::agent::socket::send;
-use mosix_protocol::agent::{FromAgent, INPUT_WINDOW_BYTES, ToAgent, in_lines, message_cost};
+use mosix_protocol::agent::{INPUT_WINDOW_BYTES, in_lines, message_cost};
 use mosix_runtime::sys;
-
-use crate::task::GuestTask;
 
 /// Input ends of one guest's channels, shared by home's link and the peer channels.
 #[derive(Default)]
@@ -127,29 +125,6 @@ impl Inputs {
 
     pub(crate) fn close_all(&self) {
         self.0.borrow_mut().clear();
-    }
-}
-
-impl GuestTask {
-    /// Executes an order of home for the agent, without the agent if possible.
-    pub(crate) async fn deliver(&mut self, order: ToAgent) {
-        let order = match order {
-            ToAgent::Data { id, bytes } => {
-                let left = self.inputs.put(id, bytes);
-                if let Some(bytes) = self.inputs.ask(id) {
-                    self.pass_on(FromAgent::Wants { id, bytes }).await;
-                }
-                let Some(bytes) = left else { return };
-                ToAgent::Data { id, bytes }
-            }
-            ToAgent::Credit { id, bytes } if self.loans.grant(id, bytes) => return,
-            ToAgent::EndOfInput { id } | ToAgent::Closed { id } | ToAgent::Connect { id, .. } => {
-                self.inputs.close(id);
-                order
-            }
-            other => other,
-        };
-        self.tell_agent(order).await;
     }
 }
 

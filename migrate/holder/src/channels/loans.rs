@@ -16,6 +16,7 @@ use std::rc::Rc;
 use mosix_protocol::agent::socket::Received;
 use mosix_protocol::agent::{CHUNK_BYTES, FromAgent, Loan, Socket, ToAgent, message_cost, read_lines};
 use mosix_protocol::peer::FromHolder;
+use mosix_runtime::shortcut::Shortcut;
 use mosix_runtime::sys;
 use mosix_sys::procfs::innermost_pid;
 use tokio::io::Interest;
@@ -23,7 +24,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::{OwnedPermit, Sender};
 use tokio::task::{JoinHandle, spawn_local};
 
-use crate::channels::data_path::DataPath;
+use super::data_path::Direct;
 
 /// Enough for the process list of a group whose agent lends outputs. A longer list differs in any case.
 const LIST_BYTES: usize = 256;
@@ -132,7 +133,7 @@ impl Loans {
     }
 
     /// Begins to read an output.
-    pub(crate) async fn begin(self: &Rc<Self>, loan: Loan, path: &Rc<DataPath>) {
+    pub(crate) async fn begin<E: 'static>(self: &Rc<Self>, loan: Loan, path: &Rc<Shortcut<E, Direct>>) {
         let Some(lender) = self.lender.borrow().clone() else { return };
         let Ok(answer) = lender.orders.clone().reserve_owned().await else { return };
         let opened = sys::take_descriptor(lender.init, loan.fd).map(File::from).and_then(|end| {
@@ -168,7 +169,7 @@ impl Loans {
     }
 
     /// Reads an output and sends the data to home. False if the output has returned to the agent.
-    fn pass(&self, id: u16, path: &DataPath) -> bool {
+    fn pass<E>(&self, id: u16, path: &Shortcut<E, Direct>) -> bool {
         let mut loans = self.loans.borrow_mut();
         let Some(loan) = loans.get_mut(&id) else { return false };
         let direct = path.get();
@@ -218,7 +219,6 @@ mod tests {
     use tokio::task::LocalSet;
 
     use super::*;
-    use crate::channels::data_path::Direct;
 
     #[tokio::test]
     async fn output_goes_past_the_agent_while_home_knows_all_processes() {
@@ -242,7 +242,7 @@ mod tests {
             let loans = Rc::new(Loans::default());
             loans.allow(Lender { orders, init: own, list: list.clone() });
             let (events, _queue) = mpsc::channel(1);
-            let (path, (home, unsent)) = (DataPath::new(events), channel());
+            let (path, (home, unsent)) = (Shortcut::<(), _>::new(events), channel());
             path.open(Some(Direct { home: Some(home), inputs: Rc::default() }));
             let (ours, mut theirs) = tokio::io::duplex(1 << 16);
             spawn_local(unsent.write(ours, FromHolder::Beat, Duration::from_secs(60)));

@@ -13,7 +13,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -21,26 +20,19 @@ use anyhow::{Context, Result, bail};
 use mosix_home::Connection;
 use mosix_model::NodeId;
 use mosix_protocol::agent::{FromAgent, MAX_PACKET_BYTES, ToAgent};
-use mosix_protocol::local::Introduction;
-use mosix_protocol::peer::{FromHolder, Inlet, OnBridge, Opening};
-use mosix_protocol::streams::agrees;
+use mosix_protocol::peer::{FromHolder, OnBridge};
 use mosix_runtime::reliable_pipe::{Reader, Writer};
-use mosix_runtime::routes;
 use mosix_wire::frame;
 use serde_bytes::ByteBuf;
-use tokio::io::{AsyncRead, ReadHalf, WriteHalf, duplex, split};
-use tokio::net::UnixStream;
+use tokio::io::{AsyncRead, ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinHandle, spawn_local};
 
-use crate::Host;
-use crate::channels::input::Inputs;
-use crate::task::{Event, GuestTask};
+use super::input::Inputs;
+use super::links::Links;
 
 /// Maximum number of peer channels of one guest in each direction. Further channels go through home.
 const MAX_PEER_CHANNELS: usize = 64;
-/// Stream buffer between two guests on this node.
-const BUFFER_BYTES: usize = 128 << 10;
 /// Longest message: a packet plus its encoding.
 const MAX_PART_BYTES: usize = MAX_PACKET_BYTES + 64;
 /// Interval of heartbeats.
@@ -49,7 +41,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Events of a guest's peer channels.
-pub enum News {
+pub enum PeerChannelEvent {
     /// Answer of the reader's holder to attempt `number`; without a stream the attempt has failed.
     Reached { id: u16, number: u32, stream: Option<Box<dyn Connection>> },
     /// A writer's holder has connected. Home has not confirmed it yet.
@@ -84,7 +76,12 @@ struct PeerChannel<T> {
 }
 
 impl<T: Default + 'static> PeerChannel<T> {
-    fn start(number: u32, node: NodeId, events: mpsc::Sender<Event>, transfer: impl AsyncFnOnce(&End<T>) -> Result<()> + 'static) -> Self {
+    fn start<E: From<PeerChannelEvent> + 'static>(
+        number: u32,
+        node: NodeId,
+        events: mpsc::Sender<E>,
+        transfer: impl AsyncFnOnce(&End<T>) -> Result<()> + 'static,
+    ) -> Self {
         let end = Rc::new(End { number, node, state: RefCell::default(), news: Notify::new(), has_ended: Cell::new(false) });
         let own = end.clone();
         let task = spawn_local(async move {
@@ -92,7 +89,7 @@ impl<T: Default + 'static> PeerChannel<T> {
                 tracing::debug!("a bridge has ended: {why:#}");
             }
             own.has_ended.set(true);
-            let _ = events.send(Event::PeerChannel(News::Ended)).await;
+            let _ = events.send(PeerChannelEvent::Ended.into()).await;
         });
         Self { end, task }
     }
@@ -197,8 +194,11 @@ fn saturating_u32(bytes: usize) -> u32 {
 }
 
 /// The peer channels of one guest, by channel number.
-#[derive(Default)]
-pub(crate) struct PeerChannels {
+pub(crate) struct PeerChannels<E> {
+    /// This node.
+    node: NodeId,
+    inputs: Rc<Inputs>,
+    events: mpsc::Sender<E>,
     out: BTreeMap<u16, PeerChannel<Writer>>,
     into: BTreeMap<u16, PeerChannel<Reader>>,
     /// Attempts that home has requested and that are not connected yet, by channel.
@@ -207,14 +207,18 @@ pub(crate) struct PeerChannels {
     agent: Option<mpsc::Sender<ToAgent>>,
 }
 
-impl PeerChannels {
+impl<E: From<PeerChannelEvent> + 'static> PeerChannels<E> {
+    pub(super) fn new(node: NodeId, inputs: Rc<Inputs>, events: mpsc::Sender<E>) -> Self {
+        Self { node, inputs, events, out: BTreeMap::new(), into: BTreeMap::new(), wanted: BTreeMap::new(), agent: None }
+    }
+
     /// Allows peer channels from now on.
-    pub(crate) fn allow(&mut self, agent: mpsc::Sender<ToAgent>) {
+    pub(super) fn allow(&mut self, agent: mpsc::Sender<ToAgent>) {
         self.agent = Some(agent);
     }
 
-    /// Ends all peer channels. [`GuestTask::reap_peer_channels`] must follow.
-    pub(crate) fn forbid(&mut self) {
+    /// Ends all peer channels. [`Self::reap`] must follow.
+    pub(super) fn forbid(&mut self) {
         self.agent = None;
         self.wanted.clear();
         self.out.values().for_each(|peer_channel| peer_channel.end.has_ended.set(true));
@@ -229,7 +233,7 @@ impl PeerChannels {
     }
 
     /// Whether all output goes to home.
-    pub(crate) fn has_no_outputs(&self) -> bool {
+    pub(super) fn has_no_outputs(&self) -> bool {
         self.out.is_empty()
     }
 
@@ -249,152 +253,118 @@ impl PeerChannels {
             self.into.get(&id).filter(|peer_channel| !peer_channel.end.has_ended.get() && peer_channel.end.state.borrow().is_open());
         peer_channel.map(|peer_channel| open(&peer_channel.end, bytes)).is_some()
     }
-}
 
-fn open(end: &End<Reader>, room: usize) {
-    end.state.borrow_mut().open(room);
-    end.news.notify_one();
-}
-
-impl GuestTask {
     /// Home has found a reader for output channel `id`: connects to it.
-    pub(crate) async fn join(&mut self, id: u16, number: u32, to: Option<Inlet>) {
+    pub(crate) async fn join(
+        &mut self,
+        id: u16,
+        number: u32,
+        connection: Option<impl Future<Output = Option<Box<dyn Connection>>> + 'static>,
+        links: &Links,
+    ) {
         // An existing peer channel has lost its reader.
-        self.end_peer_channels_from(&[id]).await;
-        let Some(to) = to.filter(|_| self.peer_channels.agent.is_some()) else { return };
-        self.peer_channels.wanted.insert(id, number);
-        let (host, home, events) = (self.host.clone(), self.home.clone(), self.events.clone());
+        self.end_outputs(&[id], links).await;
+        let Some(connection) = connection.filter(|_| self.agent.is_some()) else { return };
+        self.wanted.insert(id, number);
+        let events = self.events.clone();
         spawn_local(async move {
-            let stream = connect(&host, home, to, number).await;
-            let stream = stream.inspect_err(|why| tracing::debug!(?to, "no bridge: {why:#}")).ok();
-            let _ = events.send(Event::PeerChannel(News::Reached { id, number, stream })).await;
+            let stream = connection.await;
+            let _ = events.send(PeerChannelEvent::Reached { id, number, stream }.into()).await;
         });
     }
 
     /// Sends these outputs through home again.
-    pub(crate) async fn end_peer_channels_from(&mut self, outputs: &[u16]) {
-        outputs.iter().for_each(|id| self.peer_channels.end(*id, false));
-        self.reap_peer_channels().await;
+    pub(crate) async fn end_outputs(&mut self, outputs: &[u16], links: &Links) {
+        outputs.iter().for_each(|id| self.end(*id, false));
+        self.reap(links).await;
     }
 
-    pub(crate) async fn on_peer_channel_event(&mut self, news: News) {
-        match news {
-            News::Reached { id, number, stream } => self.reached(id, number, stream).await,
-            News::Called(caller) => self.called(caller),
-            News::Ended => self.reap_peer_channels().await,
+    pub(crate) async fn on(&mut self, event: PeerChannelEvent, links: &Links) {
+        match event {
+            PeerChannelEvent::Reached { id, number, stream } => self.reached(id, number, stream, links).await,
+            PeerChannelEvent::Called(caller) => self.called(caller),
+            PeerChannelEvent::Ended => self.reap(links).await,
         }
     }
 
     /// Starts the peer channel, and tells home from which point on the output goes through it.
-    async fn reached(&mut self, id: u16, number: u32, stream: Option<Box<dyn Connection>>) {
-        let Some(agent) = self.peer_channels.agent.clone().filter(|_| self.peer_channels.wanted.get(&id) == Some(&number)) else { return };
-        self.peer_channels.wanted.remove(&id);
-        let Some(stream) = stream.filter(|_| self.peer_channels.out.len() < MAX_PEER_CHANNELS) else {
-            return self.tell_home(FromHolder::Returned { id, number, given: 0, parts: Vec::new() }).await;
+    async fn reached(&mut self, id: u16, number: u32, stream: Option<Box<dyn Connection>>, links: &Links) {
+        let Some(agent) = self.agent.clone().filter(|_| self.wanted.get(&id) == Some(&number)) else { return };
+        self.wanted.remove(&id);
+        let Some(stream) = stream.filter(|_| self.out.len() < MAX_PEER_CHANNELS) else {
+            return links.tell_home(FromHolder::Returned { id, number, given: 0, parts: Vec::new() }).await;
         };
         let peer_channel =
-            PeerChannel::start(number, self.node.id(), self.events.clone(), async move |end| run_writer(end, id, stream, agent).await);
-        self.peer_channels.out.insert(id, peer_channel);
-        self.tell_home(FromHolder::Joined { id, number }).await;
+            PeerChannel::start(number, self.node, self.events.clone(), async move |end| run_writer(end, id, stream, agent).await);
+        self.out.insert(id, peer_channel);
+        links.tell_home(FromHolder::Joined { id, number }).await;
     }
 
     fn called(&mut self, caller: Caller) {
         let Caller { node, id, number, stream } = caller;
-        let Some(agent) = self.peer_channels.agent.clone() else { return };
-        if self.peer_channels.into.len() < MAX_PEER_CHANNELS && !self.peer_channels.into.contains_key(&id) {
+        let Some(agent) = self.agent.clone() else { return };
+        if self.into.len() < MAX_PEER_CHANNELS && !self.into.contains_key(&id) {
             let guest = (self.inputs.clone(), agent);
             let peer_channel =
                 PeerChannel::start(number, node, self.events.clone(), async move |end| run_reader(end, id, stream, guest).await);
-            self.peer_channels.into.insert(id, peer_channel);
+            self.into.insert(id, peer_channel);
         }
     }
 
     /// Home has sent everything that precedes the peer channel from `node`, and the guest accepts `room` more bytes. If the peer channel has
     /// ended, home continues to supply the input.
-    pub(crate) async fn open_peer_channel(&mut self, id: u16, number: u32, node: NodeId, room: u32) {
-        let peer_channel = self.peer_channels.into.get(&id).map(|peer_channel| &peer_channel.end);
+    pub(crate) async fn open(&mut self, id: u16, number: u32, node: NodeId, room: u32, links: &Links) {
+        let peer_channel = self.into.get(&id).map(|peer_channel| &peer_channel.end);
         match peer_channel.filter(|end| (end.number, end.node) == (number, node) && !end.has_ended.get()) {
             Some(end) => open(end, room as usize),
             None => {
                 // Home believes the first report, which must have the number of bytes that were delivered.
-                self.reap_peer_channels().await;
-                self.tell_home(FromHolder::Parted { id, number, room, given: 0 }).await;
+                self.reap(links).await;
+                links.tell_home(FromHolder::Parted { id, number, room, given: 0 }).await;
             }
         }
     }
 
     /// Returns the undelivered data and the counters of ended peer channels to home.
-    pub(crate) async fn reap_peer_channels(&mut self) {
-        let ended: Vec<_> = self.peer_channels.out.extract_if(.., |_, peer_channel| peer_channel.end.has_ended.get()).collect();
+    pub(crate) async fn reap(&mut self, links: &Links) {
+        let ended: Vec<_> = self.out.extract_if(.., |_, peer_channel| peer_channel.end.has_ended.get()).collect();
         for (id, PeerChannel { end, .. }) in &ended {
             let (given, parts) = end.state.borrow_mut().end();
             let parts = parts.into_iter().map(ByteBuf::from).collect();
-            self.tell_home(FromHolder::Returned { id: *id, number: end.number, given, parts }).await;
+            links.tell_home(FromHolder::Returned { id: *id, number: end.number, given, parts }).await;
         }
-        let ended: Vec<_> = self.peer_channels.into.extract_if(.., |_, peer_channel| peer_channel.end.has_ended.get()).collect();
+        let ended: Vec<_> = self.into.extract_if(.., |_, peer_channel| peer_channel.end.has_ended.get()).collect();
         for (id, PeerChannel { end, .. }) in &ended {
             let (room, given) = end.state.borrow_mut().end();
-            self.tell_home(FromHolder::Parted { id: *id, number: end.number, room: saturating_u32(room), given }).await;
+            links.tell_home(FromHolder::Parted { id: *id, number: end.number, room: saturating_u32(room), given }).await;
         }
     }
 
     /// Sends a message of the guest's agent to home, unless a peer channel takes it.
-    pub(crate) async fn pass_on(&mut self, news: FromAgent) {
+    pub(crate) async fn pass_on(&mut self, news: FromAgent, links: &Links) {
         let news = match news {
-            FromAgent::Data { id, bytes } => match self.peer_channels.take(id, bytes) {
-                Ok(()) if self.peer_channels.out.get(&id).is_some_and(|peer_channel| peer_channel.end.has_ended.get()) => {
-                    return self.reap_peer_channels().await;
+            FromAgent::Data { id, bytes } => match self.take(id, bytes) {
+                Ok(()) if self.out.get(&id).is_some_and(|peer_channel| peer_channel.end.has_ended.get()) => {
+                    return self.reap(links).await;
                 }
                 Ok(()) => return,
                 Err(bytes) => FromAgent::Data { id, bytes },
             },
-            FromAgent::Wants { id, bytes } if self.peer_channels.make_room(id, bytes as usize) => return,
+            FromAgent::Wants { id, bytes } if self.make_room(id, bytes as usize) => return,
             other => other,
         };
         match &news {
-            FromAgent::WroteAll { id } => self.peer_channels.end(*id, false),
-            FromAgent::Eof { id } | FromAgent::Uncarried { id, .. } => self.peer_channels.end(*id, true),
-            FromAgent::Empty => self.peer_channels.forbid(),
+            FromAgent::WroteAll { id } => self.end(*id, false),
+            FromAgent::Eof { id } | FromAgent::Uncarried { id, .. } => self.end(*id, true),
+            FromAgent::Empty => self.forbid(),
             _ => {}
         }
-        self.reap_peer_channels().await;
-        self.tell_home(FromHolder::Agent(news)).await;
+        self.reap(links).await;
+        links.tell_home(FromHolder::Agent(news)).await;
     }
 }
 
-/// Connects to the task of the guest that reads the channel.
-async fn connect(host: &Host, home: String, to: Inlet, number: u32) -> Result<Box<dyn Connection>> {
-    let node = &host.node;
-    let own = node.id();
-    if to.node != own {
-        if !node.config.moving.direct {
-            bail!("this node has no direct ways");
-        }
-        return Ok(Box::new(node.ask(&node.name_of(to.node), &Opening::Bridge { home, to, number }).await?));
-    }
-    let limit = node.config.connect_timeout();
-    if host.guests.borrow().contains_key(&to.group) {
-        let (mut ours, theirs) = duplex(BUFFER_BYTES);
-        call(host, &home, to.group, Caller { node: own, id: to.channel, number, stream: Box::new(theirs) }).await?;
-        agrees(&mut ours, limit).await?;
-        return Ok(Box::new(ours));
-    }
-    let (mut ours, theirs) = UnixStream::pair()?;
-    let opening = Opening::Bridge { home, to, number };
-    frame::write_frame(&mut ours, &Introduction { name: node.identity.name().to_owned(), id: own.0, opening }).await?;
-    routes::pass(&node.config.state_dir, to.group, theirs.as_fd()).await.context("the guest that reads there is not here")?;
-    drop(theirs);
-    agrees(&mut ours, limit).await?;
-    Ok(Box::new(ours))
-}
-
-/// Another guest connects to a channel that a guest here reads.
-pub(crate) async fn call(host: &Host, home: &str, group: u64, caller: Caller) -> Result<()> {
-    let events = {
-        let guests = host.guests.borrow();
-        let found = guests.get(&group).filter(|guest| guest.info.borrow().home == home);
-        found.context("the guest that reads there is not here")?.events.clone()
-    };
-    let _ = events.send(Event::PeerChannel(News::Called(caller))).await;
-    Ok(())
+fn open(end: &End<Reader>, room: usize) {
+    end.state.borrow_mut().open(room);
+    end.news.notify_one();
 }

@@ -5,13 +5,13 @@
 use std::io;
 
 use anyhow::{Context, Result, ensure};
+use mosix_commit::MigrationId;
 use mosix_criu::freezer::{Freezer, WAITING_ROOM};
 use mosix_files::trees::Homecoming;
+use mosix_home::Home;
 use mosix_runtime::cgroups::remove_when_empty;
 use mosix_sys::procfs::innermost_pid;
 use tokio::task::spawn_blocking;
-
-use crate::task::GuestTask;
 
 /// A move home, until the guest runs.
 pub(crate) struct Return {
@@ -36,33 +36,28 @@ impl Drop for WaitingRoom {
     }
 }
 
-impl GuestTask {
-    /// The agent has been started. Does nothing unless this shim has the guest's deputy.
-    pub(crate) async fn begin_return(&mut self, agent: i32) {
-        if self.checkpoint_dir.is_none() && self.home == self.node.identity.name() {
-            let homecoming = mosix_home::homecoming(&self.host.home, self.stamp, agent).await;
-            self.returning = homecoming.map(|homecoming| Return { homecoming, room: None });
-        }
+impl Return {
+    /// The agent has been started. `None` unless this shim has the guest's deputy.
+    pub(crate) async fn begin(home: &Home, stamp: MigrationId, agent: i32) -> Option<Self> {
+        Some(Self { homecoming: mosix_home::homecoming(home, stamp, agent).await?, room: None })
     }
 
     /// The copy is complete: keeps the processes that lack locks from running.
-    pub(crate) fn hold_for_locks(&mut self) -> Result<()> {
-        let Some(returning) = &mut self.returning else { return Ok(()) };
-        let wanted = returning.homecoming.restored();
+    pub(crate) fn hold_for_locks(&mut self, freezer: &Freezer) -> Result<()> {
+        let wanted = self.homecoming.restored();
         if wanted.is_empty() {
             return Ok(());
         }
-        let members = self.freezer.members().into_iter().filter_map(|outer| Some((innermost_pid(outer)?, outer)));
+        let members = freezer.members().into_iter().filter_map(|outer| Some((innermost_pid(outer)?, outer)));
         let pids: Vec<(i32, i32)> = members.filter(|(inner, _)| wanted.contains(inner)).collect();
         ensure!(pids.len() == wanted.len(), "a process with file locks was not restored");
-        let room = returning.room.insert(WaitingRoom { cgroup: Freezer::create(self.freezer.dir().join(WAITING_ROOM))?, pids });
+        let room = self.room.insert(WaitingRoom { cgroup: Freezer::create(freezer.dir().join(WAITING_ROOM))?, pids });
         room.pids.iter().try_for_each(|(_, outer)| room.cgroup.enter(*outer)).context("cannot hold a process until it has its file locks")
     }
 
     /// CRIU has detached: gives the guest its locks, and lets it run.
-    pub(crate) async fn finish_return(&mut self) -> Result<()> {
-        let Some(Return { homecoming, room }) = self.returning.take() else { return Ok(()) };
-        let freezer = self.freezer.clone();
+    pub(crate) async fn finish(self, freezer: Freezer) -> Result<()> {
+        let Self { homecoming, room } = self;
         let take_over = move || -> io::Result<()> {
             let pids = room.as_ref().map_or(&[][..], |room| &room.pids);
             homecoming.take_over(pids, || pids.iter().try_for_each(|(_, outer)| freezer.enter(*outer)))

@@ -1,163 +1,244 @@
-//! The destination's side of the commit protocol: carries out the actions of its state machine.
+//! A move to this node. [`GuestTask::on_arrival`] lists its phases; the commit protocol's state machine ([`Destination`]) orders them.
 
-use std::cell::Cell;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
-use std::rc::Rc;
-use std::time::{Duration, Instant};
 
-use mosix_commit::{DestinationAction as Do, DestinationEvent as On, DestinationState};
-use mosix_home::checkpoint;
-use mosix_model::Record;
-use mosix_protocol::agent::{FromAgent, PartSpec, Setup, Site, Supply, ToAgent, Trees};
-use mosix_protocol::peer::{FromHolder, Lease};
+use anyhow::Result;
+use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On, DestinationState, MigrationId};
+use mosix_protocol::agent::{Carried, FromAgent, Setup, Site, Supply, ToAgent, Tree, Trees};
+use mosix_protocol::peer::FromHolder;
 use mosix_runtime::agent::{Agent, OwnFiles};
-use mosix_runtime::scheduler::{Refusal, closed_record};
-use mosix_runtime::sys::memory_bytes;
-use mosix_transfer::page_target::{PageTarget, Windows, make_stores};
-use mosix_transfer::receive::receive;
-use mosix_transfer::{Precopy, files, in_thread, room};
-use mosix_wire::blocking::BlockingStream;
-use mosix_wire::control::MemoryMode;
+use mosix_transfer::files;
 use mosix_wire::tls::Stream;
-use tokio::sync::mpsc;
 
+use super::admission::Admission;
+use super::body::{Body, BodyEvent, ReceivingThread};
+use super::hop_state::{HopState, Input};
+use super::setup::setup;
 use crate::channels::data_path::from_agent;
-use crate::files::relay::connect;
-use crate::migration::clock;
+use crate::files::homecoming::Return;
+use crate::files::relay;
 use crate::network::namespace::Network;
-use crate::task::{Event, GuestTask, Receiving};
+use crate::processes::attributes::OwnAttributes;
+use crate::processes::origin::Origin;
+use crate::task::{Event, GuestTask};
 
-/// Added to the longest duration of a move for the lease of its reservation.
-const LEASE_SLACK: Duration = Duration::from_secs(5);
+/// Events of an arrival, in the order of [`GuestTask::on_arrival`].
+pub enum ArrivalEvent {
+    /// Home offers the group.
+    Offered,
+    /// The agent has created the namespaces, and the channels with these names for CRIU.
+    AgentReady { keys: Vec<(u16, String)> },
+    /// Connection from the node that holds the body.
+    BodyStream(Box<Stream>),
+    /// Report of the thread that receives the body.
+    Body(BodyEvent),
+    /// Answer of the CRIU that waits for the pages.
+    MemoryAnswer(Result<u64, String>),
+    /// The copy is complete, and is held before its first instruction.
+    Restored,
+    /// Home orders to run the copy.
+    Commit,
+    /// The copy runs. `inputs` are the agent's ends of its input channels.
+    Running { inputs: Vec<(u16, i32, u64)> },
+    /// All memory has arrived.
+    Filled,
+    /// The agent cannot restore or start the copy.
+    Failed { why: String, never_ran: bool },
+    /// Home cancels the move.
+    Abort { why: String },
+    /// The time limit of this state has expired.
+    Timeout(DestinationState),
+}
 
-/// The original socket may still send for this long after the dump. The TCP timestamps of the copy are advanced by it.
-const TCP_TIMESTAMP_ADVANCE_MS: u32 = 200;
+/// State of a move to this node.
+pub(crate) struct Arrival {
+    machine: Destination,
+    admission: Admission,
+    body: Body,
+    /// Directories of its home that the guest is to see.
+    trees: Vec<Tree>,
+    /// Files of a process that has returned home; kept open until the agent has taken them.
+    own_files: OwnFiles,
+    /// Set while a process returns home.
+    returning: Option<Return>,
+    own_attributes: OwnAttributes,
+    /// Home has cancelled the move, and will not ask what became of the copy.
+    is_aborted: bool,
+}
+
+impl Arrival {
+    pub(crate) fn new(stamp: MigrationId, body: Body, trees: Vec<Tree>) -> Self {
+        Self {
+            machine: Destination::new(stamp.group, stamp.epoch.saturating_sub(1)),
+            admission: Admission::default(),
+            body,
+            trees,
+            own_files: OwnFiles::new(),
+            returning: None,
+            own_attributes: OwnAttributes::default(),
+            is_aborted: false,
+        }
+    }
+
+    /// Whether the guest has run here, and has ended.
+    pub(super) fn has_ended(&self) -> bool {
+        self.machine.state() == DestinationState::Ended
+    }
+
+    /// Whether home may still ask about a complete copy that was dropped before it ran.
+    pub(super) fn must_remember_copy(&self) -> bool {
+        self.machine.state() == DestinationState::Dropped && !self.is_aborted
+    }
+
+    pub(super) fn cancel_return(&mut self) {
+        self.returning = None;
+    }
+
+    pub(super) fn cancel_reservation(&mut self) {
+        self.admission.cancel();
+    }
+
+    /// The image directory, and the thread that may still write to it.
+    pub(super) fn take_transfer(&mut self) -> (PathBuf, Option<ReceivingThread>) {
+        (self.body.images_dir().to_owned(), self.body.take_thread())
+    }
+}
 
 impl GuestTask {
-    pub(crate) async fn step(&mut self, event: On) {
-        let before = self.machine.state();
-        let actions = match self.machine.on(self.stamp, event) {
+    /// The phases of an arrival:
+    ///
+    /// 1. **Admission.** The policy reserves room, and an agent creates the namespaces and channels. Home gets `Accepted`.
+    /// 2. **Transfer.** A thread receives the pages while the original runs, then the images.
+    /// 3. **Restore.** CRIU builds the copy and holds it. Home gets `Prepared`.
+    /// 4. **Commit.** Home decides for the copy, which starts to run. Home gets `Done`.
+    /// 5. **Fill.** The last pages of a lazy restore arrive. From now on the guest can hop.
+    ///
+    /// A failure before the copy runs removes it, and the original continues.
+    pub(crate) async fn on_arrival(&mut self, event: ArrivalEvent) {
+        match event {
+            // 1. Admission
+            ArrivalEvent::Offered => self.step(On::Offer).await,
+            ArrivalEvent::AgentReady { keys } => self.accept(keys).await,
+            // 2. Transfer
+            ArrivalEvent::BodyStream(stream) => {
+                if let Err(error) = self.arrival.body.receive(*stream, &self.group, self.events.clone()) {
+                    self.step(On::RestoreFailed { why: format!("the body cannot be taken: {error:#}") }).await;
+                }
+            }
+            ArrivalEvent::Body(BodyEvent::Memory(order, answer)) => {
+                self.arrival.body.await_answer(answer);
+                self.links.tell_agent(ToAgent::Memory(order)).await;
+            }
+            ArrivalEvent::MemoryAnswer(answer) => self.arrival.body.forward_answer(answer),
+            // 3. Restore
+            ArrivalEvent::Body(BodyEvent::Received(result)) => self.restore(result).await,
+            ArrivalEvent::Restored => self.prepare().await,
+            // 4. Commit
+            ArrivalEvent::Commit => self.step(On::Commit).await,
+            ArrivalEvent::Running { inputs } => self.finish_start(&inputs).await,
+            // 5. Fill
+            ArrivalEvent::Filled => {
+                self.step_hop(Input::Filled).await;
+                let since_ms = self.group.info.borrow().since.elapsed().as_millis() as u64;
+                tracing::debug!(group = self.group.id(), since_ms, "all its memory is in");
+                self.hop_if_complete().await;
+            }
+            // Failures
+            ArrivalEvent::Failed { why, never_ran } => self.fail(&why, never_ran).await,
+            ArrivalEvent::Abort { why } => {
+                tracing::info!(group = self.group.id(), "home gave the move up: {why}");
+                self.arrival.is_aborted = true;
+                self.step(On::Abort).await;
+            }
+            ArrivalEvent::Timeout(state) if self.arrival.machine.state() == state => self.step(On::Timeout).await,
+            ArrivalEvent::Timeout(_) => {}
+        }
+    }
+
+    /// Gives the state machine an input, and executes its actions.
+    async fn step(&mut self, event: On) {
+        let before = self.arrival.machine.state();
+        let actions = match self.arrival.machine.on(self.group.stamp, event) {
             Ok(actions) => actions,
             Err(error) => return tracing::warn!("{error}"),
         };
         for action in actions {
             self.act(action).await;
         }
-        let state = self.machine.state();
+        let state = self.arrival.machine.state();
         if state != before {
             self.arm_timeout(state);
         }
         if matches!(state, DestinationState::Fenced | DestinationState::Dropped | DestinationState::Ended) {
-            self.over = true;
+            self.is_over = true;
         }
     }
 
-    pub(crate) fn arm_timeout(&self, state: DestinationState) {
+    fn arm_timeout(&self, state: DestinationState) {
         if !matches!(state, DestinationState::Accepted | DestinationState::Prepared) {
             return;
         }
-        let mut limit = self.node.config.move_timeout();
-        if state == DestinationState::Accepted && (self.takes_pages || self.checkpoint_dir.is_some()) {
-            limit += self.node.config.copy_timeout();
+        let mut limit = self.group.node().config.move_timeout();
+        if state == DestinationState::Accepted && self.arrival.body.needs_copy_time() {
+            limit += self.group.node().config.copy_timeout();
         }
-        let events = self.events.clone();
-        tokio::task::spawn_local(async move {
+        self.report_later(async move {
             tokio::time::sleep(limit).await;
-            let _ = events.send(Event::Timeout(state)).await;
+            ArrivalEvent::Timeout(state)
         });
     }
 
-    pub(crate) async fn act(&mut self, action: Do) {
+    async fn act(&mut self, action: Do) {
         match action {
             Do::Admit => self.admit().await,
-            Do::Run => self.tell_agent(ToAgent::Commit).await,
+            Do::Run => self.links.tell_agent(ToAgent::Commit).await,
             Do::Kill => self.dismiss_agent(),
             Do::SendAccepted => {
-                let message = FromHolder::Accepted { keys: self.keys.clone(), record: self.record(), takes: self.takes() };
-                self.tell_home(message).await;
+                let (keys, takes) = (self.channels.keys().to_vec(), self.arrival.body.memory_mode());
+                let message = FromHolder::Accepted { keys, record: self.arrival.admission.record(self.group.node()), takes };
+                self.links.tell_home(message).await;
             }
             Do::SendRefused { why } => {
-                let record = self.record();
-                self.tell_home(FromHolder::Refused { why, record }).await;
+                let record = self.arrival.admission.record(self.group.node());
+                self.links.tell_home(FromHolder::Refused { why, record }).await;
             }
-            Do::SendPrepared => self.tell_home(FromHolder::Prepared).await,
-            Do::SendDone => self.tell_home(FromHolder::Done).await,
-            Do::SendFailed { why } => self.tell_home(FromHolder::Failed { why }).await,
-            Do::SendNeverRan { why } => self.tell_home(FromHolder::NeverRan { why }).await,
-            Do::SendUnknown => self.tell_home(FromHolder::Unknown).await,
-            Do::SendAbortAcked => self.tell_home(FromHolder::AbortAcked).await,
+            Do::SendPrepared => self.links.tell_home(FromHolder::Prepared).await,
+            Do::SendDone => self.links.tell_home(FromHolder::Done).await,
+            Do::SendFailed { why } => self.links.tell_home(FromHolder::Failed { why }).await,
+            Do::SendNeverRan { why } => self.links.tell_home(FromHolder::NeverRan { why }).await,
+            Do::SendUnknown => self.links.tell_home(FromHolder::Unknown).await,
+            Do::SendAbortAcked => self.links.tell_home(FromHolder::AbortAcked).await,
         }
     }
 
     /// Reserves room or refuses, then prepares what the copy needs.
-    pub(crate) async fn admit(&mut self) {
-        if let Err(why) = self.reserve().await {
+    async fn admit(&mut self) {
+        if let Err(why) = self.arrival.admission.reserve(&self.group, self.arrival.body.memory_mode()).await {
             return Box::pin(self.step(On::Denied { why })).await;
         }
         if let Err(error) = self.start_agent().await {
-            let why = format!("{} could not make it ready: {error:#}", self.node.identity.name());
+            let why = format!("{} could not make it ready: {error:#}", self.group.node().identity.name());
             Box::pin(self.step(On::RestoreFailed { why })).await;
         }
     }
 
-    async fn reserve(&mut self) -> Result<(), String> {
-        let name = self.node.identity.name().to_owned();
-        if self.node.closing.get() && self.home != name {
-            return Err(format!("{name}: the node takes no guests at present"));
+    async fn start_agent(&mut self) -> Result<()> {
+        let (node, arrival) = (self.group.node().clone(), &mut self.arrival);
+        files::make_dir(arrival.body.images_dir())?;
+        if let Some(spec) = self.group.process.network.take() {
+            let has_lanes = !node.links.all().is_empty();
+            self.network = Some(Network::make(spec, self.group.freezer.dir().to_owned(), has_lanes).await?);
         }
-        room::expect(&self.node.config.state_dir, room::of_memory(self.takes(), self.request.memory_bytes))
-            .map_err(|why| format!("{name}: {why}"))?;
-        let lease = self.node.config.move_timeout() + self.node.config.copy_timeout() + LEASE_SLACK;
-        let what = format!("{} (process {} of {})", self.process.comm, self.process.pid, self.home);
-        match self.node.scheduler.admit(&self.request, what, lease).await {
-            Ok((reservation, record)) => {
-                self.reservation = Some(reservation);
-                self.record = Some(record);
-                Ok(())
-            }
-            Err(Refusal { why, record }) => {
-                self.record = record;
-                Err(format!("{name}: {why}"))
-            }
+        let (group, network) = (&self.group, self.network.as_ref().map(Network::path));
+        let setup = setup(group, self.links.lease(), arrival.body.images_dir(), arrival.body.prepare_supply()?, network);
+        if !setup.served.is_empty() {
+            arrival.own_files = mosix_home::own_files(&group.host.home, group.stamp).await;
         }
-    }
-
-    /// This node's load record, for home.
-    fn record(&self) -> Record {
-        self.record.clone().unwrap_or_else(|| closed_record(self.node.id(), self.node.features))
-    }
-
-    /// How this node receives memory.
-    fn takes(&self) -> MemoryMode {
-        self.precopy.as_ref().map_or(MemoryMode::Images, Precopy::memory_mode)
-    }
-
-    pub(crate) async fn start_agent(&mut self) -> anyhow::Result<()> {
-        files::make_dir(&self.images_dir)?;
-        if let Some(spec) = self.process.network.take() {
-            let has_lanes = !self.node.links.all().is_empty();
-            self.network = Some(Network::make(spec, self.freezer.dir().to_owned(), has_lanes).await?);
-        }
-        let node = &self.node;
-        let supply = match &self.precopy {
-            None => Supply::Images,
-            Some(precopy) => {
-                let stores = make_stores(&self.images_dir)?;
-                self.takes_pages = true;
-                match precopy {
-                    Precopy::Patched { kerndat, .. } => Supply::Waiting { kerndat: kerndat.to_string_lossy().into_owned() },
-                    Precopy::Plain { .. } => Supply::Store { dir: stores.to_string_lossy().into_owned() },
-                }
-            }
-        };
-        let setup = self.setup(supply, None);
-        self.own_files = if setup.served.is_empty() { OwnFiles::new() } else { mosix_home::own_files(&self.host.home, self.stamp).await };
-        let (events, shortcut, loans) = (self.events.clone(), self.shortcut.clone(), self.loans.clone());
-        let trees = Trees { folders: self.trees.clone(), is_root: self.process.uid == 0 };
+        let (events, shortcut, loans) = (self.events.clone(), self.shortcut.clone(), self.channels.loans());
+        let trees = Trees { folders: std::mem::take(&mut arrival.trees), is_root: group.process.uid == 0 };
         let criu_installs_filter = node.criu.features().is_ok_and(|features| features.filter());
-        let site = Some(Site { is_home: self.home == node.identity.name(), criu_installs_filter });
-        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &self.own_files, async move |news| match news {
+        let site = Some(Site { is_home: group.is_at_home(), criu_installs_filter });
+        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &arrival.own_files, async move |news| match news {
             Some(FromAgent::Lends(loan)) => loans.begin(loan, &shortcut).await,
             Some(FromAgent::Recalls) => loans.give_back(),
             news => {
@@ -167,133 +248,134 @@ impl GuestTask {
             }
         })?;
         if let Some(files) = files {
-            let (connection, events) = (connect(self.host.clone(), self.home.clone(), self.stamp, files), self.events.clone());
+            let (connection, events) = (relay::connect(group.host.clone(), group.home.clone(), group.stamp, files), self.events.clone());
             tokio::task::spawn_local(async move {
                 if let Err(error) = connection.await {
                     let _ = events.send(Event::LinkLost(format!("{error:#}"))).await;
                 }
             });
         }
-        tokio::task::spawn_local(forward_heartbeats(agent.sender().downgrade(), self.lease, self.heard.clone()));
-        self.info.borrow_mut().agent_pid = Some(agent.pid());
-        self.begin_return(agent.pid()).await;
-        self.agent = Some(agent);
+        let pid = agent.pid();
+        self.links.forward_heartbeats(&agent);
+        group.info.borrow_mut().agent_pid = Some(pid);
+        if group.is_at_home() && !arrival.body.is_checkpoint() {
+            arrival.returning = Return::begin(&group.host.home, group.stamp, pid).await;
+        }
+        self.links.set_agent(agent);
         Ok(())
     }
 
-    /// Starts the agent of a group that was split off another guest here. It has nothing to restore.
-    pub(crate) fn join_guest(&mut self, part: PartSpec) -> anyhow::Result<()> {
-        let events = self.events.clone();
-        let setup = self.setup(Supply::Images, Some(part));
-        let (agent, _) = Agent::start(&self.node.agent_program, setup, Trees::default(), &OwnFiles::new(), async move |news| {
+    async fn accept(&mut self, keys: Vec<(u16, String)>) {
+        self.arrival.own_files.clear();
+        self.channels.set_keys(keys);
+        // The waiting CRIU is the only process in the cgroup.
+        self.arrival.body.set_waiting_criu(self.group.freezer.members().first().copied());
+        self.step(On::Admitted).await;
+    }
+
+    async fn restore(&mut self, received: Result<Carried, String>) {
+        drop(self.arrival.body.take_thread());
+        match received {
+            Ok(carried) => {
+                self.placeholders.register_detached(&carried.placeholders);
+                self.links.tell_agent(ToAgent::Restore { carried }).await;
+            }
+            Err(why) => self.step(On::RestoreFailed { why }).await,
+        }
+    }
+
+    /// Adds to the held copy what CRIU does not restore.
+    async fn prepare(&mut self) {
+        let (group, arrival) = (&self.group, &mut self.arrival);
+        group.info.borrow_mut().needs.record_programs();
+        arrival.own_attributes = OwnAttributes::restore_others(group, arrival.body.images_dir().to_owned()).await;
+        let held = arrival.returning.as_mut().map_or(Ok(()), |returning| returning.hold_for_locks(&group.freezer));
+        self.step(held.map_or_else(|error| On::RestoreFailed { why: format!("{error:#}") }, |()| On::Restored)).await;
+    }
+
+    /// Does what was impossible while CRIU was attached.
+    async fn finish_start(&mut self, inputs: &[(u16, i32, u64)]) {
+        if let Some(returning) = self.arrival.returning.take()
+            && let Err(error) = returning.finish(self.group.freezer.clone()).await
+        {
+            tracing::error!(group = self.group.id(), comm = self.group.process.comm, "{error:#}; it is killed");
+        }
+        if let Some(init) = self.links.init() {
+            self.channels.take_inputs(init, inputs);
+        }
+        self.enable_direct_paths();
+        self.group.log_arrival();
+        let (memory_bytes, since) = (self.group.info.borrow().memory_bytes, self.group.info.borrow().since);
+        self.arrival.admission.confirm(memory_bytes, since.elapsed().as_secs_f64());
+        self.group.set_running();
+        files::discard(self.arrival.body.images_dir());
+        self.links.tell_agent(ToAgent::BorrowWithSockets).await;
+        std::mem::take(&mut self.arrival.own_attributes).set(self.group.id());
+        self.placeholders.reattach();
+        self.step(On::Started).await;
+    }
+
+    /// The guest runs here: allows peer channels and network traffic.
+    pub(super) fn enable_direct_paths(&mut self) {
+        self.channels.enable_direct_paths(&self.links, self.group.freezer.dir());
+        if let Some(network) = &mut self.network {
+            network.begin(self.group.node(), &self.group.home, self.group.stamp);
+        }
+    }
+
+    /// Starts a group that was split off another guest here. It skips all phases, since it runs already.
+    pub(crate) fn arrive_by_split(&mut self, origin: Origin) -> Result<()> {
+        self.group.replace_attributes(origin.split_attributes());
+        self.arrival.machine = Destination::of_holder(self.group.id());
+        self.hop_state = HopState::of_split();
+        let origin = self.origin.insert(origin);
+        origin.enter(&self.group.freezer)?;
+        let setup = setup(&self.group, self.links.lease(), self.arrival.body.images_dir(), Supply::Images, None);
+        let (setup, events) = (Setup { part: Some(origin.spec()), ..setup }, self.events.clone());
+        let (agent, _) = Agent::start(&self.group.node().agent_program, setup, Trees::default(), &OwnFiles::new(), async move |news| {
             let _ = events.send(Event::Agent(news)).await;
         })?;
-        self.agent = Some(agent);
+        self.links.set_agent(agent);
+        let mut info = self.group.info.borrow_mut();
+        (info.outer_pid, info.running, info.has_arrived) = (origin.root(), true, true);
         Ok(())
     }
 
-    fn setup(&self, supply: Supply, part: Option<PartSpec>) -> Setup {
-        let node = &self.node;
-        let text = |paths: &[PathBuf]| paths.iter().map(|path| path.to_string_lossy().into_owned()).collect();
-        Setup {
-            pid: self.process.pid,
-            ppid: self.process.ppid,
-            pgid: self.process.pgid,
-            sid: self.process.sid,
-            hostname: self.process.hostname.clone(),
-            channels: self.process.channels.clone(),
-            served: self.process.served.clone(),
-            listeners: self.process.listeners.clone(),
-            datagrams: self.process.datagrams.clone(),
-            tty: self.process.tty.clone(),
-            criu: node.criu.path().to_string_lossy().into_owned(),
-            cgroups: text(&node.config.node.guest_cgroups),
-            freezer: self.freezer.dir().to_string_lossy().into_owned(),
-            dump_cgroups: text(&node.config.node.dump_cgroups),
-            // `guest_cpus` does not apply to a process that has returned home.
-            cpus: if self.home == node.identity.name() { Vec::new() } else { node.config.node.guest_cpus.clone() },
-            criu_deadline_ms: node.config.timing.move_ms,
-            silence_ms: u64::try_from(self.lease.agent().as_millis()).unwrap_or(u64::MAX),
-            images_dir: self.images_dir.to_string_lossy().into_owned(),
-            clocks: self.clocks,
-            numbers: self.process.numbers,
-            supply,
-            network: self.network.as_ref().map(Network::path),
-            names: self.process.names.clone(),
-            part,
-        }
+    async fn fail(&mut self, why: &str, never_ran: bool) {
+        let why = self.arrival.body.with_restore_log(self.group.node().identity.name(), why);
+        // Some of CRIU's steps can fail even after the commit.
+        let is_start = never_ran && self.arrival.machine.state() == DestinationState::Starting;
+        self.step(if is_start { On::StartFailed { why } } else { On::RestoreFailed { why } }).await;
     }
 
-    /// Starts the thread that receives the body. Its requests and its result arrive as events.
-    pub(crate) fn receive_body(&mut self, stream: Stream) -> anyhow::Result<()> {
-        if self.receiving.is_some() {
-            anyhow::bail!("it came a second time");
+    /// The connection to home is lost: neither a copy nor a guest may remain.
+    pub(crate) async fn home_lost(&mut self, why: &str) {
+        tracing::info!(group = self.group.id(), comm = self.group.process.comm, "lost {}, its home: {why}", self.group.home);
+        self.step(On::LinkLost).await;
+        self.step(On::LeaseExpired).await;
+        self.is_over = true;
+    }
+
+    pub(crate) async fn agent_gone(&mut self) {
+        if !self.links.has_agent() {
+            return;
         }
-        let (events, dir, clocks) = (self.events.clone(), self.images_dir.clone(), self.clocks);
-        // Images may contain a second copy of the memory, so free memory is their limit.
-        let mut limit_bytes = memory_bytes("MemAvailable").max(64 << 20);
-        if self.takes() != MemoryMode::Patched {
-            limit_bytes = limit_bytes.min(room::usable_bytes(&self.node.config.state_dir));
+        if self.origin.is_some() && self.hop_state.has_sent_body() {
+            // The next node has everything, so the agent is not needed any more, whatever home decides.
+            return self.dismiss_agent();
         }
-        let mut patience = self.node.config.move_timeout();
-        if self.checkpoint_dir.is_some() {
-            patience += self.node.config.copy_timeout();
-        }
-        let (has_init, checkpoint_dir) = (self.process.ppid <= 1, self.checkpoint_dir.clone());
-        let page_target = self.page_target();
-        let stream = BlockingStream::new(stream, patience)?;
-        let (alive, end) = std::sync::mpsc::channel();
-        self.receiving = Some(Receiving { breaker: stream.breaker()?, end });
-        let receiving = in_thread(move || {
-            let _alive = alive;
-            if let Some(saved) = checkpoint_dir {
-                // Not recursively: the checkpoint may have been given up.
-                std::fs::DirBuilder::new().mode(0o700).create(&saved)?;
-                let carried = receive(stream, &saved, None, room::usable_bytes(&saved))?;
-                return Err(checkpoint::keep(&saved, &saved, &carried));
+        self.dismiss_agent();
+        match self.arrival.machine.state() {
+            DestinationState::Running => {
+                self.step(On::GuestEnded).await;
+                self.is_over = true;
             }
-            let carried = receive(stream, &dir, page_target, limit_bytes)?;
-            mosix_criu::images::fpu::fit(&dir, mosix_criu::images::fpu::Cpu::own())?;
-            clock::settle(&dir, clocks)?;
-            mosix_criu::images::tcp::put_forward(&dir, TCP_TIMESTAMP_ADVANCE_MS)?;
-            mosix_criu::images::calls::repeat_waits(&dir)?;
-            mosix_criu::images::stubs::prepare(&dir, &carried.placeholders)?;
-            if has_init {
-                mosix_criu::images::orphans::outlive_parent(&dir)?;
+            DestinationState::Starting => {
+                // The guest may have run, and nothing of it is left, so home must not wait for it.
+                self.links.tell_home(FromHolder::Unknown).await;
+                self.is_over = true;
             }
-            Ok(carried)
-        });
-        tokio::task::spawn_local(async move {
-            let result = receiving.await.map_err(anyhow::Error::from).and_then(|result| result);
-            let _ = events.send(Event::Body(result.map_err(|error| format!("{error:#}")))).await;
-        });
-        Ok(())
-    }
-
-    /// Destination of the pages that arrive before the images.
-    pub(crate) fn page_target(&self) -> Option<PageTarget> {
-        let orders = self.events.clone();
-        let windows = match self.precopy.as_ref()? {
-            Precopy::Plain { lazy, .. } => Windows::Refused { lazy: *lazy },
-            Precopy::Patched { shared, .. } => Windows::Made {
-                waiting_pid: self.waiting_pid?,
-                shared: *shared,
-                order: Box::new(move |order, answer| orders.blocking_send(Event::Memory(order, answer)).is_ok()),
-            },
-        };
-        Some(PageTarget::new(&self.images_dir, windows))
-    }
-}
-
-/// Sends heartbeats to the agent while home's lease is valid, even if the guest task is blocked.
-async fn forward_heartbeats(agent: mpsc::WeakSender<ToAgent>, lease: Lease, heard: Rc<Cell<Instant>>) {
-    // The sender is dropped before the sleep: an agent lives as long as a sender to it exists.
-    while let Some(agent) = agent.upgrade() {
-        if heard.get().elapsed() < lease.guest() {
-            // If the queue is full, the waiting orders serve as heartbeats.
-            let _ = agent.try_send(ToAgent::Beat);
+            _ => self.fail("the agent of the copy was killed", false).await,
         }
-        drop(agent);
-        tokio::time::sleep(lease.beat()).await;
     }
 }

@@ -13,7 +13,7 @@ use mosix_criu::freezer::Freezer;
 use mosix_model::Features;
 use mosix_stub::stub_image::is_stub;
 
-use crate::migration::libraries::Libraries;
+use super::libraries::Libraries;
 
 /// CPU features that a guest may use.
 #[derive(Debug, Clone)]

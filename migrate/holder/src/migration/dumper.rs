@@ -8,71 +8,70 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_criu::{DumpOptions, Skeleton};
-use mosix_protocol::agent::{DumpStep, SkeletonSpec, ToAgent};
+use mosix_protocol::agent::{DumpStep, FromAgent, SkeletonSpec, ToAgent};
 use mosix_transfer::send::{DumpStage, Dumper};
 use tokio::sync::mpsc;
 
-use crate::task::Event;
+use super::hop::HopEvent;
 
 /// Lets the sending thread continue, or tells it why the hop is cancelled.
-pub(crate) type Go = SyncSender<Result<(), String>>;
+pub(super) type Go = SyncSender<Result<(), String>>;
 
-/// Messages from the agent to the sending thread.
-pub(crate) enum News {
-    Step(DumpStep),
-    Dumped,
-    Failed(String),
+/// Whether CRIU waits for `GoOn` after this report.
+pub(super) fn awaits_answer(report: &FromAgent) -> bool {
+    matches!(report, FromAgent::Step(step) if *step != DumpStep::Stopped { waits: false })
 }
 
 /// CRIU, run by the agent.
-pub(crate) struct AgentDumper {
-    pub(crate) agent: mpsc::Sender<ToAgent>,
-    pub(crate) events: mpsc::Sender<Event>,
-    pub(crate) news: Receiver<News>,
-    pub(crate) images_dir: PathBuf,
-    pub(crate) deadline: Duration,
+pub(super) struct AgentDumper<E> {
+    pub(super) agent: mpsc::Sender<ToAgent>,
+    pub(super) events: mpsc::Sender<E>,
+    pub(super) reports: Receiver<FromAgent>,
+    pub(super) images_dir: PathBuf,
+    pub(super) deadline: Duration,
     /// The guest's placeholders; complete by the time it is stopped.
-    pub(crate) placeholders: Arc<Mutex<BTreeSet<i32>>>,
+    pub(super) placeholders: Arc<Mutex<BTreeSet<i32>>>,
 }
 
-impl Dumper for AgentDumper {
+impl<E: From<HopEvent>> Dumper for AgentDumper<E> {
     fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
         let skeleton = skeleton(options);
         self.order(ToAgent::Dump { images_dir: text(&self.images_dir), skeleton })?;
         let mut veto = None;
         loop {
-            match self.news.recv_timeout(self.deadline).context("the guest's agent does not answer")? {
-                News::Step(DumpStep::Before) => {
+            match self.reports.recv_timeout(self.deadline).context("the guest's agent does not answer")? {
+                FromAgent::Step(DumpStep::Before) => {
                     let agreed =
-                        on_stage(DumpStage::Ready).and_then(|()| self.ask(Event::HopFreezes)).and_then(|()| on_stage(DumpStage::Quiet));
+                        on_stage(DumpStage::Ready).and_then(|()| self.ask(HopEvent::CriuReady)).and_then(|()| on_stage(DumpStage::Quiet));
                     self.order(ToAgent::GoOn { veto: agreed.err() })?;
                 }
-                News::Step(DumpStep::Stopped { waits: true }) => {
-                    let agreed = on_stage(DumpStage::Stopped).and_then(|()| self.ask(Event::HopStopped));
+                FromAgent::Step(DumpStep::Stopped { waits: true }) => {
+                    let agreed = on_stage(DumpStage::Stopped).and_then(|()| self.ask(HopEvent::Stopped));
                     self.order(ToAgent::GoOn { veto: agreed.err() })?;
                 }
                 // CRIU does not wait here, so a veto is reported at the next step.
-                News::Step(DumpStep::Stopped { waits: false }) => veto = on_stage(DumpStage::Stopped).err(),
-                News::Step(DumpStep::Held { mut carried, frozen_us }) => {
+                FromAgent::Step(DumpStep::Stopped { waits: false }) => veto = on_stage(DumpStage::Stopped).err(),
+                FromAgent::Step(DumpStep::Held { mut carried, frozen_us }) => {
                     carried.placeholders.extend(&*self.placeholders.lock().unwrap_or_else(PoisonError::into_inner));
                     let now = Instant::now();
                     let since = now.checked_sub(Duration::from_micros(frozen_us)).unwrap_or(now);
                     let veto = veto.take().or_else(|| on_stage(DumpStage::Held { since, carried }).err());
                     self.order(ToAgent::GoOn { veto })?;
                 }
-                News::Dumped => return Ok(()),
-                News::Failed(why) => bail!("{why}"),
+                FromAgent::Dumped => return Ok(()),
+                FromAgent::DumpFailed { why } => bail!("{why}"),
+                _ => {}
             }
         }
     }
 }
 
-impl AgentDumper {
+impl<E: From<HopEvent>> AgentDumper<E> {
     /// Reports the progress to the guest task and waits for its permission to continue.
-    fn ask(&self, event: impl FnOnce(Go) -> Event) -> Result<(), String> {
+    fn ask(&self, event: impl FnOnce(Go) -> HopEvent) -> Result<(), String> {
         let ended = || "the guest has just ended".to_owned();
         let (go, answer) = sync_channel(1);
-        self.events.blocking_send(event(go)).map_err(|_| ended())?;
+        self.events.blocking_send(event(go).into()).map_err(|_| ended())?;
         answer.recv_timeout(self.deadline).map_err(|_| ended())?
     }
 

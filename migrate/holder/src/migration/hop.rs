@@ -1,358 +1,244 @@
 //! A hop: this node sends a guest on to another one. This shim is the source, the guest's agent runs CRIU, and home coordinates.
 //!
-//! A thread of this shim tracks and sends the memory ([`mosix_transfer::send`]); the agent reports CRIU's progress to it. The guest gets all
-//! messages from home until shortly before it is stopped ([`quiet`]). Later ones are queued; they return to home with the result, or go to the
-//! guest if it stays.
+//! [`GuestTask::on_hop`] lists the phases. The guest gets all messages from home until shortly before it is stopped. Later ones are queued;
+//! they return to home with the result, or go to the guest if it stays ([`super::hop_state`]). Before the dump the guest is quiesced, so that
+//! no message or connection is cut off halfway:
+//!
+//! ```text
+//! sending thread                 guest task                                                   home
+//! CRIU is ready: CriuReady --->  Settling ------------------------------------------------->  holds back new connections
+//!                                waits until the guest has accepted existing ones  <--------  KeepsNew
+//! CRIU stops it  <-------------  Freezing ------------------------------------------------->  queues its orders, answers Quiet
+//! Stopped ------------------>    waits for the TCP close of connections that the guest closed
+//!                                Still ---------------------------------------------------->  holds back packets
+//! CRIU continues  <------------  waits until all earlier packets have arrived  <------------  KeepsPackets
+//! ```
+//!
+//! A guest without sockets needs only `Freezing`.
 
-use std::path::PathBuf;
-use std::sync::mpsc::{Sender, channel};
-use std::time::Instant;
-
-use anyhow::{Context, Result, bail};
-use mosix_commit::MigrationId;
-use mosix_criu::freezer::Freezer;
-use mosix_files::trees::shared_deleted_file;
-use mosix_model::{Features, NodeId};
-use mosix_protocol::agent::{DumpStep, FromAgent, Placed, ToAgent};
-use mosix_protocol::local::Took;
+use mosix_protocol::agent::{FromAgent, ToAgent};
 use mosix_protocol::peer::FromHolder;
 use mosix_runtime::deferred_drop::drop_later;
-use mosix_runtime::same_files::{expect, files_of};
-use mosix_runtime::sys::resident_bytes;
-use mosix_transfer::failure::failure;
-use mosix_transfer::send::{Check, Parcel, Sent, send};
-use mosix_transfer::{files, in_thread, open, room, span};
-use mosix_wire::blocking::{BlockingStream, Breaker};
-use mosix_wire::control::{Downtime, MemoryMode};
-use mosix_wire::events::What;
+use mosix_transfer::send::Sent;
+use mosix_transfer::span;
 use tracing::Instrument;
 
-pub(crate) use super::dumper::Go;
-use super::dumper::{AgentDumper, News};
-use crate::migration::cpu::Needs;
-use crate::processes::split::{MembershipCheck, Origin};
-use crate::task::{Event, GuestTask, is_urgent};
+use super::dumper::Go;
+use super::hop_state::{Action, Dump, HopOrder, Input, Route};
+use super::source::Hop;
+use crate::task::GuestTask;
 
-/// Maximum number of queued orders, not counting input, which is limited by what the guest's agent has asked for.
-const MAX_LATE: usize = 4096;
-
-/// Home's order for a hop.
-pub(crate) struct HopOrder {
-    pub(crate) stamp: MigrationId,
-    pub(crate) target: String,
-    /// How the target receives memory.
-    pub(crate) takes: MemoryMode,
-    /// CPU features that the target was asked for.
-    pub(crate) needs: Features,
-}
-
-/// A hop under way.
-pub(crate) struct Hop {
-    /// Time of home's order, or of the request by this node's policy.
-    begun: Instant,
-    stamp: MigrationId,
-    target: String,
-    dir: PathBuf,
-    /// Passes the agent's reports to the sending thread.
-    news: Sender<News>,
-    /// Closes the sending thread's connection.
-    breaker: Breaker,
-    /// The sending thread has not finished, so CRIU may still be active.
-    working: bool,
-    /// Home has cancelled the hop; the sending thread must finish before the thaw.
-    thaw_waits: bool,
-    /// Orders from home are queued instead of delivered.
-    pub(super) freezing: bool,
-    /// The sending thread waits for home's answer.
-    pub(super) asked: Option<Go>,
-    pub(super) quiet: bool,
-    late: Vec<ToAgent>,
-    /// The body was sent before home said `Quiet`.
-    pub(super) sent: Option<Sent>,
-    /// When the guest was frozen, and the timing of the dump.
-    left: Option<(Instant, Downtime)>,
-    /// The body has been sent: whatever happens to CRIU, the dump is complete and the guest frozen.
-    is_complete: bool,
-    /// Tracks the memory of the frozen guest; see [`send`].
-    tracker: Option<mosix_pages::Source>,
-}
-
-/// Last check before the dump. The guest may have started a program or loaded a library that uses more CPU features than the target has. Its
-/// agent checks the descriptors, but cannot see the other processes of its home.
-struct HopCheck {
-    needs: Needs,
-    asked: Features,
-    /// Set if the guest was split off another one.
-    part: Option<MembershipCheck>,
-    /// The guest's cgroup, if this node is its home.
-    at_home: Option<Freezer>,
-}
-
-impl Check for HopCheck {
-    fn beforehand(&self) -> Result<()> {
-        self.needs.inspect_libraries(self.asked);
-        Ok(())
-    }
-
-    fn before(&self) -> Result<()> {
-        let now = self.needs.now();
-        if !self.asked.covers(now) || self.needs.has_new_libraries(self.asked) {
-            bail!("it has started a program or loaded a library, which may use more of this CPU than the target was asked for: try again");
-        }
-        if let Some((name, pid)) = self.at_home.as_ref().and_then(|freezer| shared_deleted_file(&freezer.members())) {
-            bail!("it shares the deleted file {name} with PID {pid}: it can move when one of them has closed that");
-        }
-        Ok(())
-    }
-
-    fn held(&self) -> Result<Vec<Placed>> {
-        self.before()?;
-        self.part.as_ref().map_or(Ok(()), MembershipCheck::check)?;
-        Ok(Vec::new())
-    }
+/// Events of a hop, in the order of [`GuestTask::on_hop`].
+pub enum HopEvent {
+    /// Home orders a hop.
+    Ordered(HopOrder),
+    /// The agent reports CRIU's progress.
+    Progress(FromAgent),
+    /// CRIU is about to stop the guest.
+    CriuReady(Go),
+    /// Home holds back new connections.
+    ConnectionsHeld,
+    /// Result of waiting for the guest to accept its pending connections.
+    Settled(Go, Result<(), String>),
+    /// Home sends no more orders.
+    Quiet,
+    /// The guest's threads are stopped.
+    Stopped(Go),
+    /// Result of waiting for the TCP close of connections that the guest had closed.
+    Drained(Go, Result<(), String>),
+    /// Home holds back all packets after `mark`.
+    PacketsHeld { mark: u32 },
+    /// The guest is frozen and has been sent to the destination.
+    Sent(Box<Sent>),
+    /// CRIU has detached; or the dump has failed, and the guest continues.
+    ThreadExited(Box<Result<Option<mosix_pages::Source>, String>>),
+    /// The guest runs at the destination.
+    Release,
+    /// Home cancels the hop.
+    Thaw,
 }
 
 impl GuestTask {
-    fn key(&self) -> u64 {
-        self.stamp.group
-    }
-
-    /// Starts a hop that home has ordered.
-    pub(crate) async fn start_hop(&mut self, order: HopOrder) {
-        if let Err(error) = self.try_start_hop(&order).instrument(span(order.stamp)).await {
-            self.tell_home(FromHolder::DumpFailed { why: format!("{error:#}") }).await;
-        }
-    }
-
-    async fn try_start_hop(&mut self, order: &HopOrder) -> Result<()> {
-        let HopOrder { stamp, ref target, takes, needs: asked } = *order;
-        let dir = self.node.images_dir("hop", stamp.group, stamp.epoch);
-        let config = &self.node.config;
-        let stream = open(&self.node.tls, target, stamp, config.connect_timeout()).await?;
-        let link = BlockingStream::new(stream, config.move_timeout()).context("cannot hand the connection over")?;
-        let breaker = link.breaker()?;
-        let pid = self.info.borrow().outer_pid.context("the guest has just ended")?;
-        let agent = self.agent.as_ref().context("the guest has just ended")?.sender();
-        let pages = self.node.pages_for(takes);
-        let in_images = if pages.is_none() { self.resident_bytes() } else { 0 };
-        room::expect(&config.state_dir, in_images).map_err(anyhow::Error::msg)?;
-        // Nothing below can fail, so the folder is always removed at the end.
-        files::make_dir(&dir)?;
-        let part = self.origin.as_ref().map(|origin| MembershipCheck::new(origin, dir.clone()));
-        let parcel = Parcel { link, dir: dir.clone(), pid, pages, attributes: self.attributes.clone() };
-        let (news, from_agent) = channel();
-        let mut dumper = AgentDumper {
-            agent,
-            events: self.events.clone(),
-            news: from_agent,
-            images_dir: dir.clone(),
-            deadline: config.move_timeout(),
-            placeholders: self.placeholders.detached(),
-        };
-        self.hop = Some(Hop {
-            begun: self.wished.take().unwrap_or_else(Instant::now),
-            stamp,
-            target: target.clone(),
-            dir,
-            news,
-            breaker,
-            working: true,
-            thaw_waits: false,
-            freezing: false,
-            asked: None,
-            quiet: false,
-            late: Vec::new(),
-            sent: None,
-            left: None,
-            is_complete: false,
-            tracker: None,
-        });
-        let at_home = (self.home == self.node.identity.name()).then(|| self.freezer().clone());
-        let check = HopCheck { needs: self.info.borrow().needs.clone(), asked, part, at_home };
-        self.departure = Some(self.node.scheduler.depart(self.key(), pid, None, self.info.borrow().memory_bytes));
-        self.node.scheduler.wish_is_answered(self.key());
-        if let Some(key) = self.origin.as_ref().and_then(Origin::key) {
-            self.node.scheduler.wish_is_answered(key);
-        }
-        let (events, sent) = (self.events.clone(), self.events.clone());
-        let sent_dir = self.hop_dir();
-        let key = self.origin.as_ref().and_then(Origin::key).unwrap_or_else(|| self.key());
-        let (node, target) = (self.node.clone(), target.clone());
-        let sending = async move {
-            let mut announce = move |body| drop(sent.blocking_send(Event::HopSent(Box::new(body))));
-            let result = match expect(&node, key, files_of(pid), &target, stamp).await {
-                Ok(()) => {
-                    let sending = in_thread(move || send(parcel, &mut dumper, &check, &mut announce));
-                    sending.await.map_err(anyhow::Error::from).and_then(|result| result)
-                }
-                Err(error) => Err(error),
-            };
-            // Removed here, because files were created until now and the guest task may already have ended.
-            if let Some(dir) = sent_dir {
-                files::discard(&dir);
+    /// The phases of a hop:
+    ///
+    /// 1. **Copy.** Home orders the hop. The sending thread copies memory while the guest runs, then starts CRIU.
+    /// 2. **Quiesce.** The guest accepts its pending connections, all channels pass through home again, and home's orders are queued.
+    /// 3. **Stop.** CRIU stops the guest. Closed connections finish, and packets in flight arrive.
+    /// 4. **Dump.** The thread sends the images. Home gets the queued orders back, then `Dumped`.
+    /// 5. **Decision.** Home releases the frozen body, or thaws it. A thaw can come in any phase.
+    pub(crate) async fn on_hop(&mut self, event: HopEvent) {
+        match event {
+            // 1. Copy
+            HopEvent::Ordered(order) => {
+                self.step_hop(Input::Ordered(order)).await;
+                self.hop_if_complete().await;
             }
-            let _ = events.send(Event::HopDumped(Box::new(result.map_err(|error| format!("{error:#}"))))).await;
-        };
-        tokio::task::spawn_local(sending.in_current_span());
-        Ok(())
+            HopEvent::Progress(report) => self.forward_progress(report).await,
+            // 2. Quiesce
+            HopEvent::CriuReady(go) if self.network.is_none() => self.quiesce(go, Ok(())).await,
+            HopEvent::CriuReady(go) => self.ask_home(FromHolder::Settling, go).await,
+            HopEvent::ConnectionsHeld => self.settle_connections(),
+            HopEvent::Settled(go, settled) => self.quiesce(go, settled).await,
+            HopEvent::Quiet => self.step_hop(Input::Quiet).await,
+            // 3. Stop
+            HopEvent::Stopped(go) => self.drain_connections(go),
+            HopEvent::Drained(go, Ok(())) => self.ask_home(FromHolder::Still, go).await,
+            HopEvent::Drained(go, failed) => drop(go.try_send(failed)),
+            HopEvent::PacketsHeld { mark } => self.drain_packets(mark),
+            // 4. Dump
+            HopEvent::Sent(sent) => self.step_hop(Input::Sent(Dump { frozen_at: sent.since, downtime: sent.record })).await,
+            HopEvent::ThreadExited(result) => self.thread_exited(*result).await,
+            // 5. Decision
+            HopEvent::Release => self.step_hop(Input::Release).await,
+            HopEvent::Thaw => self.step_hop(Input::Thaw).await,
+        }
     }
 
-    /// Resident memory of all its processes.
-    fn resident_bytes(&self) -> u64 {
-        self.freezer_members().into_iter().filter_map(resident_bytes).sum()
+    /// Gives the state machine an input, and executes its actions.
+    pub(super) async fn step_hop(&mut self, input: Input) {
+        for action in self.hop_state.on(input) {
+            match action {
+                Action::Start(order) => self.start_hop(order).await,
+                Action::SendFreezing => self.links.tell_home(FromHolder::Freezing).await,
+                Action::Return(order) => self.links.tell_home(FromHolder::Late(order)).await,
+                Action::SendDumped(Dump { frozen_at, downtime }) => {
+                    let frozen_us = u64::try_from(frozen_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                    self.links.tell_home(FromHolder::Dumped { frozen_us, downtime }).await;
+                }
+                Action::ResetAttributes => self.group.attributes.stay(),
+                Action::SendDumpFailed { why } => self.links.tell_home(FromHolder::DumpFailed { why }).await,
+                Action::Disconnect => self.hop.iter().for_each(Hop::disconnect),
+                Action::Thaw => self.thaw().await,
+                Action::Deliver(order) => self.links.tell_agent(order).await,
+                Action::SendThawed => self.links.tell_home(FromHolder::Thawed).await,
+                Action::Release(dump) => self.release(dump).await,
+            }
+        }
     }
 
-    /// Passes the agent's progress reports on to the sending thread.
-    pub(crate) async fn hop_news(&self, news: FromAgent) {
-        let waits = matches!(&news, FromAgent::Step(step) if *step != DumpStep::Stopped { waits: false });
-        let told = match (&self.hop, news) {
-            (Some(hop), FromAgent::Step(step)) => hop.news.send(News::Step(step)).is_ok(),
-            (Some(hop), FromAgent::Dumped) => hop.news.send(News::Dumped).is_ok(),
-            (Some(hop), FromAgent::DumpFailed { why }) => hop.news.send(News::Failed(why)).is_ok(),
-            _ => false,
-        };
-        // The thread that ordered the dump has ended and reported why.
-        if waits && !told {
-            self.tell_agent(ToAgent::GoOn { veto: Some("the move was given up".into()) }).await;
+    /// Starts a waiting hop, unless memory is still missing, a process is being split off, or a placeholder is not watched yet.
+    pub(crate) async fn hop_if_complete(&mut self) {
+        if self.placeholders.is_complete(self.hop_state.is_filled()) {
+            self.placeholders.drop_stale_messages();
+            self.step_hop(Input::Stable).await;
         }
     }
 
     /// An order from home for the guest. It is queued if the guest is about to be stopped.
     pub(crate) async fn deliver_or_queue(&mut self, order: ToAgent) {
-        match &mut self.hop {
-            Some(hop) if hop.freezing && !is_urgent(&order) => {
-                if order.is_input() || hop.late.len() < MAX_LATE {
-                    hop.late.push(order);
-                } else {
-                    tracing::error!(group = self.stamp.group, "home sends too much to a guest that is being moved: {order:?} is lost");
-                }
+        match self.hop_state.route(order) {
+            Route::Deliver(order) => self.channels.deliver(order, &self.links).await,
+            Route::Queued => {}
+            Route::Lost(order) => {
+                tracing::error!(group = self.group.id(), "home sends too much to a guest that is being moved: {order:?} is lost");
             }
-            _ => self.deliver(order).await,
         }
     }
 
-    /// The guest is frozen and its body has been sent.
-    pub(crate) async fn hop_sent(&mut self, sent: Sent) {
+    async fn start_hop(&mut self, order: HopOrder) {
+        let (origin, placeholders) = (self.origin.as_ref(), self.placeholders.detached());
+        let starting = Hop::start(&order, &self.group, &self.links, origin, placeholders, &mut self.requests, &self.events);
+        match starting.instrument(span(order.stamp)).await {
+            Ok(hop) => {
+                self.hop = Some(hop);
+                // This input causes no action.
+                self.hop_state.on(Input::Started);
+            }
+            Err(error) => self.links.tell_home(FromHolder::DumpFailed { why: format!("{error:#}") }).await,
+        }
+    }
+
+    async fn forward_progress(&self, report: FromAgent) {
+        let criu_waits = super::dumper::awaits_answer(&report);
+        let is_forwarded = self.hop.as_ref().is_some_and(|hop| hop.forward(report));
+        // The thread that ordered the dump has ended and reported why.
+        if criu_waits && !is_forwarded {
+            self.links.tell_agent(ToAgent::GoOn { veto: Some("the move was given up".into()) }).await;
+        }
+    }
+
+    /// Sends a message to home; the sending thread waits for the answer.
+    async fn ask_home(&mut self, message: FromHolder, go: Go) {
         let Some(hop) = &mut self.hop else { return };
-        hop.is_complete = true;
-        if !hop.quiet {
-            hop.sent = Some(sent);
-            return;
-        }
-        hop.left = Some((sent.since, sent.record.clone()));
-        let late = std::mem::take(&mut hop.late);
-        for order in late {
-            self.tell_home(FromHolder::Late(order)).await;
-        }
-        let frozen_us = u64::try_from(sent.since.elapsed().as_micros()).unwrap_or(u64::MAX);
-        self.tell_home(FromHolder::Dumped { frozen_us, downtime: sent.record }).await;
+        hop.pause(go);
+        self.links.tell_home(message).await;
     }
 
-    /// CRIU has detached, or the guest continues.
-    pub(crate) async fn hop_dumped(&mut self, result: Result<Option<mosix_pages::Source>, String>) {
+    /// Completes the connections that peers have begun.
+    fn settle_connections(&mut self) {
+        let (Some(network), Some(go)) = (&self.network, self.hop.as_mut().and_then(Hop::take_paused)) else { return };
+        let settled = network.settled(self.group.freezer.members());
+        self.report_later(async move { HopEvent::Settled(go, settled.await) });
+    }
+
+    /// From now on orders from home are queued. Those delivered before are ahead of `GoOn` in the agent's queue.
+    async fn quiesce(&mut self, go: Go, mut settled: Result<(), String>) {
+        if self.hop.is_none() {
+            return;
+        }
+        if settled.is_ok() {
+            self.channels.quiesce(&self.links).await;
+            settled = self.placeholders.detach(&self.links).await;
+        }
+        if settled.is_ok() {
+            self.step_hop(Input::Stopping).await;
+        }
+        let _ = go.try_send(settled);
+    }
+
+    /// The kernel still serves the connections of a stopped guest, until those that it had just closed have finished the TCP close.
+    fn drain_connections(&self, go: Go) {
+        let Some(network) = &self.network else { return };
+        let drained = network.drained(self.group.freezer.members());
+        self.report_later(async move { HopEvent::Drained(go, drained.await) });
+    }
+
+    /// Waits for the packets that home sent before `mark`.
+    fn drain_packets(&mut self, mark: u32) {
+        let (Some(network), Some(go)) = (&self.network, self.hop.as_mut().and_then(Hop::take_paused)) else { return };
+        let emptied = network.emptied(mark, self.group.freezer.members());
+        tokio::task::spawn_local(async move {
+            emptied.await;
+            let _ = go.try_send(Ok(()));
+        });
+    }
+
+    async fn thread_exited(&mut self, result: Result<Option<mosix_pages::Source>, String>) {
         let Some(hop) = &mut self.hop else { return result.map_or((), drop_later) };
-        hop.working = false;
-        let thaws = std::mem::take(&mut hop.thaw_waits);
-        if result.is_err() && !hop.is_complete {
-            self.attributes.stay();
-        }
-        match result {
-            Ok(tracker) => hop.tracker = tracker,
-            Err(why) if !thaws && !hop.is_complete => self.tell_home(FromHolder::DumpFailed { why }).await,
-            Err(why) => tracing::debug!(group = self.stamp.group, "{why}"),
-        }
-        if thaws {
-            self.thaw().await;
-        } else if self.origin.as_ref().is_some_and(|origin| origin.release_waits) {
-            self.release().await;
-        }
+        let result = result.map(|tracker| hop.keep_tracker(tracker));
+        let result = result.inspect_err(|why| tracing::debug!(group = self.group.id(), "{why}"));
+        self.step_hop(Input::ThreadExited(result)).await;
     }
 
-    /// Thaws the guest after a cancelled hop, whether or not the dump was complete. The sending thread must finish first, or it would freeze
-    /// the guest again afterwards.
-    pub(crate) async fn thaw(&mut self) {
-        self.hop_waits = None;
-        if let Some(hop) = self.hop.as_mut().filter(|hop| hop.working) {
-            hop.breaker.cut();
-            hop.thaw_waits = true;
-            return;
-        }
+    /// Resumes the guest after a cancelled hop, whether or not the dump was complete.
+    async fn thaw(&mut self) {
         match &self.origin {
-            // The agent may already have exited.
-            Some(origin) => {
-                // What is left is moved again at the clean-up.
-                self.rejoin(origin);
-            }
-            None => self.tell_agent(ToAgent::Thaw).await,
+            // The agent may already have exited. Processes that remain are moved again at the clean-up.
+            Some(origin) => drop(origin.rejoin(&self.group)),
+            None => self.links.tell_agent(ToAgent::Thaw).await,
         }
-        self.attributes.stay();
-        self.reattach_placeholders();
+        self.group.attributes.stay();
+        self.placeholders.reattach();
         self.enable_direct_paths();
-        let late = self.hop.as_mut().map(|hop| std::mem::take(&mut hop.late)).unwrap_or_default();
         self.end_hop(false);
-        for order in late {
-            self.tell_agent(order).await;
-        }
-        self.tell_home(FromHolder::Thawed).await;
     }
 
-    /// The next node has the complete body, and home has not decided yet which copy runs.
-    pub(crate) fn has_been_sent(&self) -> bool {
-        self.hop.as_ref().is_some_and(|hop| hop.is_complete)
-    }
-
-    pub(crate) async fn release(&mut self) {
-        if let Some(origin) = &mut self.origin
-            && self.hop.as_ref().is_some_and(|hop| hop.working)
-        {
-            origin.release_waits = true;
-            return;
-        }
-        if let Some((hop, (since, record))) = self.hop.as_ref().and_then(|hop| Some((hop, hop.left.as_ref()?)))
-            && let Some(target) = self.node.id_of(&hop.target)
-        {
-            let took = Took::new(hop.begun.elapsed(), since.elapsed().as_secs_f64(), record);
-            self.node.scheduler.sent(self.info.borrow().memory_bytes, target, took);
-            if self.home != self.node.identity.name() {
-                tracing::info!(parent: &span(hop.stamp), comm = self.process.comm, home = self.home, to = hop.target, "has gone on");
-                let of = self.movement(hop.stamp, self.node.identity.name().to_owned(), hop.target.clone());
-                self.node.scheduler.record(self.request.id, What::Left(of));
-            }
+    async fn release(&mut self, dump: Option<Dump>) {
+        if let (Some(hop), Some(dump)) = (&self.hop, &dump) {
+            hop.record_success(&self.group, dump);
         }
         if let Some(origin) = self.origin.take() {
-            self.leave_placeholder(origin).await;
+            origin.leave_placeholders(&self.group).await;
         }
-        self.tell_home(FromHolder::Released).await;
+        self.links.tell_home(FromHolder::Released).await;
         self.end_hop(true);
-        self.over = true;
+        self.is_over = true;
     }
 
-    /// Image folder of the current hop.
-    pub(crate) fn hop_dir(&self) -> Option<PathBuf> {
-        self.hop.as_ref().map(|hop| hop.dir.clone())
-    }
-
-    pub(crate) fn end_hop(&mut self, left: bool) {
+    pub(super) fn end_hop(&mut self, has_left: bool) {
         if let Some(hop) = self.hop.take() {
-            drop_later(hop.tracker);
-            files::discard(&hop.dir);
+            hop.end(has_left);
         }
-        if let Some(departure) = self.departure.take().filter(|_| left) {
-            departure.left();
-        }
-        self.node.scheduler.wish_is_answered(self.key());
-    }
-
-    pub(crate) fn wish_done(&mut self, key: Option<u64>, target: u32, why: String, refused: bool, record: Option<mosix_model::Record>) {
-        if let Some(record) = record {
-            self.node.scheduler.heard(record);
-        }
-        let (target, is_part) = (NodeId(target), key.is_some());
-        match key {
-            Some(key) => drop(self.wishes.remove(&key)),
-            None => self.wished = None,
-        }
-        let error = failure(&self.node.name_of(target), why, refused);
-        self.node.scheduler.wish_is_declined(key.unwrap_or_else(|| self.key()), target, is_part, error);
+        self.group.node().scheduler.wish_is_answered(self.group.id());
     }
 }

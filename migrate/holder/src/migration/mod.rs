@@ -1,11 +1,21 @@
-//! Arrival and hop.
+//! Moves of a guest to and from this node.
+//!
+//! - [`arrival`] lists the phases of a move to this node. It uses [`admission`], [`setup`], [`body`] and [`clock`].
+//! - [`hop`] lists the phases of a move from this node. [`hop_state`] orders them, [`source`] and [`dumper`] send the body.
+//! - [`requests`] and [`recall`] ask home for a move; [`cpu`] and [`libraries`] find the CPU features that a destination needs.
+//! - [`cleanup`] removes what is left of a guest.
 
+mod admission;
 pub(crate) mod arrival;
-pub(crate) mod cleanup;
-pub(crate) mod clock;
+pub(crate) mod body;
+mod cleanup;
+mod clock;
 pub(crate) mod cpu;
-pub(crate) mod dumper;
+mod dumper;
 pub(crate) mod hop;
-pub(crate) mod libraries;
-pub(crate) mod quiet;
+pub(crate) mod hop_state;
+mod libraries;
 pub(crate) mod recall;
+pub(crate) mod requests;
+mod setup;
+pub(crate) mod source;

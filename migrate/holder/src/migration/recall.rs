@@ -9,11 +9,10 @@ use mosix_protocol::agent::HeldCall;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_protocol::streams::open;
 use mosix_runtime::Node;
-use mosix_sys::procfs::innermost_pid;
 use mosix_wire::frame;
 use tokio::sync::mpsc;
 
-use crate::task::{Event, GuestTask};
+use crate::task::Event;
 
 /// A home that does not answer is asked this often to take the guest back, at this interval.
 const EVICTIONS: u32 = 60;
@@ -41,18 +40,6 @@ pub(crate) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: 
             let _ = events.send(Event::RecallFailed).await;
         },
         () = events.closed() => {}
-    }
-}
-
-impl GuestTask {
-    /// Home has made an orphan the guest's first process.
-    pub(crate) fn replace_root(&mut self, pid: i32, pgid: i32) {
-        if pid != self.process.pid {
-            (self.process.pid, self.process.ppid, self.process.pgid) = (pid, 1, pgid);
-            let outer = self.freezer_members().into_iter().find(|outer| innermost_pid(*outer) == Some(pid));
-            let mut info = self.info.borrow_mut();
-            (info.outer_pid, info.running) = (outer, outer.is_some());
-        }
     }
 }
 

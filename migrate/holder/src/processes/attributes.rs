@@ -1,17 +1,22 @@
 //! Restores the attributes that CRIU does not dump, which arrive in a file next to the images.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-use mosix_attributes::carried::{Group, Restored};
-use mosix_attributes::own;
+use mosix_attributes::carried::Restored;
+use mosix_attributes::{Attribute, own};
 use tokio::task::spawn_blocking;
 
-use crate::task::GuestTask;
+use super::group::GuestGroup;
 
-impl GuestTask {
-    /// Sets all attributes that can be set from outside. Call this when the guest is restored and does not run yet.
-    pub(crate) async fn restore_attributes(&mut self) {
-        let (attributes, pids, dir) = (self.attributes.clone(), self.freezer.members(), self.images_dir.clone());
+/// Attributes that the guest's threads must set themselves once they run, by thread.
+#[derive(Default)]
+pub(crate) struct OwnAttributes(BTreeMap<i32, Vec<Attribute>>);
+
+impl OwnAttributes {
+    /// Sets all attributes that can be set from outside, and returns the rest. Call this when the guest is restored and does not run yet.
+    pub(crate) async fn restore_others(group: &GuestGroup, dir: PathBuf) -> Self {
+        let (attributes, pids) = (group.attributes.clone(), group.freezer.members());
         let restored = spawn_blocking(move || {
             attributes.yield_memory(&pids);
             attributes.restore(&pids, &dir)
@@ -19,30 +24,24 @@ impl GuestTask {
         .await;
         match restored.map_err(anyhow::Error::from).and_then(|restored| Ok(restored?)) {
             Ok(Restored { own, refused }) => {
-                refused.iter().for_each(|why| tracing::warn!(group = self.stamp.group, comm = self.process.comm, "{why}"));
-                self.own_attributes = own;
+                refused.iter().for_each(|why| tracing::warn!(group = group.id(), comm = group.process.comm, "{why}"));
+                Self(own)
             }
-            Err(error) => tracing::warn!(group = self.stamp.group, "the attributes of a guest are lost: {error:#}"),
+            Err(error) => {
+                tracing::warn!(group = group.id(), "the attributes of a guest are lost: {error:#}");
+                Self::default()
+            }
         }
     }
 
     /// Makes the guest's threads set the remaining attributes themselves. This needs ptrace, which CRIU holds until the guest runs, so the guest
     /// lacks these attributes for about a millisecond. Only a program that it starts in that time is affected.
-    pub(crate) fn set_own_attributes(&mut self) {
-        for (thread, attributes) in std::mem::take(&mut self.own_attributes) {
-            let group = self.stamp.group;
+    pub(crate) fn set(self, group: u64) {
+        for (thread, attributes) in self.0 {
             spawn_blocking(move || match own::set(thread, &attributes) {
                 Ok(refused) => refused.iter().for_each(|why| tracing::warn!(group, thread, "a guest cannot have {why}")),
                 Err(error) => tracing::warn!(group, "a guest lacks {attributes:?}: {error}"),
             });
-        }
-    }
-
-    /// Sets the attribute state of a group that was split off another guest.
-    pub(crate) fn take_attributes(&mut self, attributes: Group) {
-        self.attributes = Arc::new(attributes);
-        if let Some(guest) = self.host.guests.borrow_mut().get_mut(&self.stamp.group) {
-            guest.attributes = self.attributes.clone();
         }
     }
 }

@@ -1,0 +1,63 @@
+//! Asks this node's policy whether it takes a guest, and holds the reservation until the guest runs.
+
+use std::time::Duration;
+
+use mosix_model::Record;
+use mosix_runtime::Node;
+use mosix_runtime::scheduler::{Refusal, Reservation, closed_record};
+use mosix_transfer::room;
+use mosix_wire::control::MemoryMode;
+
+use crate::processes::group::GuestGroup;
+
+/// Added to the longest duration of a move for the lease of its reservation.
+const LEASE_SLACK: Duration = Duration::from_secs(5);
+
+/// The policy's answer to one offer.
+#[derive(Default)]
+pub(super) struct Admission {
+    reservation: Option<Reservation>,
+    /// This node's load record at the admission or refusal.
+    record: Option<Record>,
+}
+
+impl Admission {
+    /// Reserves room for the group, or returns the reason for the refusal.
+    pub(super) async fn reserve(&mut self, group: &GuestGroup, takes: MemoryMode) -> Result<(), String> {
+        let node = group.node();
+        let name = node.identity.name();
+        if node.closing.get() && !group.is_at_home() {
+            return Err(format!("{name}: the node takes no guests at present"));
+        }
+        room::expect(&node.config.state_dir, room::of_memory(takes, group.request.memory_bytes)).map_err(|why| format!("{name}: {why}"))?;
+        let lease = node.config.move_timeout() + node.config.copy_timeout() + LEASE_SLACK;
+        let what = format!("{} (process {} of {})", group.process.comm, group.process.pid, group.home);
+        match node.scheduler.admit(&group.request, what, lease).await {
+            Ok((reservation, record)) => {
+                self.reservation = Some(reservation);
+                self.record = Some(record);
+                Ok(())
+            }
+            Err(Refusal { why, record }) => {
+                self.record = record;
+                Err(format!("{name}: {why}"))
+            }
+        }
+    }
+
+    /// This node's load record, for home.
+    pub(super) fn record(&self, node: &Node) -> Record {
+        self.record.clone().unwrap_or_else(|| closed_record(node.id(), node.features))
+    }
+
+    /// The guest runs: its reservation becomes load. `whole_s` is the duration of the move.
+    pub(super) fn confirm(&mut self, memory_bytes: u64, whole_s: f64) {
+        if let Some(reservation) = self.reservation.take() {
+            reservation.arrived(memory_bytes, whole_s);
+        }
+    }
+
+    pub(super) fn cancel(&mut self) {
+        self.reservation = None;
+    }
+}
