@@ -1,0 +1,8 @@
+//! A guest's files that stay at home. The agent serves them to the guest ([`mosix_files`]).
+//!
+//! [`relay`] carries the agent's requests to home, [`open_files`] reports closed files, and [`homecoming`] hands file locks back to a guest
+//! that returns home.
+
+pub(crate) mod homecoming;
+pub mod open_files;
+pub(crate) mod relay;

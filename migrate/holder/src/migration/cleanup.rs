@@ -1,0 +1,78 @@
+//! End of a guest on this node: it has exited, has moved on, or never arrived.
+
+use mosix_runtime::agent::Ending;
+use mosix_runtime::cgroups::remove_when_empty;
+use mosix_transfer::files;
+
+use super::body::ReceivingThread;
+use crate::task::GuestTask;
+
+/// How often, and at what interval, the processes of a cancelled split are moved back to their old group.
+const REJOIN_ATTEMPTS: u32 = 300;
+const REJOIN_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
+
+impl GuestTask {
+    /// Ends the agent, and with it the guest.
+    pub(super) fn dismiss_agent(&mut self) {
+        self.channels.close();
+        self.links.dismiss_agent();
+    }
+
+    pub(crate) async fn clean_up(mut self, writer_task: tokio::task::JoinHandle<()>) {
+        self.dismiss_agent();
+        self.arrival.cancel_return();
+        self.channels.peers().reap(&self.links).await;
+        let hop_dir = self.hop.as_ref().map(|hop| hop.dir().to_owned());
+        if let Some(origin) = self.origin.take().filter(|_| !self.hop_state.has_sent_body()) {
+            // CRIU detaches when the agent has exited.
+            if let Some(ending) = self.links.take_ending() {
+                let _ = tokio::task::spawn_blocking(move || ending.join()).await;
+            }
+            // Whatever is still in this group's cgroup is killed below.
+            for _ in 0..REJOIN_ATTEMPTS {
+                if origin.rejoin(&self.group) {
+                    break;
+                }
+                tokio::time::sleep(REJOIN_PAUSE).await;
+            }
+        }
+        for key in self.requests.take_process_keys() {
+            self.group.node().scheduler.wish_is_answered(key);
+        }
+        self.end_hop(true);
+        self.arrival.cancel_reservation();
+        self.group.host.unregister(self.group.stamp);
+        let freezer = self.group.freezer.clone();
+        let (images_dir, receiving) = self.arrival.take_transfer();
+        // The agent takes a moment to exit, and after a hop the frozen body here is a duplicate that must not run even for that long. So
+        // its processes are killed before the thaw: killed tasks never return to user space. If the kernel refuses, the cgroup stays frozen.
+        let is_killed = freezer.kill().inspect_err(|error| tracing::warn!("cannot kill what is left of a guest: {error}")).is_ok();
+        let (ending, network) = (self.links.take_ending(), self.network.take());
+        let must_drain_network = self.arrival.has_ended();
+        if self.arrival.must_remember_copy() {
+            self.group.host.note_never_ran(self.group.stamp, self.links.lease());
+        }
+        tokio::task::spawn_blocking(move || {
+            if is_killed {
+                let _ = freezer.thaw();
+            }
+            // Until they have ended, the agent's CRIU and the receiving thread may still create files.
+            ending.into_iter().for_each(Ending::join);
+            receiving.into_iter().for_each(ReceivingThread::stop);
+            for dir in std::iter::once(images_dir).chain(hop_dir) {
+                files::discard(&dir);
+            }
+            remove_when_empty(&freezer);
+        });
+        if let Some(network) = network.filter(|_| must_drain_network) {
+            // This shim may exit as soon as the guest has ended.
+            let needed = self.group.node().needed.clone();
+            tokio::task::spawn_local(async move {
+                network.finish().await;
+                drop(needed);
+            });
+        }
+        drop(self.links);
+        let _ = writer_task.await;
+    }
+}

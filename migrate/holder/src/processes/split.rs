@@ -1,0 +1,237 @@
+//! Splits a process with its descendants off a guest, so that it can move while the rest stays.
+//!
+//! ```text
+//! home                                  this node
+//! creates a new group:     Part  ---->  checks whether the process can leave; a new agent joins the guest's namespaces
+//!                          <----  Part
+//! moves that group:        Dump  ---->  as for any hop
+//!                          Left  ---->  channels that replace the pipes and sockets between the process and the rest
+//!                       Release  ---->  the frozen body becomes a placeholder: a stub in the guest's process tree
+//! the process ends:   PartEnded  ---->  the placeholder ends with the same status, which its parent here gets from wait(2)
+//!                          <----  PartSignal   a process here has sent it a signal
+//! ```
+//!
+//! For placeholders see [`crate::processes::placeholder`]. Until the release the process fully belongs to the old group, and it returns there if the
+//! move fails. Its open descriptors may refer to files, to home through the group's channels, or to the rest of the guest through pipes and
+//! sockets. The latter become channels of both groups, which home connects.
+//!
+//! A second deputy on the node that the process leaves would be simpler, but would tie the process and all its packets to that node for
+//! life.
+
+use std::collections::BTreeSet;
+use std::os::fd::AsFd;
+use std::rc::Rc;
+
+use anyhow::{Context, Result, anyhow, bail};
+use mosix_eligibility::eligible::{Channel, ChannelKind, Member, Plan};
+use mosix_eligibility::judging::{JudgeError, judge_guest};
+use mosix_files::protocol::WRITE_BEHIND;
+use mosix_model::Request;
+use mosix_protocol::agent::{Direction, PartSpec, ServedSpec};
+use mosix_protocol::clock::Clocks;
+use mosix_protocol::local::FromShim;
+use mosix_protocol::peer::{Crossing, FromHolder, Offer, Part, PartOrder, Process};
+use mosix_runtime::sys;
+use mosix_runtime::sys::has_ended;
+use mosix_sys::procfs::innermost_pid;
+use mosix_wire::frame;
+use mosix_wire::tls::Stream;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tokio::sync::{mpsc, oneshot};
+
+use super::origin::{Origin, Whole};
+use super::placeholder::PlaceholderEvent;
+use crate::Host;
+use crate::task::{self, Event};
+
+const GONE: &str = "those with whom it runs have just moved, or have ended: try again in a moment";
+/// Channel number of the terminal.
+const TERMINAL: u16 = mosix_home::TERMINAL;
+
+/// Handles home's order to split a process off. Serves the new group until it has left, or has returned to the guest.
+pub(crate) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order: PartOrder) -> Result<()> {
+    let whole = {
+        let guests = host.guests.borrow();
+        let guest = guests.get(&order.whole.group).filter(|guest| guest.stamp == order.whole && guest.info.borrow().home == home);
+        guest.map(|guest| guest.events.clone())
+    };
+    let Some(whole) = whole else { return fail(&mut stream, GONE).await };
+    let result = match find(host, &whole, &order).await {
+        Ok((part, origin)) => {
+            let offer = offer(host, &order, &part, origin.whole());
+            let told = frame::write_frame(&mut stream, &FromHolder::Part(Box::new(part))).await;
+            if told.is_ok() {
+                task::run(host.clone(), stream, home, offer, Vec::new(), Some(origin)).await;
+            }
+            told.map_err(anyhow::Error::from)
+        }
+        Err(error) => fail(&mut stream, &format!("{error:#}")).await,
+    };
+    // A hop of the whole guest may have waited for this.
+    let _ = whole.send(PlaceholderEvent::SplitEnded.into()).await;
+    result
+}
+
+async fn fail(stream: &mut Stream, why: &str) -> Result<()> {
+    Ok(frame::write_frame(stream, &FromHolder::Failed { why: why.to_owned() }).await?)
+}
+
+async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder) -> Result<(Part, Origin)> {
+    let (reply, answer) = oneshot::channel();
+    let _ = whole.send(Event::Whole(reply)).await;
+    let whole = answer.await.context(GONE)?;
+    let outer = whole.freezer.members().into_iter().find(|pid| innermost_pid(*pid) == Some(order.pid)).context("it has just ended")?;
+    let init = whole.init;
+    let known = Known::of(&whole);
+    let judging = tokio::task::spawn_blocking(move || {
+        let plan = judge_guest(outer, init)?;
+        let (keys, crossing) = channels(&plan, &known)?;
+        let members = plan.members().map(with_home_pids).collect::<Result<Vec<_>>>()?;
+        Ok::<_, SplitError>((plan, keys, crossing, members))
+    });
+    let judged = judging.await?;
+    match &judged {
+        Err(SplitError::Judge(JudgeError::Stays { is_bound: true, program, .. })) => {
+            host.node.scheduler.tell(FromShim::Bound { pid: outer, program: Some(program.clone()) });
+        }
+        Err(SplitError::SharedDescriptor(_)) => host.node.scheduler.tell(FromShim::Bound { pid: outer, program: None }),
+        _ => {}
+    }
+    let (plan, keys, crossing, mut members) = judged?;
+    let pids: Vec<i32> = plan.members().map(|member| member.pid).collect();
+    let there = whole.freezer.read_members()?;
+    // A process outside the guest's cgroup is frozen for its own move and must not be thawed by this one.
+    if pids.iter().any(|pid| !there.contains(pid) && !has_ended(*pid)) {
+        bail!("one of its processes is just leaving by itself: try again in a moment");
+    }
+    let inode = |key: &str| key.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u32>().ok();
+    let sockets: Vec<(u16, u32)> = crossing.iter().filter_map(|crossing| Some((crossing.id, inode(&crossing.key)?))).collect();
+    let names = plan.external_terminals().into_iter().chain(sockets.iter().map(|(_, inode)| format!("unix[{inode}]")));
+    let external = names.chain(served(&keys, &whole.process).map(|spec| spec.key)).collect();
+    let part = Part { root: members.remove(0), others: members, keys, crossing, needs: whole.needs };
+    let others = part.others.iter().map(|member| member.pid).collect();
+    // All that was written to a served file is at home before the process leaves.
+    let is_pipe = |id: &u16| whole.process.channels.iter().any(|channel| channel.id == *id);
+    let outputs = part.keys.iter().map(|(id, _)| *id).filter(is_pipe).collect();
+    Ok((part, Origin::new(whole, pids, others, PartSpec { init, external, sockets }, outputs)))
+}
+
+/// Why a process cannot be split off.
+#[derive(Debug, thiserror::Error)]
+enum SplitError {
+    /// The process cannot be examined, or is not eligible for a move.
+    #[error(transparent)]
+    Judge(#[from] JudgeError),
+    /// It shares a descriptor with the rest of the guest that no channel can replace.
+    #[error(
+        "it has {0} open together with the processes with which it runs away from home: it can move with them, or when it has closed it"
+    )]
+    SharedDescriptor(String),
+    /// It shares input from home with the rest of the guest.
+    #[error("it shares input from home with the processes with which it runs away: it can move when it has closed it, or with them")]
+    SharedInput,
+    #[error(transparent)]
+    Other(#[from] anyhow::Error),
+}
+
+/// Channels with CRIU's names.
+type Keys = Vec<(u16, String)>;
+
+/// The group's channels as they were on arrival.
+struct Known {
+    keys: Keys,
+    /// Output pipes, and served files with write-behind.
+    outputs: BTreeSet<u16>,
+}
+
+impl Known {
+    fn of(whole: &Whole) -> Self {
+        let pipes = whole.process.channels.iter().filter(|channel| channel.direction == Direction::Output).map(|channel| channel.id);
+        let files = whole.process.served.iter().filter(|file| file.access & WRITE_BEHIND != 0).map(|file| file.id);
+        Self { keys: whole.keys.clone(), outputs: pipes.chain(files).collect() }
+    }
+}
+
+/// Returns the group's channels that the process uses, and the pipes and sockets that connect it with the rest of the guest. Pipes without
+/// data and writers move with the process as they are.
+fn channels(plan: &Plan, Known { keys: known, outputs }: &Known) -> Result<(Keys, Vec<Crossing>), SplitError> {
+    if plan.has_network {
+        return Err(SplitError::SharedDescriptor("a network socket".to_owned()));
+    }
+    let (mut keys, mut crossing) = (Vec::new(), Vec::new());
+    let mut numbers = (0..TERMINAL).filter(|id| known.iter().all(|(other, _)| other != id));
+    for channel in &plan.channels {
+        // Several channels may have this key: home may use one of them to write the output of earlier split-off processes into the same pipe.
+        let mut found = known.iter().filter(|(_, key)| *key == channel.key);
+        let writes = matches!(channel.kind, ChannelKind::PipeOut { .. } | ChannelKind::Served { write_behind: true, .. });
+        let common = if writes { found.find(|(id, _)| outputs.contains(id)) } else { found.next() };
+        match (common, channel.kind) {
+            (Some(common), _) if writes => keys.push(common.clone()),
+            _ if is_drained_pipe(channel) => {}
+            // `make` gives its stdin only to the first of its parallel jobs; the others can move.
+            (Some(_), kind) if kind != ChannelKind::PipeIn => return Err(SplitError::SharedInput),
+            (_, kind @ (ChannelKind::PipeIn | ChannelKind::PipeOut { .. } | ChannelKind::Socket(_))) => {
+                crossing.push(Crossing { id: numbers.next().context("too many channels")?, kind, key: channel.key.clone() });
+            }
+            _ => return Err(SplitError::SharedDescriptor(channel.external.clone().unwrap_or_else(|| channel.key.clone()))),
+        }
+    }
+    if plan.tty.is_some() {
+        keys.extend(known.iter().filter(|(id, _)| *id == TERMINAL).cloned());
+    }
+    Ok((keys, crossing))
+}
+
+/// Home's files among the channels `keys`, under their present names.
+fn served<'a>(keys: &'a [(u16, String)], process: &'a Process) -> impl Iterator<Item = ServedSpec> + 'a {
+    let key_of = |id: u16| keys.iter().find(|(own, _)| *own == id).map(|(_, key)| key.clone());
+    process.served.iter().filter_map(move |spec| Some(ServedSpec { key: key_of(spec.id)?, ..spec.clone() }))
+}
+
+/// Whether this is the read end of an empty pipe without writers.
+fn is_drained_pipe(channel: &Channel) -> bool {
+    let reads = matches!(channel.kind, ChannelKind::PipeIn | ChannelKind::Served { stream: true, access: libc::O_RDONLY, .. });
+    let Some(end) = channel.fds.first().filter(|_| reads && channel.key.starts_with("pipe:")) else { return false };
+    let Ok(pipe) = sys::take_descriptor(end.pid, end.fd) else { return false };
+    let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
+    poll(&mut fds, PollTimeout::ZERO).is_ok() && fds[0].revents() == Some(PollFlags::POLLHUP)
+}
+
+/// Replaces the pids by those at home, which are the same as in the guest's namespaces.
+fn with_home_pids(member: &Member) -> Result<Member> {
+    let status = mosix_sys::procfs::text(member.pid, "status").context("it has just ended")?;
+    let number = |name: &str| {
+        let numbers = status.lines().find_map(|line| line.strip_prefix(name))?;
+        numbers.split_ascii_whitespace().last()?.parse::<i32>().ok()
+    };
+    let all = || {
+        let (pid, pgid, sid) = (number("NSpid:")?, number("NSpgid:")?, number("NSsid:")?);
+        Some(Member { pid, ppid: innermost_pid(member.ppid)?, pgid, sid, ..member.clone() })
+    };
+    all().ok_or_else(|| anyhow!("process {} has just ended", member.pid))
+}
+
+/// Builds the offer that home would send for the split-off group.
+fn offer(host: &Host, order: &PartOrder, part: &Part, whole: &Whole) -> Offer {
+    let (root, whole_process) = (&part.root, &whole.process);
+    let process = Process {
+        pid: root.pid,
+        ppid: root.ppid,
+        pgid: root.pgid,
+        sid: root.sid,
+        uid: root.uid,
+        comm: root.comm.clone(),
+        channels: Vec::new(),
+        served: served(&part.keys, whole_process).collect(),
+        listeners: Vec::new(),
+        tty: None,
+        network: None,
+        work_s: 0.0,
+        age_s: 0.0,
+        ..whole_process.clone()
+    };
+    let memory_bytes = std::iter::once(root).chain(&part.others).map(|member| member.memory_bytes).sum();
+    let request = Request { id: order.stamp.group, memory_bytes, needs: part.needs, ..whole.request.clone() };
+    let source = host.node.identity.name().to_owned();
+    Offer { stamp: order.stamp, source, request, process, lease: order.lease, clocks: Clocks::now().with_lead(whole.clocks) }
+}
