@@ -5,17 +5,26 @@
 //!
 //! ```text
 //! mosix-agent (in the node's pid namespace; waits)
-//!  `- init      pid 1 of the guest's namespaces: event loop, reaper           agent::init
-//!      |- server    only with files or folders that stay at home              agent::files
-//!      |- supervisor  answers the calls that the seccomp filter holds          agent::recall
-//!      `- leader    only if the session's leader is another process           agent::family
-//!          `- parent    the number of the guest's parent; runs CRIU, waits    agent::parent
-//!              `- guest     the restored process, its own number; with what came with it and what it starts    agent::tree
+//!  `- init      pid 1 of the guest's namespaces: event loop, reaper           init
+//!      |- server    only with files or folders that stay at home              files::served
+//!      |- supervisor  answers the calls that the seccomp filter holds          recall
+//!      `- leader    only if the session's leader is another process           processes::ancestors
+//!          `- parent    the number of the guest's parent; runs CRIU, waits    processes::parent
+//!              `- guest     the restored process, its own number; with what came with it and what it starts    processes
 //! ```
 //!
-//! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`agent::part`).
+//! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`migration::split`).
 
-mod agent;
+mod channels;
+mod control;
+mod files;
+mod init;
+mod launch;
+mod migration;
+mod network;
+mod processes;
+mod recall;
+mod sys;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,7 +36,7 @@ use anyhow::{Context, Result, bail};
 use mosix_protocol::agent::{Setup, Site, ToAgent, Trees, receive};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
 
-use agent::Home;
+use launch::Home;
 
 fn main() -> ExitCode {
     match run() {
@@ -45,7 +54,7 @@ fn run() -> Result<()> {
     let home = Home { stream, files, shim: control.try_clone()? };
     let (site, first) = site(&mut control)?;
     let (setup, trees) = first_message(first)?;
-    agent::start(control, home, setup, trees, site)
+    launch::start(control, home, setup, trees, site)
 }
 
 fn control_socket() -> Result<UnixStream> {

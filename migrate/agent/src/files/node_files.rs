@@ -1,0 +1,83 @@
+//! The files of this node that the agent and CRIU need, where home's trees hide them.
+//!
+//! They are mounted in the workshop, which only root can enter. At their own paths the guest finds what home has.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use mosix_protocol::agent::{Setup, SkeletonSpec, Supply};
+use nix::mount::{MsFlags, mount};
+
+use crate::network::unix_address::WORKSHOP;
+
+/// Where the path `/a/b` of this node is found as `a/b`.
+fn mirror() -> PathBuf {
+    Path::new(WORKSHOP).join("node")
+}
+
+/// Cgroups are usually there, and no tree of home hides it.
+const SYS: &str = "/sys";
+
+/// Keeps the files that `setup` names reachable, and changes it to their new paths. To be called once, before home's trees are mounted.
+pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
+    // Images are in `STATE_DIR/images/NAME`; the caches of CRIU and the images of later moves are in the same state directory.
+    let state_dir = Path::new(&setup.images_dir).ancestors().nth(2).context("the directory for images is in no state directory")?;
+    let cgroups =
+        setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new).filter(|path| !path.starts_with(SYS));
+    for path in [state_dir, Path::new(&setup.criu)].into_iter().chain(cgroups) {
+        bind(path).with_context(|| format!("cannot keep {} for the agent", path.display()))?;
+    }
+    relocate_setup(setup);
+    Ok(())
+}
+
+fn bind(path: &Path) -> Result<()> {
+    const NONE: Option<&str> = None;
+    let kept = in_mirror(path);
+    // It is within a directory that is kept already.
+    if kept.exists() && !kept.is_dir() {
+        return Ok(());
+    }
+    if path.is_dir() {
+        fs::create_dir_all(&kept)?;
+    } else {
+        kept.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::File::create_new(&kept)?;
+    }
+    Ok(mount(Some(path), &kept, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?)
+}
+
+fn in_mirror(path: &Path) -> PathBuf {
+    mirror().join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// The path by which this mount namespace reaches one of these files.
+pub(crate) fn relocated(path: &str) -> String {
+    if Path::new(path).starts_with(SYS) || !mirror().exists() {
+        return path.to_owned();
+    }
+    in_mirror(Path::new(path)).to_string_lossy().into_owned()
+}
+
+/// Changes all paths of this node's files.
+pub(crate) fn relocate_setup(setup: &mut Setup) {
+    let supply = match &mut setup.supply {
+        Supply::Images => None,
+        Supply::Waiting { kerndat: path } | Supply::Store { dir: path } => Some(path),
+    };
+    let cgroups = setup.cgroups.iter_mut().chain(&mut setup.dump_cgroups);
+    for path in [&mut setup.images_dir, &mut setup.criu, &mut setup.freezer].into_iter().chain(supply).chain(cgroups) {
+        *path = relocated(path);
+    }
+}
+
+/// The same for the paths of a dump.
+pub(crate) fn relocated_skeleton(skeleton: SkeletonSpec) -> SkeletonSpec {
+    match skeleton {
+        SkeletonSpec::Patched { trust, smaps, kerndat } => {
+            SkeletonSpec::Patched { trust: relocated(&trust), smaps: relocated(&smaps), kerndat: relocated(&kerndat) }
+        }
+        SkeletonSpec::Plain { parent, kerndat_dir } => SkeletonSpec::Plain { parent, kerndat_dir: relocated(&kerndat_dir) },
+    }
+}

@@ -1,0 +1,279 @@
+//! Home's files: the file systems with them, and the process that serves these.
+//!
+//! That process must have threads, and init forks; so it is a child of init, made while there is one thread. It ends with init's end of its socket, or with the
+//! namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use mosix_criu::images::external;
+use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
+use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
+use mosix_protocol::agent::{ServedSpec, Trees};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::setsid;
+
+use super::trees::{self, SystemMounts};
+use crate::processes::ancestors::ignore_terminal_signals;
+use crate::sys::{self, Fork};
+
+pub(crate) const READ_AHEAD_KIB: u32 = 1024;
+/// No file system has so many files.
+const FIRST_FREE_INODE: u64 = 1 << 62;
+
+/// Files for CRIU, each with the key of the dumped one that it replaces.
+pub(crate) type Replacements = Vec<(String, OwnedFd)>;
+
+/// The files of one guest.
+pub(crate) struct Files {
+    served: Vec<ServedSpec>,
+    /// If folders are served.
+    fence: Option<Fence>,
+    /// Device number of their file system.
+    trees_device: Option<u64>,
+    orders: Orders,
+    system_mounts: SystemMounts,
+    /// CRIU's names of them at the next dump, by number.
+    keys: Vec<(u16, String)>,
+}
+
+impl Files {
+    /// Forks the server, and mounts home's folders. The caller must have one thread. For `own` see [`Server::run`].
+    pub(crate) fn start(
+        served: Vec<ServedSpec>,
+        trees: Trees,
+        home: UnixStream,
+        own: BTreeMap<u16, File>,
+        shim: UnixStream,
+    ) -> Result<(Self, Replacements)> {
+        let cannot = "cannot make a file system for home's files";
+        let (mount, device) = if served.is_empty() { (None, None) } else { Mount::make().map(both).context(cannot)? };
+        let has_trees = !trees.folders.is_empty();
+        let (tree_mount, tree_device) = if has_trees { Mount::make_for_trees().map(both).context(cannot)? } else { (None, None) };
+        let system = tree_mount.as_ref().map(Mount::system).transpose()?;
+        let (shown, layout) = (shown(&served), trees::layout(&trees));
+        let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
+        let (ours, theirs) = UnixStream::pair()?;
+        match sys::fork().context("cannot make a server of home's files")? {
+            Fork::Child => {
+                drop((ours, mount, tree_mount, fence));
+                let (folders, is_root) = (layout.served(), trees.is_root);
+                let served_trees = tree_device.zip(system).zip(fenced);
+                let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
+                let code = match serve(device, served_trees, [home, theirs, shim], shown, own, trees::direct(&layout)) {
+                    Ok(()) => 0,
+                    Err(error) => {
+                        eprintln!("mosix-agent: {error:#}");
+                        1
+                    }
+                };
+                std::process::exit(code)
+            }
+            Fork::Parent(_) => drop((device, tree_device, system, home, theirs, own, fenced)),
+        }
+        let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
+        let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
+        let (keys, guest_ends) = mount.map_or(Ok(Default::default()), |mount| open_all(&mount, &served, &shown))?;
+        Ok((Self { served, fence, trees_device, orders: Orders::new(ours), system_mounts, keys }, guest_ends))
+    }
+
+    /// For [`mosix_protocol::agent::FromAgent::Ready`].
+    pub(crate) fn keys(&self) -> impl Iterator<Item = (u16, String)> + '_ {
+        self.keys.iter().cloned()
+    }
+
+    /// What a dump must know.
+    pub(crate) fn external(&self) -> Vec<String> {
+        let mut names: Vec<String> = self.keys.iter().map(|(_, key)| key.clone()).collect();
+        names.dedup();
+        names
+    }
+
+    /// The images are complete.
+    pub(crate) fn prepare(&self, images_dir: &Path) -> Result<()> {
+        if self.served.is_empty() {
+            return Ok(());
+        }
+        let streams: Vec<String> = self.served.iter().filter(|spec| spec.stream).map(|spec| spec.key.clone()).collect();
+        Ok(external::prepare(images_dir, &streams)?)
+    }
+
+    /// The guest is restored, and still.
+    pub(crate) fn settle(&mut self, placed: &[Placed]) -> Result<()> {
+        self.system_mounts.protect()?;
+        self.orders.settle(placed).context("home's files")
+    }
+
+    /// The guest is restored, and still: it may run only if home guards all files that it has mapped shared.
+    pub(crate) fn claim_mappings(&self, pids: &[i32]) -> Result<()> {
+        Ok(self.trees_device.map_or(Ok(()), |device| mosix_files::trees::claim_mappings_of(pids, device))?)
+    }
+
+    /// See [`mosix_files::trees::renamed_files`].
+    pub(crate) fn renamed(&self, pids: &[i32]) -> BTreeMap<String, std::path::PathBuf> {
+        self.trees_device.map(|device| mosix_files::trees::renamed_files(pids, device)).unwrap_or_default()
+    }
+
+    /// See [`Orders::hand_over_locks`].
+    pub(crate) fn hand_over_locks(&mut self, pids: &[i32]) -> Result<()> {
+        Ok(if self.fence.is_some() { self.orders.hand_over_locks(pids) } else { Ok(()) }?)
+    }
+
+    /// The frozen guest goes on here.
+    pub(crate) fn resume(&mut self) -> Result<()> {
+        self.orders.settle(&[]).context("home's files")
+    }
+
+    /// The guest's kernel has cached some of them.
+    pub(crate) fn are_cached(&self) -> bool {
+        self.fence.is_some() || self.served.iter().any(|spec| spec.access & CACHED != 0)
+    }
+
+    /// Home has all that the guest has written when this returns. Whoever tells others of the guest calls it before.
+    pub(crate) fn store(&mut self, patience: Duration) -> Result<()> {
+        self.fence.as_mut().map_or(Ok(()), |fence| fence.pass(patience)).context("what the guest has written does not reach home")
+    }
+
+    /// The same before the guest goes on elsewhere, where nobody would tell it of an error.
+    pub(crate) fn store_all(&mut self, patience: Duration) -> Result<()> {
+        let is_whole = self.fence.as_mut().map_or(Ok(true), |fence| fence.is_whole(patience));
+        if is_whole.context("what the guest has written does not reach home")? {
+            return Ok(());
+        }
+        bail!("home could not write all that it has written to a file, and it does not know that yet: it moves when it has closed the file")
+    }
+
+    /// See [`Orders::refresh`].
+    pub(crate) fn refresh(&mut self) -> Result<()> {
+        self.orders.refresh().context("home's files")
+    }
+
+    /// See [`Orders::is_refreshed`].
+    pub(crate) fn is_refreshed(&mut self, patience: Duration) -> Result<()> {
+        self.orders.is_refreshed(patience).context("home's files")
+    }
+
+    /// See [`Orders::is_refreshing`].
+    pub(crate) fn is_refreshing(&self) -> bool {
+        self.orders.is_refreshing()
+    }
+
+    /// What the frozen guest has open.
+    pub(crate) fn list(&mut self) -> Result<Vec<Placed>> {
+        self.orders.list().context("home's files")
+    }
+}
+
+/// Readable when it has refreshed what is cached, or when the server has ended: without it the guest cannot go on.
+impl AsFd for Files {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.orders.as_fd()
+    }
+}
+
+fn both((mount, device): (Mount, OwnedFd)) -> (Option<Mount>, Option<OwnedFd>) {
+    (Some(mount), Some(device))
+}
+
+/// Opens the served files. Also returns their names for the next dump.
+fn open_all(mount: &Mount, served: &[ServedSpec], shown: &[Shown]) -> Result<(Vec<(u16, String)>, Replacements)> {
+    if served.iter().any(|spec| spec.access & CACHED != 0) {
+        // Without it more questions go home.
+        let _ = mount.read_ahead(READ_AHEAD_KIB);
+    }
+    let id = mount.id()?;
+    let (mut keys, mut guest_ends) = (Vec::new(), BTreeMap::new());
+    for (spec, shown) in served.iter().zip(shown) {
+        let file = mount.open(shown.node).context("home's files are not served")?;
+        keys.push((spec.id, format!("file[{id:x}:{:x}]", nix::sys::stat::fstat(&file)?.st_ino)));
+        guest_ends.entry(spec.key.clone()).or_insert(file);
+    }
+    Ok((keys, guest_ends.into_iter().collect()))
+}
+
+/// Descriptions of one file share its node.
+fn shown(served: &[ServedSpec]) -> Vec<Shown> {
+    // 1 is the file system's folder.
+    let (mut taken, mut files) = (BTreeSet::from([0, 1]), BTreeMap::new());
+    for spec in served {
+        files.entry(&spec.key).or_insert_with(|| {
+            // Two file systems of home may use the same number.
+            let inode = inode_of(&spec.key).filter(|inode| !taken.contains(inode)).unwrap_or(FIRST_FREE_INODE | u64::from(spec.id));
+            taken.insert(inode);
+            (spec.id, inode)
+        });
+    }
+    let shown = |spec: &ServedSpec| {
+        let (node, inode) = files[&spec.key];
+        let has = |mark: i32| spec.access & mark != 0;
+        let access = spec.access & !(CACHED | WRITE_BEHIND | IN_HOME_TREE);
+        let (cached, write_behind, in_home_tree) = (has(CACHED), has(WRITE_BEHIND), has(IN_HOME_TREE));
+        Shown { file: spec.id, node, stream: spec.stream, access, cached, write_behind, in_home_tree, inode }
+    };
+    served.iter().map(shown).collect()
+}
+
+/// The inode number in CRIU's name of a file or pipe: home's, since each node shows its guests those.
+fn inode_of(key: &str) -> Option<u64> {
+    match key.strip_suffix(']')?.split_once('[')? {
+        ("pipe:", number) => number.parse().ok(),
+        ("file", name) => u64::from_str_radix(name.split_once(':')?.1, 16).ok(),
+        _ => None,
+    }
+}
+
+/// Ends the server when the shim has given the guest up and init has not ended by itself. Init then waits for a file of a home that is gone, and
+/// not even SIGKILL ends that wait; the end of the server does.
+fn end_after(shim: &UnixStream) {
+    const GRACE: Duration = Duration::from_secs(2);
+    let mut fds = [PollFd::new(shim.as_fd(), PollFlags::from_bits_retain(libc::POLLRDHUP))];
+    loop {
+        match poll(&mut fds, PollTimeout::NONE) {
+            Ok(_) => break,
+            Err(Errno::EINTR) => {}
+            Err(_) => return,
+        }
+    }
+    std::thread::sleep(GRACE);
+    std::process::exit(1);
+}
+
+fn serve(
+    device: Option<OwnedFd>,
+    trees: Option<ServedTrees>,
+    [home, agent, shim]: [UnixStream; 3],
+    shown: Vec<Shown>,
+    own: BTreeMap<u16, File>,
+    direct: Vec<String>,
+) -> Result<()> {
+    // Held open here, the guest's ends of its pipes would never be seen closed.
+    let systems = device.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
+    let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
+    sys::close_all_but(&systems.chain(files).chain([&home, &agent, &shim].map(AsRawFd::as_raw_fd)).collect::<Vec<_>>())?;
+    // What the guest sends to its own group or session is not for us.
+    setsid()?;
+    ignore_terminal_signals()?;
+    std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
+    let hooks = Hooks::default().with_direct(direct).on_special_file(crate::recall::special::on_lookup());
+    Ok(Server::run_with_hooks(device, trees, home, agent, shown, own, hooks)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_file_has_the_number_that_it_has_at_home() {
+        let spec = |id, key: &str| ServedSpec { id, key: key.into(), stream: false, access: 0 };
+        let specs = [spec(2, "file[1d:2a]"), spec(5, "pipe:[70]"), spec(6, "file[1d:2a]"), spec(7, "file[1e:2a]"), spec(8, "file[1e:1]")];
+        let files: Vec<_> = shown(&specs).iter().map(|shown| (shown.node, shown.inode)).collect();
+        let other = |id: u64| FIRST_FREE_INODE | id;
+        assert_eq!(files, [(2, 42), (5, 70), (2, 42), (7, other(7)), (8, other(8))]);
+    }
+}

@@ -1,0 +1,125 @@
+//! The guest leaves for another node: dump and hold, and the way back if the hop is given up.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use mosix_criu::freezer::{Freezer, Held, Moment, dump_and_hold, enter_or_gone};
+use mosix_criu::images::processes_in;
+use mosix_criu::{Criu, DumpOptions, DumpRequest, GHOST_LIMIT_BYTES, Skeleton};
+use mosix_files::trees::locked_file;
+use mosix_protocol::agent::{Setup, SkeletonSpec};
+use mosix_sys::procfs::threads;
+
+use crate::processes::descendants;
+use crate::recall;
+
+/// In the image directory: the children of init that CRIU dumps along (patch 0027).
+const ORPHANS: &str = "orphans";
+
+/// Dumps the guest into `images_dir`; it stays frozen. `beside` may veto.
+pub(crate) fn dump(
+    setup: &Setup,
+    freezer: &Freezer,
+    external: &[String],
+    images_dir: &str,
+    skeleton: Option<&SkeletonSpec>,
+    beside: &mut dyn FnMut(Moment) -> Result<(), String>,
+) -> Result<Held> {
+    let common = DumpOptions {
+        // A slow move home is better than a call that fails.
+        ghost_limit_bytes: Some(if recall::is_wanted() { u32::MAX } else { GHOST_LIMIT_BYTES }),
+        no_breakpoints: true,
+        tcp_established: setup.network.is_some(),
+        ..DumpOptions::default()
+    };
+    let options = skeleton.map_or(common, |spec| without_memory(spec, common));
+    let request = DumpRequest { pid: setup.pid, images_dir: Path::new(images_dir), external, shell_job: setup.sid != setup.pid };
+    let orphans: Vec<u8> = descendants::orphans(setup.pid, &freezer.members()).into_iter().flat_map(i32::to_ne_bytes).collect();
+    if !orphans.is_empty() {
+        std::fs::write(Path::new(images_dir).join(ORPHANS), orphans).context("cannot list its orphans")?;
+    }
+    let aside: Vec<PathBuf> = setup.dump_cgroups.iter().map(PathBuf::from).collect();
+    let deadline = Duration::from_millis(setup.criu_deadline_ms);
+    let beside: &mut dyn FnMut(Moment) -> Result<(), String> = &mut |moment| {
+        if matches!(moment, Moment::Held { .. }) {
+            recall::release(images_dir).map_err(|error| format!("{error:#}"))?;
+        }
+        beside(moment)
+    };
+    let result = dump_and_hold(&Criu::at(&setup.criu), &request, &options, freezer, &aside, deadline, beside);
+    if result.is_err() {
+        join_cgroups(setup, &freezer.members())?;
+    }
+    Ok(result?)
+}
+
+fn without_memory<'a>(spec: &'a SkeletonSpec, common: DumpOptions<'a>) -> DumpOptions<'a> {
+    match spec {
+        SkeletonSpec::Patched { trust, smaps, kerndat } => DumpOptions {
+            skeleton: Some(Skeleton::Patched { shared: false }),
+            trust: Some(Path::new(trust)),
+            smaps: Some(Path::new(smaps)),
+            kerndat: Some(Path::new(kerndat)),
+            ..common
+        },
+        SkeletonSpec::Plain { parent, kerndat_dir } => {
+            DumpOptions { skeleton: Some(Skeleton::Plain { parent, kerndat_dir: Path::new(kerndat_dir) }), ..common }
+        }
+    }
+}
+
+/// An orphan is not in the images, and would be lost, if its parent has only just ended, or if CRIU lacks our patches.
+pub(crate) fn all_are_dumped(freezer: &Freezer, images_dir: &str) -> Result<()> {
+    let (here, dumped) = (freezer.members().len(), processes_in(Path::new(images_dir))?.len());
+    if here != dumped {
+        bail!("CRIU has dumped {dumped} of its {here} processes: the parent of one has just ended, or this CRIU cannot move orphans");
+    }
+    Ok(())
+}
+
+/// Home has the locks in its trees for this node; a process that is split off cannot take them along.
+pub(crate) fn has_no_locks(freezer: &Freezer) -> Result<()> {
+    if let Some(path) = locked_file(&freezer.members()) {
+        bail!("it has locked {path}, or shares it after its deletion, and that stays at home: it can move when it has given that back");
+    }
+    Ok(())
+}
+
+/// mosixd has gone when the copy may be started any moment. The original must not run beside it, not even until it ends with this agent.
+pub(crate) fn end_held() -> ! {
+    eprintln!("mosix-agent: mosixd has gone, and has what it needs to start the process elsewhere");
+    std::process::exit(1)
+}
+
+/// The hop was given up: the guest goes on here.
+pub(crate) fn resume(setup: &Setup, freezer: &Freezer) -> Result<()> {
+    // Better without its bounds than not at all.
+    if let Err(error) = join_cgroups(setup, &freezer.members()) {
+        eprintln!("mosix-agent: {error:#}");
+    }
+    freezer.thaw().context("the guest stays frozen")
+}
+
+/// Puts the guest's processes into the groups that bound what a guest may use on this node.
+pub(crate) fn join_cgroups(setup: &Setup, pids: &[i32]) -> Result<()> {
+    for (dir, pid) in setup.cgroups.iter().flat_map(|dir| pids.iter().map(move |pid| (dir, *pid))) {
+        enter_or_gone(Path::new(dir), pid)?;
+    }
+    Ok(())
+}
+
+/// Pins all threads of the guest's processes to the CPUs that guests may use.
+pub(crate) fn pin(setup: &Setup, pids: &[i32]) -> Result<()> {
+    if setup.cpus.is_empty() {
+        return Ok(());
+    }
+    let mut set = nix::sched::CpuSet::new();
+    for cpu in &setup.cpus {
+        set.set(*cpu as usize).with_context(|| format!("no CPU {cpu}"))?;
+    }
+    for thread in pids.iter().flat_map(|pid| threads(*pid).unwrap_or_default()) {
+        nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(thread), &set)?;
+    }
+    Ok(())
+}

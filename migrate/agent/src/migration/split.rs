@@ -1,0 +1,132 @@
+//! A part of a guest goes on to another node by itself: this agent joins the namespaces in which it lives, only to run CRIU for it.
+//!
+//! Its output to files that are served from home is complete there before it goes.
+//!
+//! The guest's own agent goes on with the rest, and knows nothing of it but that a process is in another freezer for a while. If this one ends, nothing else does.
+
+use std::os::unix::net::UnixStream;
+
+use anyhow::{Context, Result};
+use mosix_criu::freezer::{Freezer, Moment};
+use mosix_protocol::agent::{Carried, DumpStep, FromAgent, PartSpec, Placed, ProtocolError, ServedSpec, Setup, SkeletonSpec, ToAgent};
+use mosix_sys::procfs::{highest_thread, numbers};
+use nix::sched::setns;
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::Signal;
+use nix::sys::wait::waitpid;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+use super::criu_dump;
+use crate::control::Control;
+use crate::files::node_files::{relocate_setup, relocated, relocated_skeleton};
+use crate::sys::{self, Fork};
+
+/// Joins the namespaces and waits for the child that works there.
+pub(crate) fn start(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
+    let init = sys::process_descriptor(spec.init).context("the guest has just ended")?;
+    setns(init, sys::guest_namespaces()).context("cannot enter the guest's namespaces")?;
+    let mut setup = setup.clone();
+    relocate_setup(&mut setup);
+    match sys::fork().context("cannot start a process among the guest's")? {
+        Fork::Child => {
+            let code = match work(control, &setup, spec) {
+                Ok(()) => 0,
+                Err(error) => {
+                    eprintln!("mosix-agent: {error:#}");
+                    1
+                }
+            };
+            std::process::exit(code)
+        }
+        Fork::Parent(pid) => {
+            drop(control);
+            waitpid(pid, None).context("waiting for the process among the guest's")?;
+            Ok(())
+        }
+    }
+}
+
+/// Until mosixd has no more use for it.
+fn work(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
+    set_pdeathsig(Signal::SIGKILL)?;
+    let mut control = Control::new(control);
+    let freezer = Freezer::known(&setup.freezer);
+    loop {
+        match control.hear() {
+            Ok(ToAgent::Dump { images_dir, skeleton }) => {
+                let result = dump(&mut control, setup, spec, &freezer, &relocated(&images_dir), skeleton.map(relocated_skeleton).as_ref());
+                control.tell(&result.map_or_else(|error| FromAgent::DumpFailed { why: format!("{error:#}") }, |()| FromAgent::Dumped))?;
+            }
+            Ok(ToAgent::Kill) => return Ok(()),
+            // What is for the process goes to the guest's own agent.
+            Ok(_) => {}
+            Err(ProtocolError::Io(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
+            Err(error) => return Err(error).context("mosixd has gone"),
+        }
+    }
+}
+
+fn dump(
+    control: &mut Control,
+    setup: &Setup,
+    spec: &PartSpec,
+    freezer: &Freezer,
+    images_dir: &str,
+    skeleton: Option<&SkeletonSpec>,
+) -> Result<()> {
+    let mut beside = |moment: Moment| {
+        let step = match moment {
+            Moment::Before => DumpStep::Before,
+            Moment::Stopped => DumpStep::Stopped { waits: false },
+            Moment::Held { since } => {
+                criu_dump::all_are_dumped(freezer, images_dir)
+                    .and_then(|()| criu_dump::has_no_locks(freezer))
+                    .map_err(|error| format!("{error:#}"))?;
+                let pids = freezer.members();
+                let served = served(&pids, &setup.served).map_err(|error| format!("its open files: {error:#}"))?;
+                let carried = Carried { max_tid: highest_thread(&pids), served, sockets: spec.sockets.clone(), ..Carried::default() };
+                DumpStep::Held { carried, frozen_us: u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX) }
+            }
+        };
+        let goes_on = matches!(step, DumpStep::Stopped { .. });
+        control.tell(&FromAgent::Step(step)).map_err(|error| format!("{error:#}"))?;
+        if goes_on { Ok(()) } else { wait_for_word(control, moment) }
+    };
+    criu_dump::dump(setup, freezer, &spec.external, images_dir, skeleton, &mut beside).map(drop)
+}
+
+/// Which of the descriptors of the stopped processes are which of home's files. Home has all that was written there when this returns.
+fn served(pids: &[i32], files: &[ServedSpec]) -> Result<Vec<Placed>> {
+    let mut placed = Vec::new();
+    for pid in pids.iter().copied().filter(|_| !files.is_empty()) {
+        for fd in numbers(&format!("/proc/{pid}/fdinfo"))? {
+            let name = name_of(&std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}"))?);
+            let Some(file) = files.iter().find(|file| Some(&file.key) == name.as_ref()) else { continue };
+            let process = pidfd_open(Pid::from_raw(pid).context("it has just ended")?, PidfdFlags::empty())?;
+            // What serves it settles everything with home when a descriptor is closed.
+            drop(pidfd_getfd(process, fd, PidfdGetfdFlags::empty())?);
+            placed.push(Placed { file: file.id, pid, fd, anew: false, locks: false });
+        }
+    }
+    Ok(placed)
+}
+
+/// CRIU's name of a file, by its `fdinfo`.
+fn name_of(info: &str) -> Option<String> {
+    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+    Some(format!("file[{:x}:{:x}]", field("mnt_id:")?, field("ino:")?))
+}
+
+fn wait_for_word(control: &mut Control, moment: Moment) -> std::result::Result<(), String> {
+    loop {
+        let order = control.hear().map_err(|error| format!("mosixd has gone: {error}"));
+        if order.is_err() && matches!(moment, Moment::Held { .. }) {
+            criu_dump::end_held();
+        }
+        match order? {
+            ToAgent::GoOn { veto } => return veto.map_or(Ok(()), Err),
+            ToAgent::Kill | ToAgent::Abort => return Err("the process is to end".into()),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The guest's processes but for its root: those that came with it, and those started here of which home has been told. Which they are, and which have ended.
+//!
+//! They are no children of init, so their ends are seen by a descriptor of each.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use mosix_criu::images::processes_in;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use crate::sys;
+
+/// By pid.
+#[derive(Default)]
+pub(crate) struct Tree(BTreeMap<i32, OwnedFd>);
+
+impl Tree {
+    /// All that were restored with the process `root`, and do not run yet.
+    pub(crate) fn restored(root: i32, images_dir: &str) -> Result<Self> {
+        let open = |pid| Ok((pid, sys::process_descriptor(pid).with_context(|| format!("cannot watch process {pid}"))?));
+        Ok(Self(restored_with(root, images_dir)?.into_iter().map(open).collect::<Result<_>>()?))
+    }
+
+    pub(crate) fn pids(&self) -> impl Iterator<Item = i32> {
+        self.0.keys().copied()
+    }
+
+    /// One that was started here. False if it has ended, or cannot be watched.
+    pub(crate) fn add(&mut self, pid: i32) -> bool {
+        let handle = sys::process_descriptor(pid);
+        handle.map(|handle| drop(self.0.insert(pid, handle))).is_ok()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn has(&self, pid: i32) -> bool {
+        self.0.contains_key(&pid)
+    }
+
+    /// Become readable when their process ends.
+    pub(crate) fn handles(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.0.values().map(AsFd::as_fd)
+    }
+
+    pub(crate) fn ended(&self) -> Vec<i32> {
+        self.0.iter().filter(|(_, handle)| has_ended(handle)).map(|(pid, _)| *pid).collect()
+    }
+
+    pub(crate) fn forget(&mut self, pid: i32) {
+        self.0.remove(&pid);
+    }
+}
+
+fn has_ended(handle: &OwnedFd) -> bool {
+    let mut fds = [PollFd::new(handle.as_fd(), PollFlags::POLLIN)];
+    poll(&mut fds, PollTimeout::ZERO).is_ok_and(|count| count > 0)
+}
+
+/// Those of `members` whose parent is init, but for `root`.
+pub(crate) fn orphans(root: i32, members: &[i32]) -> Vec<i32> {
+    // Init's own list of children is covered by a mount.
+    let is_orphan = |pid: &i32| *pid != root && mosix_sys::procfs::status(*pid).is_ok_and(|status| status.ppid == 1) && !is_dead(*pid);
+    members.iter().copied().filter(is_orphan).collect()
+}
+
+/// The living processes of a restored guest, but for `root`.
+pub(crate) fn restored_with(root: i32, images_dir: &str) -> std::io::Result<Vec<i32>> {
+    let orphans = orphans(root, &processes_in(Path::new(images_dir))?);
+    let trees = orphans.into_iter().flat_map(|orphan| std::iter::once(orphan).chain(below(orphan)));
+    Ok(below(root).into_iter().chain(trees).collect())
+}
+
+/// All that descend from a process and live.
+fn below(root: i32) -> Vec<i32> {
+    let mut pids = children(root);
+    let mut next = 0;
+    while let Some(&pid) = pids.get(next) {
+        pids.extend(children(pid));
+        next += 1;
+    }
+    pids
+}
+
+/// Living children of all threads of a process.
+fn children(pid: i32) -> Vec<i32> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let texts = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
+    let pids = texts.flat_map(|text| text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<i32>>());
+    pids.filter(|pid| !is_dead(*pid)).collect()
+}
+
+fn is_dead(pid: i32) -> bool {
+    let stat = mosix_sys::procfs::text(pid, "stat").unwrap_or_default();
+    let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
+    matches!(state, None | Some('Z' | 'X'))
+}

@@ -1,0 +1,172 @@
+//! Recall: a call that cannot be made on this node is held, the guest goes home, and the call runs there.
+//!
+//! ```text
+//! guest's thread      supervisor or file server          init                       shim and home
+//! system call  ---->  holds it, decides    (examine)
+//! pause(2)     <----  parks the thread     (register) -> Recall  ---------------->  move the guest home
+//!                                                        edits the images  <-----   Dump
+//! fails with an error  <-------------------------------  or unparks it  <--------   Stays
+//! ```
+//!
+//! [`supervisor`] gets the calls that the seccomp filter holds (`mosix_eligibility::calls`), [`special`] those that open a FIFO or device in a served
+//! directory. A guest that is at home has no such filter; [`anchors`] keeps it there while it holds something that only home has.
+
+mod abstract_names;
+pub(crate) mod anchors;
+mod backlog;
+mod examine;
+mod listening;
+mod notifier;
+mod register;
+pub(crate) mod special;
+pub(crate) mod supervisor;
+
+use std::fs::File;
+use std::io::Read;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use mosix_criu::images::supervised;
+use mosix_eligibility::calls::filter;
+use mosix_protocol::agent::{HeldCall, Setup, Site};
+use mosix_sys::park;
+
+use crate::files::served::Replacements;
+use backlog::Backlog;
+
+/// Time limit for stopping one thread.
+const STOP_LIMIT: Duration = Duration::from_secs(30);
+
+/// Where the guest is, with what the supervisor needs there.
+pub(crate) struct Surroundings {
+    /// `None`: the shim is too old to recall guests.
+    pub(crate) site: Option<Site>,
+    /// This node's network namespace.
+    pub(crate) network: File,
+}
+
+impl Surroundings {
+    pub(crate) fn is_home(&self) -> bool {
+        self.site.is_some_and(|site| site.is_home)
+    }
+}
+
+/// Init's part.
+#[derive(Default)]
+pub(crate) struct Recalls {
+    is_home: bool,
+    /// Readable when a thread was parked. `None`: the guest has no supervisor.
+    bell: Option<File>,
+    /// Home has been asked, and has not refused yet.
+    is_asked: bool,
+    /// The process for which it was asked.
+    caller: Option<i32>,
+    backlog: Backlog,
+}
+
+impl Recalls {
+    /// Starts the supervisor if the guest needs one. The caller must have one thread. Also returns the socket by which the filter is installed.
+    pub(crate) fn start(setup: &Setup, surroundings: Surroundings) -> Result<(Self, Replacements)> {
+        let is_home = surroundings.is_home();
+        let Some(site) = surroundings.site.filter(|_| !is_home || setup.network.is_some()) else {
+            return Ok((Self { is_home, ..Self::default() }, Vec::new()));
+        };
+        if park::own_filters("self") > 0 {
+            bail!("mosix-shim runs under a seccomp filter, so it could not send a guest on: remove the filter from its service");
+        }
+        let bell = register::create().context("cannot create the register of held calls")?;
+        let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
+        let socket =
+            supervisor::start(setup, site, surroundings.network, waiting).context("cannot start the supervisor of system calls")?;
+        Ok((Self { is_home, bell: Some(bell), backlog, ..Self::default() }, vec![socket]))
+    }
+
+    pub(crate) fn is_home(&self) -> bool {
+        self.is_home
+    }
+
+    pub(crate) fn bell(&self) -> Option<BorrowedFd<'_>> {
+        self.bell.as_ref().map(AsFd::as_fd)
+    }
+
+    /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].
+    pub(crate) fn arrive(&mut self, setup: &Setup) -> Result<()> {
+        if self.bell.is_some() && !mosix_sys::procfs::status(setup.pid)?.seccomp {
+            bail!("CRIU has not installed the seccomp filter: restart mosixd after changing CRIU");
+        }
+        self.backlog.restore(Path::new(&setup.images_dir)).context("cannot restore the connections that wait to be accepted")
+    }
+
+    /// A dump is about to begin: parked processes among `members` accept their [`backlog`].
+    pub(crate) fn accept_backlog(&mut self, members: &[i32]) {
+        register::all().into_values().filter_map(|entry| entry.call.caller).for_each(|pid| self.backlog.accept(pid, members));
+    }
+
+    /// The guest has been stopped for that dump.
+    pub(crate) fn store_backlog(&mut self, images_dir: &Path) -> Result<()> {
+        self.backlog.store(images_dir).context("cannot store the connections that wait to be accepted")
+    }
+
+    /// Call this from time to time while the guest runs: closes the descriptors of a backlog that no recall needs any more.
+    pub(crate) fn close_backlog(&mut self) {
+        if !self.is_asked {
+            self.backlog.close();
+        }
+    }
+
+    /// The call for which home must be asked now, if any.
+    pub(crate) fn next(&mut self) -> Option<HeldCall> {
+        let mut rings = [0; 256];
+        while self.bell.as_ref().is_some_and(|mut bell| bell.read(&mut rings).is_ok_and(|count| count > 0)) {}
+        // A request for a process that has left or ended does nothing for the others.
+        let all = register::all();
+        self.is_asked &= all.values().any(|entry| entry.call.caller == self.caller);
+        let call = all.into_values().next().filter(|_| !self.is_asked)?.call;
+        (self.is_asked, self.caller) = (true, call.caller);
+        Some(call)
+    }
+
+    /// Whether home has been asked for a process that may end or leave meanwhile.
+    pub(crate) fn is_asked(&self) -> bool {
+        self.is_asked
+    }
+
+    /// Home has refused at a moment when the calls cannot be ended.
+    pub(crate) fn ask_again(&mut self) {
+        self.is_asked = false;
+    }
+
+    /// These processes have left by themselves, with their calls.
+    pub(crate) fn have_left(&self, pids: &[i32]) {
+        for (tid, _) in register::all().iter().filter(|(_, entry)| entry.call.caller.is_some_and(|pid| pids.contains(&pid))) {
+            register::remove(*tid);
+        }
+    }
+
+    /// The guest cannot go home: all held calls fail. A thread that cannot be stopped at present remains parked, and home is asked again.
+    pub(crate) fn fail(&mut self) {
+        self.is_asked = false;
+        for (tid, entry) in register::all() {
+            match park::fail(tid, entry.parked(), entry.errno, STOP_LIMIT) {
+                Err(error) if Path::new(&format!("/proc/{tid}")).exists() => eprintln!("mosix-agent: a held call cannot be ended: {error}"),
+                _ => register::remove(tid),
+            }
+        }
+    }
+}
+
+/// Whether a thread of the guest is parked.
+pub(crate) fn is_wanted() -> bool {
+    !register::all().is_empty()
+}
+
+/// Makes complete images those of a guest without a supervisor, whose parked threads repeat their calls.
+pub(crate) fn release(images_dir: &str) -> Result<()> {
+    if !Path::new(park::REGISTER).exists() {
+        return Ok(());
+    }
+    let parked = register::all().into_iter().map(|(tid, entry)| (tid, entry.parked())).collect();
+    Ok(supervised::release(Path::new(images_dir), filter::is_ours, &parked)?)
+}
