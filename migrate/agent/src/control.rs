@@ -1,6 +1,6 @@
-//! The way to mosixd.
+//! The way to mosix-shim.
 //!
-//! While mosixd does not take what it is told it may itself be waiting until an order is taken. So whoever waits here to tell something takes orders meanwhile, and keeps them.
+//! While mosix-shim does not take what it is told it may itself be waiting until an order is taken. So whoever waits here to tell something takes orders meanwhile, and keeps them.
 //! There are no more of them than home has been asked for.
 
 use std::collections::VecDeque;
@@ -57,12 +57,12 @@ impl Control {
         loop {
             let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
             match poll(&mut fds, PollTimeout::try_from(silence).unwrap_or(PollTimeout::MAX)) {
-                Ok(0) => bail!("mosixd is silent, so the guest has no home any more"),
+                Ok(0) => bail!("mosix-shim is silent, so the guest has no home any more"),
                 Ok(_) => {}
                 Err(Errno::EINTR) => continue,
-                Err(errno) => return Err(errno).context("waiting for mosixd"),
+                Err(errno) => return Err(errno).context("waiting for mosix-shim"),
             }
-            let order = self.receive().context("mosixd has gone")?;
+            let order = self.receive().context("mosix-shim has gone")?;
             if is_it(&order) {
                 return Ok(order);
             }
@@ -81,7 +81,7 @@ impl Control {
         self.last_word.elapsed()
     }
 
-    /// Returns when mosixd has it, or the system for it.
+    /// Returns when mosix-shim has it, or the system for it.
     pub(crate) fn tell(&mut self, message: &FromAgent) -> Result<()> {
         let bytes = encode(message)?;
         let mut rest = bytes.as_slice();
@@ -90,7 +90,7 @@ impl Control {
                 Ok(count) => rest = rest.get(count..).unwrap_or_default(),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => self.take_orders_until_it_has_room()?,
-                Err(errno) => return Err(errno).context("mosixd has gone"),
+                Err(errno) => return Err(errno).context("mosix-shim has gone"),
             }
         }
         Ok(())
@@ -101,11 +101,11 @@ impl Control {
             let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN | PollFlags::POLLOUT)];
             match poll(&mut fds, PollTimeout::NONE) {
                 Ok(_) | Err(Errno::EINTR) => {}
-                Err(errno) => return Err(errno).context("waiting for mosixd"),
+                Err(errno) => return Err(errno).context("waiting for mosix-shim"),
             }
             let events = fds[0].revents().unwrap_or(PollFlags::empty());
             if events.intersects(!PollFlags::POLLOUT) {
-                let order = self.receive().context("mosixd has gone")?;
+                let order = self.receive().context("mosix-shim has gone")?;
                 self.orders.push_back(order);
             }
             if events.contains(PollFlags::POLLOUT) {

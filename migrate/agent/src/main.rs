@@ -1,7 +1,7 @@
 //! `mosix-agent`: restores one guest, stands in for its parent, and carries its input, output, signals and exit status.
 //!
-//! Started by `mosixd` only, with the control socket as standard input (protocol: the crate's library), and a socket to home as standard output if the guest has
-//! files that stay there. If it is at home its arguments are these files, as `NUMBER=DESCRIPTOR` of `mosixd`. The processes of one guest:
+//! Started by `mosix-shim` only, with the control socket as standard input (protocol: the crate's library), and a socket to home as standard output if the guest has
+//! files that stay there. If it is at home its arguments are these files, as `NUMBER=DESCRIPTOR` of `mosix-shim`. The processes of one guest:
 //!
 //! ```text
 //! mosix-agent (in the node's pid namespace; waits)
@@ -64,7 +64,7 @@ fn control_socket() -> Result<UnixStream> {
     nix::fcntl::fcntl(&stdin, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))?;
     let is_socket = nix::sys::stat::fstat(&stdin).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFSOCK);
     if !is_socket {
-        bail!("standard input is not a socket: mosixd starts this program, there is nothing to do by hand");
+        bail!("standard input is not a socket: mosix-shim starts this program, there is nothing to do by hand");
     }
     Ok(UnixStream::from(stdin))
 }
@@ -82,10 +82,10 @@ fn home_socket() -> Result<Option<UnixStream>> {
 
 /// Those that cannot be had are served.
 fn own_files() -> BTreeMap<u16, File> {
-    let Some(mosixd) = getppid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else { return BTreeMap::new() };
+    let Some(shim) = getppid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else { return BTreeMap::new() };
     let take = |argument: String| {
         let (number, descriptor) = argument.split_once('=')?;
-        let file = pidfd_getfd(&mosixd, descriptor.parse().ok()?, PidfdGetfdFlags::empty()).ok()?;
+        let file = pidfd_getfd(&shim, descriptor.parse().ok()?, PidfdGetfdFlags::empty()).ok()?;
         Some((number.parse().ok()?, File::from(file)))
     };
     std::env::args().skip(1).filter_map(take).collect()
@@ -93,7 +93,7 @@ fn own_files() -> BTreeMap<u16, File> {
 
 /// Where the guest is, which an older shim does not say, and the next message.
 fn site(control: &mut UnixStream) -> Result<(Option<Site>, ToAgent)> {
-    let mut next = || receive(control).context("no set-up from mosixd");
+    let mut next = || receive(control).context("no set-up from mosix-shim");
     match next()? {
         ToAgent::Site(site) => Ok((Some(site), next()?)),
         first => Ok((None, first)),

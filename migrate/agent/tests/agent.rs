@@ -303,7 +303,7 @@ fn lab_an_abort_leaves_no_copy_and_the_original_goes_on() {
 }
 
 #[test]
-fn lab_an_agent_without_mosixd_takes_its_copy_with_it() {
+fn lab_an_agent_without_its_shim_takes_its_copy_with_it() {
     let Some(criu) = criu() else { return };
     let home = Home::start(&criu, ECHO, "orphan");
     home.dump();

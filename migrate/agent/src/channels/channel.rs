@@ -368,7 +368,7 @@ impl Channel {
         self.flush();
     }
 
-    /// Input that has come with the guest, which does not run yet. Of that neither home nor mosixd counts what is still to be delivered.
+    /// Input that has come with the guest, which does not run yet. Of that neither home nor mosix-shim counts what is still to be delivered.
     pub(crate) fn bring(&mut self, bytes: Vec<u8>) {
         self.backlog.push_back(bytes);
         self.refill();

@@ -96,7 +96,7 @@ impl Agent {
         }
     }
 
-    /// Tells mosixd how far the dump is, and hears whether it shall go on.
+    /// Tells mosix-shim how far the dump is, and hears whether it shall go on.
     pub(super) fn beside(&mut self, moment: Moment, images_dir: &str) -> std::result::Result<(), String> {
         let text = |error: anyhow::Error| format!("{error:#}");
         let step = match moment {
@@ -121,14 +121,14 @@ impl Agent {
         }
         loop {
             if self.postponed.len() >= MAX_POSTPONED {
-                return Err("mosixd sends orders while the guest is being dumped".into());
+                return Err("mosix-shim sends orders while the guest is being dumped".into());
             }
             // Meanwhile home holds back new connections, and the shim waits until the others are accepted.
             while moment == Moment::Before && self.setup.network.is_some() && is_wanted() && !self.control.has_order_within(ACCEPT_INTERVAL)
             {
                 self.recalls.accept_backlog(&self.freezer.members());
             }
-            let order = self.control.hear().map_err(|error: ProtocolError| format!("mosixd has gone: {error}"));
+            let order = self.control.hear().map_err(|error: ProtocolError| format!("mosix-shim has gone: {error}"));
             if order.is_err() && matches!(moment, Moment::Held { .. }) {
                 criu_dump::end_held();
             }

@@ -55,7 +55,7 @@ struct LastWords {
     bytes: usize,
 }
 
-/// Orders that are kept while a dump is under way; mosixd keeps them itself.
+/// Orders that are kept while a dump is under way; mosix-shim keeps them itself.
 const MAX_POSTPONED: usize = 64;
 /// Processes of which home is told at a time. Those beyond live as well, but home has no stub of them until others have ended.
 const MAX_TOLD: usize = 512;
@@ -236,7 +236,7 @@ impl Agent {
             self.files_are_fresh()?;
         }
         if self.phase == Phase::Running && !ready.control && self.control.silence() > Duration::from_millis(self.setup.silence_ms) {
-            bail!("mosixd is silent, so the guest has no home any more");
+            bail!("mosix-shim is silent, so the guest has no home any more");
         }
         if ready.link {
             self.parent_news()?;
@@ -344,7 +344,7 @@ impl Agent {
         let order = match self.control.hear() {
             Ok(order) => order,
             Err(ProtocolError::Io(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => return self.end(),
-            Err(error) => return Err(error).context("mosixd has gone"),
+            Err(error) => return Err(error).context("mosix-shim has gone"),
         };
         self.obey_in_time(order)?;
         while self.phase != Phase::Over

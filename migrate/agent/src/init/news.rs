@@ -1,7 +1,7 @@
 //! What the guest hears from home may be of a file that somebody has changed before: then it must see that.
 //!
 //! Files that are cached are refreshed first, and what came meanwhile waits behind it. Home's answer comes by another connection, and may be late: so init goes
-//! on to listen to mosixd, and to look whether that is still there.
+//! on to listen to mosix-shim, and to look whether that is still there.
 
 use super::*;
 

@@ -86,9 +86,9 @@ pub(crate) fn has_no_locks(freezer: &Freezer) -> Result<()> {
     Ok(())
 }
 
-/// mosixd has gone when the copy may be started any moment. The original must not run beside it, not even until it ends with this agent.
+/// mosix-shim has gone when the copy may be started any moment. The original must not run beside it, not even until it ends with this agent.
 pub(crate) fn end_held() -> ! {
-    eprintln!("mosix-agent: mosixd has gone, and has what it needs to start the process elsewhere");
+    eprintln!("mosix-agent: mosix-shim has gone, and has what it needs to start the process elsewhere");
     std::process::exit(1)
 }
 

@@ -46,7 +46,7 @@ pub(crate) fn start(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Resu
     }
 }
 
-/// Until mosixd has no more use for it.
+/// Until mosix-shim has no more use for it.
 fn work(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     let mut control = Control::new(control);
@@ -61,7 +61,7 @@ fn work(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
             // What is for the process goes to the guest's own agent.
             Ok(_) => {}
             Err(ProtocolError::Io(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
-            Err(error) => return Err(error).context("mosixd has gone"),
+            Err(error) => return Err(error).context("mosix-shim has gone"),
         }
     }
 }
@@ -119,7 +119,7 @@ fn name_of(info: &str) -> Option<String> {
 
 fn wait_for_word(control: &mut Control, moment: Moment) -> std::result::Result<(), String> {
     loop {
-        let order = control.hear().map_err(|error| format!("mosixd has gone: {error}"));
+        let order = control.hear().map_err(|error| format!("mosix-shim has gone: {error}"));
         if order.is_err() && matches!(moment, Moment::Held { .. }) {
             criu_dump::end_held();
         }

@@ -263,7 +263,7 @@ fn accompany(setup: &Setup, link: &Link, terminal: Option<&OwnedFd>) -> Result<(
     }
 }
 
-/// The guest may do with this process what it may do with its parent at home: for that the real user counts. The name stays, by which mosixd knows that no program runs here.
+/// The guest may do with this process what it may do with its parent at home: for that the real user counts. The name stays, by which mosix-shim knows that no program runs here.
 fn stand_for(user: u32) {
     const ROOT: Uid = Uid::from_raw(0);
     // Else it may do less.
