@@ -14,6 +14,19 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, send};
 
+/// Receives the messages that a component emits for the shim.
+pub(crate) trait Sink {
+    fn send(&mut self, message: FromAgent) -> Result<()>;
+}
+
+#[cfg(test)]
+impl Sink for Vec<FromAgent> {
+    fn send(&mut self, message: FromAgent) -> Result<()> {
+        self.push(message);
+        Ok(())
+    }
+}
+
 pub(crate) struct Control {
     socket: UnixStream,
     /// Taken while something was told.

@@ -1,33 +1,23 @@
 //! The agent's first process: creates the guest's namespaces and waits for their PID 1.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result};
 use mosix_protocol::agent::{Setup, Site, Trees};
-use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
+use crate::files::Home;
 use crate::migration::{clocks, split};
 use crate::sys::{self, Fork};
-use crate::{init, recall};
+use crate::{init, network, recall};
 
 /// Sent by the kernel when the shim's main thread, which has started this process, ends.
 const SHIM_ENDED: Signal = Signal::SIGUSR2;
-
-/// The way to the files that stay at home.
-pub(crate) struct Home {
-    pub(crate) stream: Option<UnixStream>,
-    /// Some of them, if the guest is at home.
-    pub(crate) files: BTreeMap<u16, File>,
-    /// A duplicate of the control socket: the shim closes it when it gives the guest up.
-    pub(crate) shim: UnixStream,
-}
 
 /// Starts pid 1 of the guest's namespaces and waits for it.
 pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees, site: Option<Site>) -> Result<()> {
@@ -37,7 +27,7 @@ pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees,
     sys::forget_keys();
     clocks::set(setup.clocks).context("cannot set the guest's clocks")?;
     let surroundings = recall::Surroundings { site, network: File::open("/proc/self/ns/net").context("this node's network namespace")? };
-    enter_network(&setup)?;
+    network::enter_namespace(&setup)?;
     match sys::clone_into_namespaces(surroundings.is_home()).context("cannot make the guest's namespaces")? {
         Fork::Child => {
             let code = match init::run(control, home, setup, trees, surroundings) {
@@ -71,11 +61,4 @@ fn wait_for_init(init: Pid, socket: RawFd) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// The guest's sockets are made again where its home's addresses are.
-fn enter_network(setup: &Setup) -> Result<()> {
-    let Some(path) = &setup.network else { return Ok(()) };
-    let namespace = File::open(path).with_context(|| format!("cannot open the guest's network namespace {path}"))?;
-    setns(namespace, CloneFlags::CLONE_NEWNET).context("cannot enter the guest's network namespace")
 }

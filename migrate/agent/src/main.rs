@@ -4,14 +4,16 @@
 //! files that stay there. If it is at home its arguments are these files, as `NUMBER=DESCRIPTOR` of `mosix-shim`. The processes of one guest:
 //!
 //! ```text
-//! mosix-agent (in the node's pid namespace; waits)
-//!  `- init      pid 1 of the guest's namespaces: event loop, reaper           init
-//!      |- server    only with files or folders that stay at home              files::served
-//!      |- supervisor  answers the calls that the seccomp filter holds          recall
-//!      `- leader    only if the session's leader is another process           processes::ancestors
-//!          `- parent    the number of the guest's parent; runs CRIU, waits    processes::parent
-//!              `- guest     the restored process, its own number; with what came with it and what it starts    processes
+//! mosix-agent            in the node's PID namespace; waits                launch
+//!  `- init               PID 1 of the guest's namespaces; event loop       init
+//!      |- server         only if files or directories stay at home         files::served
+//!      |- supervisor     answers the calls that the seccomp filter holds   recall
+//!      `- leader         only if another process leads the session         processes::ancestors
+//!          `- parent     has the PID of the guest's parent; runs CRIU      processes::parent
+//!              `- guest  the restored process and its descendants          processes
 //! ```
+//!
+//! The phases of a move are in `migration::restore` and `migration::dump`.
 //!
 //! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`migration::split`).
 
@@ -36,7 +38,7 @@ use anyhow::{Context, Result, bail};
 use mosix_protocol::agent::{Setup, Site, ToAgent, Trees, receive};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
 
-use launch::Home;
+use files::Home;
 
 fn main() -> ExitCode {
     match run() {

@@ -12,7 +12,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
+pub(super) struct Turns {
     /// Init's first write since the last pause.
     since: Option<Instant>,
     pause_end: Option<Instant>,
@@ -22,7 +22,7 @@ pub(crate) struct Turns {
 
 impl Turns {
     /// The pipe has room again: begins a pause if one is due.
-    pub(crate) fn has_room(&mut self, now: Instant, has_other_writers: impl FnOnce() -> bool) {
+    pub(super) fn has_room(&mut self, now: Instant, has_other_writers: impl FnOnce() -> bool) {
         if self.pause_end.is_some() || now < *self.since.get_or_insert(now) + TURN {
             return;
         }
@@ -33,12 +33,12 @@ impl Turns {
     }
 
     /// The end of the present pause.
-    pub(crate) fn pause_end(&self) -> Option<Instant> {
+    pub(super) fn pause_end(&self) -> Option<Instant> {
         self.pause_end
     }
 
     /// Ends the pause if it is over.
-    pub(crate) fn advance(&mut self, now: Instant) {
+    pub(super) fn advance(&mut self, now: Instant) {
         self.pause_end.take_if(|end| now >= *end);
     }
 }

@@ -8,7 +8,7 @@ use mosix_protocol::agent::paths::{Class, Source, prefixes};
 
 /// Where the files of a mount come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(super) enum Origin {
     /// Home serves them.
     Home,
     /// This node's own, with the mounts below.
@@ -17,11 +17,11 @@ pub(crate) enum Origin {
 
 /// The mounts to be made, by path: outer ones come before those within them.
 #[derive(Debug, Default)]
-pub(crate) struct Layout(BTreeMap<PathBuf, Origin>);
+pub(super) struct Layout(BTreeMap<PathBuf, Origin>);
 
 impl Layout {
     /// `exists` reports whether this node has a path.
-    pub(crate) fn new(trees: &[Tree], exists: impl Fn(&Path) -> bool) -> Self {
+    pub(super) fn new(trees: &[Tree], exists: impl Fn(&Path) -> bool) -> Self {
         let holder = |source: &str, read_only| Origin::Holder { source: source.into(), read_only };
         let mut wanted: BTreeMap<PathBuf, Origin> = BTreeMap::new();
         if trees.iter().any(|tree| tree.is_served && tree.path == "/") {
@@ -58,17 +58,17 @@ impl Layout {
         }
     }
 
-    pub(crate) fn mounts(&self) -> impl Iterator<Item = (&Path, &Origin)> {
+    pub(super) fn mounts(&self) -> impl Iterator<Item = (&Path, &Origin)> {
         self.0.iter().map(|(path, origin)| (path.as_path(), origin))
     }
 
     /// Paths of the served trees, in the order of their names in the file system.
-    pub(crate) fn served(&self) -> Vec<String> {
+    pub(super) fn served(&self) -> Vec<String> {
         self.mounts().filter(|(_, origin)| **origin == Origin::Home).map(|(path, _)| path.to_string_lossy().into_owned()).collect()
     }
 
     /// Whether the guest finds home's file at this path.
-    pub(crate) fn is_served(&self, path: &Path) -> bool {
+    pub(super) fn is_served(&self, path: &Path) -> bool {
         path.ancestors().find_map(|outer| self.0.get(outer)) == Some(&Origin::Home)
     }
 }

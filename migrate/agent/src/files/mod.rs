@@ -1,7 +1,13 @@
-//! The guest's files.
+//! The files that the guest sees.
+//!
+//! [`Files`] mounts the files and directories that stay at home, and starts their server. [`layout`] and [`trees`] build the guest's mount
+//! namespace, and [`node_files`] keeps this node's files reachable in it. [`refresh_queue`] delays orders until cached files are current.
 
-pub(crate) mod layout;
+mod layout;
 pub(crate) mod node_files;
-pub(crate) mod served;
-pub(crate) mod trees;
-pub(crate) mod unnamed;
+pub(crate) mod refresh_queue;
+mod served;
+mod trees;
+mod unnamed;
+
+pub(crate) use served::{Files, Home, Replacements};

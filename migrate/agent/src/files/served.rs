@@ -14,47 +14,67 @@ use anyhow::{Context, Result, bail};
 use mosix_criu::images::external;
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
-use mosix_protocol::agent::{ServedSpec, Trees};
+use mosix_protocol::agent::{ServedSpec, Setup, Trees};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
 
 use super::trees::{self, SystemMounts};
-use crate::processes::ancestors::ignore_terminal_signals;
+use super::{node_files, unnamed};
+use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
-pub(crate) const READ_AHEAD_KIB: u32 = 1024;
+pub(super) const READ_AHEAD_KIB: u32 = 1024;
 /// No file system has so many files.
 const FIRST_FREE_INODE: u64 = 1 << 62;
 
 /// Files for CRIU, each with the key of the dumped one that it replaces.
 pub(crate) type Replacements = Vec<(String, OwnedFd)>;
 
+/// The way to the files that stay at home.
+pub(crate) struct Home {
+    pub(crate) stream: Option<UnixStream>,
+    /// Some of them, if the guest is at home.
+    pub(crate) files: BTreeMap<u16, File>,
+    /// A duplicate of the control socket: the shim closes it when it gives the guest up.
+    pub(crate) shim: UnixStream,
+}
+
 /// The files of one guest.
+#[derive(Default)]
 pub(crate) struct Files {
+    /// The guest's unlinked files, until CRIU has opened them.
+    unnamed: Vec<File>,
     served: Vec<ServedSpec>,
     /// If folders are served.
     fence: Option<Fence>,
     /// Device number of their file system.
     trees_device: Option<u64>,
-    orders: Orders,
+    /// `None` if no file stays at home.
+    server: Option<Orders>,
     system_mounts: SystemMounts,
     /// CRIU's names of them at the next dump, by number.
     keys: Vec<(u16, String)>,
+    /// Maximum wait for home. After that the guest has no home, and must not run on.
+    timeout: Duration,
 }
 
 impl Files {
-    /// Forks the server, and mounts home's folders. The caller must have one thread. For `own` see [`Server::run`].
-    pub(crate) fn start(
-        served: Vec<ServedSpec>,
-        trees: Trees,
-        home: UnixStream,
-        own: BTreeMap<u16, File>,
-        shim: UnixStream,
-    ) -> Result<(Self, Replacements)> {
+    /// Forks the server if any file stays at home, and mounts home's directories. The caller must have one thread.
+    pub(crate) fn start(setup: &mut Setup, trees: Trees, home: Home) -> Result<(Self, Replacements)> {
+        let has_trees = !trees.folders.is_empty();
+        if setup.served.is_empty() && !has_trees {
+            return Ok(Default::default());
+        }
+        reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+        let Home { stream, files: own, shim } = home;
+        let home = stream.context("the guest has files that stay at home, and there is no way there")?;
+        if has_trees {
+            node_files::keep(setup)?;
+        }
+        let served = std::mem::take(&mut setup.served);
         let cannot = "cannot make a file system for home's files";
         let (mount, device) = if served.is_empty() { (None, None) } else { Mount::make().map(both).context(cannot)? };
-        let has_trees = !trees.folders.is_empty();
         let (tree_mount, tree_device) = if has_trees { Mount::make_for_trees().map(both).context(cannot)? } else { (None, None) };
         let system = tree_mount.as_ref().map(Mount::system).transpose()?;
         let (shown, layout) = (shown(&served), trees::layout(&trees));
@@ -80,7 +100,27 @@ impl Files {
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = mount.map_or(Ok(Default::default()), |mount| open_all(&mount, &served, &shown))?;
-        Ok((Self { served, fence, trees_device, orders: Orders::new(ours), system_mounts, keys }, guest_ends))
+        let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
+        Ok((Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout }, guest_ends))
+    }
+
+    pub(crate) fn has_server(&self) -> bool {
+        self.server.is_some()
+    }
+
+    /// Readable when a refresh is complete, or when the server has exited.
+    pub(crate) fn interest(&self) -> Option<BorrowedFd<'_>> {
+        self.server.as_ref().map(AsFd::as_fd)
+    }
+
+    /// Creates the unlinked files that the images refer to.
+    pub(crate) fn create_unnamed(&mut self, images_dir: &Path) -> Result<()> {
+        self.unnamed = unnamed::make(images_dir)?;
+        Ok(())
+    }
+
+    pub(crate) fn close_unnamed(&mut self) {
+        self.unnamed.clear();
     }
 
     /// For [`mosix_protocol::agent::FromAgent::Ready`].
@@ -107,7 +147,7 @@ impl Files {
     /// The guest is restored, and still.
     pub(crate) fn settle(&mut self, placed: &[Placed]) -> Result<()> {
         self.system_mounts.protect()?;
-        self.orders.settle(placed).context("home's files")
+        self.server.as_mut().map_or(Ok(()), |server| server.settle(placed)).context("home's files")
     }
 
     /// The guest is restored, and still: it may run only if home guards all files that it has mapped shared.
@@ -116,18 +156,18 @@ impl Files {
     }
 
     /// See [`mosix_files::trees::renamed_files`].
-    pub(crate) fn renamed(&self, pids: &[i32]) -> BTreeMap<String, std::path::PathBuf> {
-        self.trees_device.map(|device| mosix_files::trees::renamed_files(pids, device)).unwrap_or_default()
+    pub(crate) fn renamed(&self, pids: impl FnOnce() -> Vec<i32>) -> BTreeMap<String, std::path::PathBuf> {
+        self.trees_device.map(|device| mosix_files::trees::renamed_files(&pids(), device)).unwrap_or_default()
     }
 
     /// See [`Orders::hand_over_locks`].
-    pub(crate) fn hand_over_locks(&mut self, pids: &[i32]) -> Result<()> {
-        Ok(if self.fence.is_some() { self.orders.hand_over_locks(pids) } else { Ok(()) }?)
+    pub(crate) fn hand_over_locks(&mut self, pids: impl FnOnce() -> Vec<i32>) -> Result<()> {
+        Ok(self.server.as_mut().filter(|_| self.fence.is_some()).map_or(Ok(()), |server| server.hand_over_locks(&pids()))?)
     }
 
     /// The frozen guest goes on here.
     pub(crate) fn resume(&mut self) -> Result<()> {
-        self.orders.settle(&[]).context("home's files")
+        self.server.as_mut().map_or(Ok(()), |server| server.settle(&[])).context("home's files")
     }
 
     /// The guest's kernel has cached some of them.
@@ -136,13 +176,13 @@ impl Files {
     }
 
     /// Home has all that the guest has written when this returns. Whoever tells others of the guest calls it before.
-    pub(crate) fn store(&mut self, patience: Duration) -> Result<()> {
-        self.fence.as_mut().map_or(Ok(()), |fence| fence.pass(patience)).context("what the guest has written does not reach home")
+    pub(crate) fn store(&mut self) -> Result<()> {
+        self.fence.as_mut().map_or(Ok(()), |fence| fence.pass(self.timeout)).context("what the guest has written does not reach home")
     }
 
     /// The same before the guest goes on elsewhere, where nobody would tell it of an error.
-    pub(crate) fn store_all(&mut self, patience: Duration) -> Result<()> {
-        let is_whole = self.fence.as_mut().map_or(Ok(true), |fence| fence.is_whole(patience));
+    pub(crate) fn store_all(&mut self) -> Result<()> {
+        let is_whole = self.fence.as_mut().map_or(Ok(true), |fence| fence.is_whole(self.timeout));
         if is_whole.context("what the guest has written does not reach home")? {
             return Ok(());
         }
@@ -150,30 +190,33 @@ impl Files {
     }
 
     /// See [`Orders::refresh`].
-    pub(crate) fn refresh(&mut self) -> Result<()> {
-        self.orders.refresh().context("home's files")
+    pub(crate) fn begin_refresh(&mut self) -> Result<()> {
+        self.server.as_mut().map_or(Ok(()), Orders::refresh).context("home's files")
     }
 
     /// See [`Orders::is_refreshed`].
-    pub(crate) fn is_refreshed(&mut self, patience: Duration) -> Result<()> {
-        self.orders.is_refreshed(patience).context("home's files")
+    pub(crate) fn await_refresh(&mut self) -> Result<()> {
+        self.server.as_mut().map_or(Ok(()), |server| server.is_refreshed(self.timeout)).context("home's files")
     }
 
     /// See [`Orders::is_refreshing`].
     pub(crate) fn is_refreshing(&self) -> bool {
-        self.orders.is_refreshing()
+        self.server.as_ref().is_some_and(Orders::is_refreshing)
+    }
+
+    /// Waits until the guest sees all changes that other processes have made so far.
+    pub(crate) fn refresh(&mut self) -> Result<()> {
+        if !self.are_cached() {
+            return Ok(());
+        }
+        self.await_refresh()?;
+        self.begin_refresh()?;
+        self.await_refresh()
     }
 
     /// What the frozen guest has open.
     pub(crate) fn list(&mut self) -> Result<Vec<Placed>> {
-        self.orders.list().context("home's files")
-    }
-}
-
-/// Readable when it has refreshed what is cached, or when the server has ended: without it the guest cannot go on.
-impl AsFd for Files {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.orders.as_fd()
+        self.server.as_mut().map_or(Ok(Vec::new()), Orders::list).context("home's files")
     }
 }
 

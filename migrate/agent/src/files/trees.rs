@@ -28,11 +28,11 @@ use crate::sys;
 
 /// The holder's system directories in the guest's mount namespace.
 #[derive(Default)]
-pub(crate) struct SystemMounts(Vec<(PathBuf, OwnedFd)>);
+pub(super) struct SystemMounts(Vec<(PathBuf, OwnedFd)>);
 
 impl SystemMounts {
     /// Makes them read-only. Not before the restore has ended: CRIU creates deleted libraries there, and removes them again.
-    pub(crate) fn protect(&mut self) -> Result<()> {
+    pub(super) fn protect(&mut self) -> Result<()> {
         for (path, mount) in self.0.drain(..) {
             sys::set_read_only(mount.as_fd()).with_context(|| format!("cannot make this node's {} read-only", path.display()))?;
         }
@@ -49,12 +49,12 @@ struct Detached<'a> {
 }
 
 /// The layout for these trees on this node.
-pub(crate) fn layout(trees: &Trees) -> Layout {
+pub(super) fn layout(trees: &Trees) -> Layout {
     Layout::new(&trees.folders, |path| fs::symlink_metadata(path).is_ok())
 }
 
 /// This node's directories in the layout whose device number may differ from home's.
-pub(crate) fn direct(layout: &Layout) -> Vec<String> {
+pub(super) fn direct(layout: &Layout) -> Vec<String> {
     // A local file system that is proved to be home's has home's number: both nodes run on one kernel.
     let may_differ = |(path, origin): &(&Path, &Origin)| {
         let Origin::Holder { read_only, .. } = origin else { return false };
@@ -65,7 +65,7 @@ pub(crate) fn direct(layout: &Layout) -> Vec<String> {
 }
 
 /// Mounts the trees. The file system must be served by another process, and the workshop must exist.
-pub(crate) fn show(system: &Mount, layout: &Layout) -> Result<SystemMounts> {
+pub(super) fn show(system: &Mount, layout: &Layout) -> Result<SystemMounts> {
     let mut detached = clone_served(system, layout)?;
     for (path, origin) in layout.mounts() {
         if let Origin::Holder { source, .. } = origin {

@@ -8,7 +8,7 @@ use anyhow::Result;
 use mosix_criu::images::unnamed;
 
 /// Makes them from the complete images. They must be kept until the guest is restored.
-pub(crate) fn make(images_dir: &Path) -> Result<Vec<File>> {
+pub(super) fn make(images_dir: &Path) -> Result<Vec<File>> {
     let (mut files, mut provided) = (Vec::new(), Vec::new());
     for unnamed in [unnamed::find(images_dir)?, unnamed::find_deleted(images_dir)?].concat() {
         // If that is impossible CRIU makes the file, which then gets no name.

@@ -1,16 +1,16 @@
-//! The guest leaves for another node: dump and hold, and the way back if the hop is given up.
+//! Runs CRIU's dump, for a whole guest or for a split, and resumes the processes if the move is aborted.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_criu::freezer::{Freezer, Held, Moment, dump_and_hold, enter_or_gone};
+use mosix_criu::freezer::{Freezer, Held, Moment, dump_and_hold};
 use mosix_criu::images::processes_in;
 use mosix_criu::{Criu, DumpOptions, DumpRequest, GHOST_LIMIT_BYTES, Skeleton};
 use mosix_files::trees::locked_file;
 use mosix_protocol::agent::{Setup, SkeletonSpec};
-use mosix_sys::procfs::threads;
 
+use crate::processes::cgroups::join_cgroups;
 use crate::processes::descendants;
 use crate::recall;
 
@@ -99,27 +99,4 @@ pub(crate) fn resume(setup: &Setup, freezer: &Freezer) -> Result<()> {
         eprintln!("mosix-agent: {error:#}");
     }
     freezer.thaw().context("the guest stays frozen")
-}
-
-/// Puts the guest's processes into the groups that bound what a guest may use on this node.
-pub(crate) fn join_cgroups(setup: &Setup, pids: &[i32]) -> Result<()> {
-    for (dir, pid) in setup.cgroups.iter().flat_map(|dir| pids.iter().map(move |pid| (dir, *pid))) {
-        enter_or_gone(Path::new(dir), pid)?;
-    }
-    Ok(())
-}
-
-/// Pins all threads of the guest's processes to the CPUs that guests may use.
-pub(crate) fn pin(setup: &Setup, pids: &[i32]) -> Result<()> {
-    if setup.cpus.is_empty() {
-        return Ok(());
-    }
-    let mut set = nix::sched::CpuSet::new();
-    for cpu in &setup.cpus {
-        set.set(*cpu as usize).with_context(|| format!("no CPU {cpu}"))?;
-    }
-    for thread in pids.iter().flat_map(|pid| threads(*pid).unwrap_or_default()) {
-        nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(thread), &set)?;
-    }
-    Ok(())
 }

@@ -15,19 +15,19 @@ use mosix_criu::lazy::{self, Filling, LazyProcess, Report};
 use super::userfaultfd_keeper::Keeper;
 
 /// What is still to come.
-pub(crate) struct Rest {
+pub(crate) struct LazyMemory {
     filling: Filling,
     keeper: Keeper,
 }
 
-/// Readable when there is a word for [`Rest::finish`].
-impl AsFd for Rest {
+/// Readable when there is a word for [`LazyMemory::finish`].
+impl AsFd for LazyMemory {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.filling.as_fd()
     }
 }
 
-impl Rest {
+impl LazyMemory {
     /// Begins to serve what the page maps in `images_dir` say comes later, from the stores in `stores`. `None` if that is nothing.
     pub(crate) fn serve(images_dir: &Path, stores: &Path, limit: Duration, keeper: Keeper) -> Result<Option<Self>> {
         let mut later = Vec::new();

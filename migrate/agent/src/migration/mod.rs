@@ -1,7 +1,204 @@
-//! Restore and dump of the guest.
+//! The guest's arrival and departure. [`restore`] and [`dump`] have the phases in order, and [`Migration`] has the state between them.
+//!
+//! [`lazy_memory`] supplies pages after the guest has resumed, [`clocks`] keeps its time continuous, and [`criu_dump`] runs CRIU. [`split`] is
+//! a second agent that dumps only some of the guest's processes.
 
 pub(crate) mod clocks;
-pub(crate) mod criu_dump;
-pub(crate) mod lazy_memory;
+mod criu_dump;
+mod dump;
+mod lazy_memory;
+pub(crate) mod restore;
 pub(crate) mod split;
-pub(crate) mod userfaultfd_keeper;
+mod userfaultfd_keeper;
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use mosix_criu::images::limits::Limits;
+use mosix_protocol::agent::{Placed, Setup, Supply, ToAgent};
+
+use crate::processes::ancestors::reserve_numbers;
+use lazy_memory::LazyMemory;
+use userfaultfd_keeper::Keeper;
+
+/// Maximum number of orders postponed during a dump. The shim normally holds them back itself.
+const MAX_POSTPONED: usize = 64;
+
+/// The state of the guest on this node.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The namespaces exist, and the images are incomplete.
+    #[default]
+    Waiting,
+    /// CRIU restores the guest, or waits for the commit.
+    Restoring,
+    Running,
+    /// Dumped and frozen.
+    Held,
+    /// Init is about to exit, which kills all processes in its namespace.
+    Over,
+}
+
+#[derive(Default)]
+pub(crate) struct Migration {
+    phase: Phase,
+    /// Input that came with the images, until it is delivered.
+    unread: Vec<(u16, Vec<u8>)>,
+    /// The guest's descriptors of served files, until they are restored.
+    served: Vec<Placed>,
+    /// Orders that arrived during a dump.
+    postponed: VecDeque<ToAgent>,
+    /// Waits here until the images show whether any memory comes later.
+    keeper: Option<Keeper>,
+    lazy_memory: Option<LazyMemory>,
+    /// Timeouts of the guest's blocked calls, for the next dump.
+    timeouts: Option<Limits>,
+}
+
+impl Migration {
+    /// May fork, so the caller must have one thread.
+    pub(crate) fn start(setup: &Setup) -> Result<Self> {
+        if !matches!(setup.supply, Supply::Store { .. }) {
+            return Ok(Self::default());
+        }
+        reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+        Ok(Self { keeper: Some(Keeper::start()?), ..Self::default() })
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.phase == Phase::Running
+    }
+
+    pub(crate) fn end(&mut self) {
+        self.phase = Phase::Over;
+    }
+
+    fn begin_restore(&mut self, unread: Vec<(u16, Vec<u8>)>, served: Vec<Placed>) {
+        (self.phase, self.unread, self.served) = (Phase::Restoring, unread, served);
+    }
+
+    /// Removes the migrated input of the selected channels.
+    fn take_unread(&mut self, is_selected: impl Fn(u16) -> bool) -> Vec<(u16, Vec<u8>)> {
+        self.unread.extract_if(.., |(id, _)| is_selected(*id)).collect()
+    }
+
+    fn take_served(&mut self) -> Vec<Placed> {
+        std::mem::take(&mut self.served)
+    }
+
+    /// Starts to serve the memory that is not in the images. Returns whether there is any.
+    fn serve_lazy_memory(&mut self, setup: &Setup) -> Result<bool> {
+        if let (Supply::Store { dir }, Some(keeper)) = (&setup.supply, self.keeper.take()) {
+            let limit = Duration::from_millis(setup.criu_deadline_ms);
+            self.lazy_memory = LazyMemory::serve(Path::new(&setup.images_dir), Path::new(dir), limit, keeper)?;
+        }
+        Ok(self.lacks_memory())
+    }
+
+    fn lacks_memory(&self) -> bool {
+        self.lazy_memory.is_some()
+    }
+
+    fn begin_filling(&self) -> Result<()> {
+        self.lazy_memory.as_ref().map_or(Ok(()), LazyMemory::begin)
+    }
+
+    /// Readable when all memory is in, or cannot be supplied.
+    pub(crate) fn interest(&self) -> Option<BorrowedFd<'_>> {
+        self.lazy_memory.as_ref().map(AsFd::as_fd)
+    }
+
+    /// After an error init must exit, because the guest lacks pages.
+    fn finish_filling(&mut self) -> Result<()> {
+        self.lazy_memory.take().map_or(Ok(()), |memory| memory.finish().map(drop))
+    }
+
+    fn begin_running(&mut self) {
+        (self.phase, self.timeouts) = (Phase::Running, Some(Limits::begin()));
+    }
+
+    /// Call this periodically while the guest runs.
+    pub(crate) fn sample_timeouts(&mut self, pids: impl FnOnce() -> Vec<i32>) {
+        if let Some(timeouts) = &mut self.timeouts {
+            timeouts.look(pids);
+        }
+    }
+
+    fn store_timeouts(&self, images_dir: &Path) -> io::Result<()> {
+        self.timeouts.as_ref().map_or(Ok(()), |timeouts| timeouts.store(images_dir))
+    }
+
+    /// The reason why a dump cannot begin, if any.
+    fn dump_obstacle(&self, has_root: bool) -> Option<&'static str> {
+        if !self.is_running() || !has_root {
+            return Some("the process with which it began has ended: what that left behind stays where it is");
+        }
+        self.lacks_memory().then_some("its memory has not come in yet: try again in a moment")
+    }
+
+    fn hold(&mut self) {
+        self.phase = Phase::Held;
+    }
+
+    fn thaw(&mut self) {
+        self.phase = Phase::Running;
+    }
+
+    fn can_postpone(&self) -> bool {
+        self.postponed.len() < MAX_POSTPONED
+    }
+
+    fn postpone(&mut self, order: ToAgent) {
+        self.postponed.push_back(order);
+    }
+
+    /// The next order that a dump has postponed, unless init is about to exit.
+    pub(crate) fn next_postponed(&mut self) -> Option<ToAgent> {
+        if self.phase == Phase::Over { None } else { self.postponed.pop_front() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_guest_with_a_root_can_be_dumped() {
+        let mut migration = Migration::default();
+        assert!(migration.dump_obstacle(true).is_some());
+        migration.begin_running();
+        assert_eq!(migration.dump_obstacle(true), None);
+        assert!(migration.dump_obstacle(false).is_some());
+        migration.hold();
+        assert!(migration.dump_obstacle(true).is_some());
+        migration.thaw();
+        assert_eq!(migration.dump_obstacle(true), None);
+    }
+
+    #[test]
+    fn migrated_input_is_delivered_once_and_in_order() {
+        let mut migration = Migration::default();
+        migration.begin_restore(vec![(1, vec![1]), (2, vec![2]), (1, vec![3])], Vec::new());
+        assert_eq!(migration.take_unread(|id| id == 1), [(1, vec![1]), (1, vec![3])]);
+        assert_eq!(migration.take_unread(|_| true), [(2, vec![2])]);
+    }
+
+    #[test]
+    fn postponed_orders_are_bounded_and_dropped_at_the_end() {
+        let mut migration = Migration::default();
+        migration.postpone(ToAgent::Kill);
+        (1..MAX_POSTPONED).for_each(|_| migration.postpone(ToAgent::Pending));
+        assert!(!migration.can_postpone());
+        assert_eq!(migration.next_postponed(), Some(ToAgent::Kill));
+        migration.end();
+        assert_eq!(migration.next_postponed(), None);
+    }
+}

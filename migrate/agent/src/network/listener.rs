@@ -12,6 +12,42 @@ use rustix::net::{SocketFlags, accept_with};
 
 use super::unix_address::Address;
 use crate::channels::socket_pair;
+use crate::files::Replacements;
+
+/// The guest's named sockets that accept connections, or may do so later.
+#[derive(Default)]
+pub(crate) struct Listeners(Vec<Listener>);
+
+impl Listeners {
+    /// Creates the sockets, and adds the guest's descriptors to `guest_ends`.
+    pub(crate) fn open(specs: &[ListenerSpec], guest_ends: &mut Replacements) -> Result<Self> {
+        let mut listeners = Vec::new();
+        for spec in specs {
+            let (listener, guest_end) = Listener::open(spec)?;
+            listeners.push(listener);
+            guest_ends.push(guest_end);
+        }
+        Ok(Self(listeners))
+    }
+
+    /// Gives the sockets the modes of the dumped ones.
+    pub(crate) fn settle(&mut self, replaced: &[Replaced]) -> Result<()> {
+        self.0.iter_mut().try_for_each(|listener| listener.settle(replaced.iter().find(|socket| socket.number == listener.id)))
+    }
+
+    /// IDs of the sockets on which the guest has called listen(2) since the last call.
+    pub(crate) fn take_listening(&mut self) -> Vec<u16> {
+        self.0.iter_mut().filter_map(|listener| listener.has_begun().then_some(listener.id)).collect()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Listener> {
+        self.0.iter()
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl FnMut(&Listener) -> bool) {
+        self.0.retain(keep);
+    }
+}
 
 /// Init's view of such a socket.
 pub(crate) struct Listener {
@@ -25,7 +61,7 @@ pub(crate) struct Listener {
 
 impl Listener {
     /// Makes the socket; returns also the guest's descriptor, with the CRIU key that it replaces.
-    pub(crate) fn open(spec: &ListenerSpec) -> Result<(Self, (String, OwnedFd))> {
+    fn open(spec: &ListenerSpec) -> Result<(Self, (String, OwnedFd))> {
         let ListenerSpec { id, socket_type, ref name } = *spec;
         let kind = SockType::try_from(socket_type).context("a socket of an unknown type")?;
         let theirs = socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC, None)?;
@@ -36,7 +72,7 @@ impl Listener {
     }
 
     /// Gives it the mode of the one that it replaces.
-    pub(crate) fn settle(&mut self, replaced: Option<&Replaced>) -> Result<()> {
+    fn settle(&mut self, replaced: Option<&Replaced>) -> Result<()> {
         let Some(replaced) = replaced else {
             self.theirs = None;
             return Ok(());
@@ -47,7 +83,7 @@ impl Listener {
     }
 
     /// Whether the guest waits for connections there, once if so: then our copy of its socket goes.
-    pub(crate) fn has_begun(&mut self) -> bool {
+    fn has_begun(&mut self) -> bool {
         self.theirs.take_if(|theirs| getsockopt(theirs, sockopt::AcceptConn).unwrap_or(false)).is_some()
     }
 

@@ -14,7 +14,7 @@ use crate::channels::socket_pair;
 const TEXT: &str = "A process that runs here and began elsewhere sees a socket of its home at this path (mosix-agent).\n";
 
 /// A file that is in use until this is dropped.
-pub(crate) struct Place {
+pub(super) struct Place {
     path: PathBuf,
     user: (u32, u32),
     lock: File,
@@ -22,7 +22,7 @@ pub(crate) struct Place {
 
 impl Place {
     /// Makes the file, if there is nothing at `path` or one of these.
-    pub(crate) fn take(path: &Path, user: (u32, u32)) -> Result<Self> {
+    pub(super) fn take(path: &Path, user: (u32, u32)) -> Result<Self> {
         let lock = socket_pair::as_user(user, || open(path).map_or_else(|| make(path), Ok))??;
         lock.try_lock_shared().context("it is just being removed")?;
         Ok(Self { path: path.to_owned(), user, lock })

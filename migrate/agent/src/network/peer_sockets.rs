@@ -22,17 +22,17 @@ use crate::channels::socket_pair;
 const MOST: usize = 128;
 
 /// All that the guest knows.
-pub(crate) struct StandIns {
+pub(super) struct StandIns {
     /// The last used one is the last.
     known: Vec<StandIn>,
     /// User and group with whose rights files are made.
     user: (u32, u32),
     /// The guest's folder, to which paths may be relative, once it has one.
-    pub(crate) folder: PathBuf,
+    pub(super) folder: PathBuf,
 }
 
-pub(crate) struct StandIn {
-    pub(crate) name: Vec<u8>,
+pub(super) struct StandIn {
+    pub(super) name: Vec<u8>,
     socket: OwnedFd,
     /// `None` if it has no name.
     address: Option<Address>,
@@ -45,12 +45,12 @@ pub(crate) struct StandIn {
 }
 
 impl StandIns {
-    pub(crate) fn new(user: (u32, u32)) -> Self {
+    pub(super) fn new(user: (u32, u32)) -> Self {
         Self { known: Vec::new(), user, folder: PathBuf::new() }
     }
 
     /// The one with this name, which is made if there is none. If home has somebody there (`is_found`), the guest finds it, too.
-    pub(crate) fn of(&mut self, name: &[u8], is_found: bool) -> Result<&StandIn> {
+    pub(super) fn of(&mut self, name: &[u8], is_found: bool) -> Result<&StandIn> {
         let known = self.known.iter().position(|known| known.name == name);
         let mut found = known.map_or_else(|| StandIn::new(name), |index| Ok(self.known.remove(index)))?;
         if let Some(path) = path_of(name).filter(|_| is_found) {
@@ -65,7 +65,7 @@ impl StandIns {
     }
 
     /// Connects a socket of the guest to the one with this name, which is then kept.
-    pub(crate) fn connect(&mut self, socket: &OwnedFd, name: &[u8]) -> Result<()> {
+    pub(super) fn connect(&mut self, socket: &OwnedFd, name: &[u8]) -> Result<()> {
         self.of(name, false)?;
         let Some(StandIn { is_kept, address: Some(address), .. }) = self.known.last_mut() else { return Ok(()) };
         *is_kept = true;
@@ -73,7 +73,7 @@ impl StandIns {
     }
 
     /// One to which the guest has sent something.
-    pub(crate) fn with_output(&self) -> Option<&StandIn> {
+    pub(super) fn with_output(&self) -> Option<&StandIn> {
         if self.known.is_empty() {
             return None;
         }
@@ -83,7 +83,7 @@ impl StandIns {
         self.known.get(index)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &StandIn> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &StandIn> {
         self.known.iter()
     }
 }
@@ -124,7 +124,7 @@ impl StandIn {
         self.address.as_ref().is_some_and(|address| address.is_at(path))
     }
 
-    pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
+    pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 }

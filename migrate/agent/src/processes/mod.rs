@@ -1,9 +1,249 @@
 //! The processes in the guest's PID namespace.
+//!
+//! [`Processes`] tracks the guest's own: [`scan`] finds forks, [`descendants`] watches for exits, and [`signals`] delivers home's signals.
+//! The other processes give the guest the surroundings that it had at home: [`ancestors`] its session and group, [`parent`] its parent
+//! (controlled through [`parent_link`]), and [`proxies`] the rest of home's PIDs.
 
 pub(crate) mod ancestors;
+pub(crate) mod cgroups;
 pub(crate) mod descendants;
-pub(crate) mod minimal_process;
-pub(crate) mod parent;
-pub(crate) mod pid_range;
+mod minimal_process;
+mod parent;
+pub(crate) mod parent_link;
+mod pid_range;
 pub(crate) mod proxies;
-pub(crate) mod scan;
+mod scan;
+mod signals;
+
+use std::os::fd::BorrowedFd;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use mosix_criu::freezer::Freezer;
+use mosix_protocol::agent::{End, FromAgent, Numbers, Patience, Setup};
+use nix::unistd::{Pid, getpgid, getsid};
+
+use crate::control::Sink;
+use descendants::Tree;
+pub(crate) use parent::{ParentNews, ParentOrder};
+use pid_range::Cursor;
+pub(crate) use scan::Look;
+use scan::{Census, LEAST_PAUSE, MOST_PAUSE};
+
+/// Maximum number of processes reported to home at a time. Further ones run, but have no stub until others have exited.
+const MAX_REPORTED: usize = 512;
+
+/// The guest's processes, and what home knows about them. The root's PID is in [`Setup`].
+pub(crate) struct Processes {
+    freezer: Freezer,
+    /// Exit status and CPU milliseconds of the root, until they are reported.
+    root_exit: Option<(End, u64)>,
+    /// The reported processes other than the root.
+    descendants: Tree,
+    census: Census,
+    /// `None` until the guest is about to run.
+    cursor: Option<Cursor>,
+    scan_due: Instant,
+    scan_interval: Duration,
+    /// Deadline for draining the output of exited processes.
+    drain_deadline: Patience,
+}
+
+impl Processes {
+    pub(crate) fn new(freezer: Freezer) -> Self {
+        Self {
+            freezer,
+            root_exit: None,
+            descendants: Tree::default(),
+            census: Census::default(),
+            cursor: None,
+            scan_due: Instant::now(),
+            scan_interval: LEAST_PAUSE,
+            drain_deadline: Patience::default(),
+        }
+    }
+
+    /// Watches the processes that CRIU has restored, and returns their PIDs.
+    pub(crate) fn watch_restored(&mut self, setup: &Setup) -> Result<Vec<i32>> {
+        self.descendants = Tree::restored(setup.pid, &setup.images_dir)?;
+        Ok(self.descendants.pids().chain([setup.pid]).collect())
+    }
+
+    /// Home knows `pids`. New processes get their PIDs from `range`.
+    pub(crate) fn begin(&mut self, pids: Vec<i32>, range: Numbers) -> Result<()> {
+        self.census = Census::of(pids);
+        self.cursor = Some(Cursor::start(range, ancestors::largest_number()?));
+        Ok(())
+    }
+
+    /// The time of the next [`Self::scan`].
+    pub(crate) fn scan_due(&self) -> Instant {
+        self.scan_due
+    }
+
+    /// The periodic scan of a running guest. Its interval doubles while nothing changes.
+    pub(crate) fn scan(&mut self, shim: &mut impl Sink) -> Result<()> {
+        if !self.report_forks(Look::Now, true, shim)? {
+            self.scan_interval = (self.scan_interval * 2).min(MOST_PAUSE);
+        }
+        self.scan_due = Instant::now() + self.scan_interval;
+        Ok(())
+    }
+
+    /// Reports new processes, and changes of group or name. Returns whether there was any activity.
+    pub(crate) fn report_forks(&mut self, look: Look, is_running: bool, shim: &mut impl Sink) -> Result<bool> {
+        let has_forked = self.cursor.as_mut().is_some_and(Cursor::has_moved);
+        // A process may be back from the cgroup of a failed split, so only a scan before output relies on the cursor.
+        let has_new = has_forked || self.census.has_noticed() || look != Look::Output;
+        if !is_running || !(has_new || self.census.has_young()) {
+            return Ok(false);
+        }
+        let members = if has_new { self.freezer.members() } else { Vec::new() };
+        let mut changes = self.census.look(&members, look);
+        changes.retain(|change| {
+            let FromAgent::Born(process) = change else { return true };
+            let is_watched = self.descendants.len() < MAX_REPORTED && self.descendants.add(process.pid);
+            if !is_watched {
+                self.census.forget(process.pid);
+            }
+            is_watched
+        });
+        let is_active = has_forked || !changes.is_empty();
+        changes.into_iter().try_for_each(|change| shim.send(change))?;
+        if is_active {
+            self.scan_interval = LEAST_PAUSE;
+            self.scan_due = self.scan_due.min(Instant::now() + LEAST_PAUSE);
+        }
+        Ok(is_active)
+    }
+
+    /// All processes of the guest, if home knows them and none is likely to change soon.
+    pub(crate) fn stable_members(&self) -> Option<Vec<i32>> {
+        let is_stable = self.root_exit.is_none() && !self.census.has_young() && !self.census.has_noticed();
+        is_stable.then(|| self.freezer.members()).filter(|members| members.iter().all(|pid| self.census.knows(*pid)))
+    }
+
+    /// Home could not create a stub for `pid`.
+    pub(crate) fn mark_without_stub(&mut self, pid: i32) {
+        self.census.not_seen(pid);
+    }
+
+    /// Handles a wait(2) status of the root. Returns the message for a stop or a continuation; an exit waits until the output is sent.
+    pub(crate) fn root_status(&mut self, status: i32, cpu_ms: u64) -> Option<FromAgent> {
+        if libc::WIFSTOPPED(status) {
+            return Some(FromAgent::Stopped { signal: libc::WSTOPSIG(status) });
+        }
+        if libc::WIFCONTINUED(status) {
+            return Some(FromAgent::Continued);
+        }
+        let end = if libc::WIFEXITED(status) {
+            End::Exited(libc::WEXITSTATUS(status))
+        } else {
+            End::Signaled { signal: libc::WTERMSIG(status), core: libc::WCOREDUMP(status) }
+        };
+        self.root_exit = Some((end, cpu_ms));
+        None
+    }
+
+    /// Whether the root has exited, and home does not know yet.
+    pub(crate) fn has_root_exited(&self) -> bool {
+        self.root_exit.is_some()
+    }
+
+    /// Forgets the exited root, and returns the message for home.
+    pub(crate) fn remove_root(&mut self, pid: i32) -> Option<FromAgent> {
+        let (end, cpu_ms) = self.root_exit.take()?;
+        self.census.forget(pid);
+        Some(FromAgent::Exited { pid, end, cpu_ms })
+    }
+
+    /// Prepares the orphan `pid` to become the root. Returns false if its group or session is not the one that home knows.
+    pub(crate) fn promote_orphan(&mut self, pid: i32, pgid: i32, sid: i32) -> bool {
+        let process = Some(Pid::from_raw(pid));
+        let is_as_known = getsid(process) == Ok(Pid::from_raw(sid)) && getpgid(process) == Ok(Pid::from_raw(pgid));
+        let is_fit = self.descendants.has(pid) && is_as_known && !descendants::orphans(0, &[pid]).is_empty();
+        if is_fit {
+            self.descendants.forget(pid);
+        }
+        is_fit
+    }
+
+    /// Pidfds to poll. There are none while an exit waits for output, because its pidfd would stay readable.
+    pub(crate) fn interests(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.descendants.handles().filter(|_| !self.drain_deadline.is_tried())
+    }
+
+    /// The descendants whose exit is not reported yet.
+    pub(crate) fn exited(&self) -> Vec<i32> {
+        self.descendants.ended()
+    }
+
+    /// Forgets an exited descendant, and returns the message for home. Only its parent, which is here, gets the true status.
+    pub(crate) fn remove(&mut self, pid: i32) -> FromAgent {
+        self.descendants.forget(pid);
+        self.census.forget(pid);
+        FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 }
+    }
+
+    /// Whether exits have waited long enough for blocked output. The first call starts the deadline.
+    pub(crate) fn is_drain_overdue(&mut self) -> bool {
+        self.drain_deadline.is_over(Instant::now())
+    }
+
+    pub(crate) fn reset_drain_deadline(&mut self) {
+        self.drain_deadline.reset();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{Command, Stdio};
+
+    use mosix_protocol::agent::Reach;
+
+    use super::*;
+
+    /// A plain directory serves as the cgroup.
+    fn with_members(pids: &[i32]) -> (Processes, tempfile::TempDir) {
+        let cgroup = tempfile::tempdir().unwrap();
+        std::fs::write(cgroup.path().join("cgroup.procs"), pids.iter().map(|pid| format!("{pid}\n")).collect::<String>()).unwrap();
+        (Processes::new(Freezer::known(cgroup.path())), cgroup)
+    }
+
+    #[test]
+    fn a_process_is_reported_at_the_second_scan_and_can_then_be_signalled() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let pid = child.id().cast_signed();
+        let ((mut processes, _cgroup), mut sent) = (with_members(&[pid]), Vec::new());
+        processes.scan(&mut sent).unwrap();
+        assert_eq!((sent.len(), processes.stable_members()), (0, None));
+        processes.signal(0, pid, libc::SIGKILL, None, Reach::Unseen, None);
+        processes.scan(&mut sent).unwrap();
+        assert!(matches!(&sent[..], [FromAgent::Born(process)] if process.pid == pid), "{sent:?}");
+        processes.signal(0, pid, libc::SIGTERM, None, Reach::Unseen, None);
+        assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGTERM));
+        assert_eq!(processes.exited(), [pid]);
+        assert_eq!(processes.remove(pid), FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 });
+        assert_eq!(processes.interests().count(), 0);
+    }
+
+    #[test]
+    fn scans_of_an_idle_guest_slow_down_to_a_limit() {
+        let (mut processes, _cgroup) = with_members(&[]);
+        processes.scan(&mut Vec::new()).unwrap();
+        assert_eq!(processes.scan_interval, LEAST_PAUSE * 2);
+        (0..20).for_each(|_| processes.scan(&mut Vec::new()).unwrap());
+        assert_eq!(processes.scan_interval, MOST_PAUSE);
+    }
+
+    #[test]
+    fn a_stop_of_the_root_is_reported_at_once_and_its_exit_is_kept() {
+        let (mut processes, _cgroup) = with_members(&[]);
+        assert_eq!(processes.root_status(libc::W_STOPCODE(libc::SIGTSTP), 0), Some(FromAgent::Stopped { signal: libc::SIGTSTP }));
+        assert_eq!(processes.remove_root(7), None);
+        assert_eq!(processes.root_status(libc::W_EXITCODE(3, 0), 20), None);
+        assert_eq!(processes.remove_root(7), Some(FromAgent::Exited { pid: 7, end: End::Exited(3), cpu_ms: 20 }));
+        assert!(!processes.has_root_exited());
+    }
+}

@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use mosix_protocol::agent::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, SentSignal};
+use mosix_protocol::agent::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -83,8 +83,17 @@ impl Proxies {
         self.tools.as_ref().map(|tools| tools.reports.as_fd())
     }
 
+    /// Follows the processes that have exited and started at home.
+    pub(crate) fn update(&mut self, mut news: ProcessNews) -> Result<()> {
+        news.ended.into_iter().for_each(|pid| self.end(pid));
+        self.try_again()?;
+        // Group leaders come first, so that the others can join their groups.
+        news.begun.sort_by_key(|process| process.pgid != process.pid);
+        news.begun.into_iter().try_for_each(|process| self.show(process))
+    }
+
     /// Shows a process as soon as its number is free.
-    pub(crate) fn show(&mut self, process: HomeProcess) -> Result<()> {
+    fn show(&mut self, process: HomeProcess) -> Result<()> {
         if self.shown.contains_key(&process.pid) || self.shown.len() + self.missing.len() >= MAX_HOME_PROCESSES {
             return Ok(());
         }
@@ -100,12 +109,12 @@ impl Proxies {
     }
 
     /// Tries those again that could not be shown.
-    pub(crate) fn try_again(&mut self) -> Result<()> {
+    fn try_again(&mut self) -> Result<()> {
         std::mem::take(&mut self.missing).into_values().try_for_each(|process| self.show(process))
     }
 
     /// A process has ended at home.
-    pub(crate) fn end(&mut self, pid: i32) {
+    fn end(&mut self, pid: i32) {
         self.missing.remove(&pid);
         self.nameless.remove(&pid);
         if self.shown.remove(&pid).is_some() {

@@ -33,7 +33,7 @@ use mosix_eligibility::calls::filter;
 use mosix_protocol::agent::{HeldCall, Setup, Site};
 use mosix_sys::park;
 
-use crate::files::served::Replacements;
+use crate::files::Replacements;
 use backlog::Backlog;
 
 /// Time limit for stopping one thread.

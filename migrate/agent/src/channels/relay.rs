@@ -1,0 +1,158 @@
+//! Routes data between the shim and the terminal, the channels and the datagram sockets, which share one space of IDs.
+
+use anyhow::Result;
+use mosix_criu::freezer::Freezer;
+use mosix_protocol::agent::{ChannelSpec, FromAgent, Socket};
+
+use super::credit::Credit;
+use super::terminal::TerminalChannel;
+use super::{Channels, OutputSink, request_input};
+use crate::network::datagrams::Datagrams;
+use crate::network::listener::Listeners;
+
+/// Borrows both sides for one operation.
+pub(crate) struct Relay<'a, S> {
+    pub(crate) terminal: &'a mut TerminalChannel,
+    pub(crate) channels: &'a mut Channels,
+    pub(crate) listeners: &'a mut Listeners,
+    pub(crate) datagrams: &'a mut Datagrams,
+    pub(crate) freezer: &'a Freezer,
+    /// Input is requested only for a running guest.
+    pub(crate) is_running: bool,
+    pub(crate) shim: S,
+}
+
+impl<S: OutputSink> Relay<'_, S> {
+    /// Moves data after poll(2). `ready` has the indices of the channels with events.
+    pub(crate) fn transfer(&mut self, terminal_ready: bool, ready: &[usize]) -> Result<()> {
+        if terminal_ready {
+            self.terminal.drain(&mut self.shim)?;
+        }
+        self.channels.transfer(ready, self.freezer, &mut self.shim)?;
+        self.drain_datagrams()?;
+        self.datagrams.flush(&|| self.freezer.members());
+        self.request_datagrams()?;
+        self.request_terminal_input()
+    }
+
+    /// Delivers input from home.
+    pub(crate) fn input(&mut self, id: u16, bytes: Vec<u8>) -> Result<()> {
+        self.deliver(id, bytes)?;
+        self.request_more(id)
+    }
+
+    /// Delivers input that has migrated with the guest.
+    pub(crate) fn restore_unread(&mut self, unread: Vec<(u16, Vec<u8>)>) -> Result<()> {
+        for (id, bytes) in unread {
+            match self.channels.get(id) {
+                Some(channel) => channel.bring(bytes),
+                None => self.deliver(id, bytes)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn deliver(&mut self, id: u16, bytes: Vec<u8>) -> Result<()> {
+        if self.terminal.has_id(id) {
+            self.terminal.write(&bytes)?;
+        } else if let Some(channel) = self.channels.get(id) {
+            channel.deliver(bytes);
+        } else if self.datagrams.deliver(id, &bytes) {
+            self.datagrams.flush(&|| self.freezer.members());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn close_input(&mut self, id: u16) -> Result<()> {
+        if self.terminal.has_id(id) { self.terminal.write_eof() } else { self.channels.close_input(id, &mut self.shim) }
+    }
+
+    /// Requests input at once if there is room, because no event may wake init for a while.
+    fn request_more(&mut self, id: u16) -> Result<()> {
+        if !self.is_running {
+            return Ok(());
+        }
+        self.channels.get(id).map_or(Ok(()), |channel| request_input(channel, &mut self.shim))?;
+        self.request_datagrams()
+    }
+
+    fn request_datagrams(&mut self) -> Result<()> {
+        // Every datagram costs more than one byte, so home sends exactly one.
+        self.datagrams.ask().into_iter().try_for_each(|id| self.shim.send(FromAgent::Wants { id, bytes: 1 }))
+    }
+
+    pub(crate) fn request_terminal_input(&mut self) -> Result<()> {
+        if self.is_running { self.terminal.request_input(self.freezer, &mut self.shim) } else { Ok(()) }
+    }
+
+    /// Home has consumed `bytes` of an output.
+    pub(crate) fn grant(&mut self, id: u16, bytes: usize) {
+        if self.terminal.has_id(id) {
+            self.terminal.credit().grant(bytes);
+        }
+        self.channels.grant(id, bytes);
+        self.datagrams.grant(id, bytes);
+    }
+
+    /// A process at home has connected to one of the guest's listeners.
+    pub(crate) fn connect(&mut self, listener: u16, id: u16, socket: Socket) -> Result<()> {
+        if self.channels.connect(self.listeners, listener, id, socket, &mut self.shim)? { self.request_more(id) } else { Ok(()) }
+    }
+
+    /// Creates the connections that the guest had not accepted when it was dumped.
+    pub(crate) fn restore_unaccepted(&mut self, unaccepted: &[(u16, u16)]) -> Result<()> {
+        for (listener, id) in unaccepted.iter().copied() {
+            if let Some(socket) = self.channels.get(id).and_then(|channel| channel.socket()) {
+                self.connect(listener, id, socket)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Process `pid` was split off with `members`. The `ends` that it shared with the guest now lead to home.
+    pub(crate) fn split_off(&mut self, pid: i32, members: &[i32], ends: Vec<ChannelSpec>, outputs: &[u16]) -> Result<()> {
+        for spec in ends {
+            let id = spec.id;
+            if self.channels.adopt(spec, members) { self.request_more(id) } else { self.shim.send(FromAgent::Eof { id }) }?;
+        }
+        self.shim.send(FromAgent::Took { pid })?;
+        self.channels.await_output_of(pid, outputs, &mut self.shim)
+    }
+
+    /// Sends all available output. Returns false if home must grant credit first.
+    pub(crate) fn drain(&mut self) -> Result<bool> {
+        self.channels.recall_loans(&mut self.shim)?;
+        self.terminal.drain(&mut self.shim)?;
+        self.channels.drain(&mut self.shim)?;
+        self.drain_datagrams()?;
+        Ok(!(self.channels.waits_for_credit() || self.datagrams.waits_for_credit() || self.terminal.waits_for_credit()))
+    }
+
+    fn drain_datagrams(&mut self) -> Result<()> {
+        while let Some(datagram) = self.datagrams.take_output() {
+            self.shim.send_output(datagram)?;
+        }
+        Ok(())
+    }
+
+    /// Sends all output of the frozen guest, beyond home's credit. Returns false if it exceeds the overdraft, too.
+    pub(crate) fn drain_frozen(&mut self) -> Result<bool> {
+        self.channels.recall_loans(&mut self.shim)?;
+        self.credits().for_each(Credit::overdraw);
+        let drained = self.drain();
+        self.credits().for_each(Credit::repay);
+        drained
+    }
+
+    fn credits(&mut self) -> impl Iterator<Item = &mut Credit> {
+        self.channels.credits().chain([self.terminal.credit()])
+    }
+
+    /// The input that the frozen processes `pids` have not read. `leads`: init leads the terminal's session.
+    pub(crate) fn unread(&mut self, pids: &[i32], leads: bool) -> Result<Vec<(u16, Vec<u8>)>> {
+        let mut unread = self.channels.unread(pids)?;
+        unread.extend(self.datagrams.unread(pids));
+        unread.extend(self.terminal.take_unread(leads)?);
+        Ok(unread)
+    }
+}

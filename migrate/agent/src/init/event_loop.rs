@@ -1,0 +1,172 @@
+//! Init's event loop: one poll(2) over all components.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use mosix_protocol::agent::FromAgent;
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use super::Agent;
+use super::uplink::Sender;
+use crate::migration::Phase;
+use crate::migration::restore::RestoreEvent;
+use crate::processes::{Look, ParentNews};
+
+/// The components for which poll(2) has reported events.
+struct Ready {
+    control: bool,
+    parent: bool,
+    children: bool,
+    terminal: bool,
+    memory: bool,
+    files: bool,
+    proxies: bool,
+    recalls: bool,
+    /// Indices of channels.
+    channels: Vec<usize>,
+}
+
+impl Agent {
+    /// Restores the guest, and serves it until it has exited or left.
+    pub(super) fn serve(&mut self) -> Result<()> {
+        self.restore(RestoreEvent::Started)?;
+        while self.migration.phase() != Phase::Over {
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self) -> Result<()> {
+        let ready = self.wait()?;
+        if ready.files {
+            self.finish_refresh()?;
+        }
+        if self.migration.is_running() && !ready.control && self.control.silence() > Duration::from_millis(self.setup.silence_ms) {
+            bail!("mosix-shim is silent, so the guest has no home any more");
+        }
+        if ready.parent {
+            self.receive_from_parent()?;
+        }
+        if ready.children {
+            self.reap()?;
+        }
+        if ready.memory {
+            self.restore(RestoreEvent::MemoryComplete)?;
+        }
+        while ready.proxies
+            && let Some(signal) = self.proxies.next_signal()
+        {
+            self.send(FromAgent::Sent(signal))?;
+        }
+        if ready.recalls || self.recalls.is_asked() && self.is_scan_due() {
+            self.request_recall()?;
+        }
+        if self.is_scan_due() {
+            self.scan()?;
+        }
+        if self.migration.is_running() {
+            self.relay().transfer(ready.terminal, &ready.channels)?;
+        }
+        self.report_exits()?;
+        if ready.control {
+            self.receive_order()?;
+        }
+        Ok(())
+    }
+
+    fn wait(&self) -> Result<Ready> {
+        fn add<'a>(fds: &mut Vec<PollFd<'a>>, fd: BorrowedFd<'a>, events: PollFlags) -> usize {
+            fds.push(PollFd::new(fd, events));
+            fds.len() - 1
+        }
+        let is_running = self.migration.is_running();
+        let mut fds = Vec::new();
+        let [control, children, parent, terminal, files, proxies, memory, recalls] = [
+            Some(self.control.as_fd()),
+            Some(self.sigchld.as_fd()),
+            self.parent.interest(),
+            self.terminal.interest().filter(|_| is_running),
+            self.files.interest(),
+            self.proxies.reports(),
+            self.migration.interest().filter(|_| is_running),
+            self.recalls.bell().filter(|_| is_running),
+        ]
+        .map(|fd| Some(add(&mut fds, fd?, PollFlags::POLLIN)));
+        let mut channels = Vec::new();
+        if is_running {
+            channels.extend(self.channels.interests().map(|(index, (fd, events))| (index, add(&mut fds, fd, events))));
+            // These only wake the loop: each step checks all of them.
+            fds.extend(self.datagrams.interest().chain(self.processes.interests()).map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+        }
+        let has_unsent = || is_running && self.terminal.has_unsent();
+        match poll(&mut fds, if has_unsent() || self.control.has_orders() { PollTimeout::ZERO } else { self.timeout() }) {
+            Ok(_) | Err(Errno::EINTR) => {}
+            Err(errno) => bail!("poll: {errno}"),
+        }
+        let is_ready = |slot: Option<usize>| slot.and_then(|slot| fds.get(slot)?.any()).unwrap_or(false);
+        Ok(Ready {
+            control: self.control.has_orders() || is_ready(control),
+            children: is_ready(children),
+            parent: is_ready(parent),
+            terminal: is_ready(terminal) || has_unsent(),
+            memory: is_ready(memory),
+            files: is_ready(files),
+            proxies: is_ready(proxies),
+            recalls: is_ready(recalls),
+            channels: channels.into_iter().filter_map(|(index, slot)| is_ready(Some(slot)).then_some(index)).collect(),
+        })
+    }
+
+    fn timeout(&self) -> PollTimeout {
+        let while_running = if self.migration.is_running() { [Some(self.processes.scan_due()), self.channels.due()] } else { [None; 2] };
+        let Some(due) = [self.terminal.due(), self.datagrams.due()].into_iter().chain(while_running).flatten().min() else {
+            return PollTimeout::NONE;
+        };
+        // Rounded up: a timeout of 0 just before the time would spin.
+        PollTimeout::try_from(due.saturating_duration_since(Instant::now()) + Duration::from_micros(999)).unwrap_or(PollTimeout::NONE)
+    }
+
+    fn receive_from_parent(&mut self) -> Result<()> {
+        let event = match self.parent.receive() {
+            Some(ParentNews::Waiting { pid }) => RestoreEvent::CriuWaits { pid },
+            Some(ParentNews::Memory(answer)) => RestoreEvent::MemoryAnswer(answer),
+            Some(ParentNews::Prepared) => RestoreEvent::Restored,
+            Some(ParentNews::Running) => RestoreEvent::Resumed,
+            Some(ParentNews::Failed { why, never_ran }) => RestoreEvent::Failed { why, never_ran },
+            Some(ParentNews::Status { status, cpu_ms }) => return self.root_status(status, cpu_ms),
+            Some(ParentNews::Signal(signal)) => return self.send(FromAgent::Sent(signal)),
+            None if matches!(self.migration.phase(), Phase::Waiting | Phase::Restoring) => {
+                RestoreEvent::Failed { why: "the restoring process ended unexpectedly".into(), never_ran: false }
+            }
+            None => return Ok(()),
+        };
+        self.restore(event)
+    }
+
+    fn is_scan_due(&self) -> bool {
+        self.migration.is_running() && self.processes.scan_due() <= Instant::now()
+    }
+
+    /// Finds the changes for which the kernel has no event.
+    fn scan(&mut self) -> Result<()> {
+        self.listeners.take_listening().into_iter().try_for_each(|id| self.send(FromAgent::Listens { id }))?;
+        self.recalls.close_backlog();
+        self.datagrams.take_closed().into_iter().try_for_each(|id| self.send(FromAgent::Eof { id }))?;
+        self.migration.sample_timeouts(|| self.freezer.members());
+        // Lent output bypasses the `Sender`, so it could overtake writes to served files.
+        let may_lend = self.setup.pid != 0 && !self.files.has_server();
+        let mut sender = Sender { control: &mut self.control, files: &mut self.files };
+        self.processes.scan(&mut sender)?;
+        self.channels.lend_outputs(|| if may_lend { self.processes.stable_members() } else { None }, &mut sender)
+    }
+
+    /// Asks the shim to move the guest home if one of its system calls is held.
+    pub(super) fn request_recall(&mut self) -> Result<()> {
+        let Some(call) = self.recalls.next() else { return Ok(()) };
+        // Home finds the orphans among its stubs.
+        self.report_forks(Look::Everything)?;
+        self.send(FromAgent::Held(call))
+    }
+}

@@ -1,0 +1,91 @@
+//! Reaps init's children, and reports an exit to home after the output that preceded it.
+
+use anyhow::Result;
+use mosix_protocol::agent::FromAgent;
+
+use super::Agent;
+use crate::migration::Phase;
+use crate::processes::Look;
+use crate::sys;
+
+impl Agent {
+    pub(crate) fn has_root(&self) -> bool {
+        self.setup.pid != 0 && !self.processes.has_root_exited()
+    }
+
+    pub(super) fn reap(&mut self) -> Result<()> {
+        while let Ok(Some(_)) = self.sigchld.read_signal() {}
+        while let Some(child) = sys::wait_child(-1, false) {
+            if child.pid == self.setup.pid {
+                self.root_status(child.status, child.cpu_ms)?;
+            } else {
+                self.proxies.bring_back(child.pid, child.status)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn root_status(&mut self, status: i32, cpu_ms: u64) -> Result<()> {
+        self.processes.root_status(status, cpu_ms).map_or(Ok(()), |message| self.send(message))
+    }
+
+    /// Descendants outlive the root. The guest ends with the last of them.
+    pub(super) fn report_exits(&mut self) -> Result<()> {
+        let phase = self.migration.phase();
+        // The root can die before it ran, if CRIU is killed while resuming it. The parent reports that as a failed restore.
+        let has_root_exited = self.processes.has_root_exited() && matches!(phase, Phase::Running | Phase::Held);
+        // Listed before the output is drained: a process that exits later may have written more.
+        let descendants = if phase == Phase::Running { self.processes.exited() } else { Vec::new() };
+        if (has_root_exited || !descendants.is_empty()) && self.may_report_exits()? {
+            self.processes.reset_drain_deadline();
+            self.report_descendant_exits(&descendants)?;
+            if has_root_exited {
+                self.report_root_exit()?;
+            }
+        }
+        if phase == Phase::Running && self.setup.pid == 0 && !self.freezer.holds_anybody() && self.relay().drain()? {
+            self.report_descendant_exits(&self.processes.exited())?;
+            self.send(FromAgent::Empty)?;
+            self.migration.end();
+        }
+        Ok(())
+    }
+
+    /// Exits wait until all output is sent. After a deadline they stop waiting for pipes, if a living process may have written the rest.
+    fn may_report_exits(&mut self) -> Result<bool> {
+        if self.relay().drain()? {
+            return Ok(true);
+        }
+        let must_wait = self.channels.file_waits_for_credit() || self.terminal.waits_for_credit();
+        Ok(self.processes.is_drain_overdue() && !must_wait && self.freezer.holds_anybody())
+    }
+
+    fn report_root_exit(&mut self) -> Result<()> {
+        self.report_forks(Look::Everything)?;
+        self.processes.remove_root(self.setup.pid).map_or(Ok(()), |message| self.send(message))?;
+        self.parent.disconnect();
+        self.setup.pid = 0;
+        Ok(())
+    }
+
+    pub(crate) fn report_descendant_exits(&mut self, pids: &[i32]) -> Result<()> {
+        if !pids.is_empty() {
+            // Their children are reported while home still has the parents' stubs.
+            self.report_forks(Look::Output)?;
+        }
+        for pid in pids {
+            let message = self.processes.remove(*pid);
+            self.send(message)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the parent process exit if the guest's parent at home has exited.
+    pub(crate) fn forward_parent_exit(&mut self) {
+        // The exit of a session leader would hang up the terminal. Home's terminal reports that itself.
+        let leads_terminal = self.terminal.pty().is_some() && self.setup.sid == self.setup.ppid;
+        if self.migration.is_running() && !leads_terminal {
+            self.parent.forward_exit();
+        }
+    }
+}

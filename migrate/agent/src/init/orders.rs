@@ -1,0 +1,161 @@
+//! Receives the shim's orders, and passes each to its component.
+
+use std::io::ErrorKind;
+
+use anyhow::{Context, Result, bail};
+use mosix_protocol::agent::{Modes, ProtocolError, ToAgent, Window};
+
+use super::Agent;
+use crate::channels::Lending;
+use crate::channels::relay::Relay;
+use crate::files::node_files::{relocated, relocated_skeleton};
+use crate::files::refresh_queue::Admission;
+use crate::migration::Phase;
+use crate::migration::restore::RestoreEvent;
+use crate::processes::ParentOrder;
+
+impl Agent {
+    /// When the connection ends, init exits, and the kernel kills all processes in its namespace.
+    pub(super) fn receive_order(&mut self) -> Result<()> {
+        match self.control.hear() {
+            Ok(order) => self.admit(order)?,
+            Err(ProtocolError::Io(error)) if error.kind() == ErrorKind::UnexpectedEof => self.migration.end(),
+            Err(error) => return Err(error).context("mosix-shim has gone"),
+        }
+        while let Some(order) = self.migration.next_postponed() {
+            self.admit(order)?;
+        }
+        Ok(())
+    }
+
+    /// Executes an order, or queues it until the cached files are refreshed.
+    fn admit(&mut self, order: ToAgent) -> Result<()> {
+        match self.refresh_queue.admission(&order, self.migration.is_running() && self.files.are_cached()) {
+            Admission::Now => self.execute(order),
+            Admission::Queue => {
+                self.refresh_queue.push(order);
+                self.refresh_for_queue()
+            }
+            Admission::Flush => {
+                self.refresh_queue.cover_all();
+                self.files.refresh()?;
+                self.execute_covered()?;
+                self.execute(order)
+            }
+        }
+    }
+
+    fn refresh_for_queue(&mut self) -> Result<()> {
+        if !self.files.is_refreshing() && self.refresh_queue.cover_all() { self.files.begin_refresh() } else { Ok(()) }
+    }
+
+    /// The file server's socket is readable: a refresh is complete, or the server has exited.
+    pub(super) fn finish_refresh(&mut self) -> Result<()> {
+        if !self.files.is_refreshing() {
+            bail!("what serves home's files has ended");
+        }
+        self.files.await_refresh()?;
+        self.execute_covered()?;
+        self.refresh_for_queue()
+    }
+
+    fn execute_covered(&mut self) -> Result<()> {
+        while self.migration.phase() != Phase::Over
+            && let Some(order) = self.refresh_queue.pop_covered()
+        {
+            self.execute(order)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn execute(&mut self, order: ToAgent) -> Result<()> {
+        let phase = self.migration.phase();
+        match order {
+            // Migration
+            ToAgent::Memory(order) if phase == Phase::Waiting => self.restore(RestoreEvent::MemoryOrder(order))?,
+            ToAgent::Restore { carried } if phase == Phase::Waiting => self.restore(RestoreEvent::ImagesComplete(carried))?,
+            ToAgent::Commit if phase == Phase::Restoring => self.restore(RestoreEvent::Commit)?,
+            ToAgent::Abort if phase == Phase::Restoring => self.restore(RestoreEvent::Abort)?,
+            ToAgent::Dump { images_dir, skeleton } => self.dump(&relocated(&images_dir), skeleton.map(relocated_skeleton).as_ref())?,
+            ToAgent::Thaw if phase == Phase::Held => self.thaw()?,
+            // Both can follow a dump that has failed already.
+            ToAgent::Thaw if phase == Phase::Running => {}
+            ToAgent::GoOn { .. } => {}
+            ToAgent::Abort | ToAgent::Kill | ToAgent::Release => self.migration.end(),
+            ToAgent::Take { pid, members, ends, outputs } => {
+                self.recall_loans()?;
+                self.recalls.have_left(&members);
+                self.relay().split_off(pid, &members, ends, &outputs)?;
+            }
+            ToAgent::Stays => {
+                // The images of a frozen guest contain the held calls already.
+                if phase == Phase::Running {
+                    self.recalls.fail()
+                } else {
+                    self.recalls.ask_again()
+                }
+                self.request_recall()?;
+            }
+
+            // Channels
+            ToAgent::Connect { listener, id, socket } => self.relay().connect(listener, id, socket)?,
+            ToAgent::Data { id, bytes } => self.relay().input(id, bytes)?,
+            ToAgent::EndOfInput { id } => self.relay().close_input(id)?,
+            ToAgent::Credit { id, bytes } => self.relay().grant(id, bytes as usize),
+            ToAgent::Closed { id } => {
+                let Relay { channels, mut shim, .. } = self.relay();
+                channels.close_output(id, &mut shim)?;
+            }
+            ToAgent::Borrow => self.channels.allow_loans(Lending::Pipes),
+            ToAgent::BorrowWithSockets => self.channels.allow_loans(Lending::PipesAndSockets),
+            ToAgent::Returned { id, credit, bytes } => {
+                let Relay { channels, mut shim, .. } = self.relay();
+                channels.take_back(id, credit, bytes, &mut shim)?;
+            }
+            ToAgent::Pending => {
+                self.terminal.watch_for_readers();
+                self.relay().request_terminal_input()?;
+            }
+            ToAgent::Terminal { window, modes } => self.change_terminal(window, modes)?,
+
+            // Processes
+            ToAgent::Signal { pid, signo, value, reach } if phase == Phase::Running => {
+                self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
+            }
+            ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
+            ToAgent::Root { pid, pgid } => {
+                if self.setup.pid == 0 && self.processes.promote_orphan(pid, pgid, self.setup.sid) {
+                    (self.setup.pid, self.setup.ppid, self.setup.pgid) = (pid, 1, pgid);
+                }
+            }
+            ToAgent::Processes(mut news) => {
+                self.parent.follow_home(self.setup.ppid, &mut news);
+                self.proxies.update(news)?;
+                self.forward_parent_exit();
+            }
+
+            ToAgent::Signal { .. } | ToAgent::Beat => {}
+            other @ (ToAgent::Setup(_)
+            | ToAgent::SetupWithTrees(..)
+            | ToAgent::Site(_)
+            | ToAgent::Memory(_)
+            | ToAgent::Restore { .. }
+            | ToAgent::Commit
+            | ToAgent::Thaw) => bail!("order {other:?} does not fit the phase {phase:?}"),
+        }
+        Ok(())
+    }
+
+    fn change_terminal(&mut self, window: Window, modes: Option<Modes>) -> Result<()> {
+        let Some(group) = self.terminal.change(window, modes)? else { return Ok(()) };
+        // Only a process in the terminal's session can set its foreground group.
+        if self.setup.sid == 1 {
+            self.terminal.set_foreground(group);
+        } else if self.parent.is_connected() {
+            // The parent has exited if the guest is an orphan, and an orphan is never stopped for reading.
+            let _ = self.parent.send(&ParentOrder::Foreground { group });
+            self.terminal.await_foreground(group);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,84 @@
+//! Sends messages to the shim, each after all that its receiver may conclude from it.
+//!
+//! A reader of any message may next look at the guest's files, so their writes reach home first. A reader of output may find a PID in it, so
+//! new processes are reported first.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use mosix_protocol::agent::{FromAgent, ToAgent};
+
+use super::Agent;
+use crate::channels::OutputSink;
+use crate::channels::relay::Relay;
+use crate::control::{Control, Sink};
+use crate::files::Files;
+use crate::processes::{Look, Processes};
+
+/// Sends after the guest's writes to files.
+pub(super) struct Sender<'a> {
+    pub(super) control: &'a mut Control,
+    pub(super) files: &'a mut Files,
+}
+
+impl Sink for Sender<'_> {
+    fn send(&mut self, message: FromAgent) -> Result<()> {
+        self.files.store()?;
+        self.control.tell(&message)
+    }
+}
+
+/// Also reports new processes before output.
+pub(crate) struct Uplink<'a> {
+    sender: Sender<'a>,
+    processes: &'a mut Processes,
+    is_running: bool,
+    timeout: Duration,
+}
+
+impl Sink for Uplink<'_> {
+    fn send(&mut self, message: FromAgent) -> Result<()> {
+        self.sender.send(message)
+    }
+}
+
+impl OutputSink for Uplink<'_> {
+    fn send_output(&mut self, message: FromAgent) -> Result<()> {
+        self.processes.report_forks(Look::Output, self.is_running, &mut self.sender)?;
+        self.send(message)
+    }
+
+    fn next_returned_loan(&mut self) -> Result<ToAgent> {
+        self.sender.control.wait_for(|order| matches!(order, ToAgent::Returned { .. }), self.timeout)
+    }
+}
+
+impl Agent {
+    pub(crate) fn send(&mut self, message: FromAgent) -> Result<()> {
+        Sender { control: &mut self.control, files: &mut self.files }.send(message)
+    }
+
+    pub(crate) fn report_forks(&mut self, look: Look) -> Result<()> {
+        let mut sender = Sender { control: &mut self.control, files: &mut self.files };
+        self.processes.report_forks(look, self.migration.is_running(), &mut sender).map(drop)
+    }
+
+    pub(crate) fn relay(&mut self) -> Relay<'_, Uplink<'_>> {
+        let (is_running, timeout) = (self.migration.is_running(), Duration::from_millis(self.setup.silence_ms));
+        let sender = Sender { control: &mut self.control, files: &mut self.files };
+        Relay {
+            terminal: &mut self.terminal,
+            channels: &mut self.channels,
+            listeners: &mut self.listeners,
+            datagrams: &mut self.datagrams,
+            freezer: &self.freezer,
+            is_running,
+            shim: Uplink { sender, processes: &mut self.processes, is_running, timeout },
+        }
+    }
+
+    pub(crate) fn recall_loans(&mut self) -> Result<()> {
+        let Relay { channels, mut shim, .. } = self.relay();
+        channels.recall_loans(&mut shim)
+    }
+}

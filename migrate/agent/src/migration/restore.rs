@@ -1,0 +1,150 @@
+//! The phases of a restore: from empty namespaces to a running guest.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use mosix_criu::images::{numbers_in, sockets, written};
+use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Supply};
+
+use crate::init::Agent;
+use crate::processes::{ParentOrder, ancestors, cgroups};
+
+/// The events that advance a restore, in their order.
+pub(crate) enum RestoreEvent {
+    Started,
+    CriuWaits { pid: i32 },
+    MemoryOrder(MemoryOrder),
+    MemoryAnswer(Result<u64, String>),
+    ImagesComplete(Carried),
+    Restored,
+    Commit,
+    Resumed,
+    MemoryComplete,
+    Abort,
+    Failed { why: String, never_ran: bool },
+}
+
+impl Agent {
+    /// Runs the phase of the restore that `event` begins. Events come from the shim and from the parent process, which runs CRIU.
+    ///
+    /// 1. **Ready.** The namespaces and channels exist. If memory is sent ahead, CRIU is started and waits.
+    /// 2. **Pre-copy.** CRIU takes memory while the process still runs at the source.
+    /// 3. **Restore.** The images are complete. Init adapts them to this node, and CRIU restores the processes.
+    /// 4. **Prepare.** The processes exist but have not run. Init does all remaining work that can fail.
+    /// 5. **Commit.** Home has chosen this copy, and CRIU resumes it.
+    /// 6. **Run.** Init delivers unread input and starts to relay.
+    /// 7. **Fill.** The last lazy page is in, so the guest can be dumped again.
+    pub(crate) fn restore(&mut self, event: RestoreEvent) -> Result<()> {
+        match event {
+            // 1. Ready
+            RestoreEvent::Started => {
+                self.reserve_pids([]);
+                if self.setup.supply == Supply::Images { self.report_ready() } else { Ok(()) }
+            }
+            RestoreEvent::CriuWaits { pid } => {
+                // CRIU's memory is charged to the guest, and the shim finds CRIU by this cgroup.
+                self.freezer.enter(pid)?;
+                self.report_ready()
+            }
+            // 2. Pre-copy
+            RestoreEvent::MemoryOrder(order) => self.parent.send(&ParentOrder::Memory(order)),
+            RestoreEvent::MemoryAnswer(answer) => self.send(FromAgent::Memory(answer)),
+            // 3. Restore
+            RestoreEvent::ImagesComplete(carried) => self.start_criu(carried),
+            // 4. Prepare
+            RestoreEvent::Restored => match self.prepare_to_run() {
+                Ok(()) => self.send(FromAgent::Prepared),
+                Err(error) => self.parent.send(&ParentOrder::Veto(format!("{error:#}"))),
+            },
+            // 5. Commit
+            RestoreEvent::Commit => self.parent.commit(),
+            // 6. Run
+            RestoreEvent::Resumed => {
+                self.start_relaying()?;
+                if self.migration.lacks_memory() { Ok(()) } else { self.send(FromAgent::Filled) }
+            }
+            // 7. Fill
+            RestoreEvent::MemoryComplete => {
+                self.migration.finish_filling()?;
+                self.send(FromAgent::Filled)
+            }
+            // After a veto CRIU kills the processes, and the parent reports the failure.
+            RestoreEvent::Abort => self.parent.send(&ParentOrder::Veto("home gave the move up".into())),
+            RestoreEvent::Failed { why, never_ran } => {
+                self.send(FromAgent::Failed { why, never_ran })?;
+                self.migration.end();
+                Ok(())
+            }
+        }
+    }
+
+    /// Removes the proxies that have one of `pids`, or the PID of the root or one of its ancestors.
+    fn reserve_pids(&mut self, pids: impl IntoIterator<Item = i32>) {
+        let setup = &self.setup;
+        self.proxies.make_room(pids.into_iter().chain([setup.pid, setup.ppid, setup.pgid, setup.sid]).collect());
+    }
+
+    fn report_ready(&mut self) -> Result<()> {
+        let keys = self.channels.keys().chain(self.files.keys()).chain(self.terminal.keys(&self.setup)?).collect();
+        self.send(FromAgent::Ready { keys })
+    }
+
+    fn start_criu(&mut self, carried: Carried) -> Result<()> {
+        ancestors::reserve_numbers(&self.setup, carried.max_tid).context("cannot keep the guest's numbers free")?;
+        self.migration.begin_restore(carried.unread, carried.served);
+        // Pipes are filled before anything runs, because the guest may write to them, too.
+        let piped = self.migration.take_unread(|id| self.channels.is_input_pipe(id));
+        self.relay().restore_unread(piped)?;
+        match self.adapt_images(&carried.sockets, &carried.callers).and_then(|()| self.migration.serve_lazy_memory(&self.setup)) {
+            Ok(lazy) => self.parent.send(&ParentOrder::Restore { lazy }),
+            Err(error) => self.restore(RestoreEvent::Failed { why: format!("{error:#}"), never_ran: false }),
+        }
+    }
+
+    /// Makes the images refer to the files, sockets and terminals that init has created here.
+    fn adapt_images(&mut self, relayed: &[(u16, u32)], unaccepted: &[(u16, u16)]) -> Result<()> {
+        let images: &Path = &PathBuf::from(&self.setup.images_dir);
+        self.reserve_pids(numbers_in(images)?);
+        self.files.prepare(images)?;
+        written::accept_growth(images)?;
+        let replaced = sockets::replace(images, relayed)?;
+        self.datagrams.settle(&replaced)?;
+        self.listeners.settle(&replaced)?;
+        self.channels.settle(&replaced)?;
+        self.relay().restore_unaccepted(unaccepted)?;
+        self.files.create_unnamed(images)?;
+        self.terminal.prepare(&self.setup)
+    }
+
+    fn prepare_to_run(&mut self) -> Result<()> {
+        self.recalls.arrive(&self.setup)?;
+        self.terminal.release_reserved();
+        self.files.close_unnamed();
+        let pids = self.processes.watch_restored(&self.setup)?;
+        // Otherwise the processes have inherited the cgroup from CRIU.
+        if self.setup.supply == Supply::Images {
+            pids.iter().try_for_each(|pid| self.freezer.enter(*pid))?;
+        }
+        self.migration.begin_filling()?;
+        cgroups::join_cgroups(&self.setup, &pids)?;
+        cgroups::pin(&self.setup, &pids)?;
+        self.files.claim_mappings(&pids)?;
+        self.proxies.await_names()?;
+        self.datagrams.arrived(self.setup.pid);
+        self.processes.begin(pids, self.setup.numbers)?;
+        self.files.settle(&self.migration.take_served())?;
+        self.terminal.begin()
+    }
+
+    fn start_relaying(&mut self) -> Result<()> {
+        self.migration.begin_running();
+        let unread = self.migration.take_unread(|_| true);
+        self.relay().restore_unread(unread)?;
+        // Input must not bypass init if cached files have to be refreshed first.
+        let inputs = if self.files.are_cached() { Vec::new() } else { self.channels.inputs() };
+        self.send(FromAgent::Running { inputs })?;
+        self.proxies.guest_is_here()?;
+        self.forward_parent_exit();
+        Ok(())
+    }
+}
