@@ -1,21 +1,32 @@
 //! `mosix-agent`: restores one guest, stands in for its parent, and carries its input, output, signals and exit status.
 //!
-//! Started by `mosixd` only, with the control socket as standard input (protocol: the crate's library), and a socket to home as standard output if the guest has
-//! files that stay there. If it is at home its arguments are these files, as `NUMBER=DESCRIPTOR` of `mosixd`. The processes of one guest:
+//! Started by `mosix-shim` only, with the control socket as standard input (protocol: the crate's library), and a socket to home as standard output if the guest has
+//! files that stay there. If it is at home its arguments are these files, as `NUMBER=DESCRIPTOR` of `mosix-shim`. The processes of one guest:
 //!
 //! ```text
-//! mosix-agent (in the node's pid namespace; waits)
-//!  `- init      pid 1 of the guest's namespaces: event loop, reaper           agent::init
-//!      |- server    only with files or folders that stay at home              agent::files
-//!      |- supervisor  answers the calls that the seccomp filter holds          agent::recall
-//!      `- leader    only if the session's leader is another process           agent::family
-//!          `- parent    the number of the guest's parent; runs CRIU, waits    agent::parent
-//!              `- guest     the restored process, its own number; with what came with it and what it starts    agent::tree
+//! mosix-agent            in the node's PID namespace; waits                launch
+//!  `- init               PID 1 of the guest's namespaces; event loop       init
+//!      |- server         only if files or directories stay at home         files::served
+//!      |- supervisor     answers the calls that the seccomp filter holds   recall
+//!      `- leader         only if another process leads the session         processes::ancestors
+//!          `- parent     has the PID of the guest's parent; runs CRIU      processes::parent
+//!              `- guest  the restored process and its descendants          processes
 //! ```
 //!
-//! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`agent::part`).
+//! The phases of a move are in `migration::restore` and `migration::dump`.
+//!
+//! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`migration::split`).
 
-mod agent;
+mod channels;
+mod control;
+mod files;
+mod init;
+mod launch;
+mod migration;
+mod network;
+mod processes;
+mod recall;
+mod sys;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,7 +38,7 @@ use anyhow::{Context, Result, bail};
 use mosix_protocol::agent::{Setup, Site, ToAgent, Trees, receive};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
 
-use agent::Home;
+use files::Home;
 
 fn main() -> ExitCode {
     match run() {
@@ -45,7 +56,7 @@ fn run() -> Result<()> {
     let home = Home { stream, files, shim: control.try_clone()? };
     let (site, first) = site(&mut control)?;
     let (setup, trees) = first_message(first)?;
-    agent::start(control, home, setup, trees, site)
+    launch::start(control, home, setup, trees, site)
 }
 
 fn control_socket() -> Result<UnixStream> {
@@ -55,7 +66,7 @@ fn control_socket() -> Result<UnixStream> {
     nix::fcntl::fcntl(&stdin, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))?;
     let is_socket = nix::sys::stat::fstat(&stdin).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFSOCK);
     if !is_socket {
-        bail!("standard input is not a socket: mosixd starts this program, there is nothing to do by hand");
+        bail!("standard input is not a socket: mosix-shim starts this program, there is nothing to do by hand");
     }
     Ok(UnixStream::from(stdin))
 }
@@ -73,10 +84,10 @@ fn home_socket() -> Result<Option<UnixStream>> {
 
 /// Those that cannot be had are served.
 fn own_files() -> BTreeMap<u16, File> {
-    let Some(mosixd) = getppid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else { return BTreeMap::new() };
+    let Some(shim) = getppid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else { return BTreeMap::new() };
     let take = |argument: String| {
         let (number, descriptor) = argument.split_once('=')?;
-        let file = pidfd_getfd(&mosixd, descriptor.parse().ok()?, PidfdGetfdFlags::empty()).ok()?;
+        let file = pidfd_getfd(&shim, descriptor.parse().ok()?, PidfdGetfdFlags::empty()).ok()?;
         Some((number.parse().ok()?, File::from(file)))
     };
     std::env::args().skip(1).filter_map(take).collect()
@@ -84,7 +95,7 @@ fn own_files() -> BTreeMap<u16, File> {
 
 /// Where the guest is, which an older shim does not say, and the next message.
 fn site(control: &mut UnixStream) -> Result<(Option<Site>, ToAgent)> {
-    let mut next = || receive(control).context("no set-up from mosixd");
+    let mut next = || receive(control).context("no set-up from mosix-shim");
     match next()? {
         ToAgent::Site(site) => Ok((Some(site), next()?)),
         first => Ok((None, first)),

@@ -1,0 +1,50 @@
+//! PID 1 of the guest's namespaces. [`Agent`] connects the components; none of them knows it.
+//!
+//! [`setup`] creates them, [`event_loop`] polls them, and [`orders`] passes the shim's orders to them. [`uplink`] keeps their messages to the
+//! shim in order, and [`exits`] decides when an exit may be reported.
+
+mod event_loop;
+mod exits;
+mod orders;
+mod setup;
+mod uplink;
+
+use mosix_criu::freezer::Freezer;
+use mosix_protocol::agent::Setup;
+use nix::sys::signalfd::SignalFd;
+
+use crate::channels::Channels;
+use crate::channels::terminal::TerminalChannel;
+use crate::control::Control;
+use crate::files::Files;
+use crate::files::refresh_queue::RefreshQueue;
+use crate::migration::Migration;
+use crate::network::datagrams::Datagrams;
+use crate::network::listener::Listeners;
+use crate::processes::Processes;
+use crate::processes::parent_link::ParentLink;
+use crate::processes::proxies::Proxies;
+use crate::recall::Recalls;
+pub(crate) use setup::run;
+
+/// The components of one guest. The phases in [`crate::migration`] use the fields that are not private.
+///
+/// Fields drop in this order. `files` closes before the named sockets remove their paths, which could otherwise wait for a lost home.
+pub(crate) struct Agent {
+    /// `pid` is the current root, or 0 after its exit was reported.
+    pub(crate) setup: Setup,
+    pub(crate) control: Control,
+    pub(crate) parent: ParentLink,
+    sigchld: SignalFd,
+    pub(crate) terminal: TerminalChannel,
+    pub(crate) channels: Channels,
+    pub(crate) files: Files,
+    refresh_queue: RefreshQueue,
+    pub(crate) listeners: Listeners,
+    pub(crate) datagrams: Datagrams,
+    pub(crate) freezer: Freezer,
+    pub(crate) processes: Processes,
+    pub(crate) migration: Migration,
+    pub(crate) proxies: Proxies,
+    pub(crate) recalls: Recalls,
+}
