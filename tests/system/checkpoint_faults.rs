@@ -146,6 +146,28 @@ fn lab_a_job_larger_than_the_state_folder_is_saved_with_any_file_name() {
 }
 
 #[test]
+fn lab_a_guest_larger_than_its_holders_state_directory_is_saved() {
+    let Some(bed) = Bed::boot("spill", 2, false) else { return };
+    if !bed::criu_has("mosix-premem") {
+        return println!("skipped: with this CRIU the guest does not fit on its way there");
+    }
+    let on_holder = |script: &str| bed.node(1).output(Exec::new(["sh", "-ec", script]).throttled(false)).unwrap();
+    let file = bed.file("job");
+    let script = format!("exec </dev/null 2>/dev/null\nballast=$(head -c 30000000 /dev/zero | tr '\\0' x)\n{SCRIPT}");
+    let job = bed.start(bed.script("job", &script, &[&file]));
+    grows(&file);
+    bed.must_move(job.pid(), "node2");
+    assert!(on_holder("mount -o remount,size=16m /run").0.success());
+    let dir = save(&bed, &job, &file);
+    eventually("the images on disk are removed", || match on_holder("ls -A /var/tmp/mosix-images-node2") {
+        (status, left) if status.success() && left.is_empty() => Ok(()),
+        (_, left) => Err(left),
+    });
+    kill(&bed, job);
+    finish(&bed, &dir, &file);
+}
+
+#[test]
 fn lab_checkpoints_stay_after_a_signal_and_go_after_an_exit() {
     let Some(bed) = Bed::boot("kept", 1, false) else { return };
     let start = |name: &str| {

@@ -167,7 +167,7 @@ fn clean_up(node: &Node, pid: i32) {
     let groups = routes::remove(&node.config.state_dir, pid);
     if !groups.is_empty() {
         tracing::error!(pid, "the mosix-shim of a guest or a session was killed, and with it what it carried");
-        let (cgroups, state_dir) = (node.cgroups.clone(), node.config.state_dir.clone());
-        spawn_blocking(move || recover::clean_up(&cgroups, &state_dir, &groups));
+        let (cgroups, config) = (node.cgroups.clone(), node.config.clone());
+        spawn_blocking(move || recover::clean_up(&cgroups, &config, &groups));
     }
 }

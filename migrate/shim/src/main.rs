@@ -143,7 +143,7 @@ async fn keep_a_thread() {
 async fn run(config: Config, identity: Identity) -> Result<()> {
     std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
     let cgroups = config.cgroup_roots()?;
-    let found = recover::Leftovers::list(&cgroups, &config.state_dir)?;
+    let found = recover::Leftovers::list(&cgroups, &config)?;
     let predecessors = predecessors::find(&config.state_dir);
     let mut held = predecessors::groups(&predecessors);
     held.extend(routes::groups(&config.state_dir));

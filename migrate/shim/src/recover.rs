@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mosix_commit::{MigrationId, Record};
-use mosix_config::CgroupRoots;
+use mosix_config::{CgroupRoots, Config};
 use mosix_criu::freezer::Freezer;
 use mosix_runtime::cgroups::remove_when_empty;
 use mosix_runtime::stubs;
-use mosix_transfer::files;
+use mosix_transfer::{files, spill};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -33,15 +33,21 @@ impl Leftovers {
     ///
     /// # Errors
     /// A directory cannot be read or created.
-    pub(crate) fn list(cgroups: &CgroupRoots, state_dir: &Path) -> Result<Self> {
+    pub(crate) fn list(cgroups: &CgroupRoots, config: &Config) -> Result<Self> {
         let entries = |dir: &Path| -> Result<Vec<PathBuf>> {
             std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
             let entries = std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
             Ok(entries.flatten().map(|entry| entry.path()).collect())
         };
         let freezers = cgroups.all().into_iter().map(entries).collect::<Result<Vec<_>>>()?.concat();
-        Ok(Self { freezers, images: entries(&state_dir.join("images"))? })
+        let images = image_parents(config).iter().map(|dir| entries(dir)).collect::<Result<Vec<_>>>()?.concat();
+        Ok(Self { freezers, images })
     }
+}
+
+/// The directories that contain the image directories of moves.
+fn image_parents(config: &Config) -> Vec<PathBuf> {
+    std::iter::once(config.state_dir.join("images")).chain(spill::existing(&config.name)).collect()
 }
 
 /// Removes the freezers and image directories of the previous run, except those of groups that belong to another running shim (`held`). `is_alone` means that
@@ -76,17 +82,17 @@ pub(crate) fn run(state_dir: &Path, found: Leftovers, held: &BTreeSet<u64>, is_a
 
 /// Cleans up after the killed shim that had these groups. Processes of this home that it left frozen are thawed, unless their copies ran elsewhere. Guests'
 /// agents die with the shim, and so does everything in their pid namespaces; this function waits for that, and removes the freezers and images.
-pub(crate) fn clean_up(cgroups: &CgroupRoots, state_dir: &Path, groups: &BTreeSet<u64>) {
+pub(crate) fn clean_up(cgroups: &CgroupRoots, config: &Config, groups: &BTreeSet<u64>) {
     // A CRIU or agent that was just starting may still create freezers and images.
     for _ in 0..CLEANUP_SCANS {
         for dir in leftovers_of(groups, cgroups.all(), HOME_PREFIX) {
-            release(state_dir, &dir);
+            release(&config.state_dir, &dir);
         }
         leftovers_of(groups, cgroups.all(), GUEST_PREFIX)
             .iter()
             .flat_map(|dir| freezers_of(dir))
             .for_each(|freezer| remove_when_empty(&freezer));
-        leftovers_of(groups, [state_dir.join("images").as_path()], "").iter().for_each(|dir| files::discard(dir));
+        leftovers_of(groups, image_parents(config).iter().map(PathBuf::as_path), "").iter().for_each(|dir| files::discard(dir));
         std::thread::sleep(CLEANUP_INTERVAL);
     }
     kill_abandoned_stubs(cgroups);

@@ -79,7 +79,9 @@ pub(crate) fn receive(stream: &mut impl Read, dir: &Path, limit_bytes: u64) -> R
             ImageFrame::End { carried, trusted } => return Ok((carried, trusted)),
         };
         ensure!(is_plain_name(&name), "an image is named {name:?}, which is no plain file name");
-        left = left.checked_sub(bytes).with_context(|| format!("the images exceed {limit_bytes} bytes"))?;
+        left = left
+            .checked_sub(bytes)
+            .with_context(|| format!("the images exceed the {} MiB that are free for {}", limit_bytes >> 20, dir.display()))?;
         let path = dir.join(name);
         let mut file =
             OpenOptions::new().write(true).create_new(true).open(&path).with_context(|| format!("cannot make {}", path.display()))?;

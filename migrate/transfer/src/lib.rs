@@ -32,6 +32,7 @@ pub mod receive;
 mod remote_flush;
 pub mod room;
 pub mod send;
+pub mod spill;
 
 use std::time::Duration;
 

@@ -72,6 +72,9 @@ pub const CHUNK_BYTES: usize = 64 << 10;
 /// Longest accepted message in bytes: a `Dumped` with every channel's unread input is the largest.
 pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
+/// Images that do not fit into the state directory are below this directory of the holder, which the agent keeps reachable.
+pub const SPILL_PARENT: &str = "/var/tmp";
+
 /// Largest packet of a socket that keeps the bounds of what is sent.
 pub const MAX_PACKET_BYTES: usize = 1 << 20;
 

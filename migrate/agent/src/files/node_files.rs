@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use mosix_protocol::agent::{Setup, SkeletonSpec, Supply};
+use mosix_protocol::agent::{SPILL_PARENT, Setup, SkeletonSpec, Supply};
 use nix::mount::{MsFlags, mount};
 
 use crate::network::unix_address::WORKSHOP;
@@ -25,7 +25,8 @@ pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
     let state_dir = Path::new(&setup.images_dir).ancestors().nth(2).context("the directory for images is in no state directory")?;
     let cgroups =
         setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new).filter(|path| !path.starts_with(SYS));
-    for path in [state_dir, Path::new(&setup.criu)].into_iter().chain(cgroups) {
+    let spill = Some(Path::new(SPILL_PARENT)).filter(|dir| dir.is_dir());
+    for path in spill.into_iter().chain([state_dir, Path::new(&setup.criu)]).chain(cgroups) {
         bind(path).with_context(|| format!("cannot keep {} for the agent", path.display()))?;
     }
     relocate_setup(setup);

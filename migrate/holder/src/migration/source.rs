@@ -18,7 +18,7 @@ use mosix_runtime::same_files::{expect, files_of};
 use mosix_runtime::scheduler::Departure;
 use mosix_runtime::sys::resident_bytes;
 use mosix_transfer::send::{Check, Parcel, send};
-use mosix_transfer::{files, in_thread, open, room, span};
+use mosix_transfer::{files, in_thread, open, span, spill};
 use mosix_wire::blocking::{BlockingStream, Breaker};
 use mosix_wire::events::What;
 use tokio::sync::mpsc;
@@ -65,7 +65,6 @@ impl Hop {
     ) -> Result<Self> {
         let HopOrder { stamp, ref target, takes, needs: asked } = *order;
         let node = group.node().clone();
-        let dir = node.images_dir("hop", stamp.group, stamp.epoch);
         let stream = open(&node.tls, target, stamp, node.config.connect_timeout()).await?;
         let link = BlockingStream::new(stream, node.config.move_timeout()).context("cannot hand the connection over")?;
         let breaker = link.breaker()?;
@@ -73,7 +72,8 @@ impl Hop {
         let agent = links.agent_sender().context("the guest has just ended")?;
         let pages = node.pages_for(takes);
         let in_images = if pages.is_none() { group.freezer.members().into_iter().filter_map(resident_bytes).sum() } else { 0 };
-        room::expect(&node.config.state_dir, in_images).map_err(anyhow::Error::msg)?;
+        let usual = node.images_dir("hop", stamp.group, stamp.epoch);
+        let dir = spill::choose(usual, &node.config.state_dir, &node.config.name, in_images).map_err(anyhow::Error::msg)?;
         // Nothing below can fail, so the directory is always removed at the end.
         files::make_dir(&dir)?;
         let parcel = Parcel { link, dir: dir.clone(), pid, pages, attributes: group.attributes.clone() };

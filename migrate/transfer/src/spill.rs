@@ -1,0 +1,55 @@
+//! Images on disk, for a guest whose memory does not fit into the state directory when it is dumped for a checkpoint.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use mosix_protocol::agent::SPILL_PARENT;
+use nix::unistd::geteuid;
+
+use super::room;
+
+/// The directory for such images on `node`, if it exists and nobody else can have created or changed it.
+#[must_use]
+pub fn existing(node: &str) -> Option<PathBuf> {
+    Some(path(node)).filter(|dir| is_private(dir))
+}
+
+/// Returns `usual`, a new directory below `state_dir`, if `bytes` of images fit there, and else one of the same name on disk.
+///
+/// # Errors
+/// They fit into neither.
+pub fn choose(usual: PathBuf, state_dir: &Path, node: &str, bytes: u64) -> Result<PathBuf, String> {
+    let Err(why) = room::expect(state_dir, bytes) else { return Ok(usual) };
+    // Small images are not worth a slower downtime: the state directory is full.
+    if bytes == 0 || room::expect(Path::new(SPILL_PARENT), bytes).is_err() {
+        return Err(why);
+    }
+    // It may exist already.
+    let _ = DirBuilder::new().mode(0o700).create(path(node));
+    existing(node).zip(usual.file_name()).map(|(dir, name)| dir.join(name)).ok_or(why)
+}
+
+fn path(node: &str) -> PathBuf {
+    Path::new(SPILL_PARENT).join(format!("mosix-images-{node}"))
+}
+
+/// Any user can create an entry of this name.
+fn is_private(dir: &Path) -> bool {
+    dir.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == geteuid().as_raw() && found.mode() & 0o077 == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_and_open_directories_are_not_used() {
+        let parent = tempfile::tempdir().unwrap();
+        let [private, open, link] = ["private", "open", "link"].map(|name| parent.path().join(name));
+        DirBuilder::new().mode(0o700).create(&private).unwrap();
+        DirBuilder::new().mode(0o755).create(&open).unwrap();
+        std::os::unix::fs::symlink(&private, &link).unwrap();
+        assert_eq!([private, open, link].map(|dir| is_private(&dir)), [true, false, false]);
+    }
+}
