@@ -164,18 +164,6 @@ pub(crate) fn signal_info(bytes: &[u8]) -> Option<libc::signalfd_siginfo> {
     Some(unsafe { std::ptr::read_unaligned(bytes.as_ptr().cast()) })
 }
 
-/// A descriptor of a process, readable when it has ended.
-pub(crate) fn process_descriptor(pid: i32) -> io::Result<OwnedFd> {
-    // SAFETY: pidfd_open takes two integers and touches no memory.
-    let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
-    let fd = RawFd::try_from(fd).unwrap_or(-1);
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the kernel has just made this descriptor, and nobody else has it.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
 /// What a child did.
 pub(crate) struct ChildNews {
     pub(crate) pid: i32,

@@ -1,7 +1,7 @@
 //! Process attributes that a move must preserve, and that users change by pid at home (`renice`, `prlimit`, `taskset`).
 //! [`mosix_attributes`] has the list of them.
 //!
-//! Attributes that CRIU does not dump are sent in a file next to the images (`mosix_transfer::send`, `mosix_holder::guest`). While a process is
+//! Attributes that CRIU does not dump are sent in a file next to the images (`mosix_transfer::send`, `mosix_holder::processes::attributes`). While a process is
 //! away, `mosix_home::settings` compares its stub with the reports of `mosix_holder::settings`, and each change is applied on the other side.
 
 use std::sync::Arc;

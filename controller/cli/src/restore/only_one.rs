@@ -1,11 +1,12 @@
 //! Two copies of a process must never run.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use mosix_sys::procfs::Stat;
 use mosix_wire::checkpoint::Checkpoint;
 use mosix_wire::control::{Reply, Request};
 use nix::errno::Errno;
@@ -78,13 +79,11 @@ pub(super) fn taken(saved: &Checkpoint, is_home: bool) -> Option<Taken> {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let boot_s = now_s - ClockId::CLOCK_BOOTTIME.now().map_or(0.0, |since| Duration::from(since).as_secs_f64());
     let look = |pid: &i32| {
-        let stat = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/stat")).ok()?).into_owned();
-        let (head, rest) = stat.rsplit_once(") ")?;
-        let name = head.split_once(" (")?.1.to_owned();
-        let started_s = boot_s + rest.split(' ').nth(19)?.parse::<f64>().ok()? / TICKS_PER_S;
+        let stat = Stat::read(pid).ok()?;
+        let (name, started_s) = (stat.name().to_owned(), boot_s + stat.start_ticks()? as f64 / TICKS_PER_S);
         // It had this number at the time of the checkpoint, whatever it is called now.
         let is_original = is_home && started_s * 1000.0 <= saved.time_ms as f64;
-        let is_same = !rest.starts_with('Z') && (is_original || *pid == saved.pid && name == saved.command);
+        let is_same = !stat.has_exited() && (is_original || *pid == saved.pid && name == saved.command);
         Some(Taken { pid: *pid, name, is_same })
     };
     saved.processes.iter().filter_map(look).min_by_key(|taken| !taken.is_same)

@@ -244,9 +244,7 @@ pub(crate) fn general_ones(pids: &[i32], number: Option<u32>) -> (bool, bool) {
 pub(crate) fn terminal_of(pid: i32) -> Option<u32> {
     /// `(major << 8)` of the first slaves, as `/proc` shows it.
     const SLAVE: u32 = 136 << 8;
-    let stat = mosix_sys::procfs::text(pid, "stat").ok()?;
-    // After the name in parentheses: state, ppid, pgrp, session, tty_nr.
-    let device: u32 = stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(4)?.parse().ok()?;
+    let device = u32::try_from(mosix_sys::procfs::Stat::read(pid).ok()?.tty()?).ok()?;
     (device & 0xfff00 == SLAVE).then_some(device & 0xff | device >> 12 & 0xfff00)
 }
 

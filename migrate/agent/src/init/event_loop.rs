@@ -120,8 +120,9 @@ impl Agent {
     }
 
     fn timeout(&self) -> PollTimeout {
-        let while_running = if self.migration.is_running() { [Some(self.processes.scan_due()), self.channels.due()] } else { [None; 2] };
-        let Some(due) = [self.terminal.due(), self.datagrams.due()].into_iter().chain(while_running).flatten().min() else {
+        // These timers advance only while the guest runs: an overdue one would make the loop spin.
+        let timers = || [self.terminal.due(), self.datagrams.due(), Some(self.processes.scan_due()), self.channels.due()];
+        let Some(due) = self.migration.is_running().then(timers).into_iter().flatten().flatten().min() else {
             return PollTimeout::NONE;
         };
         // Rounded up: a timeout of 0 just before the time would spin.

@@ -23,7 +23,7 @@ use crate::sys::{self, Fork};
 
 /// Joins the namespaces and waits for the child that works there.
 pub(crate) fn start(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
-    let init = sys::process_descriptor(spec.init).context("the guest has just ended")?;
+    let init = mosix_sys::sys::pidfd_open(spec.init).context("the guest has just ended")?;
     setns(init, sys::guest_namespaces()).context("cannot enter the guest's namespaces")?;
     let mut setup = setup.clone();
     relocate_setup(&mut setup);

@@ -3,15 +3,14 @@
 //! They are no children of init, so their ends are seen by a descriptor of each.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use mosix_criu::images::processes_in;
+use mosix_sys::procfs::{self, Stat};
+use mosix_sys::sys::pidfd_open;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-
-use crate::sys;
 
 /// By pid.
 #[derive(Default)]
@@ -20,7 +19,7 @@ pub(crate) struct Tree(BTreeMap<i32, OwnedFd>);
 impl Tree {
     /// All that were restored with the process `root`, and do not run yet.
     pub(crate) fn restored(root: i32, images_dir: &str) -> Result<Self> {
-        let open = |pid| Ok((pid, sys::process_descriptor(pid).with_context(|| format!("cannot watch process {pid}"))?));
+        let open = |pid| Ok((pid, pidfd_open(pid).with_context(|| format!("cannot watch process {pid}"))?));
         Ok(Self(restored_with(root, images_dir)?.into_iter().map(open).collect::<Result<_>>()?))
     }
 
@@ -30,7 +29,7 @@ impl Tree {
 
     /// One that was started here. False if it has ended, or cannot be watched.
     pub(crate) fn add(&mut self, pid: i32) -> bool {
-        let handle = sys::process_descriptor(pid);
+        let handle = pidfd_open(pid);
         handle.map(|handle| drop(self.0.insert(pid, handle))).is_ok()
     }
 
@@ -64,7 +63,7 @@ fn has_ended(handle: &OwnedFd) -> bool {
 /// Those of `members` whose parent is init, but for `root`.
 pub(crate) fn orphans(root: i32, members: &[i32]) -> Vec<i32> {
     // Init's own list of children is covered by a mount.
-    let is_orphan = |pid: &i32| *pid != root && mosix_sys::procfs::status(*pid).is_ok_and(|status| status.ppid == 1) && !is_dead(*pid);
+    let is_orphan = |pid: &i32| *pid != root && procfs::status(*pid).is_ok_and(|status| status.ppid == 1) && !is_dead(*pid);
     members.iter().copied().filter(is_orphan).collect()
 }
 
@@ -88,14 +87,10 @@ fn below(root: i32) -> Vec<i32> {
 
 /// Living children of all threads of a process.
 fn children(pid: i32) -> Vec<i32> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let texts = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
-    let pids = texts.flat_map(|text| text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<i32>>());
+    let pids = procfs::threads(pid).into_iter().flatten().flat_map(|tid| procfs::children(pid, tid).unwrap_or_default());
     pids.filter(|pid| !is_dead(*pid)).collect()
 }
 
 fn is_dead(pid: i32) -> bool {
-    let stat = mosix_sys::procfs::text(pid, "stat").unwrap_or_default();
-    let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-    matches!(state, None | Some('Z' | 'X'))
+    Stat::read(pid).ok().is_none_or(|stat| stat.has_exited())
 }

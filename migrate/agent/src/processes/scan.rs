@@ -10,6 +10,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use mosix_protocol::agent::{COMMAND_LINE_BYTES, FromAgent, Kin};
+use mosix_sys::path_text::{bytes_of, text_of};
+use mosix_sys::procfs::Stat;
 
 /// Time between looks while processes come and go.
 pub(crate) const LEAST_PAUSE: Duration = Duration::from_millis(10);
@@ -145,22 +147,10 @@ impl Seen {
 
 /// `None` if it has ended.
 fn seen(pid: i32) -> Option<Seen> {
-    parse(&fs::read(format!("/proc/{pid}/stat")).ok()?)
-}
-
-fn parse(stat: &[u8]) -> Option<Seen> {
-    let open = stat.iter().position(|byte| *byte == b'(')?;
-    // The name may have parentheses, too.
-    let close = stat.iter().rposition(|byte| *byte == b')')?;
-    let comm = stat.get(open + 1..close)?.to_vec();
-    let mut fields = std::str::from_utf8(stat.get(close + 1..)?).ok()?.split_ascii_whitespace();
-    if matches!(fields.next()?, "Z" | "X") {
-        return None;
-    }
-    let mut number = || fields.next()?.parse().ok();
-    let (ppid, pgid, sid) = (number()?, number()?, number()?);
-    // arg_start is the 48th of proc(5), and the last that was taken the 6th.
-    Some(Seen { comm, ppid, pgid, sid, arguments_at: fields.nth(41).and_then(|field| field.parse().ok()).unwrap_or(0) })
+    // The name must keep its exact bytes.
+    let stat = Stat::parse(text_of(fs::read(format!("/proc/{pid}/stat")).ok()?)).filter(|stat| !stat.has_exited())?;
+    let (comm, arguments_at) = (bytes_of(stat.name()).into_owned(), stat.arguments().map_or(0, |arguments| arguments.start));
+    Some(Seen { comm, ppid: stat.ppid()?, pgid: stat.pgid()?, sid: stat.session()?, arguments_at })
 }
 
 /// Parents before their children, and leaders of groups before their brothers.
@@ -197,17 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn stat_is_read_whatever_the_name() {
-        let own = fs::read_to_string("/proc/self/stat").unwrap();
-        let rest = own.rsplit_once(')').unwrap().1;
-        let found = parse(format!("1 (a) b (c){rest}").as_bytes()).unwrap();
-        assert_eq!(found.comm, b"a) b (c");
-        let fields: Vec<&str> = own.rsplit_once(')').unwrap().1.split_ascii_whitespace().collect();
-        assert_eq!((found.ppid.to_string(), found.arguments_at.to_string()), (fields[1].into(), fields[45].into()));
-        assert!(found.arguments_at > 0);
-        assert_eq!(parse(b"1 (x) Z 1 1 1"), None);
-        for broken in [&b""[..], b"1 (x", b"1 )x( S", b"1 (x) S", b"1 (x) S 1 1 x", b"1 (x) \xff 1 1 1"] {
-            assert_eq!(parse(broken), None);
-        }
+    fn a_running_process_is_seen_with_its_parent_and_arguments() {
+        let own = seen(std::process::id().cast_signed()).unwrap();
+        assert!(own.ppid == nix::unistd::getppid().as_raw() && own.arguments_at > 0);
+        assert_eq!(seen(i32::MAX), None);
     }
 }

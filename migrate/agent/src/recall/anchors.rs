@@ -25,7 +25,7 @@ pub(crate) fn check(pids: &[i32], relayed: &BTreeSet<u64>, has_network: bool) ->
     for &pid in pids {
         let mut descriptors = procfs::numbers(&format!("/proc/{pid}/fd")).unwrap_or_default().into_iter();
         let open = descriptors.find_map(|fd| descriptor(pid, fd, relayed, has_network));
-        if let Some(what) = open.or_else(|| procfs::text(pid, "maps").ok()?.lines().find_map(|line| mapping(pid, line))) {
+        if let Some(what) = open.or_else(|| procfs::maps(&procfs::text(pid, "maps").ok()?).find_map(|entry| mapping(pid, entry))) {
             bail!("process {pid} has {what}, which belongs to its home: the process can move when it has closed that");
         }
     }
@@ -78,12 +78,11 @@ fn leads_outside(socket: &OwnedFd) -> bool {
 }
 
 /// Looks at a line of `/proc/PID/maps`.
-fn mapping(pid: i32, line: &str) -> Option<String> {
-    let (range, rest) = line.split_once(' ')?;
-    let name = rest.get(rest.find('/')?..).filter(|_| rest.get(3..4) == Some("s"))?;
-    let file = format!("/proc/{pid}/map_files/{}", range.split('-').map(|end| end.trim_start_matches('0')).collect::<Vec<_>>().join("-"));
+fn mapping(pid: i32, entry: procfs::MapEntry<'_>) -> Option<String> {
+    let name = Some(entry.name).filter(|name| entry.is_shared() && name.starts_with('/'))?;
+    let file = entry.link(pid);
     let has_name = || fs::metadata(&file).is_ok_and(|found| found.nlink() > 0);
-    let is_on_server = || rest.get(1..2) == Some("w") && Keeper::of(Path::new(&file)) == Some(Keeper::FileServer);
+    let is_on_server = || entry.is_writable() && Keeper::of(Path::new(&file)) == Some(Keeper::FileServer);
     (name.starts_with("/SYSV") || (name.starts_with("/dev/shm/") || is_on_server()) && has_name()).then(|| format!("{name} mapped"))
 }
 

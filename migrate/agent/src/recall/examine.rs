@@ -52,8 +52,7 @@ fn link(tid: i32, fd: i32) -> PathBuf {
 
 /// The flags of open(2) that a descriptor has.
 pub(super) fn flags(tid: i32, fd: i32) -> Option<i32> {
-    let info = procfs::text(tid, &format!("fdinfo/{fd}")).ok()?;
-    i32::from_str_radix(info.lines().find_map(|line| line.strip_prefix("flags:"))?.trim(), 8).ok()
+    procfs::open_flags(&procfs::fdinfo(tid, fd).ok()?)
 }
 
 /// A duplicate of a thread's descriptor.
@@ -63,7 +62,7 @@ pub(super) fn duplicate(tid: i32, fd: i32) -> io::Result<OwnedFd> {
 
 /// The process of a thread.
 pub(super) fn process_of(tid: i32) -> Option<i32> {
-    procfs::text(tid, "status").ok()?.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
+    procfs::number(&procfs::text(tid, "status").ok()?, "Tgid")
 }
 
 /// mmap(2) with `MAP_SHARED`. A mapping counts as writable if mprotect(2) could make it so.

@@ -52,9 +52,7 @@ fn answer(lookup: SpecialLookup) {
 
 /// Whether the file is covered: the agent mounts its relays on the sockets of home for which they stand.
 fn is_mount_point(tid: i32, path: &Path) -> bool {
-    let escape = |path: String, (plain, escaped)| path.replace(plain, escaped);
-    let listed = [('\\', "\\134"), (' ', "\\040"), ('\t', "\\011"), ('\n', "\\012")].into_iter().fold(path.display().to_string(), escape);
-    procfs::text(tid, "mountinfo").is_ok_and(|mounts| mounts.lines().any(|mount| mount.split(' ').nth(4) == Some(&listed)))
+    procfs::mountinfo(tid).is_ok_and(|table| procfs::mounts(&table).any(|mount| mount.mount_point() == path))
 }
 
 /// Number and first three arguments of the call in which a thread sleeps.

@@ -78,10 +78,9 @@ fn program_of(pid: i32) -> Option<u64> {
     if is_stub(pid) {
         return None;
     }
-    // The address of the arguments, field 48 of `/proc/PID/stat` in proc(5). `auxv` has random bytes, too, but reading it would block while
+    // The address of the arguments. `auxv` has random bytes, too, but reading it would block while
     // a program is being started, which may itself wait for its files.
-    let stat = mosix_sys::procfs::text(pid, "stat").ok()?;
-    stat.rsplit_once(") ")?.1.split(' ').nth(45)?.parse().ok().filter(|at| *at != 0)
+    Some(mosix_sys::procfs::Stat::read(pid).ok()?.arguments()?.start).filter(|at| *at != 0)
 }
 
 #[cfg(test)]

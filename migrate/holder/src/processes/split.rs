@@ -33,7 +33,7 @@ use mosix_protocol::local::FromShim;
 use mosix_protocol::peer::{Crossing, FromHolder, Offer, Part, PartOrder, Process};
 use mosix_runtime::sys;
 use mosix_runtime::sys::has_ended;
-use mosix_sys::procfs::innermost_pid;
+use mosix_sys::procfs::{self, innermost_pid};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -199,13 +199,10 @@ fn is_drained_pipe(channel: &Channel) -> bool {
 
 /// Replaces the pids by those at home, which are the same as in the guest's namespaces.
 fn with_home_pids(member: &Member) -> Result<Member> {
-    let status = mosix_sys::procfs::text(member.pid, "status").context("it has just ended")?;
-    let number = |name: &str| {
-        let numbers = status.lines().find_map(|line| line.strip_prefix(name))?;
-        numbers.split_ascii_whitespace().last()?.parse::<i32>().ok()
-    };
+    let status = procfs::text(member.pid, "status").context("it has just ended")?;
+    let number = |name| procfs::list::<i32>(procfs::field(&status, name)?).next_back();
     let all = || {
-        let (pid, pgid, sid) = (number("NSpid:")?, number("NSpgid:")?, number("NSsid:")?);
+        let (pid, pgid, sid) = (number("NSpid")?, number("NSpgid")?, number("NSsid")?);
         Some(Member { pid, ppid: innermost_pid(member.ppid)?, pgid, sid, ..member.clone() })
     };
     all().ok_or_else(|| anyhow!("process {} has just ended", member.pid))
