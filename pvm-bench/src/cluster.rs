@@ -39,6 +39,8 @@ pub struct ClusterSpec {
     pub log: String,
     /// Added to the configuration of each daemon; wins over what is there.
     pub config: Vec<ConfigItem>,
+    /// Path of `mosixd` on the nodes. The default is the one beside this program.
+    pub daemon: Option<PathBuf>,
 }
 
 /// One setting of a daemon, as on a command line: `table.key=value`, the value as TOML (a bare word is a string). `node2:table.key=value` is for that
@@ -94,6 +96,7 @@ impl Default for ClusterSpec {
             only_ipv6: false,
             log: std::env::var("MOSIX_LOG").unwrap_or_else(|_| "info".into()),
             config: Vec::new(),
+            daemon: None,
         }
     }
 }
@@ -172,7 +175,7 @@ impl Cluster {
     pub fn boot(lab: &Lab, spec: &ClusterSpec, stop: &StopFlag) -> Result<Self> {
         let dir = lab.dir().join("cluster");
         make_keys(lab, &dir, spec.only_ipv6)?;
-        let program = folders::install(lab, &find_beside("mosixd")?)?;
+        let program = spec.daemon.clone().map_or_else(|| folders::install(lab, &find_beside("mosixd")?), Ok)?;
         let criu = folders::install(lab, &find_criu()?)?;
         let daemons = lab.nodes().iter().map(|node| start(lab, node, &dir, spec, &program, &criu)).collect::<Result<Vec<_>>>()?;
         let cluster = Self { daemons };

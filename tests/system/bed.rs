@@ -97,7 +97,7 @@ impl Bed {
         Self::boot_with(name, nodes, false, settings)
     }
 
-    fn boot_in(lab: Lab, dir: TempDir, spec: ClusterSpec, settings: Vec<String>) -> Self {
+    pub(crate) fn boot_in(lab: Lab, dir: TempDir, spec: ClusterSpec, settings: Vec<String>) -> Self {
         let id = lab.id().to_owned();
         // Tests that cut links wait for leases.
         let settings = ["timing.lease_ms=4000".to_owned()].into_iter().chain(settings);

@@ -53,6 +53,7 @@ mod plain;
 mod recalls;
 mod record;
 mod refusals;
+mod releases;
 mod renewal;
 mod resets;
 mod separate;
