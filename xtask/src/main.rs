@@ -1,7 +1,8 @@
-//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|up|demo|report|harm|differential|zdtm|suites|services|lab|vm|dist`.
+//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|compat|up|demo|report|harm|differential|zdtm|suites|services|lab|vm|dist`.
 //!
 //! Every command but `setup --check` and `vm` first makes sure that the set-up is done, so a fresh checkout needs no other step.
 
+mod compat;
 mod dist;
 mod doctests;
 mod junit;
@@ -51,6 +52,8 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         nextest: Vec<OsString>,
     },
+    /// Check that a release's library items still exist, and that its programs work with today's
+    Compat(compat::Compat),
     /// Bring up a cluster to look around in: four workstations on this machine
     Up {
         /// Arguments of `pvm-bench up`: `--nodes 8 --speed 0.1`
@@ -108,6 +111,7 @@ fn main() -> ExitCode {
         Task::Test { quick: true, nextest, .. } => test::run(&workspace, Selection::Quick, &nextest),
         Task::Test { smoke: true, nextest, .. } => test::run(&workspace, Selection::Smoke, &nextest),
         Task::Test { nextest, .. } => test::run(&workspace, Selection::All, &nextest),
+        Task::Compat(compat) => compat::run(&workspace, &compat).map(|()| ExitCode::SUCCESS),
         Task::Zdtm(zdtm) => release::zdtm(&workspace, &zdtm),
         Task::Suites(suites) => release::suites(&workspace, &suites),
         Task::Services(services) => release::services(&workspace, &services),

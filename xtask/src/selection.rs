@@ -10,7 +10,7 @@ const POLICY_TESTS: &str = "controller/policy/tests";
 /// Test target of the commit protocol's model.
 const COMMIT_MODEL: &str = "commit_model";
 /// Test target of the lab tests, in `tests/`.
-const SYSTEM: &str = "system";
+pub(crate) const SYSTEM: &str = "system";
 
 /// One short lab test for each subsystem.
 const SMOKE: [(&str, &str); 13] = [

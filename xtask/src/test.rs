@@ -88,7 +88,7 @@ fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsStrin
 
 /// Where our session has no number (it is led from outside of this pid namespace, or by an init that never made one), CRIU cannot
 /// dump what the tests start in it: then `command` runs in a session of its own. Elsewhere it must not, for the sake of Ctrl-C.
-fn own_session(command: Command) -> Command {
+pub(crate) fn own_session(command: Command) -> Command {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     if session_in(&stat) != Some("0") {
         return command;
