@@ -3,26 +3,12 @@
 //! Each group has one *deputy task* ([`deputy::run`]): it runs home's part of the commit protocol, keeps the link to the holder, and
 //! connects the stub's signals, pipes and terminal here with the guest there. This file has the registry and the ways to start a move.
 
-mod calls;
-pub mod checkpoint;
-mod data_path;
-pub(crate) mod deputy;
-mod flow_control;
-mod home_trees;
-mod link;
-mod lock_delegations;
-mod lock_turns;
+mod channels;
+mod deputy;
+mod files;
+mod migration;
 mod network;
-mod open_files;
-mod output;
-pub(crate) mod pid_ranges;
-pub(crate) mod processes;
-mod served;
-pub mod settings;
-pub(crate) mod socket;
-pub(crate) mod source;
-mod stdio;
-mod unix_datagrams;
+mod processes;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +17,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+pub use channels::stdio::TERMINAL;
 pub use deputy::Event;
-use deputy::SplitRequest;
+pub use files::served::Connection;
+pub use migration::checkpoint;
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{self, Facts};
@@ -49,11 +37,11 @@ use mosix_runtime::watched::Watched;
 use mosix_transfer::failure::classify;
 use mosix_wire::control::Moved;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
-use pid_ranges::Ranges;
-use processes::Processes;
-pub use served::Connection;
-use settings::Mirrors;
-pub use stdio::TERMINAL;
+use processes::pid_ranges::Ranges;
+use processes::process_list::Processes;
+pub use processes::settings;
+use processes::settings::Mirrors;
+use processes::split::{SplitRequest, split_and_move};
 use tokio::sync::{mpsc, oneshot};
 
 /// Queue length of a deputy task, in events. Output is bounded by credits, and signals coalesce in the kernel.
@@ -221,7 +209,7 @@ pub async fn move_process(
 ) -> Result<Moved, MoveError> {
     let events = match handle_of(home, pid) {
         Some(events) if is_remote_non_root(home, pid) => {
-            return deputy::split_and_move(home, events, SplitRequest { pid, target, request, progress }).await;
+            return split_and_move(home, events, SplitRequest { pid, target, request, progress }).await;
         }
         Some(events) => events,
         None => adopt(home, pid, request.manual).await.map_err(|error| match has_ended(pid) {
@@ -321,10 +309,10 @@ pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
 pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_protocol::agent::HeldCall) -> Result<(), String> {
     let Ok(deputy) = deputy_of(home, stamp) else {
         let why = "home has no stub of any process of its group";
-        deputy::note_failed_recall(&home.node, call.caller.unwrap_or(0), &call, why);
+        migration::recall::note_failed_recall(&home.node, call.caller.unwrap_or(0), &call, why);
         return Err(why.into());
     };
-    deputy::recall(&deputy, call).await
+    migration::recall::recall(&deputy, call).await
 }
 
 /// Tells home's end of the served trees that the agent with this PID is about to restore a group here. `None` if this shim does not have its deputy, or the

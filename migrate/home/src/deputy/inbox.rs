@@ -11,22 +11,22 @@ use mosix_protocol::peer::FromHolder;
 use tokio::sync::mpsc;
 
 use super::Event;
-use crate::link::LinkNews;
+use crate::migration::link::LinkNews;
 
 /// Receiving end of the queue.
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     queue: mpsc::Receiver<Event>,
     /// Events taken from the queue to find later news; at most as many as the queue holds.
     read_ahead: VecDeque<Event>,
 }
 
 impl Inbox {
-    pub(super) fn new(queue: mpsc::Receiver<Event>) -> Self {
+    pub(crate) fn new(queue: mpsc::Receiver<Event>) -> Self {
         Self { queue, read_ahead: VecDeque::new() }
     }
 
     /// The next event; `None` if all senders are gone. Safe to cancel.
-    pub(super) async fn recv(&mut self) -> Option<Event> {
+    pub(crate) async fn recv(&mut self) -> Option<Event> {
         loop {
             let event = match self.read_ahead.pop_front() {
                 Some(event) => event,
@@ -39,7 +39,7 @@ impl Inbox {
     }
 
     /// Whether events are waiting although the queue may look empty to its senders.
-    pub(super) fn has_read_ahead(&self) -> bool {
+    pub(crate) fn has_read_ahead(&self) -> bool {
         !self.read_ahead.is_empty()
     }
 

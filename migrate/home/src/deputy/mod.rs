@@ -4,28 +4,8 @@
 //! All events arrive as an [`Event`] in one queue ([`inbox`]). The protocol's state machine (`mosix_commit::Coordinator`) decides on those that
 //! concern a move. The rest is relayed: the stub's signals and home's input to the guest, the guest's output and exit status to home. While
 //! the body is frozen, messages for it are kept, and delivered to whichever node has it afterwards.
-//!
-//! - [`moving`] executes the actions of the state machine, with [`offer`] and [`outcome`];
-//! - [`relay`] relays signals, input and output;
-//! - [`mod@recall`] brings the group home when it needs something that only home has;
-//! - [`remote_fork`] handles processes that the group starts remotely;
-//! - [`peer_channel`] connects the group with other guests directly, without home;
-//! - [`split_off`] and [`split`] handle processes that leave the group to move independently.
 
-mod exit;
-mod inbox;
-mod moving;
-mod offer;
-mod outcome;
-mod peer_channel;
-mod pending_messages;
-mod recall;
-mod relay;
-mod remote_fork;
-mod split;
-mod split_channels;
-mod split_off;
-mod stub_handoff;
+pub(crate) mod inbox;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -48,31 +28,29 @@ use mosix_runtime::watched::Watched;
 use mosix_transfer::failure::failure;
 use mosix_transfer::send::Sent;
 use mosix_wire::control::{Downtime, MemoryMode};
-use peer_channel::{PeerChannels, PeerMessage};
-use pending_messages::PendingMessages;
-pub(crate) use recall::{note_failed_recall, recall};
-use split::{Origin, Relative};
-pub(crate) use split::{SplitRequest, Start, split_and_move};
-use split_off::SplitOff;
-pub(crate) use split_off::{OldGroup, TakeoverRequest};
-pub(crate) use stub_handoff::{HandoffRequest, StubHandoff};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{Instrument, Span};
 
-use super::calls::Calls;
-use super::data_path::{DataPath, Direct};
-use super::link::{Link, LinkNews};
-use super::network::Network;
-use super::served::{Connection, Served};
-use super::source::Body;
-use super::stdio::{Input, Stdio};
-use super::{Home, Info, MoveOrder, Spent};
+use crate::channels::data_path::{DataPath, Direct};
+use crate::channels::peer_channel::{PeerChannels, PeerMessage};
+use crate::channels::stdio::{Input, Stdio};
+use crate::files::calls::Calls;
+use crate::files::served::{Connection, Served};
+use crate::migration::body::Body;
+use crate::migration::link::{Link, LinkNews};
+use crate::migration::pending_messages::PendingMessages;
+use crate::migration::recall;
+use crate::network::Network;
+use crate::processes::split::{Origin, Relative, SplitRequest, Start};
+use crate::processes::split_off::{OldGroup, SplitOff, TakeoverRequest};
+use crate::processes::stub_handoff::HandoffRequest;
+use crate::{Home, Info, MoveOrder, Spent};
 
 /// Time to deliver the output of a killed process. After that the deputy ends, whatever the holder does.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between checks whether the holder has caught up.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Events of a deputy task.
 pub enum Event {
@@ -143,103 +121,103 @@ pub enum Event {
     Recall(recall::Step),
 }
 
-struct DeputyTask {
-    home: Rc<Home>,
-    node: Rc<Node>,
-    plan: Plan,
-    info: Rc<Watched<Info>>,
-    events: mpsc::Sender<Event>,
+pub(crate) struct DeputyTask {
+    pub(crate) home: Rc<Home>,
+    pub(crate) node: Rc<Node>,
+    pub(crate) plan: Plan,
+    pub(crate) info: Rc<Watched<Info>>,
+    pub(crate) events: mpsc::Sender<Event>,
     /// Lets data bypass this task.
-    shortcut: Rc<DataPath>,
-    machine: Coordinator,
+    pub(crate) shortcut: Rc<DataPath>,
+    pub(crate) machine: Coordinator,
     /// The original body, until it is a stub.
-    body: Option<Body>,
+    pub(crate) body: Option<Body>,
     /// Set during the dump of the body; aborts the sending. The dump ends with the body frozen, so the body cannot be thawed before.
-    dumping: Option<Rc<Notify>>,
+    pub(crate) dumping: Option<Rc<Notify>>,
     /// Link to the node that has the guest.
-    holder: Option<Link>,
+    pub(crate) holder: Option<Link>,
     /// Link to the target of the current move.
-    next: Option<Link>,
-    order: Option<MoveOrder>,
-    stdio: Option<Stdio>,
+    pub(crate) next: Option<Link>,
+    pub(crate) order: Option<MoveOrder>,
+    pub(crate) stdio: Option<Stdio>,
     /// Set if the group has sockets.
-    network: Option<Network>,
-    served: Option<Rc<Served>>,
-    calls: Rc<Calls>,
-    signal_queue: Arc<SignalQueue>,
-    peer_channels: PeerChannels,
+    pub(crate) network: Option<Network>,
+    pub(crate) served: Option<Rc<Served>>,
+    pub(crate) calls: Rc<Calls>,
+    pub(crate) signal_queue: Arc<SignalQueue>,
+    pub(crate) peer_channels: PeerChannels,
     /// CRIU keys of the channels at the present holder, and at the next one.
-    keys: Vec<(u16, String)>,
-    next_keys: Vec<(u16, String)>,
+    pub(crate) keys: Vec<(u16, String)>,
+    pub(crate) next_keys: Vec<(u16, String)>,
     /// Load record of a target whose policy has refused the move.
-    refused: Option<Record>,
+    pub(crate) refused: Option<Record>,
     /// Why the dump of the home body has failed. The state machine keeps only the text.
-    dump_error: Option<MoveError>,
+    pub(crate) dump_error: Option<MoveError>,
     /// While set, the body counts towards the target's load.
-    departure: Option<Departure>,
+    pub(crate) departure: Option<Departure>,
     /// Channels that the guest has closed, but the stub has not yet.
-    closed: BTreeSet<u16>,
+    pub(crate) closed: BTreeSet<u16>,
     /// Files other than channels that the guest has closed, but the stub has not yet.
-    closed_files: BTreeSet<Descriptor>,
+    pub(crate) closed_files: BTreeSet<Descriptor>,
     /// The terminal has input that the guest has not asked for yet.
-    terminal_pending: bool,
+    pub(crate) terminal_pending: bool,
     /// Listening sockets with clients that wait until the guest has arrived.
-    waiting_listeners: BTreeSet<u16>,
+    pub(crate) waiting_listeners: BTreeSet<u16>,
     /// Last number given to a channel that was added while the process was remote.
-    last_channel: u16,
+    pub(crate) last_channel: u16,
     /// Messages kept for a frozen guest.
-    pending_messages: PendingMessages,
+    pub(crate) pending_messages: PendingMessages,
     /// Messages that reached the holder after it had frozen the guest for a hop, and came back.
-    late: PendingMessages,
+    pub(crate) late: PendingMessages,
     /// When the guest arrived at its present holder as a stopped process. That holder is about to report a stop that home already knows.
-    came_stopped: Option<Instant>,
+    pub(crate) came_stopped: Option<Instant>,
     /// The source of a hop is about to freeze the guest: messages sent now would arrive too late.
-    holder_freezes: bool,
+    pub(crate) holder_freezes: bool,
     /// The target's copy was ready before the source had reported that everything was sent.
-    early_prepared: bool,
+    pub(crate) early_prepared: bool,
     /// The move whose target is being sent the list of home's other processes.
-    introducing: Option<MigrationId>,
+    pub(crate) introducing: Option<MigrationId>,
     /// The root process was CPU-bound when it left home.
-    is_cpu_bound: bool,
+    pub(crate) is_cpu_bound: bool,
     /// The target's copy is ready, but the commit waits until the target has the list of home's other processes.
-    prepared_waits: bool,
+    pub(crate) prepared_waits: bool,
     /// The state machine wants the body to become a stub, but CRIU has not released it yet.
-    release_waits: bool,
+    pub(crate) release_waits: bool,
     /// Why the body has not become a stub yet.
-    stub_error: String,
+    pub(crate) stub_error: String,
     /// How the target can receive memory.
-    takes: MemoryMode,
-    frozen_at: Option<Instant>,
-    downtime: Downtime,
-    prepare_ms: f64,
+    pub(crate) takes: MemoryMode,
+    pub(crate) frozen_at: Option<Instant>,
+    pub(crate) downtime: Downtime,
+    pub(crate) prepare_ms: f64,
     /// Follows the memory of the frozen body; see [`Sent`].
-    follower: Option<mosix_pages::Source>,
+    pub(crate) follower: Option<mosix_pages::Source>,
     /// Live members, including remotely started ones that have a stub.
-    alive: BTreeSet<i32>,
+    pub(crate) alive: BTreeSet<i32>,
     /// Members of `alive` that were started remotely.
-    forked: BTreeSet<i32>,
+    pub(crate) forked: BTreeSet<i32>,
     /// Remotely started processes without a stub at home.
-    unseen: BTreeSet<i32>,
+    pub(crate) unseen: BTreeSet<i32>,
     /// Remotely started processes whose stubs cannot be created before their parent's stub is continued.
-    deferred_forks: Vec<Kin>,
+    pub(crate) deferred_forks: Vec<Kin>,
     /// Messages from the holder that wait until the bodies are stubs: the first one that concerns stubs, and all later ones.
-    early: Vec<FromAgent>,
+    pub(crate) early: Vec<FromAgent>,
     /// Exit status of members that have ended while their stubs still exist.
-    exits: Vec<(i32, End)>,
-    root_ended: bool,
+    pub(crate) exits: Vec<(i32, End)>,
+    pub(crate) root_ended: bool,
     /// Limits how long these exits wait for earlier output.
-    patience: Patience,
+    pub(crate) patience: Patience,
     /// Set if this group was split off from another one.
-    origin: Option<Origin>,
-    relatives: Vec<Relative>,
-    split_off: SplitOff,
+    pub(crate) origin: Option<Origin>,
+    pub(crate) relatives: Vec<Relative>,
+    pub(crate) split_off: SplitOff,
     /// When the last member was killed at home.
-    killed_at: Option<Instant>,
+    pub(crate) killed_at: Option<Instant>,
     /// No process of the group runs any more.
-    is_empty: bool,
+    pub(crate) is_empty: bool,
     /// Tracing span of the current move.
-    span: Span,
-    over: bool,
+    pub(crate) span: Span,
+    pub(crate) over: bool,
 }
 
 /// Runs until the process has ended, or has stayed home after a failed move. With a `start`, the group is already remote.
@@ -388,7 +366,7 @@ impl DeputyTask {
         self.departure = None;
     }
 
-    async fn take(&mut self, event: Event) {
+    pub(crate) async fn take(&mut self, event: Event) {
         match event {
             Event::Move(order) => self.begin(order).await,
             Event::Recall(step) => self.recall_step(step).await,
@@ -485,13 +463,13 @@ impl DeputyTask {
         is_steady.then(|| stdio.data_path(holder.sender()))
     }
 
-    fn tell_next(&self, message: ToHolder) {
+    pub(crate) fn tell_next(&self, message: ToHolder) {
         if let Some(link) = &self.next {
             link.send(message);
         }
     }
 
-    fn is_frozen(&self) -> bool {
+    pub(crate) fn is_frozen(&self) -> bool {
         match self.machine.state() {
             State::Running | State::Done | State::Offered | State::Releasing => false,
             State::Accepted => self.holder_freezes,
@@ -500,7 +478,7 @@ impl DeputyTask {
     }
 
     /// Sends to the holder of the guest; keeps the message while the guest is frozen.
-    fn tell_guest(&mut self, message: ToAgent) {
+    pub(crate) fn tell_guest(&mut self, message: ToAgent) {
         let frozen = self.is_frozen();
         match &self.holder {
             Some(holder) if !frozen => holder.send(ToHolder::Agent(message)),
@@ -508,7 +486,7 @@ impl DeputyTask {
         }
     }
 
-    fn tell_holder(&self, message: ToHolder) {
+    pub(crate) fn tell_holder(&self, message: ToHolder) {
         if let Some(holder) = &self.holder {
             holder.send(message);
         }
@@ -662,7 +640,7 @@ impl DeputyTask {
     }
 
     /// The error for a failed move.
-    fn failure(&mut self, why: String, refused: bool) -> MoveError {
+    pub(crate) fn failure(&mut self, why: String, refused: bool) -> MoveError {
         // A dump also fails when the move is aborted for another reason.
         match (self.dump_error.take().filter(|error| error.why == why), &self.order) {
             (Some(error), _) => error,

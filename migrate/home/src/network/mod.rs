@@ -24,7 +24,7 @@ use tokio::task::spawn_local;
 pub(crate) use tunnels::silence;
 pub use tunnels::{Holders, steering};
 
-use super::deputy::Event;
+use crate::Event;
 
 /// Time for the network shim to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,199 @@
+//! Home's end of the directory trees that are served to a remote process: [`mosix_files::trees`].
+//!
+//! Each present or future holder has its own connection, with its own open files. The former holder's files are closed when it releases the group.
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mosix_eligibility::eligible::Plan;
+use mosix_files::protocol::Done;
+use mosix_files::trees::protocol::{Call, Changes, User};
+use mosix_files::trees::{Held, Homecoming, Rights, Trees, has_news};
+use mosix_protocol::agent::HeldCall;
+use mosix_protocol::agent::paths::{Class, class_of};
+use mosix_runtime::sys;
+use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
+
+use super::lock_turns::Turns;
+use crate::Event;
+use crate::migration::recall::recall;
+
+/// Long-poll timeout: the holder is then told that nothing has changed, and asks again.
+const LONGEST_WAIT: Duration = Duration::from_secs(10);
+/// Delay between a change and its report, to batch changes. It doubles while the changes turn out to be the guest's own.
+const BATCH_DELAY: Duration = Duration::from_millis(2);
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
+/// Poll interval while deleted files wait to be closed, or files can change without an event.
+const LINGER_INTERVAL: Duration = Duration::from_millis(100);
+/// Poll interval without change notifications from the kernel: then nothing is cached, and there is nothing to report.
+const PAUSE: Duration = LONGEST_WAIT;
+
+/// The trees served to one group.
+pub(crate) struct HomeTrees {
+    folders: Vec<PathBuf>,
+    group: Rc<Group>,
+    connected: RefCell<Vec<Weak<Connected>>>,
+}
+
+/// What all connections of a group share.
+struct Group {
+    /// The group's processes, whose permissions apply.
+    pids: Vec<i32>,
+    deputy: mpsc::Sender<Event>,
+    held: OnceCell<Arc<Held>>,
+}
+
+impl Group {
+    async fn held(&self) -> Result<Arc<Held>, i32> {
+        let (pids, deputy, runtime) = (self.pids.clone(), self.deputy.clone(), tokio::runtime::Handle::current());
+        let fetch = move |text| {
+            let deputy = deputy.clone();
+            runtime.spawn(async move {
+                recall(&deputy, HeldCall { text, stay: mosix_protocol::agent::Stay::ForAWhile, caller: None }).await.is_ok()
+            });
+        };
+        let new = move || {
+            let held = Held::by(&pids);
+            held.on_opener(fetch);
+            Ok(Arc::new(held))
+        };
+        self.held.get_or_try_init(|| blocking(new)).await.cloned()
+    }
+}
+
+/// The trees as served on one holder's connection.
+pub(super) struct Connected {
+    folders: Vec<PathBuf>,
+    group: Rc<Group>,
+    /// Opened on first use.
+    trees: OnceCell<Arc<Trees>>,
+    /// Ends the wait for events when a file must be polled.
+    polls: Notify,
+    pub(super) turns: Turns,
+}
+
+impl HomeTrees {
+    pub(super) fn new(plan: &Plan, deputy: mpsc::Sender<Event>, folders: Vec<PathBuf>) -> Self {
+        let pids = plan.members().map(|member| member.pid).collect();
+        Self { folders, group: Rc::new(Group { pids, deputy, held: OnceCell::new() }), connected: RefCell::default() }
+    }
+
+    pub(super) fn contain(&self, path: &Path) -> bool {
+        let is_served = |folder: &PathBuf| folder.parent().is_some() || class_of(path, libc::S_IFREG) == Class::Served;
+        self.folders.iter().any(|folder| path.starts_with(folder) && is_served(folder))
+    }
+
+    /// See [`Held::has_exclusive_mappings`].
+    pub(crate) fn has_exclusive_mappings(&self) -> bool {
+        self.group.held.get().is_some_and(|held| held.has_exclusive_mappings())
+    }
+
+    /// The agent with this PID is about to restore the group at home. Without a reply the group's locks keep it away.
+    pub(crate) fn expect(&self, agent: i32, reply: oneshot::Sender<Homecoming>) {
+        let group = self.group.clone();
+        tokio::task::spawn_local(async move {
+            if let Ok(Ok(homecoming)) = group.held().await.map(|held| held.expect(agent)) {
+                let _ = reply.send(homecoming);
+            }
+        });
+    }
+
+    /// Creates the state for a new connection.
+    pub(super) fn connected(&self) -> Rc<Connected> {
+        let (folders, group) = (self.folders.clone(), self.group.clone());
+        let new = Rc::new(Connected { folders, group, trees: OnceCell::new(), polls: Notify::new(), turns: Turns::default() });
+        let mut connected = self.connected.borrow_mut();
+        connected.retain(|one| one.strong_count() > 0);
+        connected.push(Rc::downgrade(&new));
+        new
+    }
+
+    /// Closes the files of all connections when the group has ended: its locks must not outlive it, whatever its holder does.
+    pub(super) fn close(&self) {
+        for connected in self.connected.borrow().iter().filter_map(Weak::upgrade) {
+            if let Some(trees) = connected.trees.get().cloned() {
+                tokio::task::spawn_blocking(move || trees.close());
+            }
+        }
+    }
+}
+
+impl Connected {
+    pub(super) async fn answer(&self, user: User, call: Call) -> Result<Done, i32> {
+        let trees = self.trees.get_or_try_init(|| self.open()).await?;
+        let Call::Await(after) = call else {
+            let opens = matches!(call, Call::Open { .. } | Call::Create { .. });
+            let answer = run_call(trees, user, call).await;
+            if opens && trees.polls() {
+                self.polls.notify_one();
+            }
+            return answer;
+        };
+        let (until, mut batch_delay) = (Instant::now() + LONGEST_WAIT, BATCH_DELAY);
+        loop {
+            // A polled file may be reported as changed each time.
+            if trees.polls() {
+                tokio::time::sleep(LINGER_INTERVAL).await;
+            }
+            let answer = run_call(trees, user, Call::Check(after)).await;
+            if has_news(&answer) || Instant::now() >= until {
+                return answer;
+            }
+            if trees.polls() {
+                continue;
+            }
+            let wake = if trees.is_lingering() { until.min(Instant::now() + LINGER_INTERVAL) } else { until };
+            match trees.events().ok().flatten().and_then(|events| sys::watch(events.into()).ok()) {
+                Some(events) => tokio::select! {
+                    _ = tokio::time::timeout_at(wake.into(), events.readable()) => {}
+                    () = self.polls.notified() => {}
+                },
+                None => tokio::time::sleep(PAUSE).await,
+            }
+            tokio::time::sleep(batch_delay).await;
+            batch_delay = (batch_delay * 2).min(MAX_BATCH_DELAY);
+        }
+    }
+
+    /// Changes attributes of a served description, with the user's permissions.
+    pub(super) async fn set_served(&self, user: User, file: File, changes: Changes) -> Result<Done, i32> {
+        let (tell, told) = oneshot::channel();
+        self.trees.get_or_try_init(|| self.open()).await?.set_served(user, file, changes, move |result| drop(tell.send(result)));
+        told.await.unwrap_or(Err(libc::EIO))
+    }
+
+    /// The holder has gone.
+    pub(super) fn end_claims(&self) {
+        self.trees.get().into_iter().for_each(|trees| trees.end_claims());
+    }
+
+    /// The file of a handle, and the threads that make the guest's calls.
+    pub(super) fn file(&self, handle: u64) -> Option<(Arc<File>, Vec<i32>)> {
+        let trees = self.trees.get()?;
+        Some((trees.file(handle)?, trees.threads().to_vec()))
+    }
+
+    async fn open(&self) -> Result<Arc<Trees>, i32> {
+        let held = self.group.held().await?;
+        let (folders, pids) = (self.folders.clone(), self.group.pids.clone());
+        blocking(move || Ok(Arc::new(Trees::open(&folders, Rights::of(&pids)?, held)?))).await
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> Result<T, i32> {
+    let result = tokio::task::spawn_blocking(work).await.map_err(|_| libc::EIO)?;
+    result.map_err(|error| {
+        tracing::warn!("folders of this home cannot be served: {error}");
+        error.raw_os_error().unwrap_or(libc::EIO)
+    })
+}
+
+async fn run_call(trees: &Trees, user: User, call: Call) -> Result<Done, i32> {
+    let (tell, told) = oneshot::channel();
+    trees.call(user, call, move |result| drop(tell.send(result)));
+    told.await.unwrap_or(Err(libc::EIO))
+}

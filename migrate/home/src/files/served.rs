@@ -1,0 +1,473 @@
+//! Home's end of the files that stay here while their process is remote: [`mosix_files`].
+//!
+//! The open file descriptions are the stubs' own, duplicated before the first move. Requests arrive from the holder on a separate stream, and are
+//! answered as they arrive. A frozen guest has no outstanding request, so at a hop none is lost or executed twice. Requests that wait for readers,
+//! locks or the disk run concurrently with the others.
+//!
+//! The guest's kernel caches regular files whose description is not shared. [`Originals`] detects changes by other processes, and is checked at each lock.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, Versions};
+use mosix_files::trees::protocol::Call;
+use mosix_files::{Answer, Ask, Originals, What, execute, is_same_file};
+use mosix_runtime::agent::OwnFiles;
+use mosix_runtime::deferred_drop::{CLOSING, Shared};
+use mosix_runtime::sys::has_ended;
+use mosix_runtime::{Node, sys};
+use mosix_stub::{RecordLock, StubError, Watcher};
+use mosix_wire::frame;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, WriteHalf};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use super::calls::Calls;
+use super::home_trees::{Connected, HomeTrees};
+use super::lock_delegations::Delegations;
+use super::lock_turns::{LockedFile, Turns};
+use crate::Event;
+use crate::channels::stdio::{any_of, reopen};
+
+/// Maximum number of concurrent requests of one guest; further ones wait in the stream.
+const MAX_OPEN: usize = 1024;
+/// Long-poll timeout: a request that waits for a file is then answered, and the guest repeats it if needed.
+const LONGEST_WAIT: Duration = Duration::from_secs(10);
+/// Delay between a change and its report to a waiting guest, to batch changes. Most of them are the guest's own.
+const BATCH_DELAY: Duration = Duration::from_millis(1);
+/// How long a lock request waits for a stub, which may not be ready when its guest already runs.
+const STUB_TIMEOUT: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_millis(2);
+
+/// A byte stream from a guest's holder: direct, or passed on by the shim that accepted it.
+pub trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
+
+/// All served descriptions of a group.
+pub(crate) struct Served {
+    files: RefCell<BTreeMap<u16, Rc<Description>>>,
+    /// Change detection for the cached files.
+    originals: RefCell<Option<Shared<Originals>>>,
+    watcher: Arc<Watcher>,
+    events: mpsc::Sender<Event>,
+    calls: Rc<Calls>,
+    trees: HomeTrees,
+    turns: Turns,
+}
+
+struct Description {
+    io: Io,
+    /// The stubs' descriptors for this description.
+    ends: RefCell<Vec<Descriptor>>,
+    /// The guest's kernel may cache the file, because the description is not shared.
+    cached: bool,
+    /// Writes are asynchronous: the guest continues before they complete, and may have ended when one fails.
+    write_behind: bool,
+    /// The last write failed.
+    is_lost: Cell<bool>,
+    /// A separate description for the locks of each remotely started process, whose stub has no files; by pid.
+    proxies: RefCell<BTreeMap<i32, Shared<File>>>,
+    /// The process's own description of a FIFO whose last writer had gone. A new one does not report `POLLHUP` before it has seen a writer.
+    hung_up: Option<File>,
+}
+
+enum Io {
+    File(Shared<File>),
+    /// The end of a pipe, reopened in non-blocking mode.
+    Stream(File),
+}
+
+impl Served {
+    /// Opens all served descriptions, while the descriptors of the process are still available.
+    pub(crate) fn open(plan: &Plan, node: &Node, events: mpsc::Sender<Event>, calls: Rc<Calls>) -> Result<Self> {
+        let mut files = BTreeMap::new();
+        let mut watched = Vec::new();
+        for channel in &plan.channels {
+            if let ChannelKind::Served { stream, access, cached, write_behind, .. } = channel.kind {
+                let io = if stream { open_stream(channel, access)? } else { take(channel)? };
+                if let Io::File(file) = &io
+                    && cached
+                {
+                    watched.push((channel.id, file.clone()));
+                }
+                let ends = RefCell::new(channel.fds.clone());
+                let own = |end: Descriptor| sys::take_descriptor(end.pid, end.fd).context("cannot share a pipe with the process");
+                let hung_up = if stream { any_of(&channel.fds, own).ok().map(File::from).filter(has_hung_up) } else { None };
+                let (is_lost, proxies) = Default::default();
+                let description = Description { io, ends, cached, write_behind, is_lost, proxies, hung_up };
+                files.insert(channel.id, Rc::new(description));
+            }
+        }
+        // Watching must start before the guest reads anything.
+        let watched: Vec<_> = watched.iter().map(|(id, file)| (*id, file.as_fd())).collect();
+        let originals = if watched.is_empty() { None } else { Some(Originals::watch(&watched).context("cannot watch its files")?) };
+        let trees = HomeTrees::new(plan, events.clone(), node.config.files.served_roots());
+        let originals = RefCell::new(originals.map(Shared::new));
+        let turns = Turns::default();
+        Ok(Self { files: RefCell::new(files), originals, watcher: node.watcher.clone(), events, calls, trees, turns })
+    }
+
+    /// Updates the stubs' descriptors from a new plan: some may have been opened or closed.
+    pub(crate) fn update(&self, plan: &Plan) {
+        let files = self.files.borrow();
+        for channel in &plan.channels {
+            if let Some(file) = files.get(&channel.id) {
+                file.ends.borrow_mut().clone_from(&channel.fds);
+            }
+        }
+    }
+
+    /// Duplicates the descriptor of a served file; `None` for a pipe or a closed file.
+    pub(crate) fn copy_of(&self, id: u16) -> Option<OwnedFd> {
+        match &self.files.borrow().get(&id)?.io {
+            Io::File(file) => file.as_fd().try_clone_to_owned().ok(),
+            Io::Stream(_) => None,
+        }
+    }
+
+    /// A cached file, if the locks of this owner need no second description of it.
+    pub(crate) fn locked_by_stub(&self, id: u16, owner: Owner) -> Option<Shared<File>> {
+        let description = self.files.borrow().get(&id).filter(|description| description.cached)?.clone();
+        let needs_proxy = matches!(owner, Owner::Process(pid) if description.ends.borrow().iter().all(|end| end.pid != pid));
+        match &description.io {
+            Io::File(file) if !needs_proxy => Some(file.clone()),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn trees(&self) -> &HomeTrees {
+        &self.trees
+    }
+
+    /// Whether a served file has its name in one of home's trees.
+    pub(crate) fn is_in_tree(&self, id: u16) -> bool {
+        let path = self.copy_of(id).and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
+        path.is_some_and(|path| self.trees.contain(&path))
+    }
+
+    /// The regular files, for a guest at home. Unshared ones are reopened, because the locks of the guest's description must be released as soon as
+    /// the guest closes it.
+    pub(crate) async fn own_files(&self) -> OwnFiles {
+        let regular = |(id, description): (&u16, &Rc<Description>)| match &description.io {
+            Io::File(file) => Some((*id, file.clone(), description.cached)),
+            Io::Stream(_) => None,
+        };
+        let regular: Vec<_> = self.files.borrow().iter().filter_map(regular).collect();
+        let own = |(id, file, cached): (u16, Shared<File>, bool)| {
+            if !cached {
+                return Some((id, file));
+            }
+            // The kernel opens it in this mode, too.
+            let anew = OpenOptions::new().read(true).write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
+            Some((id, Shared::new(anew)))
+        };
+        tokio::task::spawn_blocking(move || regular.into_iter().filter_map(own).collect()).await.unwrap_or_default()
+    }
+
+    /// Closes all files, so that processes at home that wait for end-of-file on a pipe, or for a lock, are not blocked by this shim.
+    pub(crate) fn close(&self) {
+        self.files.borrow_mut().clear();
+        self.originals.borrow_mut().take();
+        self.trees.close();
+    }
+
+    /// Answers requests until the other end closes the stream.
+    pub(crate) async fn serve(self: Rc<Self>, stream: Box<dyn Connection>) {
+        let (mut reader, writer) = tokio::io::split(stream);
+        let (answers, queue) = mpsc::channel(MAX_OPEN);
+        let writing = tokio::task::spawn_local(write_answers(writer, queue));
+        let open = Arc::new(Semaphore::new(MAX_OPEN));
+        let (trees, delegations) = (self.trees.connected(), Rc::new(Delegations::default()));
+        while let Ok(Ask { id, file, what }) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await {
+            let Ok(permit) = open.clone().acquire_owned().await else { break };
+            if blocks_guest(&what) {
+                self.calls.note(file);
+            }
+            let (served, answers, trees, delegations) = (self.clone(), answers.clone(), trees.clone(), delegations.clone());
+            tokio::task::spawn_local(async move {
+                let result = served.answer(&trees, &delegations, file, what).await;
+                let _ = answers.send(Answer { id, result }).await;
+                drop(permit);
+            });
+        }
+        delegations.abandon();
+        trees.end_claims();
+        drop(answers);
+        let _ = writing.await;
+    }
+
+    async fn answer(self: &Rc<Self>, trees: &Rc<Connected>, delegations: &Delegations, file: u16, what: What) -> Result<Done, i32> {
+        match what {
+            What::Tree(user, call) => match *call {
+                Call::Lock { handle, lock } => {
+                    if let (Owner::Process(pid), Some((file, _))) = (lock.owner, trees.file(handle))
+                        && lock == Lock::none_of(pid)
+                    {
+                        self.unlock_served(&file, lock).await;
+                    }
+                    trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await
+                }
+                Call::LockAndCheck { handle, lock, after } => {
+                    trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await?;
+                    trees.answer(user, Call::Check(after)).await
+                }
+                Call::SetServed(changes) => trees.set_served(user, self.copy_of(file).ok_or(libc::EPERM)?.into(), changes).await,
+                call => trees.answer(user, call).await,
+            },
+            What::Poll if file == NO_FILE => Ok(Done::Nothing),
+            What::Delegation(in_tree, step) => {
+                let locked = match in_tree {
+                    Some((user, handle)) => LockedFile::InTree(trees.clone(), user, handle),
+                    None => LockedFile::Served(self.clone(), file),
+                };
+                match step {
+                    Delegation::Take(owner) => return delegations.take(&locked, owner, &self.events).await,
+                    Delegation::AwaitRecall => delegations.await_recall(&locked).await,
+                    // They still cost the guest far more than at home, which balancing must know.
+                    Delegation::Used(count) => self.calls.add(file, count.into()),
+                    Delegation::Return(reductions) => delegations.end(&locked, reductions).await,
+                }
+                Ok(Done::Nothing)
+            }
+            What::Check => self.versions(None).await,
+            What::AwaitChange { newest } => self.change_after(newest).await,
+            What::Lock(lock) => self.turns.lock(&LockedFile::Served(self.clone(), file), lock).await,
+            What::LockAndCheck(lock) => {
+                let result = self.turns.lock(&LockedFile::Served(self.clone(), file), lock).await?;
+                // Check only after locking: by then the previous lock holder has written everything.
+                if result == Done::Nothing { self.versions(Some(file)).await } else { Ok(result) }
+            }
+            what => self.answer_about(file, what).await,
+        }
+    }
+
+    /// A process has closed a file in a tree. It also loses the record locks that it has on that file by a served description.
+    async fn unlock_served(&self, closed: &File, unlock: Lock) {
+        let is_it = |description: &Description| matches!(&description.io, Io::File(file) if is_same_file(file, closed));
+        let same: Vec<u16> = self.files.borrow().iter().filter(|(_, description)| is_it(description)).map(|(id, _)| *id).collect();
+        for file in same {
+            let _ = self.answer_about(file, What::Lock(unlock)).await;
+        }
+    }
+
+    /// The versions of all cached files, with the `stat` of file `of`.
+    async fn versions(&self, of: Option<u16>) -> Result<Done, i32> {
+        let file = of.and_then(|id| match &self.files.borrow().get(&id)?.io {
+            Io::File(file) => Some(file.clone()),
+            Io::Stream(_) => None,
+        });
+        let originals = self.originals.borrow().clone();
+        let look = move || {
+            let versions = originals.map(|originals| originals.versions()).unwrap_or_default();
+            let stat = file.and_then(|file| match execute(&file, &What::Stat) {
+                Ok(Done::Stat(stat)) => Some(stat),
+                _ => None,
+            });
+            Done::Versions(Versions { stat, ..versions })
+        };
+        tokio::task::spawn_blocking(look).await.map_err(|_| libc::EIO)
+    }
+
+    /// Returns the versions once one is newer than `newest`, or after [`LONGEST_WAIT`].
+    async fn change_after(&self, newest: u64) -> Result<Done, i32> {
+        let until = Instant::now() + LONGEST_WAIT;
+        loop {
+            let now = self.versions(None).await?;
+            let is_new = matches!(&now, Done::Versions(versions) if versions.newest() > newest);
+            if is_new || Instant::now() >= until {
+                return Ok(now);
+            }
+            let events = self.originals.borrow().as_ref().ok_or(libc::EBADF)?.events().map(|events| events.try_clone_to_owned());
+            let events = events.and_then(|events| sys::watch(File::from(events.ok()?)).ok());
+            let told = async {
+                match &events {
+                    Some(events) => drop(events.readable().await),
+                    None => std::future::pending().await,
+                }
+            };
+            let _ = tokio::time::timeout_at(until.into(), told).await;
+            tokio::time::sleep(BATCH_DELAY).await;
+        }
+    }
+
+    pub(crate) async fn answer_about(&self, file: u16, what: What) -> Result<Done, i32> {
+        let description = self.files.borrow().get(&file).cloned().ok_or(libc::EBADF)?;
+        if let (What::Await { .. } | What::Poll, Some(own)) = (&what, description.hung_up.as_ref().filter(|own| has_hung_up(own))) {
+            return execute(own, &What::Poll);
+        }
+        match (what, &description.io) {
+            (What::Close, _) => {
+                drop(description);
+                self.end(file).await;
+                Ok(Done::Nothing)
+            }
+            (What::Await { events }, Io::Stream(stream)) => Ok(Done::Events(wait(stream, events).await)),
+            (What::Lock(lock @ Lock { owner: Owner::Process(pid), .. }), Io::File(file)) => {
+                self.lock(&description, file, pid, lock, false).await
+            }
+            (What::TestLock(lock @ Lock { owner: Owner::Process(pid), .. }), Io::File(file)) => {
+                self.lock(&description, file, pid, lock, true).await
+            }
+            (what, Io::Stream(stream)) => execute(stream, &what),
+            (what @ (What::Write { .. } | What::Truncate { .. }), Io::File(io)) => {
+                let (io, originals) = (io.clone(), self.originals.borrow().clone());
+                let write = move || match originals {
+                    Some(originals) => originals.write(file, io, what),
+                    None => execute(&io, &what),
+                };
+                let result = tokio::task::spawn_blocking(write).await.unwrap_or(Err(libc::EIO));
+                if let (Err(error), false) = (&result, description.is_lost.replace(result.is_err())) {
+                    self.tell_loss(&description, file, *error).await;
+                }
+                result
+            }
+            (what, Io::File(file)) => execute_blocking(file.clone(), what).await,
+        }
+    }
+
+    async fn tell_loss(&self, description: &Description, file: u16, error: i32) {
+        if description.write_behind {
+            let _ = self.events.send(Event::Unwritten(file, std::io::Error::from_raw_os_error(error).to_string())).await;
+        }
+    }
+
+    /// The guest has closed this file: closes it here and in the stubs.
+    async fn end(&self, file: u16) {
+        self.files.borrow_mut().remove(&file);
+        let (done, closed) = oneshot::channel();
+        if self.events.send(Event::ServedClosed(file, done)).await.is_ok() {
+            let _ = closed.await;
+        }
+    }
+
+    /// Sets or tests a record lock of a process. The lock is held by the process's stub.
+    async fn lock(&self, description: &Description, file: &Shared<File>, pid: i32, lock: Lock, test: bool) -> Result<Done, i32> {
+        let fd = description.ends.borrow().iter().find(|end| end.pid == pid).map(|end| end.fd);
+        let Some(fd) = fd else { return lock_by_proxy(description, file, pid, lock, test).await };
+        let record = RecordLock { kind: lock.kind, start: lock.start, length: lock.length, holder: 0 };
+        let started = Instant::now();
+        loop {
+            let watcher = self.watcher.clone();
+            let call = move || {
+                mosix_files::lock_gate::pass(|| {
+                    if test {
+                        watcher.test_lock(pid, fd, record)
+                    } else {
+                        watcher.lock(pid, fd, record).map(|taken| taken.map(|()| record))
+                    }
+                })
+            };
+            match tokio::task::spawn_blocking(call).await {
+                Ok(Ok(Ok(found))) if test && i32::from(found.kind) != libc::F_UNLCK => {
+                    let holder = Lock { kind: found.kind, start: found.start, length: found.length, ..lock };
+                    return Ok(Done::Holder(Some((holder, found.holder))));
+                }
+                Ok(Ok(Ok(_))) => return Ok(if test { Done::Holder(None) } else { Done::Nothing }),
+                Ok(Ok(Err(error))) => return Err(error.raw_os_error().unwrap_or(libc::ENOLCK)),
+                // The stub was killed, which has released its locks.
+                Ok(Err(StubError::Unknown { .. })) if has_ended(pid) => return Err(libc::ENOLCK),
+                Ok(Err(StubError::Unknown { .. } | StubError::Stopped { .. } | StubError::Busy)) if started.elapsed() < STUB_TIMEOUT => {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                // The stub was killed during this call, and the watcher reports that only here.
+                Ok(Err(StubError::Gone { .. })) => {
+                    let _ = self.events.send(Event::Killed(pid)).await;
+                    return Err(libc::ENOLCK);
+                }
+                _ => return Err(libc::ENOLCK),
+            }
+        }
+    }
+}
+
+/// Whether the guest blocks until this request is answered.
+fn blocks_guest(what: &What) -> bool {
+    match what {
+        What::Await { .. } | What::AwaitChange { .. } | What::Delegation(_, Delegation::AwaitRecall | Delegation::Used(_)) => false,
+        What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Close(_)),
+        _ => true,
+    }
+}
+
+async fn execute_blocking(file: Shared<File>, what: What) -> Result<Done, i32> {
+    tokio::task::spawn_blocking(move || execute(&file, &what)).await.unwrap_or(Err(libc::EIO))
+}
+
+/// A stub without files cannot hold locks, so a description private to this process holds them. Other processes see these locks, but without an owner pid.
+async fn lock_by_proxy(description: &Description, file: &Shared<File>, pid: i32, lock: Lock, test: bool) -> Result<Done, i32> {
+    let known = description.proxies.borrow().get(&pid).cloned();
+    let is_end = lock == Lock::none_of(pid);
+    let proxy = match known {
+        Some(proxy) => proxy,
+        None if is_end => return Ok(Done::Nothing),
+        None => {
+            let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+            let open = OpenOptions::new().read(true).write(true).open(&path).or_else(|_| File::open(&path));
+            let proxy = Shared::awaited(open.map_err(|error| error.raw_os_error().unwrap_or(libc::ENOLCK))?, CLOSING);
+            description.proxies.borrow_mut().insert(pid, proxy.clone());
+            proxy
+        }
+    };
+    if is_end {
+        description.proxies.borrow_mut().remove(&pid);
+    }
+    let lock = Lock { owner: Owner::Description, ..lock };
+    execute_blocking(proxy, if test { What::TestLock(lock) } else { What::Lock(lock) }).await
+}
+
+fn take(channel: &Channel) -> Result<Io> {
+    let take = |end: Descriptor| sys::take_descriptor(end.pid, end.fd).context("cannot share a file with the process");
+    Ok(Io::File(Shared::awaited(File::from(any_of(&channel.fds, take)?), CLOSING)))
+}
+
+fn open_stream(channel: &Channel, access: i32) -> Result<Io> {
+    let (reads, writes) = (access != libc::O_WRONLY, access != libc::O_RDONLY);
+    let open = |end: Descriptor| {
+        // The write end cannot be opened without a reader, so a temporary one is opened.
+        let _reader = if reads { None } else { Some(reopen(end, OpenOptions::new().read(true).write(true))?) };
+        reopen(end, OpenOptions::new().read(reads).write(writes))
+    };
+    Ok(Io::Stream(any_of(&channel.fds, open)?))
+}
+
+fn has_hung_up(pipe: &File) -> bool {
+    matches!(execute(pipe, &What::Poll), Ok(Done::Events(events)) if events & libc::POLLHUP != 0)
+}
+
+/// Waits for the poll `events` and returns those that occurred; 0 after [`LONGEST_WAIT`].
+async fn wait(stream: &File, events: i16) -> i16 {
+    let come = async {
+        loop {
+            let now = match execute(stream, &What::Poll) {
+                Ok(Done::Events(now)) => now & (events | libc::POLLERR | libc::POLLHUP),
+                _ => libc::POLLERR,
+            };
+            if now != 0 {
+                return now;
+            }
+            // Registered anew each time: a FIFO that all processes have closed may be reopened, but the event loop treats it as closed for ever.
+            let Ok(stream) = stream.try_clone().and_then(sys::watch) else { return libc::POLLERR };
+            let ready = if events & libc::POLLIN != 0 { stream.readable().await } else { stream.writable().await };
+            if ready.is_err() {
+                return libc::POLLERR;
+            }
+        }
+    };
+    tokio::time::timeout(LONGEST_WAIT, come).await.unwrap_or(0)
+}
+
+async fn write_answers(mut writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>) {
+    while let Some(answer) = queue.recv().await {
+        if frame::write_frame(&mut writer, &answer).await.is_err() {
+            return;
+        }
+    }
+    let _ = writer.shutdown().await;
+}

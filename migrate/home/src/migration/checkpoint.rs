@@ -1,0 +1,190 @@
+//! Checkpoints: the images of a process in a directory, from which `mosixctl restore` can recreate it. The process keeps running.
+//!
+//! A checkpoint is a move to this node that is aborted as soon as the images have arrived. So any process that can move can be saved, wherever it
+//! runs, with the guarantees of a failed move. The images contain all memory: the process is frozen until they are complete.
+//!
+//! They are received in a folder below `DIR.partial`. That gets copies of the mapped programs and a list of checksums, and is then renamed to `DIR`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Instant;
+
+use anyhow::{Context, Result, anyhow, bail};
+use mosix_criu::images::file::{Image, Kind};
+use mosix_criu::images::messages::{PstreeItem, RegFile};
+use mosix_criu::images::written::{self, path_of};
+use mosix_criu::images::{mapped, processes_in};
+use mosix_model::Request;
+use mosix_protocol::agent::Carried;
+use mosix_protocol::local::MoveError;
+use mosix_runtime::sys::memory_bytes;
+use mosix_sys::procfs::innermost_pid;
+use mosix_transfer::failure::classify;
+use mosix_transfer::room;
+use mosix_wire::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, VERSION, written_by_others};
+use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+
+use crate::{Event, Home, MoveOrder, POLL_INTERVAL, Spent, TREE_TIMEOUT, adopt, handle_of, is_remote_non_root};
+
+/// Abort reason of the move after a successful checkpoint.
+const SAVED: &str = "its images are saved";
+
+/// Saves a process and its descendants in the new directory `dir`. Waits for a move in progress.
+///
+/// # Errors
+/// The process cannot move or has connections that could not be restored, or the images cannot be stored. The process keeps running.
+pub async fn save(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Result<Checkpoint> {
+    let (partial, place) = (dir.with_added_extension("partial"), dir.to_owned());
+    let made = partial.clone();
+    spawn_blocking(move || {
+        if place.exists() {
+            bail!("there is something at {} already: name a new folder", place.display());
+        }
+        make_private(&made)
+    })
+    .await??;
+    // The copy never runs, and needs no memory.
+    let (asked, request) = (Instant::now(), Request { memory_bytes: 0, ..request });
+    let mut attempt = 0;
+    let result = loop {
+        // The receiver of an earlier attempt may still write.
+        attempt += 1;
+        match save_now(home, pid, (dir, partial.join(attempt.to_string())), request.clone()).await {
+            Err(error) if asked.elapsed() < TREE_TIMEOUT && classify(&error).is_transient => tokio::time::sleep(POLL_INTERVAL).await,
+            done => break done,
+        }
+    };
+    spawn_blocking(move || fs::remove_dir_all(&partial).unwrap_or_else(|_| mosix_transfer::files::discard(&partial))).await?;
+    result
+}
+
+fn make_private(dir: &Path) -> Result<()> {
+    fs::DirBuilder::new().mode(0o700).create(dir).with_context(|| format!("cannot make the folder {}", dir.display()))
+}
+
+async fn save_now(home: &Rc<Home>, pid: i32, (dir, staged): (&Path, PathBuf), request: Request) -> Result<Checkpoint> {
+    if home.node.is_retired.get() {
+        bail!("an older mosix-shim has this process, which can be saved no more");
+    }
+    if is_remote_non_root(home, pid) {
+        bail!("process {pid} has moved as a part of others: save the first of them");
+    }
+    let events = match handle_of(home, pid) {
+        Some(events) => events,
+        None => adopt(home, pid, true).await?,
+    };
+    let (group, command, uid) = {
+        let deputies = home.deputies.borrow();
+        let deputy = deputies.get(&pid).context("the process has just ended")?;
+        (deputy.info.borrow().group, deputy.comm.clone(), deputy.uid)
+    };
+    let (reply, answer) = oneshot::channel();
+    let (spent, asked, id) = (Spent::default(), Instant::now(), request.id);
+    let order = MoveOrder { target: home.node.id(), request, spent, progress: None, reply, asked, checkpoint_dir: Some(staged.clone()) };
+    events.send(Event::Move(order)).await.map_err(|_| anyhow!("the process has just ended"))?;
+    let error = match answer.await {
+        Ok(Ok(_)) => MoveError::failed("it was moved here instead"),
+        Ok(Err(error)) => error,
+        Err(_) => MoveError::gone("the process has just ended"),
+    };
+    // The entry may belong to another request for the same group.
+    home.saving.borrow_mut().retain(|other, (of, _)| (*other, *of) != (group, id));
+    if !error.why.ends_with(SAVED) {
+        bail!(error);
+    }
+    let known = Checkpoint {
+        version: VERSION,
+        pid,
+        command,
+        uid,
+        home: home.node.identity.name().to_owned(),
+        time_ms: 0,
+        processes: Vec::new(),
+        bytes: 0,
+        shell_job: false,
+        criu: home.node.criu.path().to_owned(),
+        files: Vec::new(),
+        lease_ms: home.node.config.timing.lease_ms,
+    };
+    let dir = dir.to_owned();
+    spawn_blocking(move || complete(&staged, &dir, known).with_context(|| format!("cannot write to {}", dir.display()))).await?
+}
+
+/// Where CRIU is to dump a process of this size for a checkpoint in `staged`: in memory if there is plenty, else on the same disk.
+pub(crate) fn dump_dir(usual: PathBuf, staged: &Path, bytes: u64) -> PathBuf {
+    let state_dir = usual.ancestors().find(|dir| dir.exists());
+    let has_room = state_dir.is_some_and(|dir| room::expect(dir, bytes.saturating_mul(2)).is_ok());
+    if has_room && bytes.saturating_mul(4) < memory_bytes("MemAvailable") { usual } else { staged.with_added_extension("dump") }
+}
+
+/// Notes the sizes of files while the process is still frozen, and renames the images from `dir` to `staged`. Returns the reason for aborting the move, also on success.
+pub fn keep(dir: &Path, staged: &Path, carried: &Carried) -> anyhow::Error {
+    if !carried.placeholders.is_empty() {
+        return anyhow!("some of its children run elsewhere");
+    }
+    // CRIU does not record the size of a file that is only appended to.
+    let sized = written::with_sizes(dir, dir, |file| file.size.or_else(|| Some(size_now(file)?.max(file.pos))));
+    match sized.map_err(anyhow::Error::from).and_then(|()| Ok(fs::rename(dir, staged)?)) {
+        Ok(()) => anyhow!(SAVED),
+        Err(error) => anyhow!("its images cannot be kept: {error:#}"),
+    }
+}
+
+fn size_now(file: &RegFile) -> Option<u64> {
+    fs::metadata(path_of(file)).ok().map(|now| now.len())
+}
+
+/// Makes received images a checkpoint. The user's directory appears complete or not at all.
+fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
+    // Written last before the process resumed.
+    let frozen = fs::metadata(staged.join("files.img"))?;
+    let files = written::written(staged)?.into_iter();
+    let checkpoint = Checkpoint {
+        time_ms: u64::try_from(frozen.mtime() * 1000 + frozen.mtime_nsec() / 1_000_000).unwrap_or(0),
+        processes: processes_in(staged)?,
+        shell_job: is_shell_job(staged, known.pid)?,
+        files: files.map(|file| SavedFile { path: path_of(&file), bytes: file.size.unwrap_or(0) }).collect(),
+        ..known
+    };
+    for file in mapped::programs(staged)? {
+        // Without a copy, the restore needs the file itself.
+        if let Some(mut original) = open_as(checkpoint.uid, &file) {
+            io::copy(&mut original, &mut File::create_new(staged.join(format!("{MAPPED_PREFIX}{}", file.id)))?)?;
+        }
+    }
+    // A process that has come home is a guest here, and its agent has copies of some descriptors.
+    let is_agent = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|name| mosix_eligibility::judging::is_ours(name.trim_end()));
+    let is_own = |pid| innermost_pid(pid).is_none_or(|pid| checkpoint.processes.contains(&pid)) || is_agent(pid);
+    let shared_files = written_by_others(&checkpoint.files, is_own);
+    let manifest = Manifest::write(staged, checkpoint, shared_files)?;
+    fs::rename(staged, dir)?;
+    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+    Ok(manifest.checkpoint)
+}
+
+/// Opens a mapped file with the rights of the process's owner, who may have put a link in its place meanwhile.
+fn open_as(uid: u32, file: &RegFile) -> Option<File> {
+    const NOGROUP: Gid = Gid::from_raw(65534);
+    let uid = Uid::from_raw(uid);
+    let own = (setfsgid(User::from_uid(uid).ok().flatten().map_or(NOGROUP, |user| user.gid)), setfsuid(uid));
+    let opened = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path_of(file));
+    setfsuid(own.1);
+    setfsgid(own.0);
+    opened.ok().filter(|opened| opened.metadata().is_ok_and(|now| now.is_file() && Some(now.len()) == file.size))
+}
+
+/// Whether the root process is not the leader of its session.
+fn is_shell_job(images: &Path, pid: i32) -> Result<bool> {
+    let mut image = Image::open(&images.join("pstree.img"), Kind::Pstree)?;
+    while let Some(item) = image.record::<PstreeItem>()? {
+        if item.pid == pid.unsigned_abs() {
+            return Ok(item.sid != item.pid);
+        }
+    }
+    bail!("process {pid} is not in its images")
+}

@@ -1,0 +1,155 @@
+//! Link from home to the present or next holder of a group: one TLS stream per epoch.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use anyhow::Result;
+use mosix_commit::MigrationId;
+use mosix_protocol::local::FromShim;
+use mosix_protocol::peer::{AfterTrees, FromHolder, Lease, MAX_MESSAGE_BYTES, Offer, Opening, ToHolder};
+use mosix_protocol::sender::{Queue, Sender, channel};
+use mosix_protocol::subject::Subject;
+use mosix_runtime::shortcut::Shortcut;
+use mosix_runtime::trees;
+use mosix_wire::frame;
+use mosix_wire::tls::Stream;
+use tokio::io::ReadHalf;
+use tokio::sync::mpsc;
+
+use crate::Event;
+use crate::Home;
+use crate::channels::data_path::DataPath;
+
+/// Event of a link.
+#[derive(Debug)]
+pub enum LinkNews {
+    /// A message from the holder.
+    Message(FromHolder),
+    /// The link could not be opened, or has closed.
+    Lost {
+        /// Description of the cause.
+        why: String,
+    },
+}
+
+/// Sending half of a link. The stream closes when this and all its [`Link::sender`]s are dropped.
+///
+/// Sending never blocks: both ends could deadlock if each waited for the other to read. The queue is still bounded: input and its window by
+/// the guest's requests, credit by the guest's output. Callers withhold signals while [`Link::is_behind`].
+pub(crate) struct Link {
+    pub(crate) epoch: u32,
+    messages: Sender<ToHolder>,
+}
+
+impl Link {
+    /// Connects in the background and sends the offer. Messages and the loss of the link are reported to `events`; data may take the
+    /// shortcut.
+    pub(crate) fn open(home: &Rc<Home>, target: String, offer: Offer, events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Self {
+        let (messages, queue) = channel();
+        let (stamp, lease) = (offer.stamp, offer.lease);
+        let home = home.clone();
+        tokio::task::spawn_local(async move {
+            let why = match connect(&home, &target, offer).await {
+                Ok(stream) => relay(stream, stamp, lease, queue, &events, &shortcut).await,
+                Err(error) => {
+                    home.node.scheduler.tell(FromShim::Unreachable { name: target.clone() });
+                    format!("{error:#}")
+                }
+            };
+            let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
+        });
+        Self { epoch: stamp.epoch, messages }
+    }
+
+    /// Creates a link over an existing stream to a node that already holds the group.
+    pub(crate) fn over(stream: Stream, stamp: MigrationId, lease: Lease, events: mpsc::Sender<Event>) -> Self {
+        let (messages, queue) = channel();
+        tokio::task::spawn_local(async move {
+            // The group is about to move: its data does not need a shortcut.
+            let shortcut = Shortcut::new(events.clone());
+            let why = relay(stream, stamp, lease, queue, &events, &shortcut).await;
+            let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
+        });
+        Self { epoch: stamp.epoch, messages }
+    }
+
+    /// Returns a sender for tasks that outlive the borrow of the link.
+    pub(crate) fn sender(&self) -> Sender<ToHolder> {
+        self.messages.clone()
+    }
+
+    pub(crate) fn send(&self, message: ToHolder) {
+        self.messages.send(&message);
+    }
+
+    /// Whether the backlog of unsent messages is long.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.messages.is_behind()
+    }
+}
+
+async fn connect(home: &Home, target: &str, mut offer: Offer) -> Result<Stream> {
+    let node = &home.node;
+    let own = trees::own(node, &home.trees, target).await?;
+    let started = Instant::now();
+    let limit = node.config.connect_timeout();
+    let subject = match (target == node.identity.name(), &node.routes) {
+        // A group that returns home is hosted by this shim.
+        (true, Some(_)) => Some(Subject::Group(offer.stamp.group)),
+        (true, None) => None,
+        (false, _) => Some(Subject::Offer),
+    };
+    let stream = match subject {
+        Some(subject) => node.tls.connect_about(&subject.to_string(), target, limit).await?,
+        None => node.tls.connect(target, limit).await?,
+    };
+    let connecting = started.elapsed();
+    let (mut stream, trees) = trees::compare(node, &home.trees, target, stream, own).await?;
+    offer.clocks = offer.clocks.again().after(connecting);
+    let offer = Box::new(offer);
+    match trees {
+        Some(trees) => frame::write_frame(&mut stream, &AfterTrees::Offer(offer, trees)).await?,
+        None => frame::write_frame(&mut stream, &Opening::Offer(offer)).await?,
+    }
+    Ok(stream)
+}
+
+async fn relay(
+    stream: Stream,
+    stamp: MigrationId,
+    lease: Lease,
+    queue: Queue<ToHolder>,
+    events: &mpsc::Sender<Event>,
+    shortcut: &DataPath,
+) -> String {
+    let (reader, writer) = tokio::io::split(stream);
+    let reading = read(reader, stamp, lease, events, shortcut);
+    tokio::pin!(reading);
+    tokio::select! {
+        why = &mut reading => why,
+        written = queue.write(writer, ToHolder::Beat, lease.beat()) => match written {
+            Ok(()) => "closed".into(),
+            // The holder's last messages, such as the guest's exit status, may still be unread.
+            Err(_) => reading.await,
+        },
+    }
+}
+
+async fn read(mut reader: ReadHalf<Stream>, stamp: MigrationId, lease: Lease, events: &mpsc::Sender<Event>, shortcut: &DataPath) -> String {
+    loop {
+        let Ok(result) = tokio::time::timeout(lease.home(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await else {
+            return format!("silent for {} ms", lease.home().as_millis());
+        };
+        let message = match (result, shortcut.get()) {
+            (Ok(FromHolder::Beat), _) => None,
+            (Ok(message), Some(direct)) => direct.deliver(message),
+            (Ok(message), None) => Some(message),
+            (Err(error), _) => return error.to_string(),
+        };
+        if let Some(message) = message
+            && events.send(Event::Link(stamp, LinkNews::Message(message))).await.is_err()
+        {
+            return "the deputy has ended".into();
+        }
+    }
+}

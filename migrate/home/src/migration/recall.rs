@@ -1,0 +1,194 @@
+//! Brings a group home because it needs something that only home has.
+//!
+//! A move needs a first process. If that has ended, an orphan of its session takes its place; orphans of other sessions are [split off](crate::processes::split), and
+//! come home as groups of their own. If the group cannot come, the process that waits in the call is tried alone.
+
+use std::time::{Duration, Instant};
+
+use mosix_eligibility::eligible::Member;
+use mosix_eligibility::judging::parent_of;
+use mosix_protocol::agent::{HeldCall, ToAgent};
+use mosix_protocol::local::{Cause, FromShim, MoveError};
+use mosix_protocol::peer::ToHolder;
+use mosix_runtime::Node;
+use mosix_wire::control::Moved;
+use nix::unistd::{Pid, getpgid, getsid};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::deputy::{DeputyTask, Event};
+use crate::processes::split::{SplitRequest, split_and_move};
+use crate::{MoveOrder, Spent, request_to_come_home};
+
+/// A recall is given up when it has met transient obstacles for this long.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Other failures are tried this often in all: the process has often changed by the next time.
+const MAX_FAILURES: u32 = 5;
+/// The caller is tried alone after the first such failure, or after this long.
+const ALONE_AFTER: Duration = Duration::from_secs(2);
+/// The pause between two attempts doubles from the first value to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Maximum length of a chain of parents.
+const MAX_DEPTH: usize = 4096;
+
+/// Messages of a recall to the deputy.
+pub enum Step {
+    /// It begins.
+    Begun(HeldCall),
+    /// Order one move home. The answer is `None` if the call needs no further move.
+    Attempt(HeldCall, Scope, oneshot::Sender<Option<Attempt>>),
+    /// It is given up, for this reason.
+    Failed(HeldCall, String),
+}
+
+/// What an attempt moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The group; if it has no root, the tree that contains the caller.
+    Tree,
+    /// The caller with its descendants, if it is not the root.
+    Caller,
+}
+
+/// A move home that has been ordered.
+pub struct Attempt {
+    result: oneshot::Receiver<Result<Moved, MoveError>>,
+    /// It moves only some of the processes.
+    is_part: bool,
+    /// Output of the group waits for its reader. At home the group would still be writing it, so this time does not count.
+    is_output_waiting: bool,
+}
+
+/// Moves the group of this deputy home, or the part that the call needs. Returns when it is there or has ended.
+///
+/// # Errors
+/// It stays where it is, for this reason.
+pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Result<(), String> {
+    let tell = async |step| drop(deputy.send(Event::Recall(step)).await);
+    tell(Step::Begun(call.clone())).await;
+    let (mut begun, mut pause, mut failures) = (Instant::now(), PAUSES.0, 0);
+    let (mut scope, mut may_come_alone) = (Scope::Tree, call.caller.is_some());
+    loop {
+        let (reply, attempt) = oneshot::channel();
+        tell(Step::Attempt(call.clone(), scope, reply)).await;
+        let Ok(Some(attempt)) = attempt.await else { return Ok(()) };
+        let error = match attempt.result.await {
+            Ok(Err(error)) if error.cause != Cause::Gone => error,
+            _ if attempt.is_part => continue,
+            _ => return Ok(()),
+        };
+        if attempt.is_output_waiting {
+            begun = Instant::now();
+        }
+        let is_failure = !error.is_transient && error.cause != Cause::Refused;
+        if scope == Scope::Caller {
+            (scope, may_come_alone) = (Scope::Tree, !is_failure);
+            continue;
+        }
+        failures += u32::from(is_failure);
+        if failures >= MAX_FAILURES || begun.elapsed() > PATIENCE {
+            tell(Step::Failed(call, error.why.clone())).await;
+            return Err(error.why);
+        }
+        if may_come_alone && (is_failure || begun.elapsed() > ALONE_AFTER) {
+            scope = Scope::Caller;
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(PAUSES.1);
+    }
+}
+
+/// Logs that the call of this process fails, and makes an event of it.
+pub(crate) fn note_failed_recall(node: &Node, pid: i32, call: &HeldCall, why: &str) {
+    let text = format!("{} has failed: it needs the home of the process, which cannot come home: {why}", call.text);
+    tracing::warn!(pid, "{text}");
+    node.scheduler.note("recall_failed", pid as u64, text);
+}
+
+impl DeputyTask {
+    pub(crate) async fn recall_step(&mut self, step: Step) {
+        let pid = self.plan.root.pid;
+        match step {
+            Step::Begun(HeldCall { text, stay, .. }) => {
+                tracing::info!(pid, "is recalled by {text}");
+                let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch).id;
+                self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, stay });
+            }
+            Step::Attempt(call, _, reply) if self.is_recalled(&call) => drop(reply.send(None)),
+            Step::Attempt(call, scope, attempt) => {
+                let (reply, result) = oneshot::channel();
+                // The holder has named the caller, so it knows this order.
+                if call.caller.is_some() && self.order.is_none() {
+                    self.ensure_root();
+                }
+                let part = self.part_to_recall(call.caller, scope);
+                if let Some(part) = part {
+                    self.recall_part(part, call, reply);
+                } else {
+                    let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch);
+                    let (target, asked) = (self.node.id(), Instant::now());
+                    self.begin(MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked, checkpoint_dir: None })
+                        .await;
+                }
+                let is_output_waiting = self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(false));
+                let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_output_waiting }));
+            }
+            Step::Failed(call, why) => note_failed_recall(&self.node, call.caller.unwrap_or(pid), &call, &why),
+        }
+    }
+
+    /// Whether the call needs no further move of this group.
+    fn is_recalled(&self, call: &HeldCall) -> bool {
+        // During a move the group's present node says nothing about its next one.
+        let is_home = self.order.is_none() && self.info.borrow().node == self.node.id();
+        is_home || self.has_ended() || call.caller.is_some_and(|caller| self.split_off.pids().contains(&caller))
+    }
+
+    /// Whether this is a member whose parent is none. The stubs have the same parents as their processes.
+    fn is_orphan(&self, pid: i32) -> bool {
+        self.body.is_none() && self.alive.contains(&pid) && parent_of(pid).is_some_and(|parent| !self.alive.contains(&parent))
+    }
+
+    /// Replaces a root that has ended, if possible. The holder is told each time: it may not have seen that end before.
+    fn ensure_root(&mut self) {
+        let group_of = |pid: i32| {
+            let process = Some(Pid::from_raw(pid));
+            getpgid(process).ok().filter(|_| getsid(process) == Ok(Pid::from_raw(self.plan.root.sid)))
+        };
+        let mut orphans = self.alive.iter().copied().filter(|pid| self.root_ended && self.is_orphan(*pid));
+        if let Some((pid, group)) = orphans.find_map(|pid| Some((pid, group_of(pid)?))) {
+            let comm = self.home.deputies.borrow().get(&pid).map(|deputy| deputy.comm.clone()).unwrap_or_default();
+            self.plan.others.retain(|member| member.pid != pid);
+            self.plan.root = Member { pid, ppid: 1, pgid: group.as_raw(), comm, ..self.plan.root.clone() };
+            (self.root_ended, self.info.borrow_mut().root) = (false, pid);
+        }
+        if !self.root_ended {
+            self.tell_holder(ToHolder::Agent(ToAgent::Root { pid: self.plan.root.pid, pgid: self.plan.root.pgid }));
+        }
+    }
+
+    /// The process that must come home next by itself. `None`: the whole group.
+    fn part_to_recall(&self, caller: Option<i32>, scope: Scope) -> Option<i32> {
+        let is_member = |pid: &i32| self.body.is_none() && self.alive.contains(pid) && *pid != self.plan.root.pid;
+        let is_top = |pid: &i32| self.root_ended && self.is_orphan(*pid);
+        let mut ancestors = std::iter::successors(caller, |pid| parent_of(*pid)).take(MAX_DEPTH).take_while(is_member);
+        let own = if scope == Scope::Caller { ancestors.next() } else { ancestors.find(is_top) };
+        own.or_else(|| self.alive.iter().copied().find(is_top))
+    }
+
+    fn recall_part(&self, pid: i32, call: HeldCall, reply: oneshot::Sender<Result<Moved, MoveError>>) {
+        // The PID in place of the epoch keeps the requests of several parts apart.
+        let request = request_to_come_home(&self.node, &self.info.borrow(), pid.cast_unsigned());
+        let (home, events, id) = (self.home.clone(), self.events.clone(), request.id);
+        let wish = SplitRequest { pid, target: self.node.id(), request, progress: None };
+        tokio::task::spawn_local(async move {
+            let result = split_and_move(&home, events, wish).await;
+            if result.is_ok() {
+                home.node.scheduler.tell(FromShim::Recalled { pid, request: id, call: call.text, stay: call.stay });
+            } else {
+                // A process that has just ended is still a member for a moment.
+                tokio::time::sleep(PAUSES.0).await;
+            }
+            let _ = reply.send(result);
+        });
+    }
+}
