@@ -53,12 +53,23 @@
 //! 6. *Abort is never sent after Commit* of the same epoch, and a destination that runs the copy rejects it.
 //! 7. *Leases.* A guest that has not heard from home for the length of its lease is killed (`LeaseExpired`).
 //!
+//! # Order at home
+//!
+//! Home drives the coordinator through a [`Sequencer`], which only delays inputs and actions:
+//!
+//! 1. `Prepared` waits for `Dumped`, and until the destination has the list of home's processes.
+//! 2. A body at home is neither thawed nor released while its dump runs.
+//! 3. A checkpoint is never committed.
+//!
+//! # Errors and tests
+//!
 //! An error returned by a machine ([`ProtocolError`]) leaves its state unchanged; nothing needs to be undone. The model test
 //! (`tests/commit_model/`) has an adversary lose, duplicate and reorder messages, cut links, and crash each party, home's shim included, at
-//! any point. It checks the guarantee, and that every run terminates.
+//! any point. It checks the guarantee, the order at home, and that every run terminates.
 
 mod coordinator;
 mod destination;
+mod sequencer;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -66,6 +77,7 @@ use thiserror::Error;
 pub use coordinator::{Action, Coordinator, Event, Report, State};
 pub use destination::{Destination, DestinationAction, DestinationEvent, DestinationState};
 pub use mosix_model::MigrationId;
+pub use sequencer::{Input, Sequencer, Step};
 
 /// What home records about an epoch, so that it survives a crash of its shim. The last record of a group counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

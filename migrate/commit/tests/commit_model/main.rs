@@ -1,18 +1,20 @@
 //! An adversary against the commit protocol: see the promise in `mosix_commit`.
 
+mod home;
 mod source;
 mod world;
 
+use home::Kind;
 use proptest::prelude::*;
 use world::{Body, Tally, World};
 
 /// One step: what, and which of the messages.
 type Step = (u8, u8);
 
-fn step(world: &mut World, (what, which): Step) {
+fn step(world: &mut World, kinds_of_steps: u8, (what, which): Step) {
     let even = which.is_multiple_of(2);
     let chosen = (!world.net.is_empty()).then(|| usize::from(which) % world.net.len().max(1));
-    match (what % 32, chosen) {
+    match (what % kinds_of_steps, chosen) {
         // Delivering is the most common, so that runs get somewhere.
         (0..=11, Some(at)) => {
             let message = world.net.remove(at);
@@ -38,19 +40,21 @@ fn step(world: &mut World, (what, which): Step) {
         (29, _) if which % 4 == 0 => world.crash_destination(),
         (30, _) if which % 16 == 0 => world.kill_source(),
         (31, _) if which % 4 < 2 => world.restart_home(even),
+        (32, _) => world.advance_home_dump(),
+        (33 | 34, _) => world.finish_introduction(),
         _ => {}
     }
 }
 
 /// The adversary comes after so many undisturbed steps, so that late states get their share of trouble.
-fn run(quiet: u8, steps: &[Step]) -> (World, Tally) {
-    let mut world = World::new();
+fn run(kind: Kind, quiet: u8, steps: &[Step]) -> (World, Tally) {
+    let mut world = World::new(kind);
     world.begin();
     for _ in 0..quiet {
         world.quietly();
     }
     for &next in steps {
-        step(&mut world, next);
+        step(&mut world, if kind == Kind::Bare { 32 } else { 35 }, next);
         world.check();
     }
     world.settle();
@@ -63,13 +67,26 @@ proptest! {
 
     #[test]
     fn never_two_and_never_none(quiet in 0..24u8, steps in proptest::collection::vec(any::<Step>(), 0..160)) {
-        run(quiet, &steps);
+        run(Kind::Bare, quiet, &steps);
+    }
+
+    #[test]
+    fn the_order_at_home_holds(
+        kind in proptest::sample::select(&[Kind::FirstMove, Kind::Hop, Kind::Checkpoint][..]),
+        quiet in 0..24u8,
+        steps in proptest::collection::vec(any::<Step>(), 0..160),
+    ) {
+        run(kind, quiet, &steps);
     }
 }
 
 /// The adversary is no straw man: in its hands every outcome happens.
 #[test]
 fn every_outcome_is_reached() {
+    [Kind::Bare, Kind::FirstMove, Kind::Hop].into_iter().for_each(reaches_every_outcome);
+}
+
+fn reaches_every_outcome(kind: Kind) {
     let mut sum = Tally::default();
     let mut seed = 1u64;
     for _ in 0..4000 {
@@ -79,7 +96,7 @@ fn every_outcome_is_reached() {
                 ((seed >> 33) as u8, (seed >> 48) as u8)
             })
             .collect();
-        let (_, tally) = run(seed as u8 % 24, &steps);
+        let (_, tally) = run(kind, seed as u8 % 24, &steps);
         sum.moved += tally.moved;
         sum.stayed += tally.stayed;
         sum.in_doubt += tally.in_doubt;
@@ -87,12 +104,14 @@ fn every_outcome_is_reached() {
         sum.ended += tally.ended;
     }
     println!("{sum:?}");
-    assert!(sum.moved > 0 && sum.stayed > 0 && sum.in_doubt > 0 && sum.lost > 0 && sum.ended > 0, "{sum:?}");
+    assert!(sum.moved > 0 && sum.stayed > 0 && sum.in_doubt > 0 && sum.lost > 0 && sum.ended > 0, "{kind:?}: {sum:?}");
 }
 
 #[test]
 fn undisturbed_it_moves() {
-    let (world, tally) = run(0, &[]);
-    assert_eq!(tally, Tally { moved: 1, ..Tally::default() });
-    assert_eq!((world.source_body, world.copy), (Body::None, Body::Running));
+    for kind in [Kind::Bare, Kind::FirstMove, Kind::Hop] {
+        let (world, tally) = run(kind, 0, &[]);
+        assert_eq!(tally, Tally { moved: 1, ..Tally::default() });
+        assert_eq!((world.source_body, world.copy), (Body::None, Body::Running));
+    }
 }

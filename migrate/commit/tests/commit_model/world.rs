@@ -4,6 +4,7 @@ use mosix_commit::{
     Action, Coordinator, Destination, DestinationAction, DestinationEvent, DestinationState, Event, MigrationId, Record, Report, State,
 };
 
+use super::home::{Home, Kind};
 use super::source::{Source, SourceAction, SourceEvent, SourceState};
 
 const GROUP: u64 = 7;
@@ -42,7 +43,8 @@ pub(crate) struct Tally {
 }
 
 pub(crate) struct World {
-    pub(crate) home: Coordinator,
+    kind: Kind,
+    pub(crate) home: Home,
     pub(crate) source: Source,
     pub(crate) destination: Destination,
     pub(crate) net: Vec<Message>,
@@ -68,9 +70,10 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(kind: Kind) -> Self {
         Self {
-            home: Coordinator::new(GROUP, 0),
+            kind,
+            home: Home::new(kind, Coordinator::new(GROUP, 0)),
             source: Source { stamp: MigrationId { group: GROUP, epoch: 0 }, state: SourceState::Running },
             destination: Destination::new(GROUP, 0),
             net: Vec::new(),
@@ -95,8 +98,7 @@ impl World {
     // ---- the three drivers -------------------------------------------------------------------------------------------
 
     pub(crate) fn home_event(&mut self, stamp: MigrationId, event: Event) {
-        // An error leaves the machine as it was: a message that fits nowhere is dropped, as a driver would.
-        let actions = self.home.on(stamp, event).unwrap_or_default();
+        let actions = self.home.on(stamp, event);
         self.home_actions(actions);
     }
 
@@ -253,6 +255,16 @@ impl World {
         }
     }
 
+    pub(crate) fn advance_home_dump(&mut self) {
+        let actions = self.home.advance_dump();
+        self.home_actions(actions);
+    }
+
+    pub(crate) fn finish_introduction(&mut self) {
+        let actions = self.home.finish_introduction();
+        self.home_actions(actions);
+    }
+
     /// The destination's local work goes one step on, well or badly.
     pub(crate) fn destination_works(&mut self, well: bool) {
         let why = "model".to_owned();
@@ -284,6 +296,7 @@ impl World {
             self.write_log();
             self.finish_dump(true);
             self.destination_works(true);
+            self.finish_introduction();
         } else {
             let message = self.net.remove(0);
             self.deliver(message);
@@ -371,7 +384,7 @@ impl World {
         self.home_must_notice = false;
         let last = self.records.iter().rfind(|(epoch, _)| *epoch == self.begun).map(|(_, record)| *record);
         let (home, actions) = Coordinator::recover(GROUP, self.begun, last);
-        self.home = home;
+        self.home = Home::new(self.kind, home);
         self.home_actions(actions);
     }
 
@@ -397,6 +410,8 @@ impl World {
             self.write_log();
             self.finish_dump(true);
             self.destination_works(true);
+            self.finish_introduction();
+            self.advance_home_dump();
             self.join();
             self.check();
             if self.net.is_empty() {
