@@ -1,7 +1,7 @@
 //! Home's side: processes that were started on this node and are, or are about to be, remote.
 //!
-//! Each group has one *deputy task* ([`deputy::run`]): it runs home's part of the commit protocol, keeps the link to the holder, and
-//! connects the stub's signals, pipes and terminal here with the guest there. This file has the registry and the ways to start a move.
+//! Each group has one *deputy task* (`deputy/`), whose work is in five modules: `migration/`, `channels/`, `files/`, `network/` and `processes/`.
+//! This file has the registry and the ways to start a move.
 
 mod channels;
 mod deputy;
@@ -19,8 +19,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 pub use channels::stdio::TERMINAL;
 pub use deputy::Event;
+use files::FileEvent;
 pub use files::served::Connection;
+use migration::MigrationEvent;
 pub use migration::checkpoint;
+use migration::order::Goal;
+pub use migration::order::{MoveOrder, Spent};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{self, Facts};
@@ -158,27 +162,6 @@ impl Deputy {
     }
 }
 
-/// Request to move a process of this home.
-pub struct MoveOrder {
-    pub(crate) target: NodeId,
-    pub(crate) request: Request,
-    pub(crate) spent: Spent,
-    pub(crate) progress: Option<mpsc::UnboundedSender<String>>,
-    pub(crate) reply: oneshot::Sender<Result<Moved, MoveError>>,
-    pub(crate) asked: Instant,
-    /// If set, the images are saved in this folder as a checkpoint, and the process is not moved.
-    pub(crate) checkpoint_dir: Option<PathBuf>,
-}
-
-/// Measurements by `mosixd` of a process that has never left home.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Spent {
-    /// Work since the process started: CPU seconds times speed.
-    pub work_s: f64,
-    /// Lag behind its fair share, in CPU seconds at speed 1.
-    pub lag_s: f64,
-}
-
 /// How long a manual move waits for other processes of the same tree that are just leaving home. The end of a move is reported before all
 /// of home has recorded it. If the wait takes longer, the user gets an error.
 pub(crate) const TREE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -218,8 +201,8 @@ pub async fn move_process(
         })?,
     };
     let (reply, answer) = oneshot::channel();
-    let order = MoveOrder { target, request, spent, progress, reply, asked: Instant::now(), checkpoint_dir: None };
-    events.send(Event::Move(order)).await.map_err(|_| MoveError::gone("the process has just ended"))?;
+    let order = MoveOrder { spent, progress, ..MoveOrder::new(target, request, Goal::Move(reply)) };
+    events.send(Event::Migration(MigrationEvent::Ordered(order))).await.map_err(|_| MoveError::gone("the process has just ended"))?;
     answer.await.map_err(|_| MoveError::gone("the process has just ended"))?
 }
 
@@ -286,7 +269,7 @@ fn request_to_come_home(node: &Node, info: &Info, epoch: u32) -> Request {
 /// # Errors
 /// This shim has no deputy for the group.
 pub async fn serve_files(home: &Home, stamp: MigrationId, peer: String, stream: Box<dyn Connection>) -> Result<()> {
-    let _ = deputy_of(home, stamp)?.send(Event::Files(stamp, peer, stream)).await;
+    let _ = deputy_of(home, stamp)?.send(Event::File(FileEvent::Connected(stamp, peer, stream))).await;
     Ok(())
 }
 
@@ -295,7 +278,7 @@ pub async fn own_files(home: &Home, stamp: MigrationId) -> OwnFiles {
     let Ok(deputy) = deputy_of(home, stamp) else { return OwnFiles::new() };
     let (reply, files) = oneshot::channel();
     let ask = async {
-        deputy.send(Event::OwnFiles(reply)).await.ok()?;
+        deputy.send(Event::File(FileEvent::OwnFiles(reply))).await.ok()?;
         files.await.ok()
     };
     // Without these descriptors the guest uses the file service.
@@ -320,7 +303,7 @@ pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_protocol::agent
 pub async fn homecoming(home: &Home, stamp: MigrationId, agent: i32) -> Option<mosix_files::trees::Homecoming> {
     let (deputy, (reply, answer)) = (deputy_of(home, stamp).ok()?, oneshot::channel());
     let ask = async {
-        deputy.send(Event::Homecoming(agent, reply)).await.ok()?;
+        deputy.send(Event::File(FileEvent::Homecoming(agent, reply))).await.ok()?;
         answer.await.ok()
     };
     tokio::time::timeout(FILES_TIMEOUT, ask).await.ok().flatten()

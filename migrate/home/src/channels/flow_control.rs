@@ -8,7 +8,7 @@ use mosix_protocol::agent::{INPUT_WINDOW_BYTES, OUTPUT_WINDOW_BYTES, message_cos
 
 /// Windows of all channels of a group.
 #[derive(Default)]
-pub(crate) struct FlowControl {
+pub(super) struct FlowControl {
     /// Remaining input window of the holder. Negative if the last message exceeded it.
     room: RefCell<BTreeMap<u16, isize>>,
     /// Credit of written output that the holder has not been sent yet.
@@ -17,38 +17,38 @@ pub(crate) struct FlowControl {
 
 impl FlowControl {
     /// The holder accepts `bytes` more of input.
-    pub(crate) fn open(&self, id: u16, bytes: usize) {
+    pub(super) fn open(&self, id: u16, bytes: usize) {
         let mut rooms = self.room.borrow_mut();
         let room = rooms.entry(id).or_default();
         *room = room.saturating_add_unsigned(bytes).min(INPUT_WINDOW_BYTES.cast_signed());
     }
 
     /// Remaining input window.
-    pub(crate) fn room(&self, id: u16) -> usize {
+    pub(super) fn room(&self, id: u16) -> usize {
         self.room.borrow().get(&id).map_or(0, |room| (*room).max(0).unsigned_abs())
     }
 
     /// Closes the input window, because another sender uses it from now on, and returns what remained.
-    pub(crate) fn take_room(&self, id: u16) -> usize {
+    pub(super) fn take_room(&self, id: u16) -> usize {
         let room = self.room(id);
         self.room.borrow_mut().remove(&id);
         room
     }
 
     /// Deducts a message with `length` bytes of input.
-    pub(crate) fn fill(&self, id: u16, length: usize) {
+    pub(super) fn fill(&self, id: u16, length: usize) {
         if let Some(room) = self.room.borrow_mut().get_mut(&id) {
             *room = room.saturating_sub_unsigned(message_cost(length));
         }
     }
 
     /// The guest has a new holder, which announces its own windows.
-    pub(crate) fn forget_room(&self) {
+    pub(super) fn forget_room(&self) {
         self.room.borrow_mut().clear();
     }
 
     /// Output that took `bytes` of the guest's credit has been written. Returns the credit to be sent to the holder now.
-    pub(crate) fn written(&self, id: u16, bytes: usize) -> Option<usize> {
+    pub(super) fn written(&self, id: u16, bytes: usize) -> Option<usize> {
         let mut credits = self.owed.borrow_mut();
         let owed = credits.entry(id).or_default();
         *owed += bytes;
@@ -56,7 +56,7 @@ impl FlowControl {
     }
 
     /// Removes a closed channel; its number may be reused.
-    pub(crate) fn close(&self, id: u16) {
+    pub(super) fn close(&self, id: u16) {
         self.room.borrow_mut().remove(&id);
         self.owed.borrow_mut().remove(&id);
     }

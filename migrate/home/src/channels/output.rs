@@ -13,6 +13,7 @@ use mosix_protocol::agent::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, in_line
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
 
+use super::ChannelEvent;
 use super::socket::Socket;
 use crate::Event;
 
@@ -261,7 +262,7 @@ pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<
             (_, Piece::Modes(_)) => Ok(()),
         };
         let broken = done.is_err();
-        let event = if broken { Event::Broken(id) } else { Event::Written(id, cost) };
+        let event = if broken { Event::Channel(ChannelEvent::Broken(id)) } else { Event::Channel(ChannelEvent::Written(id, cost)) };
         if events.send(event).await.is_err() || broken {
             return;
         }

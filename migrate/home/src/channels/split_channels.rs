@@ -5,20 +5,24 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
-use mosix_protocol::agent::{ChannelSpec, Direction};
 use mosix_protocol::peer::Crossing;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
-
-use crate::deputy::DeputyTask;
 
 /// The remaining group's end of a replacement pipe or socket pair.
 pub(crate) struct SplitChannel {
     /// CRIU's name of the original pipe or socket, at the holder.
-    key: String,
+    pub(super) key: String,
     kind: ChannelKind,
     end: OwnedFd,
     /// User and group of the other end.
-    peer: (u32, u32),
+    pub(super) peer: (u32, u32),
+}
+
+impl SplitChannel {
+    /// This end as the channel `id`. Its descriptor is valid as long as `self`.
+    pub(super) fn channel(&self, id: u16) -> Result<Channel> {
+        channel(id, self.kind, &self.end)
+    }
 }
 
 /// Creates a replacement. Also returns the channel of the split-off group, and the descriptor that must stay open until that channel is
@@ -39,7 +43,7 @@ pub(crate) fn make(crossing: &Crossing, peer: (u32, u32)) -> Result<(Channel, Ow
 }
 
 /// A channel that is reached through a descriptor of this shim.
-pub(crate) fn channel(id: u16, kind: ChannelKind, end: &OwnedFd) -> Result<Channel> {
+fn channel(id: u16, kind: ChannelKind, end: &OwnedFd) -> Result<Channel> {
     let fd = end.as_raw_fd();
     let key = std::fs::read_link(format!("/proc/self/fd/{fd}"))?.to_string_lossy().into_owned();
     Ok(Channel { id, kind, key, external: None, fds: vec![own(fd)] })
@@ -47,39 +51,4 @@ pub(crate) fn channel(id: u16, kind: ChannelKind, end: &OwnedFd) -> Result<Chann
 
 pub(crate) fn own(fd: i32) -> Descriptor {
     Descriptor { pid: std::process::id() as i32, fd }
-}
-
-impl DeputyTask {
-    /// Adds a channel to the remaining group, for its end of the replacement. `None`: the connection breaks.
-    pub(crate) fn stay_connected(&mut self, split_channel: SplitChannel) -> Option<ChannelSpec> {
-        let id = self.free_channel_id();
-        match self.connect(id, &split_channel) {
-            Ok(direction) => Some(ChannelSpec { id, direction, key: split_channel.key, place: None, is_file: false }),
-            Err(error) => {
-                tracing::error!(pid = self.plan.root.pid, "a connection with a process that goes on by itself breaks: {error:#}");
-                None
-            }
-        }
-    }
-
-    fn connect(&mut self, id: u16, split_channel: &SplitChannel) -> Result<Direction> {
-        let mut channel = channel(id, split_channel.kind, &split_channel.end)?;
-        let owner = (self.plan.root.pid, self.plan.root.uid, self.plan.root.gid);
-        let stdio = self.stdio.as_mut().context("the group has no channels")?;
-        stdio.connect(&channel, owner)?;
-        stdio.set_peer(id, split_channel.peer);
-        let direction = match stdio.socket(id) {
-            Some(socket) => Direction::Both(socket),
-            None if channel.kind == ChannelKind::PipeIn => Direction::Input,
-            None => Direction::Output,
-        };
-        // The descriptor number will be reused.
-        channel.fds.clear();
-        // The channel number may have been used before.
-        self.keys.retain(|(other, _)| *other != id);
-        self.keys.push((id, split_channel.key.clone()));
-        self.split_off.channels.insert(id);
-        self.plan.channels.push(channel);
-        Ok(direction)
-    }
 }

@@ -26,6 +26,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
+use super::ChannelEvent;
 use super::data_path::{DataPath, Direct};
 use super::flow_control::FlowControl;
 use super::output::{Outlet, Output, Outputs, groups, is_foreground, write_out};
@@ -53,7 +54,7 @@ pub(crate) struct Stdio {
     kinds: BTreeMap<u16, mosix_protocol::agent::Socket>,
     listeners: BTreeMap<u16, Rc<Listener>>,
     places: BTreeMap<u16, PathBuf>,
-    pub(crate) flow_control: Rc<FlowControl>,
+    pub(super) flow_control: Rc<FlowControl>,
     terminal: Option<Rc<AsyncFd<File>>>,
     /// Last terminal settings known to both home and guest.
     modes: Rc<Cell<Option<Modes>>>,
@@ -182,7 +183,7 @@ impl Stdio {
         Direct { holder, outputs: self.outputs.clone(), flow_control: self.flow_control.clone() }
     }
 
-    /// Starts to forward or report input ([`Event::InputReady`]), and to report clients ([`Event::ClientWaiting`]).
+    /// Starts to forward or report input ([`ChannelEvent::InputReady`]), and to report clients ([`ChannelEvent::ClientWaiting`]).
     pub(crate) fn watch_inputs(&mut self) {
         let ids: Vec<u16> = self.inputs.keys().chain(self.sockets.keys()).copied().collect();
         ids.into_iter().for_each(|id| self.watch_input(id));
@@ -190,13 +191,13 @@ impl Stdio {
         ids.into_iter().for_each(|id| self.watch_listener(id));
     }
 
-    /// Reports the next client once ([`Event::ClientWaiting`]).
+    /// Reports the next client once ([`ChannelEvent::ClientWaiting`]).
     pub(crate) fn watch_listener(&mut self, id: u16) {
         let Some(listener) = self.listeners.get(&id).filter(|listener| listener.listens()).cloned() else { return };
         let events = self.events.clone();
         self.add_watcher(id, async move {
             if listener.readable().await.is_ok() {
-                let _ = events.send(Event::ClientWaiting(id)).await;
+                let _ = events.send(Event::Channel(ChannelEvent::ClientWaiting(id))).await;
             }
         });
     }
@@ -275,7 +276,7 @@ impl Stdio {
                     while let Ok(guard) = file.readable().await {
                         drop(guard);
                         if is_foreground(pid) {
-                            let _ = events.send(Event::InputReady(id)).await;
+                            let _ = events.send(Event::Channel(ChannelEvent::InputReady(id))).await;
                             return;
                         }
                         tokio::time::sleep(FOREGROUND_CHECK).await;
@@ -538,7 +539,7 @@ async fn forward_input(id: u16, source: &Source, shortcut: &DataPath) -> Option<
         }
         // The guest requests datagrams one by one.
         let is_for_datagrams = matches!(source, Source::Socket(socket) if socket.is_for_datagrams());
-        let Some(direct) = shortcut.get().filter(|_| !is_for_datagrams) else { return Some(Event::InputReady(id)) };
+        let Some(direct) = shortcut.get().filter(|_| !is_for_datagrams) else { return Some(Event::Channel(ChannelEvent::InputReady(id))) };
         let room = direct.flow_control.room(id);
         if room == 0 {
             return None;
@@ -558,7 +559,7 @@ async fn forward_input(id: u16, source: &Source, shortcut: &DataPath) -> Option<
                 direct.send_input(id, bytes);
             }
             Input::Nothing => {}
-            other => return Some(Event::Input(id, other)),
+            other => return Some(Event::Channel(ChannelEvent::Input(id, other))),
         }
     }
 }
@@ -640,7 +641,7 @@ mod tests {
             let room = fcntl_getpipe_size(&writer).unwrap();
             stdio.add_output(1, Output::Stream(Rc::new(sys::watch(File::from(writer)).unwrap())));
             assert!(stdio.write(1, &vec![0; room / 2]));
-            let Some(Event::Written(_, late)) = queue.recv().await else { panic!("the backlog was not written") };
+            let Some(Event::Channel(ChannelEvent::Written(_, late))) = queue.recv().await else { panic!("the backlog was not written") };
             let mut bytes = vec![0; room / 2 + 100];
             let credit = stdio.write_now(1, &mut bytes);
             stdio.written(1, credit);

@@ -93,7 +93,7 @@ impl HomeTrees {
     }
 
     /// The agent with this PID is about to restore the group at home. Without a reply the group's locks keep it away.
-    pub(crate) fn expect(&self, agent: i32, reply: oneshot::Sender<Homecoming>) {
+    pub(super) fn expect(&self, agent: i32, reply: oneshot::Sender<Homecoming>) {
         let group = self.group.clone();
         tokio::task::spawn_local(async move {
             if let Ok(Ok(homecoming)) = group.held().await.map(|held| held.expect(agent)) {

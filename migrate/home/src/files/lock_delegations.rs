@@ -13,6 +13,7 @@ use mosix_files::protocol::{Done, Lock, MAX_DELEGATIONS, Owner};
 use nix::fcntl::{FcntlArg, fcntl};
 use tokio::sync::{mpsc, oneshot};
 
+use super::FileEvent;
 use super::lock_turns::LockedFile;
 use crate::Event;
 
@@ -51,7 +52,7 @@ impl Delegations {
                 let (deputy, (done, is_done)) = (deputy.clone(), oneshot::channel());
                 tokio::task::spawn_blocking(move || {
                     // A stub still has what its process had open when it left.
-                    if deputy.blocking_send(Event::Delegating(file.metadata()?.ino(), done)).is_ok() {
+                    if deputy.blocking_send(Event::File(FileEvent::Delegating(file.metadata()?.ino(), done))).is_ok() {
                         let _ = is_done.blocking_recv();
                     }
                     // One of the trees' threads opens the file again, for the locks of a process.

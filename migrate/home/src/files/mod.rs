@@ -1,8 +1,17 @@
-//! Files that stay at home while their process is remote.
+//! Files that stay at home while their process is remote. A guest's read of such a file is answered here.
+//!
+//! - [`served`] answers requests for open file descriptions, and [`home_trees`] those for paths in home's directories;
+//! - [`lock_turns`] and [`lock_delegations`] make record locks fair and fast;
+//! - [`Files`] is the state in a deputy task, with [`calls`]; [`handlers`] has the deputy's part, and [`open_files`] finds what stubs can close.
 
-pub(crate) mod calls;
+mod calls;
+mod handlers;
 mod home_trees;
 mod lock_delegations;
 mod lock_turns;
 pub(crate) mod open_files;
 pub(crate) mod served;
+mod state;
+
+pub(crate) use state::FileEvent;
+pub(crate) use state::Files;

@@ -1,7 +1,7 @@
 //! Closes in a stub the files that its remote process has closed. Otherwise the space of a deleted log would be freed only when the process ends, and
 //! the file system could not be unmounted.
 //!
-//! This covers files that the process has open by path on its node. Channels and served files are handled by [`crate::deputy`].
+//! This covers files that the process has open by path on its node. Channels and served files are handled by [`super::handlers`].
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -15,6 +15,7 @@ use mosix_sys::procfs::{inode_of, numbers};
 use mosix_wire::frame;
 use tokio::task::spawn_blocking;
 
+use super::FileEvent;
 use crate::Event;
 use crate::{Home, handle_of};
 
@@ -38,7 +39,7 @@ pub(crate) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infa
         let closed: Vec<(i32, i32)> = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?;
         let closed = closed.into_iter().map(|(pid, fd)| Descriptor { pid, fd }).filter(|file| files.contains(file)).collect();
         // On an error the deputy has ended, and the caller is about to be aborted.
-        let _ = deputy.send(Event::FilesClosed(closed)).await;
+        let _ = deputy.send(Event::File(FileEvent::Closed(closed))).await;
     }
 }
 

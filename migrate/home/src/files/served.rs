@@ -28,12 +28,14 @@ use mosix_wire::frame;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
+use super::FileEvent;
 use super::calls::Calls;
 use super::home_trees::{Connected, HomeTrees};
 use super::lock_delegations::Delegations;
 use super::lock_turns::{LockedFile, Turns};
 use crate::Event;
 use crate::channels::stdio::{any_of, reopen};
+use crate::processes::MemberEvent;
 
 /// Maximum number of concurrent requests of one guest; further ones wait in the stream.
 const MAX_OPEN: usize = 1024;
@@ -334,7 +336,7 @@ impl Served {
 
     async fn tell_loss(&self, description: &Description, file: u16, error: i32) {
         if description.write_behind {
-            let _ = self.events.send(Event::Unwritten(file, std::io::Error::from_raw_os_error(error).to_string())).await;
+            let _ = self.events.send(Event::File(FileEvent::Unwritten(file, std::io::Error::from_raw_os_error(error).to_string()))).await;
         }
     }
 
@@ -342,7 +344,7 @@ impl Served {
     async fn end(&self, file: u16) {
         self.files.borrow_mut().remove(&file);
         let (done, closed) = oneshot::channel();
-        if self.events.send(Event::ServedClosed(file, done)).await.is_ok() {
+        if self.events.send(Event::File(FileEvent::ServedClosed(file, done))).await.is_ok() {
             let _ = closed.await;
         }
     }
@@ -378,7 +380,7 @@ impl Served {
                 }
                 // The stub was killed during this call, and the watcher reports that only here.
                 Ok(Err(StubError::Gone { .. })) => {
-                    let _ = self.events.send(Event::Killed(pid)).await;
+                    let _ = self.events.send(Event::Member(MemberEvent::Killed(pid))).await;
                     return Err(libc::ENOLCK);
                 }
                 _ => return Err(libc::ENOLCK),

@@ -35,6 +35,7 @@ use rustix::fs::{FlockOperation, flock};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::network::{PacketGate, silence};
+use crate::processes::MemberEvent;
 use crate::processes::stub_handoff::{HandoffRequest, StubHandoff};
 use crate::{Event, Home, stubs};
 
@@ -240,7 +241,11 @@ impl Body {
     fn borrow_stubs(&self) -> Result<()> {
         for owner in &self.stub_owners {
             let (reply, answer) = oneshot::channel();
-            let _ = owner.blocking_send(Event::StubHandoff(HandoffRequest { below: self.pid, since: Instant::now(), reply }));
+            let _ = owner.blocking_send(Event::Member(MemberEvent::StubHandoff(HandoffRequest {
+                below: self.pid,
+                since: Instant::now(),
+                reply,
+            })));
             // Without an answer the deputy has ended, and its stubs with it.
             if let Ok(handoff) = answer.blocking_recv() {
                 let handoff = handoff?;

@@ -5,11 +5,13 @@
 //!
 //! They are received in a folder below `DIR.partial`. That gets copies of the mapped programs and a list of checksums, and is then renamed to `DIR`.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -29,10 +31,47 @@ use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use crate::{Event, Home, MoveOrder, POLL_INTERVAL, Spent, TREE_TIMEOUT, adopt, handle_of, is_remote_non_root};
+use super::MigrationEvent;
+use super::order::Goal;
+use crate::{Event, Home, MoveOrder, POLL_INTERVAL, TREE_TIMEOUT, adopt, handle_of, is_remote_non_root};
 
-/// Abort reason of the move after a successful checkpoint.
-const SAVED: &str = "its images are saved";
+/// Whether the images are complete, by the directory of each [`Staging`]. Static, because [`keep`] runs in a thread without access to the [`Home`].
+static STAGINGS: Mutex<BTreeMap<PathBuf, bool>> = Mutex::new(BTreeMap::new());
+
+fn stagings() -> MutexGuard<'static, BTreeMap<PathBuf, bool>> {
+    STAGINGS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A directory in which the images of a checkpoint are expected.
+pub(crate) struct Staging(PathBuf);
+
+impl Staging {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        stagings().insert(dir.clone(), false);
+        Self(dir)
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    /// Marks the images in `dir` as complete, unless their checkpoint has been given up.
+    pub(super) fn complete(dir: &Path) {
+        if let Some(is_complete) = stagings().get_mut(dir) {
+            *is_complete = true;
+        }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        stagings().get(&self.0) == Some(&true)
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        stagings().remove(&self.0);
+    }
+}
 
 /// Saves a process and its descendants in the new directory `dir`. Waits for a move in progress.
 ///
@@ -84,19 +123,13 @@ async fn save_now(home: &Rc<Home>, pid: i32, (dir, staged): (&Path, PathBuf), re
         (deputy.info.borrow().group, deputy.comm.clone(), deputy.uid)
     };
     let (reply, answer) = oneshot::channel();
-    let (spent, asked, id) = (Spent::default(), Instant::now(), request.id);
-    let order = MoveOrder { target: home.node.id(), request, spent, progress: None, reply, asked, checkpoint_dir: Some(staged.clone()) };
-    events.send(Event::Move(order)).await.map_err(|_| anyhow!("the process has just ended"))?;
-    let error = match answer.await {
-        Ok(Ok(_)) => MoveError::failed("it was moved here instead"),
-        Ok(Err(error)) => error,
-        Err(_) => MoveError::gone("the process has just ended"),
-    };
+    let id = request.id;
+    let order = MoveOrder::new(home.node.id(), request, Goal::Checkpoint(Staging::new(staged.clone()), reply));
+    events.send(Event::Migration(MigrationEvent::Ordered(order))).await.map_err(|_| anyhow!("the process has just ended"))?;
+    let result = answer.await.unwrap_or_else(|_| Err(MoveError::gone("the process has just ended")));
     // The entry may belong to another request for the same group.
     home.saving.borrow_mut().retain(|other, (of, _)| (*other, *of) != (group, id));
-    if !error.why.ends_with(SAVED) {
-        bail!(error);
-    }
+    result?;
     let known = Checkpoint {
         version: VERSION,
         pid,
@@ -116,7 +149,7 @@ async fn save_now(home: &Rc<Home>, pid: i32, (dir, staged): (&Path, PathBuf), re
 }
 
 /// Where CRIU is to dump a process of this size for a checkpoint in `staged`: in memory if there is plenty, else on the same disk.
-pub(crate) fn dump_dir(usual: PathBuf, staged: &Path, bytes: u64) -> PathBuf {
+pub(super) fn dump_dir(usual: PathBuf, staged: &Path, bytes: u64) -> PathBuf {
     let state_dir = usual.ancestors().find(|dir| dir.exists());
     let has_room = state_dir.is_some_and(|dir| room::expect(dir, bytes.saturating_mul(2)).is_ok());
     if has_room && bytes.saturating_mul(4) < memory_bytes("MemAvailable") { usual } else { staged.with_added_extension("dump") }
@@ -130,7 +163,10 @@ pub fn keep(dir: &Path, staged: &Path, carried: &Carried) -> anyhow::Error {
     // CRIU does not record the size of a file that is only appended to.
     let sized = written::with_sizes(dir, dir, |file| file.size.or_else(|| Some(size_now(file)?.max(file.pos))));
     match sized.map_err(anyhow::Error::from).and_then(|()| Ok(fs::rename(dir, staged)?)) {
-        Ok(()) => anyhow!(SAVED),
+        Ok(()) => {
+            Staging::complete(staged);
+            anyhow!("its images are saved")
+        }
         Err(error) => anyhow!("its images cannot be kept: {error:#}"),
     }
 }

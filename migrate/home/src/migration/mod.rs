@@ -1,10 +1,25 @@
-//! Moves of a group, on home's side.
+//! Moves of a group, on home's side. To read a move from its offer to its end, start with [`phases`].
+//!
+//! - [`Migration`] is the state of one move, and [`Holder`] the node that has the guest, with the messages that wait for it;
+//! - [`begin`] checks an [`order`], [`driver`] feeds the commit state machine, [`phases`] executes its steps, and [`outcome`] answers the order;
+//! - [`offer`] describes the group for the destination, [`link`] carries the messages, and [`body`] dumps the original processes;
+//! - [`requests`], [`recall`] and [`checkpoint`] order moves for the holder, for a system call, and for a user who saves a process.
 
+mod begin;
 pub(crate) mod body;
 pub mod checkpoint;
+mod driver;
+mod holder;
 pub(crate) mod link;
 mod offer;
+pub(crate) mod order;
 mod outcome;
-pub(crate) mod pending_messages;
+mod pending_messages;
 mod phases;
 pub(crate) mod recall;
+mod requests;
+mod state;
+
+pub(crate) use holder::Holder;
+pub(crate) use state::Migration;
+pub(crate) use state::MigrationEvent;

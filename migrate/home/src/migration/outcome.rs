@@ -1,37 +1,35 @@
 //! Handling of the outcome of a move.
 
-use std::time::Instant;
-
 use mosix_commit::Report;
-use mosix_eligibility::eligible::ChannelKind;
 use mosix_model::NodeId;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{FromShim, Moment, MoveError, Took};
 use mosix_runtime::sys::has_ended;
-use mosix_wire::control::{Downtime, MemoryMode, Moved};
+use mosix_wire::control::{MemoryMode, Moved};
 use mosix_wire::events::{Move, What};
 
+use super::Migration;
+use super::state::Arrival;
 use crate::MoveOrder;
 use crate::deputy::DeputyTask;
 
 impl DeputyTask {
-    pub(crate) async fn report(&mut self, report: Report) {
+    pub(super) async fn report(&mut self, report: Report) {
         match report {
-            Report::Moved => self.moved().await,
+            Report::Moved => self.moved(),
             Report::Stayed { why } => self.stayed(why).await,
             Report::InDoubt => self.wait_for_fence(),
             Report::Lost { why } => self.lost(&why).await,
             Report::Ended => {
-                self.answer(Err(MoveError::gone("the process ended")));
+                self.fail_order(MoveError::gone("the process ended"));
                 self.over = true;
             }
         }
     }
 
-    pub(crate) async fn moved(&mut self) {
-        let Some(order) = self.order.take() else { return };
-        self.keys = std::mem::take(&mut self.next_keys);
-        let freeze_ms = self.frozen_at.take().map_or(0.0, |at| at.elapsed().as_secs_f64() * 1000.0);
+    fn moved(&mut self) {
+        let Some(Arrival { order, keys, downtime }) = self.migration.as_mut().and_then(Migration::arrived) else { return };
+        let freeze_ms = downtime.freeze_ms;
         let from = {
             let share = self.share_after(&self.info.borrow());
             let mut info = self.info.borrow_mut();
@@ -41,7 +39,7 @@ impl DeputyTask {
             info.since = Moment::now();
             std::mem::replace(&mut info.node, order.target)
         };
-        let took = Took::new(order.asked.elapsed(), freeze_ms / 1000.0, &self.downtime);
+        let took = Took::new(order.asked.elapsed(), freeze_ms / 1000.0, &downtime);
         self.node.scheduler.sent(order.request.memory_bytes, order.target, took);
         let moved = Moved {
             pid: self.plan.root.pid,
@@ -49,9 +47,9 @@ impl DeputyTask {
             to: self.node.name_of(order.target),
             total_ms: order.asked.elapsed().as_secs_f64() * 1000.0,
             freeze_ms,
-            patched: (self.downtime.dumped, self.downtime.restored) == (MemoryMode::Patched, MemoryMode::Patched),
-            sent_bytes: self.downtime.page_bytes + self.downtime.image_bytes,
-            record: Downtime { freeze_ms, ..std::mem::take(&mut self.downtime) },
+            patched: (downtime.dumped, downtime.restored) == (MemoryMode::Patched, MemoryMode::Patched),
+            sent_bytes: downtime.page_bytes + downtime.image_bytes,
+            record: downtime,
         };
         tracing::info!(
             pid = moved.pid,
@@ -65,42 +63,47 @@ impl DeputyTask {
         self.node.scheduler.tell(FromShim::Completed { key: self.plan.root.pid as u64, moved: Box::new(moved.clone()) });
         let Moved { total_ms, freeze_ms, sent_bytes, .. } = moved;
         self.node.scheduler.record(order.request.id, What::Moved { of: self.movement(&order, from), total_ms, freeze_ms, sent_bytes });
-        let _ = order.reply.send(Ok(moved));
+        order.moved(moved);
         self.home.mirrors.request_scan();
-        self.catch_up(true).await;
+        self.channels.holder_changed(keys);
+        self.catch_up(true);
     }
 
-    pub(crate) async fn stayed(&mut self, why: String) {
-        self.frozen_at = None;
-        self.next = None;
+    async fn stayed(&mut self, why: String) {
+        self.migration.as_mut().and_then(Migration::take_link);
         if let Some(network) = &self.network {
             network.stayed().await;
         }
         self.info.borrow_mut().moving = false;
-        let record = self.refused.take().map(Box::new);
-        let is_checkpoint = self.order.as_ref().is_some_and(|order| order.checkpoint_dir.is_some());
-        if !is_checkpoint {
-            self.node.scheduler.tell(FromShim::GivenUp);
-            tracing::info!(pid = self.plan.root.pid, "stays: {why}");
+        if !self.order().is_some_and(MoveOrder::is_checkpoint) {
+            self.record_failure(&why);
         }
-        // Refusals of automatic moves are not recorded: a full node refuses repeatedly, and such moves just go elsewhere.
-        if let Some(order) = self.order.as_ref().filter(|order| !is_checkpoint && (order.request.manual || record.is_none())) {
-            let of = self.movement(order, self.info.borrow().node);
-            self.node.scheduler.record(order.request.id, What::MoveFailed { of, error: why.clone() });
+        let is_gone = (self.body.is_some() || !self.splits.is_splitting()) && has_ended(self.plan.root.pid);
+        if let (Some(destination), Some(migration)) = (self.order().map(|order| self.node.name_of(order.target)), &mut self.migration) {
+            let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(&destination, why) };
+            migration.stayed(error);
         }
-        let gone = (self.body.is_some() || !self.is_splitting()) && has_ended(self.plan.root.pid);
-        let error = if gone { MoveError::gone(why) } else { MoveError { record: record.clone(), ..self.failure(why, record.is_some()) } };
-        self.answer(Err(error));
-        self.catch_up(false).await;
+        self.catch_up(false);
         // A process that never left needs no deputy; one that was to be split off still has its old group's deputy.
-        self.over = self.body.is_some() || self.is_splitting();
+        self.over = self.body.is_some() || self.splits.is_splitting();
+    }
+
+    fn record_failure(&self, why: &str) {
+        self.node.scheduler.tell(FromShim::GivenUp);
+        tracing::info!(pid = self.plan.root.pid, "stays: {why}");
+        // Refusals of automatic moves are not recorded: a full node refuses repeatedly, and such moves just go elsewhere.
+        let is_refused = self.migration.as_ref().is_some_and(Migration::is_refused);
+        if let Some(order) = self.order().filter(|order| order.request.manual || !is_refused) {
+            let of = self.movement(order, self.info.borrow().node);
+            self.node.scheduler.record(order.request.id, What::MoveFailed { of, error: why.to_owned() });
+        }
     }
 
     /// Describes the current move for the event log.
-    pub(crate) fn movement(&self, order: &MoveOrder, from: NodeId) -> Move {
+    pub(super) fn movement(&self, order: &MoveOrder, from: NodeId) -> Move {
         let root = &self.plan.root;
         Move {
-            id: self.machine.stamp().to_string(),
+            id: self.machine.migration_id().to_string(),
             pid: root.pid,
             command: root.comm.clone(),
             uid: root.uid,
@@ -111,25 +114,21 @@ impl DeputyTask {
         }
     }
 
-    pub(crate) fn answer(&mut self, result: Result<Moved, MoveError>) {
-        if let Some(order) = self.order.take() {
-            let _ = order.reply.send(result);
+    /// Answers the order of the current move, if there is one, with an error.
+    pub(crate) fn fail_order(&mut self, error: MoveError) {
+        if let Some(migration) = &mut self.migration {
+            migration.fail(error);
         }
     }
 
     /// Delivers the pending messages. A new holder also gets the current state, and is asked again whether the guest waits for input.
-    pub(crate) async fn catch_up(&mut self, is_new: bool) {
+    fn catch_up(&mut self, is_new: bool) {
         if is_new {
-            self.came_stopped = self.info.borrow().stopped.then(Instant::now);
-        }
-        if let Some(stdio) = self.stdio.as_mut().filter(|_| is_new) {
-            stdio.forget_window();
-            stdio.flow_control.forget_room();
-            self.peer_channels.forget();
-            self.show_terminal().await;
+            self.holder.guest_arrived(self.info.borrow().stopped);
+            self.show_terminal();
         }
         let mut has_old_window = false;
-        for message in std::mem::take(&mut self.pending_messages) {
+        for message in self.holder.take_pending() {
             match message {
                 // Only the current state counts: the window has been sent already, and pending input is reported below.
                 ToAgent::Terminal { modes: None, .. } | ToAgent::Pending if is_new => {}
@@ -139,34 +138,17 @@ impl DeputyTask {
                 }
             }
         }
-        if let Some(stdio) = self.stdio.as_mut().filter(|_| has_old_window) {
+        if let Some(stdio) = self.channels.stdio_mut().filter(|_| has_old_window) {
             stdio.forget_window();
-            self.show_terminal().await;
+            self.show_terminal();
         }
         self.report_split_off();
-        self.accept_waiting_clients().await;
+        self.accept_waiting_clients();
         if is_new {
-            self.tell_unseen().await;
-            if self.terminal_pending {
-                self.tell_guest(ToAgent::Pending);
+            self.tell_unseen();
+            for message in self.channels.input_state(&self.plan.channels) {
+                self.tell_guest(message);
             }
-            // The new pipes do not have the end-of-file yet.
-            for id in self.ended_inputs() {
-                self.tell_guest(ToAgent::EndOfInput { id });
-            }
-        }
-    }
-
-    /// Input pipes that have reached end-of-file.
-    pub(crate) fn ended_inputs(&self) -> Vec<u16> {
-        let has_ended = |id: u16| self.stdio.as_ref().is_some_and(|stdio| !stdio.has_input(id));
-        let pipes = self.plan.channels.iter().filter(|channel| channel.kind == ChannelKind::PipeIn);
-        pipes.map(|channel| channel.id).filter(|id| has_ended(*id)).collect()
-    }
-
-    pub(crate) fn progress(&self, stage: String) {
-        if let Some(progress) = self.order.as_ref().and_then(|order| order.progress.as_ref()) {
-            let _ = progress.send(stage);
         }
     }
 }

@@ -8,7 +8,7 @@ const MAX_OTHERS: usize = 1024;
 
 /// Messages in order of delivery.
 #[derive(Default)]
-pub(crate) struct PendingMessages {
+pub(super) struct PendingMessages {
     orders: Vec<ToAgent>,
     input_bytes: usize,
 }
@@ -17,7 +17,7 @@ impl PendingMessages {
     /// Adds a message. Input, credits and SIGKILL are never dropped: home reads no more input than the guest has asked for, credits for one channel
     /// add up, and a kill is reported once per member. Standard signals merge, as in the kernel; the last one counts, since a stop and SIGCONT undo
     /// each other.
-    pub(crate) fn push(&mut self, order: ToAgent) {
+    pub(super) fn push(&mut self, order: ToAgent) {
         if matches!(order, ToAgent::Signal { signo: 1..FIRST_REAL_TIME, .. }) {
             self.orders.retain(|other| *other != order);
         }
@@ -40,7 +40,7 @@ impl PendingMessages {
 
     /// Takes back a message that reached the holder too late. Returns false if the holder returns more than can have been sent on
     /// `channels` channels.
-    pub(crate) fn take_back(&mut self, order: ToAgent, channels: usize) -> bool {
+    pub(super) fn take_back(&mut self, order: ToAgent, channels: usize) -> bool {
         let bytes = match &order {
             ToAgent::Data { bytes, .. } => message_cost(bytes.len()),
             _ => message_cost(0),
@@ -55,7 +55,7 @@ impl PendingMessages {
     }
 
     /// Inserts earlier messages at the front.
-    pub(crate) fn begin_with(&mut self, earlier: Self) {
+    pub(super) fn begin_with(&mut self, earlier: Self) {
         self.orders.splice(..0, earlier.orders);
     }
 }

@@ -15,9 +15,10 @@ use mosix_wire::control::Moved;
 use nix::unistd::{Pid, getpgid, getsid};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::deputy::{DeputyTask, Event};
+use super::order::Goal;
+use crate::deputy::DeputyTask;
 use crate::processes::split::{SplitRequest, split_and_move};
-use crate::{MoveOrder, Spent, request_to_come_home};
+use crate::{Event, MoveOrder, request_to_come_home};
 
 /// A recall is given up when it has met transient obstacles for this long.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -110,26 +111,24 @@ impl DeputyTask {
         match step {
             Step::Begun(HeldCall { text, stay, .. }) => {
                 tracing::info!(pid, "is recalled by {text}");
-                let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch).id;
+                let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.migration_id().epoch).id;
                 self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, stay });
             }
             Step::Attempt(call, _, reply) if self.is_recalled(&call) => drop(reply.send(None)),
             Step::Attempt(call, scope, attempt) => {
                 let (reply, result) = oneshot::channel();
                 // The holder has named the caller, so it knows this order.
-                if call.caller.is_some() && self.order.is_none() {
+                if call.caller.is_some() && self.order().is_none() {
                     self.ensure_root();
                 }
                 let part = self.part_to_recall(call.caller, scope);
                 if let Some(part) = part {
                     self.recall_part(part, call, reply);
                 } else {
-                    let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.stamp().epoch);
-                    let (target, asked) = (self.node.id(), Instant::now());
-                    self.begin(MoveOrder { target, request, spent: Spent::default(), progress: None, reply, asked, checkpoint_dir: None })
-                        .await;
+                    let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.migration_id().epoch);
+                    self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(reply))).await;
                 }
-                let is_output_waiting = self.stdio.as_ref().is_some_and(|stdio| stdio.is_behind(false));
+                let is_output_waiting = self.channels.stdio().is_some_and(|stdio| stdio.is_behind(false));
                 let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_output_waiting }));
             }
             Step::Failed(call, why) => note_failed_recall(&self.node, call.caller.unwrap_or(pid), &call, &why),
@@ -139,13 +138,13 @@ impl DeputyTask {
     /// Whether the call needs no further move of this group.
     fn is_recalled(&self, call: &HeldCall) -> bool {
         // During a move the group's present node says nothing about its next one.
-        let is_home = self.order.is_none() && self.info.borrow().node == self.node.id();
-        is_home || self.has_ended() || call.caller.is_some_and(|caller| self.split_off.pids().contains(&caller))
+        let is_home = self.order().is_none() && self.info.borrow().node == self.node.id();
+        is_home || self.members.has_ended() || call.caller.is_some_and(|caller| self.splits.contains(caller))
     }
 
     /// Whether this is a member whose parent is none. The stubs have the same parents as their processes.
     fn is_orphan(&self, pid: i32) -> bool {
-        self.body.is_none() && self.alive.contains(&pid) && parent_of(pid).is_some_and(|parent| !self.alive.contains(&parent))
+        self.body.is_none() && self.members.contains(pid) && parent_of(pid).is_some_and(|parent| !self.members.contains(parent))
     }
 
     /// Replaces a root that has ended, if possible. The holder is told each time: it may not have seen that end before.
@@ -154,25 +153,26 @@ impl DeputyTask {
             let process = Some(Pid::from_raw(pid));
             getpgid(process).ok().filter(|_| getsid(process) == Ok(Pid::from_raw(self.plan.root.sid)))
         };
-        let mut orphans = self.alive.iter().copied().filter(|pid| self.root_ended && self.is_orphan(*pid));
+        let mut orphans = self.members.alive().iter().copied().filter(|pid| self.members.root_ended() && self.is_orphan(*pid));
         if let Some((pid, group)) = orphans.find_map(|pid| Some((pid, group_of(pid)?))) {
             let comm = self.home.deputies.borrow().get(&pid).map(|deputy| deputy.comm.clone()).unwrap_or_default();
             self.plan.others.retain(|member| member.pid != pid);
             self.plan.root = Member { pid, ppid: 1, pgid: group.as_raw(), comm, ..self.plan.root.clone() };
-            (self.root_ended, self.info.borrow_mut().root) = (false, pid);
+            self.members.root_replaced();
+            self.info.borrow_mut().root = pid;
         }
-        if !self.root_ended {
-            self.tell_holder(ToHolder::Agent(ToAgent::Root { pid: self.plan.root.pid, pgid: self.plan.root.pgid }));
+        if !self.members.root_ended() {
+            self.holder.send(ToHolder::Agent(ToAgent::Root { pid: self.plan.root.pid, pgid: self.plan.root.pgid }));
         }
     }
 
     /// The process that must come home next by itself. `None`: the whole group.
     fn part_to_recall(&self, caller: Option<i32>, scope: Scope) -> Option<i32> {
-        let is_member = |pid: &i32| self.body.is_none() && self.alive.contains(pid) && *pid != self.plan.root.pid;
-        let is_top = |pid: &i32| self.root_ended && self.is_orphan(*pid);
+        let is_member = |pid: &i32| self.body.is_none() && self.members.contains(*pid) && *pid != self.plan.root.pid;
+        let is_top = |pid: &i32| self.members.root_ended() && self.is_orphan(*pid);
         let mut ancestors = std::iter::successors(caller, |pid| parent_of(*pid)).take(MAX_DEPTH).take_while(is_member);
         let own = if scope == Scope::Caller { ancestors.next() } else { ancestors.find(is_top) };
-        own.or_else(|| self.alive.iter().copied().find(is_top))
+        own.or_else(|| self.members.alive().iter().copied().find(is_top))
     }
 
     fn recall_part(&self, pid: i32, call: HeldCall, reply: oneshot::Sender<Result<Moved, MoveError>>) {

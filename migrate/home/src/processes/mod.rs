@@ -1,10 +1,23 @@
-//! The processes of a group, and their stubs.
+//! The processes of a group, and their stubs at home.
+//!
+//! - [`Members`] tracks which of them live; [`signals`], [`remote_fork`] and [`exit`] keep each stub like its process, as does [`settings`];
+//! - [`Splits`] tracks related groups: [`split`] starts a new group, [`split_off`] is the old group's side, and [`stub_handoff`] lends stubs to an
+//!   ancestor that leaves home;
+//! - [`pid_ranges`] keeps PIDs free for remote forks, and [`process_list`] shows home's other processes to guests.
 
 mod exit;
+mod members;
 pub(crate) mod pid_ranges;
 pub(crate) mod process_list;
 mod remote_fork;
 pub mod settings;
+mod signals;
 pub(crate) mod split;
-pub(crate) mod split_off;
+mod split_off;
+mod splits;
 pub(crate) mod stub_handoff;
+
+pub(crate) use members::MemberEvent;
+pub(crate) use members::Members;
+pub(crate) use splits::SplitEvent;
+pub(crate) use splits::Splits;

@@ -32,6 +32,7 @@ use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::Event;
 use crate::Home;
+use crate::migration::MigrationEvent;
 
 /// Interval between scans of all processes.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -237,12 +238,12 @@ impl Subject {
     }
 }
 
-/// Reports home's processes to a group's next holder, as long as it holds the group. `events` gets [`Event::Introduced`] when the holder has
+/// Reports home's processes to a group's next holder, as long as it holds the group. `events` gets [`MigrationEvent::Introduced`] when the holder has
 /// acknowledged the first report, or that report has failed.
 pub(crate) async fn report(home: Rc<Home>, subject: Subject, events: mpsc::Sender<Event>) {
     let holder = home.node.name_of(subject.holder);
     let begun = introduce(&home, &subject, &holder).await;
-    let _ = events.send(Event::Introduced(subject.stamp)).await;
+    let _ = events.send(Event::Migration(MigrationEvent::Introduced(subject.stamp))).await;
     drop(events);
     let ended = match begun {
         Ok((stream, told)) => {

@@ -5,17 +5,13 @@
 //! the stubs ([`super::split_off`]). If the move fails, the new deputy ends and nothing has changed. The two deputies relay signals from the
 //! remaining processes to the split-off one, and report back how it stops and ends.
 
-use std::collections::BTreeSet;
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_model::{NodeId, Request};
-use mosix_protocol::agent::End;
 use mosix_protocol::local::{Moment, MoveError};
 use mosix_protocol::peer::{FromHolder, MAX_MESSAGE_BYTES, Opening, Part, PartOrder, Share, ToHolder};
 use mosix_protocol::streams::open;
@@ -26,32 +22,15 @@ use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::split_off::{OldGroup, TakeoverReply, TakeoverRequest};
-use crate::channels::split_channels::{self, SplitChannel};
+use super::SplitEvent;
+use super::splits::{OldGroup, Origin};
+use crate::channels::split_channels;
 use crate::channels::stdio::TERMINAL;
-use crate::deputy::{DeputyTask, Event};
+use crate::deputy::DeputyTask;
+use crate::migration::MigrationEvent;
 use crate::migration::link::Link;
-use crate::{Home, Info, MoveOrder, QUEUE, Spent, register};
-
-/// The group from which a new group was split off.
-pub(crate) struct Origin {
-    old_group: OldGroup,
-    split_channels: Vec<SplitChannel>,
-    /// Kept open until the new group's channels are open.
-    files: Vec<OwnedFd>,
-    /// Outputs that both groups write to.
-    common: Vec<u16>,
-    /// Output from the new node waits until these senders are dropped.
-    outputs: Vec<(u16, oneshot::Sender<()>)>,
-    /// The copy runs elsewhere, so the process cannot return to the old group.
-    has_left: bool,
-}
-
-/// The deputy of another group that has placeholders for some of this group's processes. It is told when these stop and end.
-pub(crate) struct Relative {
-    pub(crate) events: mpsc::Sender<Event>,
-    pub(crate) members: BTreeSet<i32>,
-}
+use crate::migration::order::Goal;
+use crate::{Event, Home, Info, MoveOrder, QUEUE, register};
 
 /// Initial state for the deputy of a split-off group.
 pub(crate) struct Start {
@@ -74,16 +53,15 @@ pub(crate) async fn split_and_move(home: &Rc<Home>, old: mpsc::Sender<Event>, wi
     let ended = || MoveError::gone("the process has just ended");
     let asked = Instant::now();
     let (reply, answer) = oneshot::channel();
-    old.send(Event::PrepareSplit(wish.pid, reply)).await.map_err(|_| ended())?;
+    old.send(Event::Split(SplitEvent::Prepare(wish.pid, reply))).await.map_err(|_| ended())?;
     let old_group = answer.await.map_err(|_| ended())??;
     if old_group.node == wish.target {
         return Err(MoveError::failed(format!("it runs on {} already", home.node.name_of(old_group.node))));
     }
     let events = begin(home, old_group, wish.pid).await.map_err(|error| classify(&error))?;
     let (reply, answer) = oneshot::channel();
-    let (spent, checkpoint_dir) = (Spent::default(), None);
-    let order = MoveOrder { target: wish.target, request: wish.request, spent, progress: wish.progress, reply, asked, checkpoint_dir };
-    events.send(Event::Move(order)).await.map_err(|_| ended())?;
+    let order = MoveOrder { progress: wish.progress, asked, ..MoveOrder::new(wish.target, wish.request, Goal::Move(reply)) };
+    events.send(Event::Migration(MigrationEvent::Ordered(order))).await.map_err(|_| ended())?;
     answer.await.map_err(|_| ended())?
 }
 
@@ -107,7 +85,7 @@ async fn begin(home: &Rc<Home>, old_group: OldGroup, pid: i32) -> Result<mpsc::S
     let plan = plan(part, &old_group.plan, channels);
     let (events, queue) = mpsc::channel(QUEUE);
     let link = Link::over(stream, stamp, home.node.config.lease(), events.clone());
-    let origin = Origin { old_group, split_channels, files, common, outputs: Vec::new(), has_left: false };
+    let origin = Origin::new(old_group, split_channels, files, common);
     home.node.routes.iter().try_for_each(|routes| routes.add(stamp.group))?;
     home.splitting.borrow_mut().insert(stamp.group, events.clone());
     tokio::task::spawn_local(crate::deputy::run(home.clone(), plan, info, events.clone(), queue, Some(Start { link, keys, origin })));
@@ -174,72 +152,15 @@ fn plan(part: Part, old_group: &Plan, others: Vec<Channel>) -> Plan {
 }
 
 impl DeputyTask {
-    /// Whether the process still belongs to the old group.
-    pub(crate) fn is_splitting(&self) -> bool {
-        self.origin.as_ref().is_some_and(|origin| !origin.has_left)
-    }
-
-    /// The channels are open: the descriptors that led to them are no longer needed, and their numbers will be reused.
-    pub(crate) fn channels_are_open(&mut self) {
-        let Some(origin) = &mut self.origin else { return };
-        origin.files.clear();
-        origin.old_group.files.clear();
-        self.plan.channels.iter_mut().for_each(|channel| channel.fds.clear());
-        self.plan.tty.iter_mut().for_each(|tty| tty.fds.clear());
-        let peer = (origin.old_group.plan.root.uid, origin.old_group.plan.root.gid);
-        let Some(stdio) = &mut self.stdio else { return };
-        self.plan.channels.iter().for_each(|channel| stdio.set_peer(channel.id, peer));
-        for id in &origin.common {
-            let (written, others) = oneshot::channel();
-            stdio.follow(*id, others);
-            origin.outputs.push((*id, written));
-        }
-    }
-
     /// The copy runs: this group takes over the stubs. Returns the processes whose stubs were killed meanwhile.
     pub(crate) async fn take_over(&mut self) -> Vec<i32> {
-        let Some(origin) = &mut self.origin else { return Vec::new() };
-        origin.has_left = true;
-        let (reply, answer) = oneshot::channel();
-        let (split_channels, outputs) = (std::mem::take(&mut origin.split_channels), std::mem::take(&mut origin.outputs));
-        let (root, pids, signal_queue) = (self.plan.root.pid, self.alive.clone(), self.signal_queue.clone());
-        let takeover = TakeoverRequest { root, pids, signal_queue, split_channels, outputs, reply };
-        let _ = origin.old_group.events.send(Event::SplitCommitted(takeover)).await;
-        // If the old deputy has ended, so have the processes.
-        let TakeoverReply { living, ends, relatives } = answer.await.unwrap_or_default();
-        origin.old_group.hold = Arc::default();
-        self.relatives = relatives;
-        self.relatives.push(Relative { events: origin.old_group.events.clone(), members: living.clone() });
-        self.tell_holder(ToHolder::Left { ends });
+        let taking = self.splits.take_over(self.plan.root.pid, self.members.alive().clone(), self.members.signal_queue().clone());
+        let Some((living, ends)) = taking.await else { return Vec::new() };
+        self.holder.send(ToHolder::Left { ends });
         register(&self.home, &self.plan, &self.events, &self.info);
-        if let Some(stdio) = &mut self.stdio {
+        if let Some(stdio) = self.channels.stdio_mut() {
             stdio.watch_inputs();
         }
-        self.alive.difference(&living).copied().collect()
-    }
-
-    /// Reports the end of a process to relatives, because its parent may be in another group.
-    pub(crate) async fn tell_relatives(&mut self, pid: i32, end: End) {
-        for relative in &mut self.relatives {
-            if relative.members.remove(&pid) {
-                let _ = relative.events.send(Event::SplitExited(pid, end)).await;
-            }
-        }
-    }
-
-    /// Reports to relatives that the root process was stopped, or continued (`None`).
-    pub(crate) async fn tell_relatives_of_stop(&self, signal: Option<i32>) {
-        let pid = self.plan.root.pid;
-        for relative in self.relatives.iter().filter(|relative| relative.members.contains(&pid)) {
-            let _ = relative.events.send(Event::SplitStopped(pid, signal)).await;
-        }
-    }
-
-    /// This deputy ends, so there will be no more reports about the remaining processes: reports them as killed.
-    pub(crate) async fn tell_relatives_of_all(&mut self) {
-        let members: BTreeSet<i32> = self.relatives.iter().flat_map(|relative| relative.members.clone()).collect();
-        for pid in members {
-            self.tell_relatives(pid, End::Signaled { signal: libc::SIGKILL, core: false }).await;
-        }
+        self.members.alive().difference(&living).copied().collect()
     }
 }

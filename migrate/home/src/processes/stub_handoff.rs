@@ -18,10 +18,10 @@ use mosix_runtime::sys::has_ended;
 use mosix_stub::StubError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::split::Relative;
-use crate::TREE_TIMEOUT;
+use super::MemberEvent;
+use crate::deputy::DeputyTask;
 use crate::deputy::inbox::Inbox;
-use crate::deputy::{CATCH_UP_INTERVAL, DeputyTask, Event};
+use crate::{Event, POLL_INTERVAL, TREE_TIMEOUT};
 
 /// Request for the stubs that descend from the process `below`.
 pub struct HandoffRequest {
@@ -46,15 +46,15 @@ impl DeputyTask {
     pub(crate) fn retry_handoff(&self, request: HandoffRequest) {
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
-            tokio::time::sleep(CATCH_UP_INTERVAL).await;
-            let _ = events.send(Event::StubHandoff(request)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let _ = events.send(Event::Member(MemberEvent::StubHandoff(request))).await;
         });
     }
 
     pub(crate) async fn hand_off_stubs(&mut self, HandoffRequest { below, since, reply }: HandoffRequest, inbox: &mut Inbox) {
         let tree = descendants(below).unwrap_or_default();
-        let wanted: BTreeSet<i32> = self.alive.iter().copied().filter(|pid| tree.contains(pid)).collect();
-        let is_busy = self.order.is_some() || self.body.is_some() || !self.machine.at_rest() || self.is_splitting();
+        let wanted: BTreeSet<i32> = self.members.alive().iter().copied().filter(|pid| tree.contains(pid)).collect();
+        let is_busy = self.is_unsettled();
         if is_busy && since.elapsed() < TREE_TIMEOUT {
             // The end of a move is reported before the last holder has released the group.
             self.retry_handoff(HandoffRequest { below, since, reply });
@@ -75,7 +75,7 @@ impl DeputyTask {
         let handoff = StubHandoff {
             pids: pids.keys().copied().collect(),
             external: external.collect(),
-            signal_queue: self.signal_queue.clone(),
+            signal_queue: self.members.signal_queue().clone(),
             back,
         };
         let _ = reply.send(Ok(handoff));
@@ -90,7 +90,7 @@ impl DeputyTask {
         match relative {
             Some(events) => {
                 let killed: Vec<i32> = pids.keys().copied().filter(|pid| has_ended(*pid)).collect();
-                self.relatives.push(Relative { events, members: pids.into_keys().collect() });
+                self.splits.add_relative(events, pids.into_keys().collect());
                 for pid in killed {
                     self.was_killed(pid).await;
                 }
@@ -122,8 +122,8 @@ impl DeputyTask {
 
     async fn reattach_stubs(&mut self, pids: BTreeMap<i32, Membership>) {
         for (pid, back) in pids {
-            let dir = self.node.cgroups.home.join(format!("home-{:x}-{pid}", self.machine.stamp().group));
-            if !stubs::raise(&self.node.watcher, pid, dir, &self.signal_queue, &back).await {
+            let dir = self.node.cgroups.home.join(format!("home-{:x}-{pid}", self.machine.migration_id().group));
+            if !stubs::raise(&self.node.watcher, pid, dir, self.members.signal_queue(), &back).await {
                 self.was_killed(pid).await;
             }
         }

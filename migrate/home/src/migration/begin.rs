@@ -1,0 +1,130 @@
+//! Checks an order, and prepares home for the move before anything is frozen.
+
+use mosix_commit::{Event as On, Input, MigrationId};
+use mosix_protocol::local::MoveError;
+use mosix_runtime::sys;
+use mosix_transfer::failure::classify;
+use mosix_transfer::span;
+use tracing::Instrument;
+
+use super::{Migration, MigrationEvent};
+use crate::deputy::DeputyTask;
+use crate::network::Network;
+use crate::{Event, MoveOrder};
+
+/// Error text for a plan whose descriptors have changed since it was made.
+pub(super) const CHANGED: &str = "its open files changed meanwhile: try again";
+
+impl DeputyTask {
+    pub(super) async fn begin(&mut self, order: MoveOrder) {
+        let obstacle = match self.obstacle(&order) {
+            None => self.prepare().await.err(),
+            obstacle => obstacle,
+        };
+        if let Some(error) = obstacle {
+            order.fail(error);
+            self.over = (self.body.is_some() || self.splits.is_splitting()) && self.order().is_none() && self.machine.at_rest();
+            return;
+        }
+        let (target, last) = (self.node.name_of(order.target), self.machine.migration_id());
+        if let Some(dir) = order.checkpoint_dir() {
+            self.home.saving.borrow_mut().insert(last.group, (order.request.id, dir.to_owned()));
+        }
+        if let Err(why) = self.watch_body() {
+            order.fail(MoveError::failed(why));
+            self.over = self.machine.at_rest();
+            return;
+        }
+        let begin = if order.is_checkpoint() { Input::BeginCheckpoint { target } } else { On::Begin { target }.into() };
+        let migration_id = MigrationId { epoch: last.epoch + 1, ..last };
+        let span = span(migration_id);
+        self.migration = Some(Migration::new(order, span.clone()));
+        self.info.borrow_mut().moving = true;
+        self.step(migration_id, begin).instrument(span).await;
+    }
+
+    /// Why the order cannot be carried out at present.
+    fn obstacle(&self, order: &MoveOrder) -> Option<MoveError> {
+        Some(if self.members.has_ended() {
+            MoveError::failed("the process has just ended")
+        } else if self.members.root_ended() {
+            MoveError::failed("the process with which its tree began has ended: what it has left behind stays where it is, until it ends")
+        } else if self.splits.is_in_progress() {
+            MoveError::transient("one of its processes is being moved by itself: try again in a moment")
+        } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {
+            MoveError::failed(format!("what it left at home cannot become its deputy yet, which is tried each second: {why}"))
+        } else if self.order().is_some() || !self.machine.at_rest() {
+            MoveError::transient("it is being moved already: try again in a moment")
+        } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint()) {
+            MoveError::failed(why)
+        } else if order.target == self.info.borrow().node && !order.is_checkpoint() {
+            MoveError::failed(format!("it runs on {} already", self.node.name_of(order.target)))
+        } else if self.channels.stdio().is_some_and(|stdio| stdio.is_behind(order.request.manual)) {
+            MoveError::transient("its output waits for a slow reader at home; try again later")
+        } else {
+            return None;
+        })
+    }
+
+    /// Why a checkpoint could not be restored: the group has connections that cannot be recreated. `None` if it has none.
+    fn is_connected(&self) -> Option<String> {
+        let what = if self.plan.tty.is_some() {
+            "a terminal"
+        } else if self.plan.has_network {
+            "network sockets"
+        } else if !self.plan.channels.is_empty() {
+            "pipes, sockets or files that others have, too, or that are locked"
+        } else {
+            return None;
+        };
+        Some(format!("it has {what}, which could not be made again. Redirect its input and output to files of its own, e.g. with nohup"))
+    }
+
+    /// Watches the body: if it is killed while frozen, no copy may live on elsewhere.
+    ///
+    /// # Errors
+    /// The body cannot be watched because no descriptor is free.
+    fn watch_body(&self) -> Result<(), String> {
+        if self.body.is_none() {
+            return Ok(());
+        }
+        let pidfd = match sys::process_descriptor(self.plan.root.pid) {
+            Ok(pidfd) => Some(pidfd),
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => None,
+            Err(error) => return Err(format!("this shim cannot watch it: {error}")),
+        };
+        let events = self.events.clone();
+        tokio::task::spawn_local(async move {
+            if let Some(pidfd) = pidfd {
+                tokio::select! { _ = pidfd.readable() => {}, () = events.closed() => return }
+            }
+            let _ = events.send(Event::Migration(MigrationEvent::BodyGone)).await;
+        });
+        Ok(())
+    }
+
+    /// Opens home's ends of the channels, before anything is frozen.
+    async fn prepare(&mut self) -> Result<(), MoveError> {
+        if self.channels.stdio().is_none() {
+            let failed = |error: anyhow::Error| if is_closed(&error) { MoveError::transient(CHANGED) } else { classify(&error) };
+            self.channels.open(&self.plan, &self.node.config.moving.sockets, self.events.clone()).map_err(failed)?;
+            self.files.open(&self.plan, &self.node, self.events.clone()).map_err(failed)?;
+            self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
+        }
+        if self.network.is_none()
+            && (self.plan.has_network || (self.body.is_some() || self.splits.is_splitting()) && self.node.config.moving.home_network)
+        {
+            let network = Network::open(&self.node, self.events.clone()).await;
+            self.network = Some(network.map_err(|error| classify(&error))?);
+        } else if let Some(network) = &mut self.network {
+            network.refresh_identity().await.map_err(|error| classify(&error))?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the process has just closed the descriptor that was to be duplicated.
+fn is_closed(error: &anyhow::Error) -> bool {
+    let errors = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>()?.raw_os_error());
+    errors.into_iter().any(|errno| [libc::ENOENT, libc::EBADF].contains(&errno))
+}

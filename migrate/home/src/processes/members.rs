@@ -1,0 +1,306 @@
+//! Which processes of a group live, which of them have stubs, and which exits are yet to be reported.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mosix_protocol::agent::{End, FromAgent, Kin, Patience};
+use mosix_runtime::signal_queue::SignalQueue;
+use mosix_stub::StubEvent;
+
+use super::stub_handoff::HandoffRequest;
+
+/// Time to deliver the output of a killed process. After that the deputy ends, whatever the holder does.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of remotely started processes of one group that have a stub at the same time. A holder reports no more than 512.
+const MAX_FORKED: usize = 1024;
+
+/// Events of a group's stubs, other than their signals.
+pub enum MemberEvent {
+    /// The stub of a member was killed during an operation on it.
+    Killed(i32),
+    /// A process that leaves home has some of this group's stubs among its descendants, and needs them handed off.
+    StubHandoff(HandoffRequest),
+}
+
+#[derive(Default)]
+pub(crate) struct Members {
+    /// Live members, including remotely started ones that have a stub.
+    alive: BTreeSet<i32>,
+    /// Members of `alive` that were started remotely.
+    forked: BTreeSet<i32>,
+    /// Remotely started processes without a stub at home.
+    unseen: BTreeSet<i32>,
+    /// Remotely started processes whose stubs cannot be created before their parent's stub is continued.
+    deferred_forks: Vec<Kin>,
+    /// Messages from the holder that wait until the bodies are stubs: the first one that concerns stubs, and all later ones.
+    deferred_reports: Vec<FromAgent>,
+    signal_queue: Arc<SignalQueue>,
+    /// Exit status of members that have ended while their stubs still exist.
+    exits: Vec<(i32, End)>,
+    /// Limits how long these exits wait for earlier output.
+    patience: Patience,
+    root_ended: bool,
+    /// When the last member was killed at home.
+    killed_at: Option<Instant>,
+    /// No process of the group runs any more.
+    is_empty: bool,
+    /// The root process was CPU-bound when it left home.
+    is_cpu_bound: bool,
+}
+
+impl Members {
+    pub(crate) fn new(pids: impl IntoIterator<Item = i32>) -> Self {
+        Self { alive: pids.into_iter().collect(), ..Self::default() }
+    }
+
+    /// Sets the members as they were frozen at home.
+    pub(crate) fn replace(&mut self, pids: impl IntoIterator<Item = i32>) {
+        self.alive = pids.into_iter().collect();
+    }
+
+    pub(crate) fn alive(&self) -> &BTreeSet<i32> {
+        &self.alive
+    }
+
+    pub(crate) fn contains(&self, pid: i32) -> bool {
+        self.alive.contains(&pid)
+    }
+
+    pub(super) fn unseen(&self) -> &BTreeSet<i32> {
+        &self.unseen
+    }
+
+    pub(crate) fn is_cpu_bound(&self) -> bool {
+        self.is_cpu_bound
+    }
+
+    pub(crate) fn set_cpu_bound(&mut self, is_cpu_bound: bool) {
+        self.is_cpu_bound = is_cpu_bound;
+    }
+
+    pub(crate) fn signal_queue(&self) -> &Arc<SignalQueue> {
+        &self.signal_queue
+    }
+
+    /// Takes the events of the stubs. Those of remotely started processes come last: a shell should not learn of a child's end before it has
+    /// received its own signal.
+    pub(crate) async fn stub_events(&self) -> Vec<(i32, StubEvent)> {
+        let mut events = self.signal_queue.gather(&self.alive).await;
+        events.sort_by_key(|(pid, _)| (self.forked.contains(pid), *pid));
+        events
+    }
+
+    /// For the time in which the bodies become stubs: keeps a message that must wait for the stubs, and returns any other. The guest's credit
+    /// bounds how much is kept.
+    pub(crate) fn defer_report(&mut self, news: FromAgent) -> Option<FromAgent> {
+        use FromAgent::{Born, Changed, Continued, Stopped};
+        if !matches!(news, Born(_) | Changed(_) | Stopped { .. } | Continued) && !self.has_deferred_reports() {
+            return Some(news);
+        }
+        self.deferred_reports.push(news);
+        None
+    }
+
+    pub(crate) fn has_deferred_reports(&self) -> bool {
+        !self.deferred_reports.is_empty()
+    }
+
+    pub(crate) fn take_deferred_reports(&mut self) -> Vec<FromAgent> {
+        std::mem::take(&mut self.deferred_reports)
+    }
+
+    /// Whether another remotely started process may get a stub.
+    pub(super) fn has_room(&self) -> bool {
+        self.forked.len() + self.unseen.len() < MAX_FORKED
+    }
+
+    /// A remotely started process has got a stub.
+    pub(super) fn add_forked(&mut self, pid: i32) {
+        self.alive.insert(pid);
+        self.forked.insert(pid);
+    }
+
+    /// A remotely started process gets no stub.
+    pub(super) fn add_unseen(&mut self, pid: i32) {
+        if self.unseen.len() < MAX_FORKED {
+            self.unseen.insert(pid);
+        }
+    }
+
+    /// Keeps a fork until the stub of its parent is continued. Returns false if too many forks wait.
+    pub(super) fn defer_fork(&mut self, kin: Kin) -> bool {
+        let has_room = self.deferred_forks.len() < MAX_FORKED;
+        self.deferred_forks.extend(has_room.then_some(kin));
+        has_room
+    }
+
+    /// Applies a change to a deferred fork. Returns the change if it concerns another process.
+    pub(super) fn change_deferred_fork(&mut self, kin: Kin) -> Option<Kin> {
+        let Some(fork) = self.deferred_forks.iter_mut().find(|fork| fork.pid == kin.pid) else { return Some(kin) };
+        let command_line = if kin.command_line.is_empty() { std::mem::take(&mut fork.command_line) } else { kin.command_line };
+        *fork = Kin { command_line, ..kin };
+        None
+    }
+
+    pub(super) fn take_deferred_forks(&mut self) -> Vec<Kin> {
+        std::mem::take(&mut self.deferred_forks)
+    }
+
+    /// Returns whether the process had a stub.
+    fn remove(&mut self, pid: i32) -> bool {
+        self.forked.remove(&pid);
+        self.unseen.remove(&pid);
+        self.deferred_forks.retain(|kin| kin.pid != pid);
+        self.alive.remove(&pid)
+    }
+
+    /// Removes the members among `pids`, which belong to another group from now on, and returns them.
+    pub(super) fn split_off(&mut self, pids: BTreeSet<i32>) -> BTreeSet<i32> {
+        pids.into_iter().filter(|pid| self.contains(*pid) && self.remove(*pid)).collect()
+    }
+
+    /// A process has exited at the holder. Returns whether it has a stub, which is to exit with the same status.
+    pub(crate) fn exited(&mut self, pid: i32, end: End, root: i32) -> bool {
+        self.root_ended |= pid == root;
+        let has_stub = self.remove(pid);
+        self.exits.extend(has_stub.then_some((pid, end)));
+        has_stub
+    }
+
+    /// The stub of a member was killed.
+    pub(super) fn killed(&mut self, pid: i32, root: i32) {
+        self.root_ended |= pid == root;
+        self.remove(pid);
+    }
+
+    /// If the group has ended with a kill, limits the time for delivering its output.
+    pub(super) fn start_kill_deadline(&mut self) {
+        if self.has_ended() {
+            self.killed_at.get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(crate) fn kill_deadline(&self) -> Option<Instant> {
+        self.killed_at.map(|killed| killed + DRAIN_TIMEOUT)
+    }
+
+    pub(crate) fn root_ended(&self) -> bool {
+        self.root_ended
+    }
+
+    /// Another member has become the root.
+    pub(crate) fn root_replaced(&mut self) {
+        self.root_ended = false;
+    }
+
+    /// Whether home knows of no live process, with or without a stub.
+    pub(super) fn none_is_left(&self) -> bool {
+        self.root_ended && self.alive.is_empty() && self.unseen.is_empty() && self.deferred_forks.is_empty()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.is_empty
+    }
+
+    pub(crate) fn set_empty(&mut self) {
+        self.is_empty = true;
+    }
+
+    /// Like [`Self::is_empty`], but also if the holder's report waits until the bodies are stubs.
+    pub(crate) fn is_reported_empty(&self) -> bool {
+        self.is_empty || self.deferred_reports.iter().any(|news| matches!(news, FromAgent::Empty))
+    }
+
+    /// Whether the group has ended as far as home is concerned.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.is_reported_empty() || (self.root_ended && self.alive.is_empty())
+    }
+
+    pub(super) fn has_exits(&self) -> bool {
+        !self.exits.is_empty()
+    }
+
+    /// For exits that wait for unwritten output: whether they have waited long enough, and other members live that may have written it.
+    pub(super) fn exits_are_overdue(&mut self, now: Instant) -> bool {
+        self.patience.is_over(now) && !self.is_empty && !self.alive.is_empty()
+    }
+
+    /// When [`Self::exits_are_overdue`] is to be asked again.
+    pub(crate) fn exit_deadline(&self) -> Option<Instant> {
+        self.patience.due()
+    }
+
+    pub(super) fn take_exits(&mut self) -> Vec<(i32, End)> {
+        self.patience.reset();
+        std::mem::take(&mut self.exits)
+    }
+
+    pub(super) fn take_alive(&mut self) -> BTreeSet<i32> {
+        std::mem::take(&mut self.alive)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROOT: i32 = 10;
+
+    fn kin(pid: i32, pgid: i32, command_line: &str) -> Kin {
+        Kin { pid, ppid: ROOT, pgid, sid: 1, comm: Vec::new(), command_line: command_line.into() }
+    }
+
+    #[test]
+    fn only_a_process_with_a_stub_reports_its_exit() {
+        let mut members = Members::new([ROOT, 11]);
+        members.add_unseen(12);
+        members.killed(11, ROOT);
+        assert_eq!([11, ROOT].map(|pid| members.exited(pid, End::Exited(3), ROOT)), [false, true]);
+        assert!(members.has_ended() && !members.none_is_left());
+        assert!(!members.exited(12, End::Exited(0), ROOT) && members.none_is_left());
+        assert_eq!(members.take_exits(), [(ROOT, End::Exited(3))]);
+    }
+
+    #[test]
+    fn the_kill_deadline_starts_with_the_last_member() {
+        let mut members = Members::new([ROOT, 11]);
+        let has_deadline = [ROOT, 11].map(|pid| {
+            members.killed(pid, ROOT);
+            members.start_kill_deadline();
+            members.kill_deadline().is_some()
+        });
+        assert_eq!(has_deadline, [false, true]);
+    }
+
+    #[test]
+    fn no_message_overtakes_one_that_waits_for_the_stubs() {
+        let (mut members, data) = (Members::new([ROOT]), FromAgent::Data { id: 1, bytes: vec![7] });
+        assert_eq!(members.defer_report(data.clone()), Some(data.clone()));
+        let later = [FromAgent::Born(kin(11, ROOT, "")), data, FromAgent::Empty];
+        assert!(later.iter().all(|news| members.defer_report(news.clone()).is_none()));
+        assert!(members.has_ended() && !members.is_empty());
+        assert_eq!(members.take_deferred_reports(), later);
+    }
+
+    #[test]
+    fn a_deferred_fork_follows_its_process() {
+        let mut members = Members::new([ROOT]);
+        assert!(members.defer_fork(kin(11, ROOT, "make")) && members.defer_fork(kin(12, ROOT, "cc")));
+        assert_eq!(members.change_deferred_fork(kin(11, 11, "")), None);
+        assert!(members.change_deferred_fork(kin(ROOT, 1, "")).is_some());
+        members.exited(12, End::Exited(0), ROOT);
+        assert_eq!(members.take_deferred_forks(), [kin(11, 11, "make")]);
+    }
+
+    #[test]
+    fn exits_wait_for_output_without_limit_if_no_other_member_lives() {
+        let is_overdue = |pids: &[i32]| {
+            let (mut members, now) = (Members::new(pids.iter().copied()), Instant::now());
+            members.exited(ROOT, End::Exited(0), ROOT);
+            assert!(!members.exits_are_overdue(now));
+            members.exits_are_overdue(members.exit_deadline().unwrap())
+        };
+        assert!(is_overdue(&[ROOT, 11]) && !is_overdue(&[ROOT]));
+    }
+}

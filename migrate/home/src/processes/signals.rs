@@ -1,0 +1,94 @@
+//! Forwards the stubs' signals to the guest, and stops and continues the root's stub with the guest.
+
+use mosix_protocol::agent::{Reach, ToAgent};
+use mosix_stub::{StubError, StubEvent};
+
+use crate::deputy::DeputyTask;
+
+impl DeputyTask {
+    pub(crate) async fn guest_stopped(&mut self, signal: i32) {
+        self.info.borrow_mut().stopped = true;
+        self.order_root(move |watcher, pid| watcher.stop(pid, signal)).await;
+        self.splits.report_stop(self.plan.root.pid, Some(signal)).await;
+    }
+
+    /// The guest was continued by a relative at the holder, or by home before the report of the stop had arrived.
+    pub(crate) async fn guest_continued(&mut self) {
+        self.info.borrow_mut().stopped = false;
+        self.holder.forget_known_stop();
+        self.order_root(|watcher, pid| watcher.cont(pid)).await;
+        self.splits.report_stop(self.plan.root.pid, None).await;
+        self.propagate_closes().await;
+        self.create_deferred_stubs().await;
+    }
+
+    pub(crate) async fn stub_event(&mut self, pid: i32, event: StubEvent) {
+        // A stub may have reported this before it was handed over to its new deputy.
+        if self.splits.forward(pid, event) {
+            return;
+        }
+        match event {
+            StubEvent::Signal { signo, code, value, .. } => {
+                if [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU].contains(&signo) {
+                    self.holder.forget_known_stop();
+                }
+                if code == libc::SI_KERNEL || signo == libc::SIGCONT || signo == libc::SIGWINCH {
+                    self.show_terminal();
+                }
+                // Not for a frozen guest: its target sees that it is stopped, before it continues.
+                if signo == libc::SIGCONT && pid == self.plan.root.pid && !self.machine.is_frozen() {
+                    self.info.borrow_mut().stopped = false;
+                }
+                let value = (code == libc::SI_QUEUE).then_some(value as i64);
+                if let Some(reach) = self.reach(pid, signo, code) {
+                    self.tell_guest(ToAgent::Signal { pid, signo, value, reach });
+                }
+                if signo == libc::SIGCONT {
+                    self.propagate_closes().await;
+                    self.create_deferred_stubs().await;
+                }
+            }
+            StubEvent::Gone { .. } => self.was_killed(pid).await,
+        }
+    }
+
+    /// Determines which processes get a signal. Each stub receives a signal to its process group, and forwards it. Only for signals from
+    /// the terminal is it known that they were meant for the group. For terminal keys one stub forwards the signal for all, so that all get
+    /// it at the same moment, as at home (`None`: another stub does so). Remotely started processes may have no stub: one stub of the group
+    /// also forwards to them the terminal's other signals, and SIGCONT, since that continues a job as a whole.
+    fn reach(&self, pid: i32, signo: i32, code: i32) -> Option<Reach> {
+        const KEYS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP];
+        let of_terminal = code == libc::SI_KERNEL;
+        match (of_terminal && KEYS.contains(&signo), of_terminal || signo == libc::SIGCONT) {
+            (true, _) => self.forwards_for_process_group(pid).then_some(Reach::Group),
+            (false, true) if self.forwards_for_process_group(pid) => Some(Reach::Unseen),
+            _ => Some(Reach::Alone),
+        }
+    }
+
+    fn forwards_for_process_group(&self, pid: i32) -> bool {
+        let group_of = |pid: i32| nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid)));
+        let group = group_of(pid);
+        self.members.alive().iter().find(|member| group_of(**member) == group) == Some(&pid)
+    }
+
+    /// Runs a watcher operation on the root's stub. Handles a kill of the stub during the operation, which nothing else reports.
+    async fn order_root(&mut self, call: impl FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
+        let root = self.plan.root.pid;
+        if let Err(StubError::Gone { .. }) = self.watcher_call(root, call).await {
+            self.was_killed(root).await;
+        }
+    }
+
+    pub(crate) async fn watcher_call<F>(&self, pid: i32, call: F) -> Result<(), StubError>
+    where
+        F: FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static,
+    {
+        let watcher = self.node.watcher.clone();
+        let result = tokio::task::spawn_blocking(move || call(&watcher, pid)).await.unwrap_or(Err(StubError::WatcherEnded));
+        if let Err(error) = &result {
+            tracing::debug!(pid, "stub: {error}");
+        }
+        result
+    }
+}
