@@ -1,0 +1,154 @@
+//! Handling of the outcome of a move.
+
+use mosix_commit::Report;
+use mosix_model::NodeId;
+use mosix_protocol::agent::ToAgent;
+use mosix_protocol::local::{FromShim, Moment, MoveError, Took};
+use mosix_runtime::sys::has_ended;
+use mosix_wire::control::{MemoryMode, Moved};
+use mosix_wire::events::{Move, What};
+
+use super::Migration;
+use super::state::Arrival;
+use crate::MoveOrder;
+use crate::deputy::DeputyTask;
+
+impl DeputyTask {
+    pub(super) async fn report(&mut self, report: Report) {
+        match report {
+            Report::Moved => self.moved(),
+            Report::Stayed { why } => self.stayed(why).await,
+            Report::InDoubt => self.wait_for_fence(),
+            Report::Lost { why } => self.lost(&why).await,
+            Report::Ended => {
+                self.fail_order(MoveError::gone("the process ended"));
+                self.over = true;
+            }
+        }
+    }
+
+    fn moved(&mut self) {
+        let Some(Arrival { order, keys, downtime }) = self.migration.as_mut().and_then(Migration::arrived) else { return };
+        let freeze_ms = downtime.freeze_ms;
+        let from = {
+            let share = self.share_after(&self.info.borrow());
+            let mut info = self.info.borrow_mut();
+            info.share = share;
+            info.moves += 1;
+            info.moving = false;
+            info.since = Moment::now();
+            std::mem::replace(&mut info.node, order.target)
+        };
+        let took = Took::new(order.asked.elapsed(), freeze_ms / 1000.0, &downtime);
+        self.node.scheduler.sent(order.request.memory_bytes, order.target, took);
+        let moved = Moved {
+            pid: self.plan.root.pid,
+            from: self.node.name_of(from),
+            to: self.node.name_of(order.target),
+            total_ms: order.asked.elapsed().as_secs_f64() * 1000.0,
+            freeze_ms,
+            patched: (downtime.dumped, downtime.restored) == (MemoryMode::Patched, MemoryMode::Patched),
+            sent_bytes: downtime.page_bytes + downtime.image_bytes,
+            record: downtime,
+        };
+        tracing::info!(
+            pid = moved.pid,
+            comm = self.plan.root.comm,
+            from = moved.from,
+            to = moved.to,
+            freeze_ms = moved.freeze_ms,
+            total_ms = moved.total_ms,
+            "moved"
+        );
+        self.node.scheduler.tell(FromShim::Completed { key: self.plan.root.pid as u64, moved: Box::new(moved.clone()) });
+        let Moved { total_ms, freeze_ms, sent_bytes, .. } = moved;
+        self.node.scheduler.record(order.request.id, What::Moved { of: self.movement(&order, from), total_ms, freeze_ms, sent_bytes });
+        order.moved(moved);
+        self.home.mirrors.request_scan();
+        self.channels.holder_changed(keys);
+        self.catch_up(true);
+    }
+
+    async fn stayed(&mut self, why: String) {
+        self.migration.as_mut().and_then(Migration::take_link);
+        if let Some(network) = &self.network {
+            network.stayed().await;
+        }
+        self.info.borrow_mut().moving = false;
+        if !self.order().is_some_and(MoveOrder::is_checkpoint) {
+            self.record_failure(&why);
+        }
+        let is_gone = (self.body.is_some() || !self.splits.is_splitting()) && has_ended(self.plan.root.pid);
+        if let (Some(destination), Some(migration)) = (self.order().map(|order| self.node.name_of(order.target)), &mut self.migration) {
+            let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(&destination, why) };
+            migration.stayed(error);
+        }
+        self.catch_up(false);
+        // A process that never left needs no deputy; one that was to be split off still has its old group's deputy.
+        self.over = self.body.is_some() || self.splits.is_splitting();
+    }
+
+    fn record_failure(&self, why: &str) {
+        self.node.scheduler.tell(FromShim::GivenUp);
+        tracing::info!(pid = self.plan.root.pid, "stays: {why}");
+        // Refusals of automatic moves are not recorded: a full node refuses repeatedly, and such moves just go elsewhere.
+        let is_refused = self.migration.as_ref().is_some_and(Migration::is_refused);
+        if let Some(order) = self.order().filter(|order| order.request.manual || !is_refused) {
+            let of = self.movement(order, self.info.borrow().node);
+            self.node.scheduler.record(order.request.id, What::MoveFailed { of, error: why.to_owned() });
+        }
+    }
+
+    /// Describes the current move for the event log.
+    pub(super) fn movement(&self, order: &MoveOrder, from: NodeId) -> Move {
+        let root = &self.plan.root;
+        Move {
+            id: self.machine.migration_id().to_string(),
+            pid: root.pid,
+            command: root.comm.clone(),
+            uid: root.uid,
+            home: self.node.identity.name().to_owned(),
+            from: self.node.name_of(from),
+            to: self.node.name_of(order.target),
+            why: String::new(),
+        }
+    }
+
+    /// Answers the order of the current move, if there is one, with an error.
+    pub(crate) fn fail_order(&mut self, error: MoveError) {
+        if let Some(migration) = &mut self.migration {
+            migration.fail(error);
+        }
+    }
+
+    /// Delivers the pending messages. A new holder also gets the current state, and is asked again whether the guest waits for input.
+    fn catch_up(&mut self, is_new: bool) {
+        if is_new {
+            self.holder.guest_arrived(self.info.borrow().stopped);
+            self.show_terminal();
+        }
+        let mut has_old_window = false;
+        for message in self.holder.take_pending() {
+            match message {
+                // Only the current state counts: the window has been sent already, and pending input is reported below.
+                ToAgent::Terminal { modes: None, .. } | ToAgent::Pending if is_new => {}
+                message => {
+                    has_old_window |= matches!(message, ToAgent::Terminal { .. });
+                    self.tell_guest(message);
+                }
+            }
+        }
+        if let Some(stdio) = self.channels.stdio_mut().filter(|_| has_old_window) {
+            stdio.forget_window();
+            self.show_terminal();
+        }
+        self.report_split_off();
+        self.accept_waiting_clients();
+        if is_new {
+            self.tell_unseen();
+            for message in self.channels.input_state(&self.plan.channels) {
+                self.tell_guest(message);
+            }
+        }
+    }
+}

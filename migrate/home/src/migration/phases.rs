@@ -1,0 +1,321 @@
+//! The phases of a move at home: [`DeputyTask::run_phase`], followed by each phase in the same order.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use mosix_commit::{Action, Event as On, Input, MigrationId, Record, Step};
+use mosix_eligibility::eligible::Member;
+use mosix_protocol::agent::ToAgent;
+use mosix_protocol::local::{Cause, MoveError};
+use mosix_protocol::peer::ToHolder;
+use mosix_runtime::same_files::{expect, files_of_plan};
+use mosix_transfer::failure::classify;
+use mosix_transfer::{in_thread, room};
+use mosix_wire::control::Downtime;
+use mosix_wire::events::What;
+use tracing::Instrument;
+
+use super::begin::CHANGED;
+use super::link::Link;
+use super::{Migration, MigrationEvent, checkpoint};
+use crate::channels::stdio::Stdio;
+use crate::deputy::DeputyTask;
+use crate::network::Network;
+use crate::processes::process_list::{Subject, is_cpu_bound, report};
+use crate::{Event, plan_again, register};
+
+/// Interval between attempts to turn a body into a stub.
+const STUB_PAUSE: Duration = Duration::from_secs(1);
+
+impl DeputyTask {
+    /// Starts the next phase of a move. The commit state machine chooses the step when the previous phase has reported its end
+    /// ([`DeputyTask::step`]). A phase that ends at once returns its report.
+    ///
+    /// The *source* is home at the first move, and the present holder at a hop.
+    pub(super) async fn run_phase(&mut self, step: Step) -> Option<Input> {
+        match step {
+            // 1. Offer. The destination reserves room and starts an agent. Ends with `Accepted`.
+            Step::Protocol(Action::SendOffer { target }) => return self.send_offer(target),
+            // 2. Copy. The source copies the memory, freezes the group and dumps it; the destination restores it. Ends with `Dumped` and `Prepared`.
+            Step::Protocol(Action::StartDump) => return self.start_copy().await,
+            // 3. Decide. After this record, the source stays frozen even if this shim crashes. Ends with `Logged`.
+            Step::Protocol(Action::WriteLog(record)) => return Some(self.write_log(record).into()),
+            // 4. Commit. The destination resumes the copy. Ends with `Done`.
+            Step::Protocol(Action::SendCommit) => self.send_commit(),
+            // 5. Switch. Packets and messages go to the new holder, and a former holder kills its body. A hop ends here, with `Released`.
+            Step::Protocol(Action::ReleaseSource) => return self.switch_holder().await,
+            // 6. Release. The bodies at home become stubs, in the background. Ends with `Released`.
+            Step::ReleaseBody => self.become_stubs(Duration::ZERO),
+            // 7. Report. The order is answered, and the guest gets the messages that were kept for it.
+            Step::Protocol(Action::Report(report)) => self.report(report).await,
+
+            // After a failure before the commit, the destination drops its copy, and then the source resumes.
+            Step::Protocol(Action::SendAbort { epoch, why }) => self.send_abort(epoch, why),
+            Step::Protocol(Action::CloseLink) => drop(self.migration.as_mut().and_then(Migration::take_link)),
+            Step::InterruptDump => self.migration.iter().for_each(Migration::interrupt_dump),
+            Step::Protocol(Action::Thaw) => return self.thaw().await,
+
+            // If the copy or the original dies after the commit, the other one must not run.
+            Step::Protocol(Action::DiscardSource) => return Some(self.discard_source().into()),
+            Step::Protocol(Action::KillGuest) => self.kill_copies(),
+        }
+        None
+    }
+
+    fn send_offer(&mut self, destination: String) -> Option<Input> {
+        let (Some(offer), Some(migration)) = (self.offer(), &mut self.migration) else {
+            return Some(On::Cancel { why: "nobody wants this move any more".into() }.into());
+        };
+        migration.progress(format!("asking {destination}"));
+        migration.connect(Link::open(&self.home, destination, offer, self.events.clone(), self.channels.shortcut()));
+        None
+    }
+
+    async fn start_copy(&mut self) -> Option<Input> {
+        let (stamp, migration) = (self.machine.migration_id(), self.migration.as_ref()?);
+        let (order, takes) = (migration.order()?, migration.takes());
+        let (target, needs) = (self.node.name_of(order.target), order.request.needs);
+        migration.progress(format!("{target} is ready; copying memory, then freezing"));
+        if !order.is_checkpoint() {
+            let of = self.movement(order, self.info.borrow().node);
+            self.node.scheduler.record(order.request.id, What::MoveBegan(of));
+        }
+        self.migration.as_mut()?.copying();
+        if let Some(network) = &self.network {
+            network.connect(target.clone(), stamp);
+        }
+        self.introduce(stamp);
+        if self.body.is_some() {
+            return self.dump_body(stamp, target).await;
+        }
+        match self.holder.link() {
+            Some(holder) => holder.send(ToHolder::Dump { stamp, target, takes, needs }),
+            None => self.dump_failed(stamp, MoveError::failed("the process has just ended")),
+        }
+        None
+    }
+
+    /// Tells the destination of home's other processes, while the body still runs.
+    fn introduce(&mut self, stamp: MigrationId) {
+        let Some(holder) = self.order().map(|order| order.target) else { return };
+        let Member { pid, uid, sid, .. } = self.plan.root;
+        if self.body.is_some() {
+            self.members.set_cpu_bound(is_cpu_bound(pid));
+        }
+        let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, is_cpu_bound: self.members.is_cpu_bound() };
+        tokio::task::spawn_local(report(self.home.clone(), subject, self.events.clone()));
+    }
+
+    /// Starts the dump of the body at home.
+    async fn dump_body(&mut self, migration_id: MigrationId, destination: String) -> Option<Input> {
+        let migration = self.migration.as_ref()?;
+        let (order, pages) = (migration.order()?, self.node.pages_for(migration.takes()));
+        // The process may have changed while the destination prepared itself.
+        let checked = match plan_again(&self.home, &self.plan).await {
+            Ok((plan, _)) if self.plan.fits(&plan) => {
+                let image_bytes = if pages.is_none() { plan.memory_bytes() } else { 0 };
+                self.dump_dir(migration_id, order.checkpoint_dir(), image_bytes).map(|dir| (dir, files_of_plan(&plan)))
+            }
+            Ok(_) => Err(MoveError::transient(CHANGED)),
+            Err(error) => Err(classify(&error)),
+        };
+        let (dir, files) = checked.map_err(|error| self.dump_failed(migration_id, error)).ok()?;
+        let (node, events, pid) = (self.node.clone(), self.events.clone(), self.plan.root.pid);
+        let departure = node.scheduler.depart(pid as u64, pid, Some(order.request.cpus), order.request.memory_bytes);
+        node.scheduler.wish_is_answered(pid as u64);
+        let copy_time = if order.is_checkpoint() { node.config.copy_timeout() } else { Duration::ZERO };
+        let body = self.body.clone()?.with(self.network.as_ref().map(Network::gate)).with_more_time(copy_time);
+        let interrupt = self.migration.as_mut()?.dumping(departure);
+        let sending = async move {
+            let sent = events.clone();
+            let announce = move |body| drop(sent.blocking_send(Event::Migration(MigrationEvent::Sent(migration_id, Box::new(body)))));
+            let result = match expect(&node, pid as u64, files, &destination, migration_id).await {
+                Ok(()) => body.send(destination, migration_id, dir, pages, &interrupt, announce).await,
+                Err(error) => Err(error),
+            };
+            let result = result.map_err(|error| classify(&error));
+            let _ = events.send(Event::Migration(MigrationEvent::Dumped(migration_id, Box::new(result)))).await;
+        };
+        tokio::task::spawn_local(sending.in_current_span());
+        Some(Input::DumpStarted)
+    }
+
+    /// Chooses a directory with room for the images.
+    fn dump_dir(&self, migration_id: MigrationId, checkpoint_dir: Option<&Path>, bytes: u64) -> Result<PathBuf, MoveError> {
+        let dir = self.node.images_dir("home", migration_id.group, migration_id.epoch);
+        match checkpoint_dir {
+            Some(staged) => Ok(checkpoint::dump_dir(dir, staged, bytes)),
+            None => room::expect(&self.node.config.state_dir, bytes).map(|_| dir).map_err(|why| MoveError::new(Cause::NoRoom, why)),
+        }
+    }
+
+    /// Reports an error as if it came from the dump.
+    fn dump_failed(&self, migration_id: MigrationId, error: MoveError) {
+        let (events, event) = (self.events.clone(), MigrationEvent::Dumped(migration_id, Box::new(Err(error))));
+        tokio::task::spawn_local(async move { events.send(Event::Migration(event)).await });
+    }
+
+    /// The source of a hop is frozen and has been sent.
+    pub(crate) async fn holder_dumped(&mut self, frozen_us: u64, downtime: Downtime) {
+        self.holder.has_returned_all();
+        let since = Instant::now().checked_sub(Duration::from_micros(frozen_us)).unwrap_or_else(Instant::now);
+        self.sent(self.machine.migration_id(), since, downtime).await;
+    }
+
+    /// The source is frozen and has been sent.
+    pub(super) async fn sent(&mut self, migration_id: MigrationId, since: Instant, record: Downtime) {
+        if let Some(body) = &self.body {
+            self.plan = body.found();
+            self.files.served().into_iter().for_each(|served| served.update(&self.plan));
+            self.members.replace(self.plan.members().map(|member| member.pid));
+            self.splits.set_placeholders(body.borrowed());
+            self.info.borrow_mut().stopped = body.was_stopped();
+        }
+        if let Some(migration) = &mut self.migration {
+            migration.sent(since, record);
+        }
+        self.step(migration_id, On::Dumped).await;
+    }
+
+    /// CRIU has detached from the body at home.
+    pub(super) async fn dumped(&mut self, migration_id: MigrationId, result: Result<Option<mosix_pages::Source>, MoveError>) {
+        if let Some(why) = self.migration.as_mut().and_then(|migration| migration.dumped(result)) {
+            self.step(migration_id, On::DumpFailed { why }).await;
+        }
+        self.step(migration_id, Input::DumpEnded).await;
+    }
+
+    fn write_log(&mut self, record: Record) -> On {
+        if record == Record::Committed {
+            self.migration.iter_mut().for_each(Migration::prepared);
+        }
+        tracing::debug!(target: "mosix_commit", "commit record: {record:?}");
+        // At a hop nothing is frozen at home, and both copies end if this shim does.
+        match self.body.as_ref().map_or(Ok(()), |body| body.record(record)) {
+            Ok(()) => On::Logged(record),
+            Err(error) => On::LogFailed { why: format!("{error:#}") },
+        }
+    }
+
+    fn send_commit(&self) {
+        let Some(migration) = &self.migration else { return };
+        // The terminal's foreground job may have changed since the offer: a process that must not read is stopped.
+        if let Some(window) = self.channels.stdio().and_then(Stdio::window) {
+            migration.send(ToHolder::Agent(ToAgent::Terminal { window, modes: None }));
+        }
+        migration.send(ToHolder::Commit);
+    }
+
+    async fn switch_holder(&mut self) -> Option<Input> {
+        // This must come first: when a former holder kills its frozen copy, that closes the connections to all peers, and these packets
+        // must not get through.
+        if let Some(network) = &self.network {
+            network.arrived().await;
+        }
+        let killed = if self.splits.is_splitting() { self.take_over().await } else { Vec::new() };
+        let previous = self.holder.replace_link(self.migration.as_mut().and_then(Migration::take_link));
+        if self.body.is_some() {
+            self.migration.iter_mut().for_each(Migration::left_home);
+            return None;
+        }
+        previous.into_iter().for_each(|previous| previous.send(ToHolder::Release));
+        for pid in killed {
+            self.was_killed(pid).await;
+        }
+        Some(On::Released.into())
+    }
+
+    fn become_stubs(&self, pause: Duration) {
+        let Some(body) = self.body.clone() else { return };
+        let migration_id = self.machine.migration_id();
+        let (watcher, events, signal_queue) = (self.node.watcher.clone(), self.events.clone(), self.members.signal_queue().clone());
+        let own = events.clone();
+        let leaving = async move {
+            tokio::time::sleep(pause).await;
+            let result = in_thread(move || body.become_stubs(&watcher, &signal_queue, &own)).await;
+            let result = result.map_err(|error| error.to_string()).and_then(|result| result.map_err(|error| format!("{error:#}")));
+            let _ = events.send(Event::Migration(MigrationEvent::Stubbed(migration_id, result))).await;
+        };
+        tokio::task::spawn_local(leaving.in_current_span());
+    }
+
+    /// The bodies are stubs, except for the `killed` ones.
+    pub(super) async fn stubbed(&mut self, migration_id: MigrationId, killed: Vec<i32>) {
+        self.migration.iter_mut().for_each(Migration::stubbed);
+        if let Some(body) = self.body.take() {
+            self.home.mirrors.begin(body.settings());
+        }
+        register(&self.home, &self.plan, &self.events, &self.info);
+        {
+            let mut info = self.info.borrow_mut();
+            (info.is_stub, info.moving) = (true, false);
+        }
+        self.step(migration_id, On::Released).await;
+        self.channels.stdio_mut().into_iter().for_each(Stdio::watch_inputs);
+        self.propagate_closes().await;
+        for pid in killed {
+            self.was_killed(pid).await;
+        }
+        for news in self.members.take_deferred_reports() {
+            self.guest_news(news).await;
+        }
+    }
+
+    /// The guest runs, so the body must never run again: it stays frozen. The obstacle (a debugger that traces it, an overloaded machine)
+    /// may go away.
+    pub(super) async fn not_stubbed(&mut self, migration_id: MigrationId, why: String) {
+        let pid = self.plan.root.pid;
+        if self.members.is_reported_empty() {
+            // The guest has ended, and the body is killed.
+            self.members.set_empty();
+            return self.step(migration_id, On::Released).await;
+        }
+        if self.migration.as_mut().is_some_and(|migration| migration.set_stub_error(&why)) {
+            tracing::error!(pid, "the home body cannot become a stub yet, so neither signals nor input reach the process: {why}");
+            self.node.scheduler.note("stub", pid as u64, why);
+        }
+        {
+            let mut info = self.info.borrow_mut();
+            (info.is_stub, info.moving) = (true, true);
+        }
+        self.become_stubs(STUB_PAUSE);
+    }
+
+    fn send_abort(&self, epoch: u32, why: String) {
+        if let Some(migration) = self.migration.as_ref().filter(|migration| migration.has_link(epoch)) {
+            migration.send(ToHolder::Abort { why });
+        }
+    }
+
+    async fn thaw(&mut self) -> Option<Input> {
+        let Some(body) = &self.body else {
+            match self.holder.link() {
+                Some(holder) => holder.send(ToHolder::Thaw),
+                // It has ended by itself during the move. Its output and exit status are still to be delivered.
+                None if self.members.has_ended() => return Some(On::Thawed.into()),
+                None => self.lost("the node where it ran is gone, and the move that was under way has failed").await,
+            }
+            return None;
+        };
+        if let Err(error) = body.thaw() {
+            tracing::error!(
+                pid = self.plan.root.pid,
+                "the process could not be let go after a failed move, and will be tried again: {error:#}"
+            );
+            return None;
+        }
+        self.migration.iter_mut().for_each(Migration::thawed);
+        Some(On::Thawed.into())
+    }
+
+    fn discard_source(&self) -> On {
+        self.kill_body();
+        self.holder.kill_guest();
+        On::ProcessGone
+    }
+
+    fn kill_copies(&self) {
+        self.migration.iter().for_each(|migration| migration.send(ToHolder::Agent(ToAgent::Kill)));
+        self.holder.kill_guest();
+    }
+}
