@@ -20,11 +20,23 @@ pub(crate) struct Holder {
     late: PendingMessages,
     /// When the guest arrived at this holder as a stopped process. The holder is about to report a stop that home already knows.
     arrived_stopped: Option<Instant>,
+    sigcont: Sigcont,
+}
+
+/// A SIGCONT for the stopped root, until the holder reports its effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sigcont {
+    None,
+    Sent {
+        pid: i32,
+    },
+    /// The holder had frozen the guest for a hop: the images contain a stopped process.
+    Returned,
 }
 
 impl Holder {
     pub(crate) fn new(link: Option<Link>) -> Self {
-        Self { link, pending: PendingMessages::default(), late: PendingMessages::default(), arrived_stopped: None }
+        Self { link, pending: PendingMessages::default(), late: PendingMessages::default(), arrived_stopped: None, sigcont: Sigcont::None }
     }
 
     pub(crate) fn link(&self) -> Option<&Link> {
@@ -67,6 +79,9 @@ impl Holder {
 
     /// See [`PendingMessages::take_back`].
     pub(crate) fn take_back(&mut self, message: ToAgent, channels: usize) -> bool {
+        if matches!(message, ToAgent::Signal { pid, signo: libc::SIGCONT, .. } if self.sigcont == Sigcont::Sent { pid }) {
+            self.sigcont = Sigcont::Returned;
+        }
         self.late.take_back(message, channels)
     }
 
@@ -80,10 +95,22 @@ impl Holder {
     }
 
     pub(super) fn guest_arrived(&mut self, is_stopped: bool) {
-        self.arrived_stopped = is_stopped.then(Instant::now);
+        let missed_sigcont = std::mem::replace(&mut self.sigcont, Sigcont::None) == Sigcont::Returned;
+        self.arrived_stopped = (is_stopped || missed_sigcont).then(Instant::now);
     }
 
-    /// The guest was continued or gets a stop signal, so the next report of a stop is a new one.
+    /// The stopped root `pid` is about to be sent SIGCONT.
+    pub(crate) fn continues(&mut self, pid: i32) {
+        self.sigcont = Sigcont::Sent { pid };
+    }
+
+    /// The holder reports that the guest runs.
+    pub(crate) fn has_continued(&mut self) {
+        self.sigcont = Sigcont::None;
+        self.forget_known_stop();
+    }
+
+    /// The guest gets a stop signal, so the next report of a stop is a new one.
     pub(crate) fn forget_known_stop(&mut self) {
         self.arrived_stopped = None;
     }
@@ -108,6 +135,24 @@ mod tests {
         holder.has_returned_all();
         holder.tell_guest(data(4), false);
         assert_eq!(holder.take_pending().into_iter().collect::<Vec<_>>(), [1, 2, 3, 4].map(data));
+    }
+
+    #[test]
+    fn a_guest_arrives_stopped_if_its_sigcont_was_too_late_for_the_dump() {
+        let arrives_stopped = |is_returned: bool, has_continued: bool| {
+            let mut holder = Holder::new(None);
+            holder.continues(7);
+            if has_continued {
+                holder.has_continued();
+            }
+            if is_returned {
+                let reach = mosix_protocol::agent::Reach::Alone;
+                assert!(holder.take_back(ToAgent::Signal { pid: 7, signo: libc::SIGCONT, value: None, reach }, 1));
+            }
+            holder.guest_arrived(false);
+            holder.arrived_stopped.is_some()
+        };
+        assert_eq!([arrives_stopped(true, false), arrives_stopped(false, false), arrives_stopped(true, true)], [true, false, false]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ impl DeputyTask {
     /// The guest was continued by a relative at the holder, or by home before the report of the stop had arrived.
     pub(crate) async fn guest_continued(&mut self) {
         self.info.borrow_mut().stopped = false;
-        self.holder.forget_known_stop();
+        self.holder.has_continued();
         self.order_root(|watcher, pid| watcher.cont(pid)).await;
         self.splits.report_stop(self.plan.root.pid, None).await;
         self.propagate_closes().await;
@@ -36,8 +36,9 @@ impl DeputyTask {
                     self.show_terminal();
                 }
                 // Not for a frozen guest: its target sees that it is stopped, before it continues.
-                if signo == libc::SIGCONT && pid == self.plan.root.pid && !self.machine.is_frozen() {
+                if signo == libc::SIGCONT && pid == self.plan.root.pid && !self.machine.is_frozen() && self.info.borrow().stopped {
                     self.info.borrow_mut().stopped = false;
+                    self.holder.continues(pid);
                 }
                 let value = (code == libc::SI_QUEUE).then_some(value as i64);
                 if let Some(reach) = self.reach(pid, signo, code) {
