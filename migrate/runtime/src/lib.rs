@@ -16,6 +16,7 @@ pub mod attributes;
 pub mod cgroups;
 pub mod deferred_drop;
 pub mod predecessors;
+mod released;
 pub mod reliable_pipe;
 pub mod routes;
 pub mod same_files;

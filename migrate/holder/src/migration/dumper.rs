@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::hop::HopEvent;
 
 /// Lets the sending thread continue, or tells it why the hop is cancelled.
-pub(super) type Go = SyncSender<Result<(), String>>;
+pub(crate) type Go = SyncSender<Result<(), String>>;
 
 /// Whether CRIU waits for `GoOn` after this report.
 pub(super) fn awaits_answer(report: &FromAgent) -> bool {

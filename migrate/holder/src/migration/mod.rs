@@ -11,7 +11,7 @@ pub(crate) mod body;
 mod cleanup;
 mod clock;
 pub(crate) mod cpu;
-mod dumper;
+pub(crate) mod dumper;
 pub(crate) mod hop;
 pub(crate) mod hop_state;
 mod libraries;

@@ -1,10 +1,17 @@
 //! Events of a guest task, from home, from the agent and from this node, and their dispatch to the components.
 
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+
+use mosix_commit::DestinationState;
 use mosix_model::{NodeId, Request};
-use mosix_protocol::agent::{FromAgent, ProcessNews, ToAgent};
+use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, ProcessNews, ToAgent};
 use mosix_protocol::clock::Reading;
 use mosix_protocol::peer::{FromHolder, ToHolder};
+use mosix_runtime::signal_queue::SignalQueue;
+use mosix_stub::StubEvent;
 use mosix_transfer::failure::failure;
+use mosix_transfer::send::Sent;
 use mosix_wire::tls::Stream;
 use tokio::sync::oneshot;
 
@@ -13,79 +20,98 @@ use crate::channels::peer_channel::PeerChannelEvent;
 use crate::channels::peer_connection::connect;
 use crate::migration::arrival::ArrivalEvent;
 use crate::migration::body::BodyEvent;
+use crate::migration::dumper::Go;
 use crate::migration::hop::HopEvent;
 use crate::migration::hop_state::HopOrder;
 use crate::migration::recall;
 use crate::network::direct::Caller;
 use crate::processes::origin::Whole;
-use crate::processes::placeholder::PlaceholderEvent;
+use crate::processes::placeholder::{Left, PlaceholderEvent};
 use crate::processes::proxies::Replies;
 
-/// Events of a guest task.
-pub enum Event {
-    /// Message from home.
-    Home(ToHolder),
-    /// The connection to home is lost, with the reason.
-    LinkLost(String),
-    /// Message from the agent; `None`: it has ended.
-    Agent(Option<FromAgent>),
-    /// The guest accepts more input on this channel, in addition to what its agent asks for.
-    HasRoom {
-        /// The channel.
-        id: u16,
-        /// Additional credit.
-        bytes: u32,
-    },
-    /// Event of the move to this node.
-    Arrival(ArrivalEvent),
-    /// Event of a move from this node.
-    Hop(HopEvent),
-    /// Connection for home's packets.
-    Tunnel(Box<Stream>),
-    /// Event of a peer channel.
-    PeerChannel(PeerChannelEvent),
-    /// Direct connection from another guest of the same home, for packets.
-    Caller(Box<Caller>),
-    /// This node's policy wants the guest on another node.
-    Wish {
-        /// Number of the target node.
-        target: u32,
-        /// Admission request for the target.
-        request: Request,
-    },
-    /// This node's policy wants one of the guest's processes on another node.
-    WishPart {
-        /// Policy key of the process.
-        key: u64,
-        /// Its pid at home.
-        pid: i32,
-        /// Number of the target node.
-        target: u32,
-        /// Admission request for the target.
-        request: Request,
-    },
-    /// This node evicts the guest.
-    Evict {
-        /// Reason for users.
-        why: String,
-    },
-    /// One of the guest's processes is to be split off.
-    Whole(oneshot::Sender<Whole>),
-    /// Event of a split or of its placeholders.
-    Placeholder(PlaceholderEvent),
-    /// Home reports changes among its other processes.
-    Processes(ProcessNews, Replies),
-    /// Statistics for home.
-    Figures {
-        /// Total work: CPU seconds times speed.
-        work_s: f64,
-        /// Resident memory.
-        rss_bytes: u64,
-        /// Lag behind its fair share, in CPU seconds at speed 1.
-        lag_s: f64,
-    },
-    /// The guest waits in a call that needs its home, and cannot go there.
-    RecallFailed,
+mosix_runtime::enum_with_released_variants! {
+    /// Events of a guest task.
+    pub enum Event {
+        /// Message from home.
+        Home(ToHolder),
+        /// The connection to home is lost, with the reason.
+        LinkLost(String),
+        /// Message from the agent; `None`: it has ended.
+        Agent(Option<FromAgent>),
+        /// The guest accepts more input on this channel, in addition to what its agent asks for.
+        HasRoom {
+            /// The channel.
+            id: u16,
+            /// Additional credit.
+            bytes: u32,
+        },
+        /// Event of the move to this node.
+        Arrival(ArrivalEvent),
+        /// Event of a move from this node.
+        Hop(HopEvent),
+        /// Connection for home's packets.
+        Tunnel(Box<Stream>),
+        /// Event of a peer channel.
+        PeerChannel(PeerChannelEvent),
+        /// Direct connection from another guest of the same home, for packets.
+        Caller(Box<Caller>),
+        /// This node's policy wants the guest on another node.
+        Wish {
+            /// Number of the target node.
+            target: u32,
+            /// Admission request for the target.
+            request: Request,
+        },
+        /// This node's policy wants one of the guest's processes on another node.
+        WishPart {
+            /// Policy key of the process.
+            key: u64,
+            /// Its pid at home.
+            pid: i32,
+            /// Number of the target node.
+            target: u32,
+            /// Admission request for the target.
+            request: Request,
+        },
+        /// This node evicts the guest.
+        Evict {
+            /// Reason for users.
+            why: String,
+        },
+        /// One of the guest's processes is to be split off.
+        Whole(oneshot::Sender<Whole>),
+        /// Event of a split or of its placeholders.
+        Placeholders(PlaceholderEvent),
+        /// Home reports changes among its other processes.
+        Processes(ProcessNews, Replies),
+        /// Statistics for home.
+        Figures {
+            /// Total work: CPU seconds times speed.
+            work_s: f64,
+            /// Resident memory.
+            rss_bytes: u64,
+            /// Lag behind its fair share, in CPU seconds at speed 1.
+            lag_s: f64,
+        },
+        /// The guest waits in a call that needs its home, and cannot go there.
+        RecallFailed,
+    }
+    released {
+        BodyStream(stream: Box<Stream>) => Self::Arrival(ArrivalEvent::BodyStream(stream)),
+        Body(result: Result<Carried, String>) => Self::from(BodyEvent::Received(result)),
+        Memory(order: MemoryOrder, reply: SyncSender<Result<u64, String>>) => Self::from(BodyEvent::Memory(order, reply)),
+        Timeout(state: DestinationState) => Self::Arrival(ArrivalEvent::Timeout(state)),
+        HopFreezes(go: Go) => Self::Hop(HopEvent::CriuReady(go)),
+        HopSettled(go: Go, result: Result<(), String>) => Self::Hop(HopEvent::Settled(go, result)),
+        HopStopped(go: Go) => Self::Hop(HopEvent::Stopped(go)),
+        HopDrained(go: Go, result: Result<(), String>) => Self::Hop(HopEvent::Drained(go, result)),
+        HopSent(sent: Box<Sent>) => Self::Hop(HopEvent::Sent(sent)),
+        HopDumped(result: Box<Result<Option<mosix_pages::Source>, String>>) => Self::Hop(HopEvent::ThreadExited(result)),
+        Placeholder(left: Left) => Self::from(PlaceholderEvent::Created(left)),
+        SplitEnded => Self::from(PlaceholderEvent::SplitEnded),
+        IsWatched { pid: i32, outer: i32, signal_queue: Arc<SignalQueue> } => Self::from(PlaceholderEvent::Reattached { pid, outer, signal_queue }),
+        Left { pid: i32, event: StubEvent } => Self::from(PlaceholderEvent::Stub { pid, event }),
+    }
 }
 
 impl From<ArrivalEvent> for Event {
@@ -114,14 +140,14 @@ impl From<PeerChannelEvent> for Event {
 
 impl From<PlaceholderEvent> for Event {
     fn from(event: PlaceholderEvent) -> Self {
-        Self::Placeholder(event)
+        Self::Placeholders(event)
     }
 }
 
 impl GuestTask {
     pub(super) async fn dispatch(&mut self, event: Event) {
         let links = &self.links;
-        match event {
+        match event.current() {
             Event::Home(message) => self.on_home_message(message).await,
             // Home has released the group, and closes the link. The body must still become a placeholder.
             Event::LinkLost(_) if self.hop_state.release_waits() => {}
@@ -147,7 +173,7 @@ impl GuestTask {
                     let _ = reply.send(Whole::new(&self.group, init, self.channels.keys(), self.events.clone(), self.placeholders.hold()));
                 }
             }
-            Event::Placeholder(event) => self.on_placeholder_event(event).await,
+            Event::Placeholders(event) => self.on_placeholder_event(event).await,
             Event::Processes(news, replies) => {
                 self.replies = Some(replies);
                 links.tell_agent(ToAgent::Processes(news)).await;
@@ -166,6 +192,7 @@ impl GuestTask {
                 links.tell_home(FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks }).await;
             }
             Event::RecallFailed => links.tell_agent(ToAgent::Stays).await,
+            _ => tracing::error!("a deprecated event was not converted"),
         }
     }
 

@@ -9,7 +9,7 @@
 pub(crate) mod data_path;
 mod flow_control;
 mod output;
-mod peer_channel;
+pub(crate) mod peer_channel;
 mod peer_setup;
 mod relay;
 mod socket;

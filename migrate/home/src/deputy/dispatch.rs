@@ -31,6 +31,7 @@ impl DeputyTask {
                 }
             }
             Event::Stop => self.cancel_or_lose("this home's shim ends").await,
+            _ => tracing::error!("the inbox has not converted a deprecated event"),
         }
     }
 

@@ -14,7 +14,7 @@ pub mod settings;
 mod signals;
 pub(crate) mod split;
 mod split_off;
-mod splits;
+pub(crate) mod splits;
 pub(crate) mod stub_handoff;
 
 pub(crate) use members::MemberEvent;
