@@ -3,7 +3,7 @@
 //!
 //! One thread runs all asynchronous tasks ([`tokio`], current-thread); blocking work (CRIU, ptrace) goes to helper threads.
 //!
-//! The work is done by libraries: [`mosix_home`] for processes of this home that are away, [`mosix_host`] for guests, and [`mosix_node`] for what both share.
+//! The work is done by libraries: [`mosix_home`] for processes of this home that are away, [`mosix_holder`] for guests, and [`mosix_runtime`] for what both share.
 //! This crate is the process around them:
 //!
 //! | module | duty |

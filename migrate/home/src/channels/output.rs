@@ -234,10 +234,8 @@ pub(super) fn is_foreground(pid: i32) -> bool {
 /// The process's group and the foreground process group of its terminal. Read from /proc, because ioctl(TIOCGPGRP) is limited to the
 /// terminal's own session.
 pub(super) fn groups(pid: i32) -> Option<(i32, i32)> {
-    let stat = mosix_sys::procfs::text(pid, "stat").ok()?;
-    // Fields after the name in parentheses: state, ppid, pgrp, session, tty_nr, tpgid.
-    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(2);
-    Some((fields.next()?.parse().ok()?, fields.nth(2)?.parse().ok()?))
+    let stat = mosix_sys::procfs::Stat::read(pid).ok()?;
+    stat.pgid().zip(stat.tpgid())
 }
 
 /// Writes the backlog of an output until the output ends.

@@ -1,4 +1,4 @@
-//! Peer channels: guests that hold the two ends of a pipe or Unix socket exchange data directly, not through home (`mosix_holder::peer_channel`). This
+//! Peer channels: guests that hold the two ends of a pipe or Unix socket exchange data directly, not through home (`mosix_holder::channels::peer_channel`). This
 //! module finds such guests, and ensures that no data is reordered, lost or duplicated ([`mosix_runtime::reliable_pipe`]).
 //!
 //! When a guest has settled on a node, its deputy tells the other deputies which ends it has. For each matching direction the writer's

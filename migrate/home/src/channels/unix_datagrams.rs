@@ -13,6 +13,7 @@ use mosix_eligibility::facts::datagram_names;
 use mosix_protocol::agent::Socket as Kind;
 use mosix_protocol::agent::letter::{Letter, name_in, path_of};
 use mosix_protocol::agent::socket::{Received, send, send_to};
+use mosix_sys::procfs;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, getpeername, socket};
 use nix::unistd::{self, Uid, setfsgid, setfsuid};
@@ -119,9 +120,8 @@ impl UnixDatagrams {
 }
 
 fn groups_of(pid: i32) -> io::Result<Vec<Gid>> {
-    let status = mosix_sys::procfs::text(pid, "status")?;
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
-    Ok(groups.split_ascii_whitespace().filter_map(|group| group.parse().ok()).map(Gid::from_raw).collect())
+    let status = procfs::text(pid, "status")?;
+    Ok(procfs::list(procfs::field(&status, "Groups").unwrap_or_default()).map(Gid::from_raw).collect())
 }
 
 fn is_socket(path: &Path) -> bool {

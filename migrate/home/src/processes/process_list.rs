@@ -20,7 +20,7 @@ use mosix_protocol::local::sessions_dir;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
 use mosix_runtime::routes;
 use mosix_stub::StubError;
-use mosix_sys::procfs::{numbers, status, text, threads};
+use mosix_sys::procfs::{Stat, field, list, numbers, status, text, threads};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use nix::errno::Errno;
@@ -51,8 +51,6 @@ const PAUSE: Duration = Duration::from_millis(20);
 const CURSOR: &str = "/proc/sys/kernel/ns_last_pid";
 /// MOSIX's own programs, which serve this node only and are not shown.
 const OWN_PROGRAMS: [&[u8]; 3] = [b"mosixd", b"mosix-shim", b"mosix-agent"];
-/// `PF_KTHREAD`
-const KERNEL_THREAD: u64 = 0x20_0000;
 
 /// All processes of this home; one scan serves all groups.
 #[derive(Default)]
@@ -157,28 +155,23 @@ impl ProcessEntry {
 
     /// Parses `/proc/PID/stat` and `status`; `None` unless this is a live process that a user has started here.
     fn parse(pid: i32, stat: &str, status: &str) -> Option<Self> {
-        let (start, rest) = stat.rsplit_once(") ")?;
-        let comm = start.split_once('(')?.1.as_bytes().to_vec();
-        let fields: Vec<&str> = rest.split(' ').collect();
-        let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
-        if matches!(fields.first(), None | Some(&("Z" | "X"))) || number(6)? & KERNEL_THREAD != 0 {
-            return None;
-        }
-        let line = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::split_ascii_whitespace);
-        let three = |name: &str| {
-            let mut values = line(name)?.map_while(|value| value.parse().ok());
+        let stat = Stat::parse(stat).filter(|stat| !stat.has_exited() && !stat.is_kernel_thread())?;
+        let comm = stat.name().as_bytes().to_vec();
+        let line = |name| field(status, name).map(list::<u32>);
+        let three = |name| {
+            let mut values = line(name)?;
             Some([values.next()?, values.next()?, values.next()?])
         };
         // A process with several pids is in a nested pid namespace.
-        if line("NSpid:").is_some_and(|numbers| numbers.count() > 1) {
+        if line("NSpid").is_some_and(|numbers| numbers.count() > 1) {
             return None;
         }
-        let (pgid, session) = (i32::try_from(number(2)?).ok()?, i32::try_from(number(3)?).ok()?);
+        let (pgid, session) = (stat.pgid()?, stat.session()?);
         if OWN_PROGRAMS.contains(&comm.as_slice()) {
             return None;
         }
-        let process = HomeProcess { pid, pgid, uids: three("Uid:")?, gids: three("Gid:")?, comm, ..HomeProcess::default() };
-        Some(Self { process, session, started: Duration::from_millis(number(19)? * 1000 / ticks_per_s()) })
+        let process = HomeProcess { pid, pgid, uids: three("Uid")?, gids: three("Gid")?, comm, ..HomeProcess::default() };
+        Some(Self { process, session, started: Duration::from_millis(stat.start_ticks()? * 1000 / ticks_per_s()) })
     }
 }
 
@@ -193,8 +186,7 @@ pub(crate) fn is_cpu_bound(pid: i32) -> bool {
     };
     let threads = threads(pid).unwrap_or_default();
     let wanted: Duration = threads.iter().filter_map(of_thread).sum();
-    let stat = text(pid, "stat").unwrap_or_default();
-    let start = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19)?.parse::<u64>().ok());
+    let start = Stat::read(pid).ok().and_then(|stat| stat.start_ticks());
     let age = start.map(|start| uptime().saturating_sub(Duration::from_millis(start * 1000 / ticks_per_s())));
     wanted >= START_UP && age.is_some_and(|age| wanted * 2 > age) && threads.iter().any(|tid| status(*tid).is_ok_and(|it| it.state != 'S'))
 }

@@ -1,6 +1,6 @@
 //! Splits a process off its remote group: it becomes a group of its own, which then moves like any other.
 //!
-//! [`split_and_move`] asks the holder whether the process can be split off (`mosix_holder::split`), and starts a deputy for the new group, whose guest
+//! [`split_and_move`] asks the holder whether the process can be split off (`mosix_holder::processes::split`), and starts a deputy for the new group, whose guest
 //! is the process on its present node. The split takes effect only if the first move succeeds: when the copy runs, the old group's deputy hands over
 //! the stubs ([`super::split_off`]). If the move fails, the new deputy ends and nothing has changed. The two deputies relay signals from the
 //! remaining processes to the split-off one, and report back how it stops and ends.

@@ -1,5 +1,5 @@
 //! The old deputy's side of a split ([`super::split`]): its duties towards the processes that were split off its group. Its holder has a placeholder
-//! for each (`mosix_holder::placeholder`).
+//! for each (`mosix_holder::processes::placeholder`).
 
 use std::os::fd::AsRawFd;
 

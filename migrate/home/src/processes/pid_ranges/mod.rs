@@ -83,8 +83,7 @@ impl Ranges {
 
 impl Machine {
     fn read(largest: i32) -> Self {
-        let names = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let live = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+        let live = mosix_sys::procfs::pids().into_iter().flatten().collect();
         Self { largest, cursor: read(CURSOR).unwrap_or(LOWEST), live }
     }
 }
