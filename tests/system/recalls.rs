@@ -57,7 +57,7 @@ fn lab_calls_that_need_home_run_there() {
     let pid = sides.1.child.pid();
     let refusal = bed.migrate(pid, "node2").unwrap_err();
     assert!(refusal.contains("inotify"), "{refusal}");
-    let explained = ctl(&bed, 0, &["explain", &pid.to_string()]).unwrap();
+    let explained = ctl(&bed, 0, &["explain", "--details", &pid.to_string()]).unwrap();
     assert!(explained.contains("had to come home for inotify_init1(2)") && explained.contains("flock(2) of /srv/job"), "{explained}");
 }
 

@@ -56,7 +56,7 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         observe: bool,
     },
-    /// What this node's owner wants of the processes on it, until the daemon's next start.
+    /// What this node's owner wants of the processes on it, until the machine is restarted.
     Stance {
         /// Wanted.
         stance: Stance,
@@ -220,6 +220,9 @@ pub enum Reply {
         /// The reason soon does not hold any more: the same request may succeed in a moment. `None`: an older daemon, which says that in words only.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         passing: Option<bool>,
+        /// Whether a move failed for this process, as opposed to a request that was wrong for any process. `None`: an older daemon.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        about_process: Option<bool>,
     },
 }
 
@@ -425,6 +428,9 @@ pub struct Explained {
     pub refusals: Vec<String>,
     /// Reasons why it is not moved *by itself* (a user still can).
     pub not_automatic: Vec<String>,
+    /// What balancing would do with it now, and why. `None`: the other fields answer that, or the daemon is older.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancing: Option<String>,
     /// Rules that hold for it, with who made them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<String>,

@@ -38,6 +38,14 @@ pub(crate) struct Declined {
     pub(crate) refused: bool,
     /// The reason soon does not hold any more.
     pub(crate) passing: bool,
+    about_process: Option<bool>,
+}
+
+impl Declined {
+    /// Whether the failure concerns this process, not the daemon or the name of a node. Older daemons say so only in the text.
+    pub(crate) fn concerns(&self, pid: i32) -> bool {
+        self.about_process.unwrap_or_else(|| self.message.contains(&format!("process {pid} ")))
+    }
 }
 
 impl std::fmt::Display for Declined {
@@ -89,9 +97,9 @@ impl Client {
         for _ in 0..MAX_PROGRESS_LINES {
             match self.read_reply(&mut reader)? {
                 Reply::Progress { stage } => progress(&stage),
-                Reply::Error { message, refused, passing } => {
+                Reply::Error { message, refused, passing, about_process } => {
                     let passing = passing.unwrap_or_else(|| message.contains(PASSING));
-                    return Err(Declined { message, refused, passing }.into());
+                    return Err(Declined { message, refused, passing, about_process }.into());
                 }
                 answer => return Ok(answer),
             }
@@ -179,6 +187,14 @@ mod tests {
     fn unknown_fields_are_ignored() {
         let reply = read(b"{\"reply\":\"placed\",\"node\":\"a\",\"since\":3}\n".to_vec()).unwrap();
         assert_eq!(reply, Reply::Placed { node: "a".into() });
+    }
+
+    #[test]
+    fn the_text_of_an_error_counts_only_without_the_field() {
+        let concerns =
+            |message: &str, about_process| Declined { message: message.into(), refused: false, passing: false, about_process }.concerns(7);
+        assert!(concerns("process 7 was not moved", None) && !concerns("process 71 was not moved", None));
+        assert!(concerns("it has exited", Some(true)) && !concerns("process 7 was not moved", Some(false)));
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod client;
 mod cluster;
 mod complete;
 mod events;
+mod explain;
 mod join;
 mod leave;
 mod machine;
@@ -124,13 +125,10 @@ enum Command {
         #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
         command: Vec<std::ffi::OsString>,
     },
-    /// Why a process is where it is: what keeps it, and the last decisions about it; with `--json` also all that they depended on, which
-    /// `pvm-bench sim --replay FILE` decides again
-    Explain {
-        /// Pid at this node, its home
-        #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
-        pid: i32,
-    },
+    /// Show where a process runs, whether it can move, and what balancing does with it
+    ///
+    /// With `--json` the answer includes the inputs of recent decisions, which `pvm-bench sim --replay FILE` repeats.
+    Explain(explain::Options),
     /// Switch automatic balancing at this node; moves by hand go on working
     Balance {
         /// Wanted state
@@ -235,7 +233,7 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Inspect { dir } => checkpoint::inspect(&dir, output)?,
         Command::Restore(options) => return restore::execute(&options, &client, output),
         Command::Migrate { pid, node } => query(&client, &Request::Migrate { pid, target: node }, output)?,
-        Command::Explain { pid } => query(&client, &Request::Explain { pid, cases: output.is_json() }, output)?,
+        Command::Explain(options) => explain::execute(&options, &client, output)?,
         Command::Stats { describe: true } => output.print(&show::metric_rows(), show::metrics)?,
         Command::Stats { .. } => query(&client, &Request::Stats, output)?,
         Command::Doctor { node } => return doctor(&client, node, output),
@@ -290,7 +288,6 @@ fn query(client: &Client, request: &Request, output: Output) -> Result<()> {
         Reply::Ps { processes } => output.print(&processes, || show::processes(&processes)),
         Reply::Guests { guests } => output.print(&guests, || show::guests(&guests)),
         Reply::Moved(moved) => output.print(&moved, || show::moved(&moved)),
-        Reply::Explained(explained) => output.print(&explained, || show::explained(&explained)),
         Reply::Stats(stats) => output.print(&stats, || show::stats(&stats)),
         other => bail!("{}", unexpected(&other)),
     }
@@ -303,7 +300,6 @@ fn answers(reply: &Reply, request: &Request) -> bool {
             | (Request::Ps { .. }, Reply::Ps { .. })
             | (Request::Guests, Reply::Guests { .. })
             | (Request::Migrate { .. }, Reply::Moved(_))
-            | (Request::Explain { .. }, Reply::Explained(_))
             | (Request::Stats, Reply::Stats(_))
     )
 }
@@ -345,7 +341,7 @@ mod tests {
 
     #[test]
     fn commands_can_be_shortened_while_they_are_unique() {
-        assert!(matches!(parse("ex 5").unwrap().command, Command::Explain { pid: 5 }));
+        assert!(matches!(parse("ex 5").unwrap().command, Command::Explain(explain::Options { pid: 5, .. })));
         assert!(matches!(parse("ev --follow").unwrap().command, Command::Events(_)));
         assert!(parse("sta").is_err(), "status or stats");
         command().debug_assert();

@@ -130,7 +130,7 @@ fn start_move(client: Client, pid: Pid, on: Option<String>, output: Output, ende
 
 /// Whether the reason lies in the program, not in the daemon or the wanted node.
 fn concerns(error: &anyhow::Error, pid: Pid) -> bool {
-    error.to_string().contains(&format!("process {pid} "))
+    error.downcast_ref::<Declined>().is_some_and(|declined| declined.concerns(pid.as_raw()))
 }
 
 /// Whether the program has ended, or does so at once.

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use comfy_table::{CellAlignment, Table, presets};
 use mosix_wire::cluster::TokenRow;
-use mosix_wire::control::{Check, Downtime, Explained, GuestRow, Health, MemoryRow, Moved, NodeRow, ProcessRow, Stats, Status};
+use mosix_wire::control::{Check, Downtime, GuestRow, Health, Moved, NodeRow, ProcessRow, Stats, Status};
 use mosix_wire::metrics::{Kind, METRICS, Metric};
 
 use crate::format::{bytes, clean, milliseconds, seconds};
@@ -134,55 +134,6 @@ fn downtime(record: &Downtime) -> String {
     text
 }
 
-/// What keeps a process where it is, and what was decided about it.
-pub(crate) fn explained(explained: &Explained) -> String {
-    let mut text = format!(
-        "process {} ({}) runs on {} and {} be moved\n",
-        explained.pid,
-        clean(&explained.command),
-        clean(&explained.node),
-        if explained.movable { "can" } else { "cannot" }
-    );
-    text += &list("cannot be moved because", &explained.refusals);
-    text += &list("is not moved by itself because", &explained.not_automatic);
-    text += &list("rules", &explained.rules);
-    text += &list("cannot run on nodes whose CPUs lack something that it may use", &explained.unfit);
-    if let Some(memory) = &explained.memory {
-        text += &written(memory);
-    }
-    if explained.decisions.is_empty() {
-        text += "no decision about it yet\n";
-    } else {
-        let mut table = table(&["AGO", "RULE", "DECISION"]);
-        for decision in &explained.decisions {
-            table.add_row([seconds(decision.ago_s), clean(&decision.rule), clean(&decision.text)]);
-        }
-        text += &text_of(&table);
-    }
-    text
-}
-
-fn written(memory: &MemoryRow) -> String {
-    format!(
-        "memory: of {} it changed {} within {} ms, at {}/s; a move would stop it for {} ms or so, and counts as {} ms lost (looked at {} ago)\n",
-        bytes(memory.memory_bytes),
-        bytes(memory.written_bytes),
-        (memory.window_s * 1000.0).round(),
-        bytes(memory.dirty_bytes_per_s as u64),
-        (memory.cost_s * 1000.0).round(),
-        (memory.whole_s * 1000.0).round(),
-        seconds(memory.ago_s)
-    )
-}
-
-fn list(title: &str, reasons: &[String]) -> String {
-    if reasons.is_empty() {
-        return String::new();
-    }
-    let lines: String = reasons.iter().map(|reason| format!("  - {}\n", clean(reason))).collect();
-    format!("{title}:\n{lines}")
-}
-
 /// One line for each thing that was looked at.
 pub(crate) fn diagnosis(checks: &[Check]) -> String {
     let mut table = table(&["WHAT", "STATE", "DETAIL"]);
@@ -263,7 +214,6 @@ pub(crate) fn text_of(table: &Table) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mosix_wire::control::DecisionRow;
 
     fn node(name: &str, age_s: Option<f64>) -> NodeRow {
         NodeRow {
@@ -335,46 +285,6 @@ ws3   unknown      -     -     -        -          -       -     -      -
         let text = told(&record);
         assert!(text.contains("; memory copied in 11.0 ms while it ran (4.0 MiB, 8.0 KiB): it fits\n"), "{text}");
         assert!(text.contains("complete at 12.0 ms, last pages sent at 3.0 ms, all sent"), "{text}");
-    }
-
-    #[test]
-    fn an_explanation_gives_every_reason() {
-        let text = explained(&Explained {
-            pid: 9,
-            command: "vim".into(),
-            node: "a".into(),
-            movable: false,
-            refusals: vec!["it uses io_uring".into()],
-            not_automatic: vec!["it is interactive".into()],
-            rules: vec!["avoid ws3, for make: rule 7 of root".into()],
-            unfit: vec!["ws3, ws4: no avx2".into()],
-            memory: Some(MemoryRow {
-                memory_bytes: 64 << 20,
-                dirty_bytes_per_s: 10_485_760.0,
-                written_bytes: 1 << 20,
-                window_s: 0.1,
-                ago_s: 3.0,
-                cost_s: 0.03,
-                whole_s: 0.05,
-            }),
-            decisions: vec![DecisionRow { ago_s: 2.0, rule: "balance".into(), text: "stay: no gain".into() }],
-            cases: Vec::new(),
-        });
-        assert!(text.starts_with("process 9 (vim) runs on a and cannot be moved\n"));
-        assert!(
-            text.contains("memory: of 64.0 MiB it changed 1.0 MiB within 100 ms, at 10.0 MiB/s; a move would stop it for 30 ms or so, and counts as 50 ms lost"),
-            "{text}"
-        );
-        for part in [
-            "  - it uses io_uring\n",
-            "rules:\n  - avoid ws3, for make: rule 7 of root\n",
-            "  - it is interactive\n",
-            "  - ws3, ws4: no avx2\n",
-            "balance",
-            "stay: no gain",
-        ] {
-            assert!(text.contains(part), "{part} is not in {text}");
-        }
     }
 
     #[test]

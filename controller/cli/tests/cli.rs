@@ -143,7 +143,12 @@ fn ps_asks_for_all_only_if_told() {
 fn a_passing_refusal_is_not_the_last_word() {
     let asked = std::sync::atomic::AtomicU32::new(0);
     let daemon = FakeDaemon::new(move |_| match asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed) {
-        0 | 1 => vec![Reply::Error { message: "it has just started a child".into(), refused: false, passing: Some(true) }],
+        0 | 1 => vec![Reply::Error {
+            message: "it has just started a child".into(),
+            refused: false,
+            passing: Some(true),
+            about_process: Some(true),
+        }],
         _ => vec![Reply::Moved(moved())],
     });
     assert!(stdout(&daemon.ctl(&["migrate", "77", "ws2"])).starts_with("process 77 moved from ws1 to ws2"));
@@ -165,7 +170,10 @@ fn migrate_shows_stages_and_result() {
 #[test]
 fn a_refusal_is_one_line_and_exit_code_1() {
     let daemon = FakeDaemon::new(|_| {
-        vec![Reply::Progress { stage: "asking".into() }, Reply::Error { message: "ws9 is no member".into(), refused: false, passing: None }]
+        vec![
+            Reply::Progress { stage: "asking".into() },
+            Reply::Error { message: "ws9 is no member".into(), refused: false, passing: None, about_process: None },
+        ]
     });
     let output = daemon.ctl(&["migrate", "77", "ws9", "--json"]);
     assert_eq!(output.status.code(), Some(1));
@@ -181,6 +189,7 @@ fn explain_and_stats_and_balance() {
         movable: true,
         refusals: vec![],
         not_automatic: vec!["it is interactive".into()],
+        balancing: None,
         rules: vec![],
         unfit: vec![],
         memory: None,
@@ -291,7 +300,12 @@ fn run_moves_the_program_that_it_started() {
 
 #[test]
 fn run_goes_on_here_if_the_move_is_refused() {
-    let daemon = FakeDaemon::new(migrate_gives(Reply::Error { message: "ws2 is full".into(), refused: false, passing: Some(false) }));
+    let daemon = FakeDaemon::new(migrate_gives(Reply::Error {
+        message: "ws2 is full".into(),
+        refused: false,
+        passing: Some(false),
+        about_process: Some(true),
+    }));
     let (output, notes) = run_until_noted(&daemon, &[]);
     assert_eq!(output.status.code(), Some(7));
     assert_eq!(notes, format!("mosixctl: process {} runs here: ws2 is full\n", stdout(&output).trim()));

@@ -25,7 +25,13 @@ pub(crate) async fn renew(daemon: &Daemon, client: Option<UnixStream>) -> Result
     let Err(error) = become_next(daemon, client.as_ref()).await;
     tracing::error!("goes on as it is: {error:#}");
     match client {
-        Some(client) => answer(client, &Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(false) }).await,
+        Some(client) => {
+            answer(
+                client,
+                &Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(false), about_process: Some(false) },
+            )
+            .await
+        }
         None => Ok(()),
     }
 }

@@ -185,8 +185,8 @@ impl Explanation {
     pub fn in_words(&self, name: &dyn Fn(NodeId) -> String) -> String {
         let here = &self.here;
         let mut text = format!(
-            "{}: {} has {} committed ({} arriving, {} leaving) on {} CPUs of speed {:.3}, {} peers known",
-            self.rule.name(),
+            "{}. {}: load {} ({} arriving, {} leaving), CPUs {}, speed {:.3}. Other nodes: {} known",
+            self.outcome(name),
             name(here.node),
             here.committed,
             self.incoming,
@@ -198,14 +198,14 @@ impl Explanation {
         if self.tried > 0 {
             text += &format!(", {} refused", self.tried);
         }
-        text += &format!("; of {} processes", self.candidates);
+        text += &format!(". Processes: {} considered", self.candidates);
         for (why, count) in &self.left_out {
-            text += &format!(" {count} left out ({why}),");
+            text += &format!(", {count} skipped ({why})");
         }
-        text += &format!(" {} would run faster elsewhere", self.rows.len());
+        text += &format!(", {} faster elsewhere", self.rows.len());
         if let Some(r) = self.rows.first() {
             text += &format!(
-                " (best: {} at {}: {:.3} -> {:.3} s per s of work, gain {:.2} s, cost {:.2} s)",
+                ". Best move: process {} to {}, slowdown {:.2} here and {:.2} there, gain {:.2} s, cost {:.2} s",
                 r.key,
                 name(r.target),
                 r.here,
@@ -214,10 +214,11 @@ impl Explanation {
                 r.cost_s
             );
         }
-        text + "; " + &self.outcome(name)
+        text
     }
 
-    fn outcome(&self, name: &dyn Fn(NodeId) -> String) -> String {
+    /// Only the conclusion, with `name` for nodes.
+    pub fn outcome(&self, name: &dyn Fn(NodeId) -> String) -> String {
         match self.conclusion {
             Conclusion::NotReady => "this node's own figures are not known yet".to_owned(),
             Conclusion::OutgoingFull => "as many processes as allowed are leaving already".to_owned(),

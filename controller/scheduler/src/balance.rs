@@ -12,10 +12,12 @@ use std::time::{Duration, Instant};
 use mosix_eligibility::eligible::{Plan, automatic};
 use mosix_eligibility::facts::Facts;
 use mosix_eligibility::judging::{JudgeError, judge_process};
-use mosix_policy::{Affinity, Balancing, Candidate, Case, Local, Move, NodeId, Request, Rule, Stance, Window, swap_back};
+use mosix_policy::{
+    Affinity, Balancing, Candidate, Case, Dice, Local, Move, NodeId, Outcome, Request, Rule, Stance, Window, decide, swap_back,
+};
 use mosix_probe::ProcessSample;
 use mosix_protocol::local::Guest;
-use rand::RngCore;
+use rand::{RngCore, SeedableRng};
 use tokio::task::{JoinError, spawn_blocking};
 
 use super::asking::answered;
@@ -87,8 +89,19 @@ fn decide_once(scheduler: &Rc<Scheduler>) {
     execute(scheduler, &local, &action);
 }
 
+/// The decision that the balancer would take now if this were its only candidate, without executing it. `None` if it is not a candidate.
+pub(crate) fn preview(scheduler: &Scheduler, key: u64) -> Option<(Candidate, Outcome)> {
+    let mut local = local_state(scheduler, &scheduler.trees());
+    local.candidates.retain(|candidate| candidate.key == key);
+    let window = window_without_failing_nodes(scheduler);
+    let window = window.as_ref().unwrap_or(&scheduler.peers.window).borrow();
+    let outcome =
+        decide(&scheduler.params, &local, &window, scheduler.node.now_s(), &mut Dice::seed_from_u64(key), &recent_refusers(scheduler));
+    Some((local.candidates.pop()?, outcome))
+}
+
 /// Whether decisions are only recorded, not executed. A node that evicts or is drained still moves processes.
-fn observes(scheduler: &Scheduler) -> bool {
+pub(crate) fn observes(scheduler: &Scheduler) -> bool {
     scheduler.balance.get() == Balancing::Observe && scheduler.constraints.stance.get() == Stance::Open
 }
 
@@ -137,7 +150,7 @@ pub(crate) fn execute(scheduler: &Rc<Scheduler>, local: &Local, action: &Move) {
 }
 
 /// Short reason for a move, for the event log.
-fn reason(action: &Move) -> String {
+pub(crate) fn reason(action: &Move) -> String {
     match action.rule {
         Rule::Balance if action.predicted_gain_s > 0.0 => format!("it runs faster there and gains {:.1} s", action.predicted_gain_s),
         Rule::Balance => "a CPU is idle there".to_owned(),

@@ -6,14 +6,14 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::automatic;
 use mosix_eligibility::judging::leave_out_stubs;
-use mosix_policy::{Features, NodeId};
+use mosix_policy::{Balancing, Candidate, Conclusion, Features, NodeId, Outcome, Stance};
 use mosix_wire::control::{DecisionRow, Explained};
 use mosix_wire::format::natural;
 
-use super::balance::{moves_with, why_not_candidate};
+use super::balance::{self, moves_with, why_not_candidate};
 use super::moves::needs_of;
 use super::process_tree::Family;
-use super::{Pinned, Scheduler, results};
+use super::{Pinned, Scheduler, constraints, results};
 
 /// Decisions shown for one process.
 const MAX_SHOWN: usize = 20;
@@ -32,6 +32,7 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
             movable: !process.moving,
             refusals: if process.moving { vec!["it is being moved".to_owned()] } else { Vec::new() },
             not_automatic: Vec::new(),
+            balancing: Some(format!("{} decides while the process runs there", scheduler.node.name_of(process.node))),
             rules: Vec::new(),
             unfit: Vec::new(),
             memory: None,
@@ -57,8 +58,7 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
         .collect();
     if !is_here {
         let progress = scheduler.results.borrow().in_words(pid, &explained.node);
-        let text = format!("{} decides about it while it is there", explained.node);
-        let texts = progress.into_iter().chain([text]);
+        let texts = progress.into_iter().chain(explained.balancing.clone());
         rows.extend(texts.map(|text| DecisionRow { ago_s: 0.0, rule: "away".to_owned(), text }));
     } else {
         explained.not_automatic.extend(results::stays(scheduler, pid));
@@ -69,6 +69,25 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
         explained.cases = scheduler.log.replay.borrow().about(pid as u64);
     }
     Ok(explained)
+}
+
+/// A decision about a single candidate, in one short line.
+fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, explanation }: &Outcome) -> String {
+    if let Some(action) = action {
+        let why = constraints::reason(scheduler, candidate, action).unwrap_or_else(|| balance::reason(action));
+        let verb = if balance::observes(scheduler) { "only observes, but would" } else { "may" };
+        return format!("{verb} move it to {}: {why}", scheduler.node.name_of(action.target));
+    }
+    let why = match (explanation.left_out.first(), explanation.conclusion, explanation.rows.first()) {
+        _ if candidate.affinity.stays => "a `stay` rule applies".to_owned(),
+        (Some((why, _)), ..) => why.to_string(),
+        (_, Conclusion::DoesNotPay { .. }, Some(row)) => {
+            format!("a move to {} would gain {:.1} s and cost {:.1} s", scheduler.node.name_of(row.target), row.gain_s, row.cost_s)
+        }
+        (_, Conclusion::Rest, _) => "no move would make it finish sooner".to_owned(),
+        _ => explanation.outcome(&|id| scheduler.node.name_of(id)),
+    };
+    format!("leaves it here: {why}")
 }
 
 /// Nodes on which a process with these needs cannot run, with the CPU features that they lack.
@@ -135,14 +154,28 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     };
     let facts = group.root;
     let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
-    not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
+    // A process that has returned runs as a guest of its own home, and its PID is that of an idle stub.
+    let group = scheduler.migrator.processes().get(&pid).map(|process| process.group);
+    let preview = balance::preview(scheduler, group.unwrap_or(pid as u64));
+    if preview.is_none() || group.is_none() {
+        not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
+    }
     let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
     if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies) {
         let wait_s = pin.until.saturating_duration_since(Instant::now()).as_secs_f64();
         not_automatic.push(format!("it could not be moved {} times in a row and is left alone for another {wait_s:.0} s", pin.failures));
     }
+    let is_drained = scheduler.constraints.stance.get() == Stance::Drain;
+    let balancing = if !refusals.is_empty() {
+        None
+    } else if scheduler.balance.get() == Balancing::Off && !is_drained {
+        Some("off on this node; root can run `mosixctl balance on`".to_owned())
+    } else {
+        preview.filter(|_| not_automatic.is_empty() || is_drained).map(|(candidate, outcome)| verdict(scheduler, &candidate, &outcome))
+    };
     Ok(Explained {
         pid,
+        balancing,
         command: facts.comm.clone(),
         node: scheduler.node.identity.name().to_owned(),
         movable: refusals.is_empty(),

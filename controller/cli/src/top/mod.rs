@@ -29,7 +29,7 @@ use signal_hook::iterator::Signals;
 
 use crate::client::Client;
 use crate::output::Output;
-use crate::{events, show, unexpected};
+use crate::{events, explain, unexpected};
 use model::{Control, Model, News, Snapshot, Subject, Wish};
 use replay::Player;
 
@@ -265,7 +265,7 @@ fn history(client: &Client, subject: &Subject) -> Result<Vec<String>> {
     if let Subject::Process { id, is_own, .. } = subject {
         if *is_own {
             match client.ask(&Request::Explain { pid: id.pid, cases: false }) {
-                Ok(Reply::Explained(explained)) => text.extend(show::explained(&explained).lines().map(str::to_owned)),
+                Ok(Reply::Explained(explained)) => text.extend(explain::summary(&explained).lines().map(str::to_owned)),
                 Ok(other) => text.push(unexpected(&other)),
                 Err(error) => text.push(format!("{error:#}")),
             }
@@ -274,7 +274,7 @@ fn history(client: &Client, subject: &Subject) -> Result<Vec<String>> {
         }
     }
     let mut found = events::ask(client, &about(subject))?.events;
-    // `explain` has the decisions.
+    // Decisions are left to `explain --details`.
     found.retain(|event| !event.is_detail());
     Ok(in_lines(found).into_iter().chain([String::new()]).chain(text).collect())
 }

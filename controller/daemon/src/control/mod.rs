@@ -38,6 +38,16 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const CLOSING: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(20);
 
+/// A request fails because of the state or the owner of its process.
+#[derive(Debug)]
+struct ProcessError(String);
+
+impl std::fmt::Display for ProcessError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 fn is_answered(path: &Path) -> bool {
     let begun = Instant::now();
     while std::os::unix::net::UnixStream::connect(path).is_ok() {
@@ -102,7 +112,12 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
         Ok(request) => answer(daemon, client, request, &mut writer).await,
         Err(error) => Err(anyhow!("not understood: {error}; are mosixctl and mosixd of the same version?")),
     };
-    let reply = reply.unwrap_or_else(|error| Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(false) });
+    let reply = reply.unwrap_or_else(|error| Reply::Error {
+        message: format!("{error:#}"),
+        refused: false,
+        passing: Some(false),
+        about_process: Some(error.is::<ProcessError>()),
+    });
     write(&mut writer, &reply).await
 }
 
@@ -196,6 +211,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
                 message: format!("process {pid} was not saved and runs on: {why}"),
                 refused: false,
                 passing: Some(is_passing(&why)),
+                about_process: Some(true),
             };
             Ok(saved.map_or_else(not_saved, Reply::Saved))
         }
@@ -222,9 +238,9 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
 }
 
 fn may_move(daemon: &Daemon, uid: u32, pid: i32) -> Result<()> {
-    let owner = daemon.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
+    let owner = daemon.shims.owner(pid).with_context(|| ProcessError(format!("there is no process {pid} here")))?;
     if uid != 0 && uid != owner {
-        bail!("process {pid} belongs to user {owner}: only that user and root may move it");
+        bail!(ProcessError(format!("process {pid} belongs to user {owner}: only that user and root may move it")));
     }
     Ok(())
 }
@@ -248,7 +264,7 @@ async fn migrate(daemon: &Rc<Daemon>, uid: u32, pid: i32, target: &str, writer: 
     };
     let is_native = !daemon.shims.processes().contains_key(&pid);
     if is_native && target == daemon.node.id() {
-        bail!("process {pid} is at home");
+        bail!(ProcessError(format!("process {pid} is at home")));
     }
     let request = moves::request(&daemon.scheduler, pid);
     daemon.recorder.because(request.id, if uid == 0 { "root asked for it".to_owned() } else { format!("user {uid} asked for it") });
@@ -260,7 +276,7 @@ async fn migrate(daemon: &Rc<Daemon>, uid: u32, pid: i32, target: &str, writer: 
 fn not_moved(pid: i32, error: &MoveError) -> Reply {
     let outcome = if error.cause == Cause::Gone { "was not moved" } else { "was not moved and runs on" };
     let message = format!("process {pid} {outcome}: {error}");
-    Reply::Error { message, refused: error.cause == Cause::Refused, passing: Some(error.is_transient) }
+    Reply::Error { message, refused: error.cause == Cause::Refused, passing: Some(error.is_transient), about_process: Some(true) }
 }
 
 /// Tells the client each stage of something until that is done.
