@@ -166,7 +166,7 @@ fn lab_users_have_their_own_processes_saved() {
     let (mut job, other) = (bed.start(bed.program("job", as_user(&["sh", "-c", busy]))), bed.start(bed.script("other", busy, &[])));
     let (pid, foreign) = (job.pid().to_string(), other.pid().to_string());
     bed.must_move(job.pid(), "node2");
-    for (words, why) in [([&pid, "/tmp/mine"], "only root may name a folder"), ([&foreign, "--keep=1"], "belongs to user 0")] {
+    for (words, why) in [([&pid, "/tmp/mine"], "only root may name a directory"), ([&foreign, "--keep=1"], "belongs to user 0")] {
         let (status, said) = ask(&["checkpoint", "--every", "1s", words[0], words[1]]);
         assert!(!status.success() && said.contains(why), "{said}");
     }

@@ -99,14 +99,14 @@ fn lab_an_owner_gets_an_empty_node() {
     eventually("all five have left", || if left() == 0 { Ok(()) } else { Err(format!("{} are there", left())) });
     let why = bed.migrate(jobs[0].pid(), "node2").unwrap_err();
     assert!(why.contains("takes no guests"), "{why}");
-    assert!(bed.status(1).unwrap().health.contains("somebody uses this machine"));
+    assert!(bed.status(1).unwrap().health.contains("the console is in use"));
     // The owner shares it again, but not with all.
     let terms = GuestTerms { max: Some(2), idle_min: Some(0), ..GuestTerms::default() };
     rules(&bed, 1, &Request::SetGuestTerms { terms, reset: false });
     eventually("guests may come again", || bed.migrate(jobs[0].pid(), "node2").map(drop));
     eventually("and a second one", || bed.migrate(jobs[1].pid(), "node2").map(drop));
     let why = bed.migrate(jobs[2].pid(), "node2").unwrap_err();
-    assert!(why.contains("as many guests are there"), "{why}");
+    assert!(why.contains("reached its limit of guests"), "{why}");
     let terms = GuestTerms { max: Some(1), ..GuestTerms::default() };
     rules(&bed, 1, &Request::SetGuestTerms { terms, reset: false });
     eventually("the last one goes home", || if left() == 1 { Ok(()) } else { Err(format!("{} are there", left())) });

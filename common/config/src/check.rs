@@ -32,7 +32,7 @@ impl Config {
             bail!("node.cpus = 0: a node has at least one");
         }
         if let Some(flag) = node.cpu_without.iter().find(|flag| Features::of_flags([flag.as_str()]) == Features::default()) {
-            bail!("node.cpu_without: {flag:?} is no flag of /proc/cpuinfo that matters to programs");
+            bail!("node.cpu_without: {flag:?} is not a /proc/cpuinfo flag that affects programs");
         }
         if !(10..=3_600_000).contains(&self.timing.period_ms) {
             bail!("timing.period_ms = {} is not between 10 and 3600000", self.timing.period_ms);
@@ -52,15 +52,15 @@ impl Config {
         }
         if self.moving.rounds == 0 || self.moving.factor.is_nan() || self.moving.factor < 1.0 || self.moving.limit_mib_per_s == Some(0) {
             bail!(
-                "moving.rounds and moving.factor must be at least 1, moving.limit_mib_per_s above 0; to copy nothing beforehand set moving.precopy = false"
+                "moving.rounds and moving.factor must be at least 1, moving.limit_mib_per_s above 0; to disable pre-copy set moving.precopy = false"
             );
         }
         let Files { home_trees, shared } = &self.files;
         if let Some(path) = home_trees.iter().chain(shared).find(|path| !is_tree(path)) {
-            bail!("files: {} is no absolute path of a folder below the root, or one of the kernel's (/dev, /proc, /sys)", path.display());
+            bail!("files: {} must be an absolute path other than /, and outside /dev, /proc and /sys", path.display());
         }
         if home_trees.len() > MAX_TREES {
-            bail!("files.home_trees has more than {MAX_TREES} folders");
+            bail!("files.home_trees has more than {MAX_TREES} directories");
         }
         if let Some(age_ms) = self.policy.news_age_ms.filter(|age_ms| !(10..=3_600_000).contains(age_ms)) {
             bail!("policy.news_age_ms = {age_ms} is not between 10 and 3600000");
@@ -84,7 +84,7 @@ impl Config {
         }
         for dir in node.guest_cgroups.iter().chain(&node.dump_cgroups) {
             if !dir.join("cgroup.procs").exists() {
-                bail!("{} is no control group", dir.display());
+                bail!("{} is not a cgroup", dir.display());
             }
             // Joining this cgroup would remove a frozen process from its freezer, and it would run in parallel with its copy.
             if self.freezer_root().is_ok_and(|root| device(dir).is_some_and(|own| device(&root) == Some(own))) {
@@ -102,7 +102,7 @@ impl Config {
         const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
         let is_known = |part: &str| part.contains('=') || part.starts_with("mosix") || LEVELS.contains(&part.to_ascii_lowercase().as_str());
         match self.log.split(',').map(str::trim).find(|part| !is_known(part)) {
-            Some(part) => bail!("log = {:?}: {part:?} is none of {}", self.log, LEVELS.join(", ")),
+            Some(part) => bail!("log = {:?}: {part:?} is not one of {}", self.log, LEVELS.join(", ")),
             None => Ok(()),
         }
     }

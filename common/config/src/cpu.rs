@@ -11,10 +11,10 @@ const STATE_LEAF: u32 = 0xd;
 /// # Errors
 /// `/proc/cpuinfo` cannot be read or lists no features.
 pub fn features(without: &[String]) -> Result<Features> {
-    let text = std::fs::read_to_string("/proc/cpuinfo").context("cannot read what this CPU can do")?;
+    let text = std::fs::read_to_string("/proc/cpuinfo").context("cannot read /proc/cpuinfo")?;
     let found = common_to_all(&text, without);
     if found == Features::default() {
-        bail!("/proc/cpuinfo does not tell what this CPU can do");
+        bail!("/proc/cpuinfo lists no CPU features");
     }
     Ok(Features { state_bytes: state_bytes(), ..found })
 }

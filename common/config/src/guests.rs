@@ -36,7 +36,7 @@ impl Guests {
             bail!("guests.idle_min = {} is above {MAX_IDLE_MIN}, a week", self.idle_min);
         }
         if let Some(path) = self.console.iter().find(|path| !path.starts_with('/')) {
-            bail!("guests.console: {path:?} is no absolute path");
+            bail!("guests.console: {path:?} is not an absolute path");
         }
         Ok(())
     }

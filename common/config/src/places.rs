@@ -95,7 +95,7 @@ fn cgroup2_mount() -> Result<PathBuf> {
         let (dir, kind) = (fields.next()?, fields.next()?);
         (kind == "cgroup2").then(|| PathBuf::from(dir))
     });
-    mount.context("no cgroup v2 is mounted, which is needed to hold processes still: mount one, or set node.freezer_root")
+    mount.context("no cgroup v2 is mounted, which is needed to freeze processes: mount one, or set node.freezer_root")
 }
 
 fn find_program(configured: Option<&Path>, name: &str) -> Result<PathBuf> {

@@ -50,6 +50,12 @@ pub fn milliseconds(value: f64) -> String {
     }
 }
 
+/// A number with its noun: `1 process`, `2 processes`.
+pub fn count(number: impl Into<u64>, one: &str, several: &str) -> String {
+    let number = number.into();
+    format!("{number} {}", if number == 1 { one } else { several })
+}
+
 /// Without control characters: a process may call itself anything, even something that clears the screen.
 pub fn clean(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
@@ -103,6 +109,11 @@ mod tests {
         assert_eq!(milliseconds(7.34), "7.3 ms");
         assert_eq!(milliseconds(850.2), "850 ms");
         assert_eq!(milliseconds(12_400.0), "12.4 s");
+    }
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!([0_u32, 1, 2].map(|number| count(number, "CPU", "CPUs")), ["0 CPUs", "1 CPU", "2 CPUs"]);
     }
 
     #[test]

@@ -60,15 +60,15 @@ const fn gauge(name: &'static str, unit: &'static str, value: fn(&Stats) -> f64,
 /// All of them.
 pub const METRICS: [Metric; 27] = [
     counter("migrations", "moves", |s| s.migrations as f64, "Moves of processes of this home that succeeded"),
-    counter("aborted", "moves", |s| s.aborted as f64, "Moves of processes of this home that were given up; the processes continued"),
+    counter("aborted", "moves", |s| s.aborted as f64, "Moves of processes of this home that were aborted; the processes continued"),
     counter("refused", "requests", |s| s.refused as f64, "Processes of other homes that this node did not take"),
-    counter("frozen_s", "s", |s| s.frozen_s, "Time in which moved processes ran nowhere"),
+    counter("frozen_s", "s", |s| s.frozen_s, "Total downtime of moved processes"),
     counter("sent_bytes", "bytes", |s| s.sent_bytes as f64, "Pages and images sent in moves of processes of this home"),
     Metric {
         name: "freeze_ms",
         unit: "ms",
         kind: Kind::Other,
-        meaning: "That time of each of the last 1000 moves, newest last",
+        meaning: "Downtime of each of the last 1000 moves, newest last",
         value: |_| 0.0,
     },
     gauge("load", "processes", |s| s.load, "Processes that want a CPU"),
@@ -79,7 +79,7 @@ pub const METRICS: [Metric; 27] = [
     gauge("guests", "processes", |s| f64::from(s.guests), "Processes of other homes that run here"),
     gauge("away", "processes", |s| f64::from(s.away), "Processes of this home that run elsewhere"),
     gauge("nodes", "nodes", |s| f64::from(s.nodes), "Members of the cluster"),
-    gauge("nodes_up", "nodes", |s| f64::from(s.nodes_up), "Members that this node hears of, itself included"),
+    gauge("nodes_up", "nodes", |s| f64::from(s.nodes_up), "Members that respond, including this node"),
     gauge("nodes_silent", "nodes", |s| f64::from(s.nodes_silent), "Members that have stopped answering"),
     counter("lost", "processes", |s| s.lost as f64, "Processes of this home and guests that were lost with a node or a shim"),
     gauge(

@@ -3,7 +3,7 @@
 use crate::checkpoint::SavedFile;
 use crate::control::Stance;
 use crate::events::{Event, Move, What};
-use crate::format::{bytes, clean, milliseconds};
+use crate::format::{bytes, clean, count, milliseconds};
 
 /// What has happened.
 pub fn sentence(event: &Event) -> String {
@@ -12,17 +12,17 @@ pub fn sentence(event: &Event) -> String {
         What::Stopped => "mosixd stopped".to_owned(),
         What::Node { name, state } => match state.as_str() {
             "closed" => format!("{name} takes no guests"),
-            "silent" => format!("{name} is not heard of any more"),
-            "removed" => format!("{name} is no member any more"),
+            "silent" => format!("{name} has stopped responding"),
+            "removed" => format!("{name} was removed from the cluster"),
             state => format!("{name} is {state}"),
         },
-        What::Balance { observe: true, uid, .. } => format!("{} had balancing only observe", user(*uid)),
+        What::Balance { observe: true, uid, .. } => format!("{} switched balancing to observe mode", user(*uid)),
         What::Balance { on, uid, .. } => format!("{} switched balancing {}", user(*uid), if *on { "on" } else { "off" }),
         What::Stance { stance, uid } => {
             let what = match stance {
                 Stance::Open => "opened this node to guests",
-                Stance::Evict => "had guests sent away from this node",
-                Stance::Drain => "had this node drained",
+                Stance::Evict => "started evicting guests from this node",
+                Stance::Drain => "started draining this node",
             };
             format!("{} {what}", user(*uid))
         }
@@ -36,23 +36,28 @@ pub fn sentence(event: &Event) -> String {
             milliseconds(*freeze_ms),
             because(of)
         ),
-        What::MoveFailed { of, error } => format!("{} could not move from {} to {} and runs on: {error}", own(of), of.from, of.to),
+        What::MoveFailed { of, error } => format!("{} could not move from {} to {} and keeps running: {error}", own(of), of.from, of.to),
         What::Arrived(of) => format!("{} came from {}", guest(of), of.from),
         What::Left(of) if of.to == of.home => format!("{} went home{}", guest(of), because(of)),
-        What::Left(of) => format!("{} went on to {}{}", guest(of), of.to, because(of)),
+        What::Left(of) => format!("{} moved to {}{}", guest(of), of.to, because(of)),
         What::Decision { pid, rule, text, more } => {
             let who = match pid {
                 Some(pid) if rule == "lost" => format!("process {pid} is lost: "),
                 Some(pid) => format!("process {pid}: "),
                 None => String::new(),
             };
-            let like_it = if *more > 0 { format!(" (and {more} more like this before)") } else { String::new() };
+            let like_it = if *more > 0 { format!(" (and {more} similar before)") } else { String::new() };
             format!("{who}{text}{like_it}")
         }
         What::Load { load, cpus, memory_free_bytes, guests, away } => {
-            format!("load {load:.2} on {cpus} CPUs, {} free, {guests} guests, {away} away", bytes(*memory_free_bytes))
+            format!(
+                "load {load:.2} on {}, {} free, {}, {away} away",
+                count(*cpus, "CPU", "CPUs"),
+                bytes(*memory_free_bytes),
+                count(*guests, "guest", "guests")
+            )
         }
-        What::Unknown => "something that this version of mosixctl does not know".to_owned(),
+        What::Unknown => "an event unknown to this version of mosixctl".to_owned(),
     })
 }
 
@@ -117,8 +122,8 @@ mod tests {
         assert_eq!(short_sentence(&Event { seq: 1, time_ms: 0, what: moved }), "bu?rn (7) a -> b: root asked for it");
         assert_eq!(said(What::Arrived(of.clone())), "bu?rn (7 of a) came from a");
         assert_eq!(said(What::Left(Move { from: "b".into(), to: "a".into(), why: String::new(), ..of })), "bu?rn (7 of a) went home");
-        assert_eq!(said(What::Node { name: "c".into(), state: "silent".into() }), "c is not heard of any more");
+        assert_eq!(said(What::Node { name: "c".into(), state: "silent".into() }), "c has stopped responding");
         let decision = What::Decision { rule: "stays".into(), pid: Some(9), text: "it is young".into(), more: 2 };
-        assert_eq!(said(decision), "process 9: it is young (and 2 more like this before)");
+        assert_eq!(said(decision), "process 9: it is young (and 2 similar before)");
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn resolve_all(text: &str) -> Result<Vec<SocketAddr>> {
         Some((host, port)) => (host, port.parse().ok().filter(|port| *port > 0)),
         None => (text, Some(DEFAULT_PORT)),
     };
-    let Some(port) = port.filter(|_| is_name(host)) else { bail!("{text:?} is no address: {FORMS}") };
+    let Some(port) = port.filter(|_| is_name(host)) else { bail!("{text:?} is not an address: {FORMS}") };
     let found = (host, port).to_socket_addrs().with_context(|| format!("no address is known for {host:?}; {FORMS}"))?;
     Ok(found.collect())
 }

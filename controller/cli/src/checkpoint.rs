@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::events::time_in_words;
-use crate::format::{bytes, clean};
+use crate::format::{bytes, clean, count};
 use crate::output::Output;
 use crate::show::{table, text_of};
 use crate::{complete, unexpected};
@@ -19,31 +19,31 @@ use crate::{complete, unexpected};
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("what").args(["dir", "every", "end"]).multiple(true)))]
 pub(crate) struct Options {
-    /// Pid at this node, its home; without it: list those that are saved again and again
+    /// PID on this node, the home of the process; without it, list the periodic checkpoints
     #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids(), requires = "what")]
     pid: Option<i32>,
-    /// New folder; with `--every` one for all its checkpoints, or none: then mosixd has one, which goes with the process
+    /// New directory. With `--every` it holds all checkpoints; if omitted, mosixd uses a temporary one
     #[arg(value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
-    /// Save it now and then again and again, e.g. `10min`, until it ends
+    /// Save now and then at this interval, e.g. `10min`, until the process exits
     #[arg(long, value_name = "TIME", value_parser = seconds, requires = "pid")]
     every: Option<u64>,
-    /// So many of its checkpoints stay
+    /// Number of checkpoints to keep
     #[arg(long, value_name = "NUMBER", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..), requires = "every")]
     keep: u32,
-    /// So much disk space is for all of them
+    /// Maximum disk space for all checkpoints of the process: MiB, or a size like `4G`
     #[arg(long, value_name = "MIB", requires = "every")]
     max_mib: Option<u64>,
-    /// Also keep them on this node, in a folder of the same name
+    /// Also copy the checkpoints to this node, at the same path
     #[arg(long, value_name = "NODE", add = complete::nodes(), requires = "every")]
     copy_to: Option<String>,
-    /// If it is lost with the node where it runs, or this one is started again, have it go on here
+    /// Restore the process here if the node it runs on fails, or this node reboots
     #[arg(long, requires = "every")]
     restart: bool,
-    /// Then cut the files that it alone writes to their size at that time
+    /// On such a restore, truncate files that only this process writes to their saved size
     #[arg(long, requires = "restart")]
     cut_files: bool,
-    /// Save it no more; a folder that was named stays
+    /// Stop the periodic checkpoint; a directory that you named is kept
     #[arg(long, conflicts_with_all = ["dir", "every"])]
     end: bool,
 }
@@ -61,7 +61,7 @@ pub(crate) fn execute(options: Options, client: &Client, output: Output) -> Resu
         return stop(client, pid, output);
     }
     let dir = match dir {
-        Some(dir) => std::path::absolute(&dir).with_context(|| format!("{} is no path", dir.display()))?,
+        Some(dir) => std::path::absolute(&dir).with_context(|| format!("{} is not a valid path", dir.display()))?,
         None => PathBuf::new(),
     };
     let Some(every_s) = every else { return once(client, pid, dir, output) };
@@ -71,7 +71,7 @@ pub(crate) fn execute(options: Options, client: &Client, output: Output) -> Resu
         let saved = |PlanRow { plan, command, last, error }: &PlanRow| {
             let size = last.map_or_else(String::new, |last| format!(", {}", bytes(last.bytes)));
             let trouble = error.as_ref().map_or_else(String::new, |why| format!("\nbut {}", clean(why)));
-            let restart = if plan.restart { ". If it is lost with a node, it goes on from there" } else { "" };
+            let restart = if plan.restart { ". If it is lost with a node, it resumes from there" } else { "" };
             let (command, dir) = (clean(command), plan.dir.display());
             format!(
                 "process {} ({command}) is saved in {dir}{size}, and will be every {}{restart}{trouble}\n",
@@ -87,7 +87,7 @@ fn once(client: &Client, pid: i32, dir: PathBuf, output: Output) -> Result<()> {
     match client.ask(&Request::Checkpoint { pid, dir: dir.clone() })? {
         Reply::Saved(saved) => output.print(&saved, || {
             let (size, name) = (bytes(saved.bytes), dir.display());
-            format!("process {pid} ({}) is saved in {name}, {size}, and runs on\n", clean(&saved.command))
+            format!("process {pid} ({}) is saved in {name}, {size}, and keeps running\n", clean(&saved.command))
         }),
         other => bail!("{}", unexpected(&other)),
     }
@@ -95,7 +95,7 @@ fn once(client: &Client, pid: i32, dir: PathBuf, output: Output) -> Result<()> {
 
 fn stop(client: &Client, pid: i32, output: Output) -> Result<()> {
     match client.ask(&Request::EndCheckpoints { pid })? {
-        Reply::Done => output.print(&json!({ "ended": pid }), || format!("process {pid} is saved no more\n")),
+        Reply::Done => output.print(&json!({ "ended": pid }), || format!("process {pid} is no longer saved periodically\n")),
         other => bail!("{}", unexpected(&other)),
     }
 }
@@ -109,11 +109,11 @@ fn ask(client: &Client, request: &Request) -> Result<Vec<PlanRow>> {
 
 fn list(client: &Client, output: Output) -> Result<()> {
     let plans = ask(client, &Request::Checkpoints)?;
-    output.print(&plans, || if plans.is_empty() { "no process is saved again and again\n".to_owned() } else { rows(&plans) })
+    output.print(&plans, || if plans.is_empty() { "no periodic checkpoints\n".to_owned() } else { rows(&plans) })
 }
 
 fn rows(plans: &[PlanRow]) -> String {
-    let mut table = table(&[">PID", "COMMAND", "EVERY", "LAST", ">SIZE", "FOLDER", "COPY"]);
+    let mut table = table(&[">PID", "COMMAND", "EVERY", "LAST", ">SIZE", "DIRECTORY", "COPY"]);
     let mut troubles = String::new();
     for PlanRow { plan, command, last, error } in plans {
         let none = || "-".to_owned();
@@ -144,18 +144,18 @@ pub(crate) fn inspect(dir: &Path, output: Output) -> Result<()> {
     output.print(&saved, || {
         let Checkpoint { pid, command, uid, home, time_ms, processes, bytes: size, files, .. } = &saved;
         let mut text = format!(
-            "process {pid} ({}) of user {uid} on {}, saved {}: {} processes, {}\n",
+            "process {pid} ({}) of user {uid} on {}, saved {}: {}, {}\n",
             clean(command),
             clean(home),
             time_in_words(*time_ms),
-            processes.len(),
+            count(processes.len() as u64, "process", "processes"),
             bytes(*size)
         );
         if let [_, .., _] = all[..] {
             let which = if skipped.is_empty() { "newest" } else { "newest intact one" };
             text += &format!("  the {which} of {} checkpoints, {}\n", all.len(), dir.display());
         }
-        text += if manifest.contents.is_empty() { "  it has no checksums\n" } else { "  all its checksums are right\n" };
+        text += if manifest.contents.is_empty() { "  it has no checksums\n" } else { "  all checksums match\n" };
         for file in files {
             let now = if file.has_changed(*time_ms) { ", written since then" } else { "" };
             text += &format!("  writes {}: {}{now}\n", clean(&file.path.to_string_lossy()), bytes(file.bytes));

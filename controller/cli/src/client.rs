@@ -104,7 +104,7 @@ impl Client {
                 answer => return Ok(answer),
             }
         }
-        bail!("mosixd reports progress without end: {MAX_PROGRESS_LINES} lines")
+        bail!("mosixd sent {MAX_PROGRESS_LINES} progress lines without an answer")
     }
 
     /// The same once more, and some times again, while the reason against it is one that soon does not hold any more.
@@ -126,7 +126,7 @@ impl Client {
                  --socket or MOSIX_SOCKET"
             ),
             ErrorKind::PermissionDenied => {
-                anyhow!("you may not use mosixd's socket {path} ({error}): ask root to let you")
+                anyhow!("you may not use mosixd's socket {path} ({error}): ask root for access")
             }
             _ => anyhow!("cannot connect to mosixd at {path}: {error}"),
         })?;
@@ -155,7 +155,7 @@ impl Client {
             bail!("mosixd's answer is longer than {MAX_LINE_BYTES} bytes: it was not read");
         }
         if line.last() != Some(&b'\n') {
-            bail!("mosixd's answer ends in its middle: did the daemon stop? Its log says why");
+            bail!("mosixd's answer is truncated: did the daemon stop? Its log says why");
         }
         serde_json::from_slice(&line).map_err(|error| {
             let start = String::from_utf8_lossy(&line[..line.len().min(80)]).trim().to_owned();
@@ -201,7 +201,7 @@ mod tests {
     fn bad_answers_are_told_apart() {
         let error = |bytes: &[u8]| read(bytes.to_vec()).unwrap_err().to_string();
         assert!(error(b"").contains("without an answer"));
-        assert!(error(b"{\"reply\":\"done\"}").contains("in its middle"));
+        assert!(error(b"{\"reply\":\"done\"}").contains("truncated"));
         assert!(error(b"{\"reply\":\"other\"}\n").contains("same version"));
         assert!(!error(b"\x1b[2Jjunk\n").contains('\x1b'));
     }

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::address;
 use crate::client::Client;
+use crate::format::count;
 use crate::output::Output;
 use crate::setup::{CLUSTER_DIR, Configured, NodeOptions, Setup};
 use crate::{machine, show};
@@ -19,7 +20,7 @@ use crate::{machine, show};
 /// What to do with the folder.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a cluster with this machine as its first node, and print how others join it
+    /// Create a cluster with this machine as its first node, and print how others join it
     Create {
         /// Address by which the others reach this node [default: that of the default route]
         #[arg(long)]
@@ -29,53 +30,53 @@ pub(crate) enum Command {
         #[command(flatten)]
         token: TokenOptions,
     },
-    /// Make a token with which further nodes can join; only on the node where the cluster was created
+    /// Create a token for more nodes to join; only on the node where the cluster was created
     Token {
         #[command(flatten)]
         token: TokenOptions,
-        /// The cluster's folder [default: as configured, else /etc/mosix/cluster]
+        /// Cluster directory [default: as configured, else /etc/mosix/cluster]
         #[arg(long)]
         dir: Option<PathBuf>,
     },
     /// List the tokens with which nodes can join, without their secrets
     Tokens {
-        /// End the token with this id
+        /// Revoke the token with this ID
         #[arg(long, value_name = "ID")]
         revoke: Option<String>,
-        /// The cluster's folder [default: as configured, else /etc/mosix/cluster]
+        /// Cluster directory [default: as configured, else /etc/mosix/cluster]
         #[arg(long)]
         dir: Option<PathBuf>,
     },
-    /// Make a new cluster: its authority, its gossip key, no members yet
+    /// Create an empty cluster: its certificate authority and gossip key
     Init {
-        /// Folder for it; keep it secret, it is needed only to add nodes
+        /// Directory for the cluster; keep it secret. It is needed only to add nodes
         dir: PathBuf,
     },
-    /// Add a node and make its certificate; all nodes then need a new bundle
+    /// Add a node and create its certificate; all nodes then need a new bundle
     Add {
-        /// The cluster's folder
+        /// Cluster directory
         dir: PathBuf,
-        /// Name of the node: small letters, digits, `-`
+        /// Name of the node: lowercase letters, digits, `-`
         name: String,
         /// Where its daemon listens: IP address or host's name, with `:PORT` if that is not 7660
         address: String,
         /// Other addresses of the node (IPv6, other networks): guests talk directly to these, too
         also: Vec<IpAddr>,
     },
-    /// Take a node out that is gone for good; one that runs should `leave` instead
+    /// Remove a node that is gone for good; a running node should `leave` instead
     #[command(override_usage = "mosixctl cluster remove [DIR] NAME")]
     Remove {
-        /// The cluster's folder [default: as configured, else /etc/mosix/cluster], and the name of the node
+        /// Cluster directory [default: as configured, else /etc/mosix/cluster], and the name of the node
         #[arg(required = true, num_args = 1..=2, value_names = ["DIR", "NAME"])]
         node: Vec<String>,
     },
-    /// Copy what one node needs to a folder of its own, which goes to that node
+    /// Copy the files that one node needs to a directory, for transfer to that node
     Bundle {
-        /// The cluster's folder
+        /// Cluster directory
         dir: PathBuf,
         /// Name of the node
         name: String,
-        /// Folder for its files
+        /// Output directory
         out: PathBuf,
     },
 }
@@ -83,10 +84,10 @@ pub(crate) enum Command {
 /// How much a token allows.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TokenOptions {
-    /// Nodes that can join with it
+    /// Maximum number of nodes that can join with the token
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// How long they can: e.g. 30m, 1h, 7d
+    /// Lifetime of the token, e.g. 30m, 1h, 7d
     #[arg(long, default_value = "1h", value_parser = duration)]
     valid_for: Duration,
 }
@@ -94,7 +95,8 @@ pub(crate) struct TokenOptions {
 impl TokenOptions {
     fn heading(&self) -> String {
         let minutes = self.valid_for.as_secs().div_ceil(60);
-        format!("Within {minutes} minutes, up to {} nodes can join. Keep this secret, and run it as root on each:\n\n    ", self.uses)
+        let (time, nodes) = (count(minutes, "minute", "minutes"), count(self.uses, "node", "nodes"));
+        format!("Within {time}, up to {nodes} can join. Keep this secret, and run it as root on each:\n\n    ")
     }
 }
 
@@ -109,7 +111,7 @@ fn duration(text: &str) -> Result<Duration, String> {
         _ => return Err("give a number and s, m, h or d, e.g. 1h".to_owned()),
     };
     let seconds = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit_s)).filter(|seconds| *seconds > 0);
-    seconds.map(Duration::from_secs).ok_or_else(|| "it is not above 0, or too long".to_owned())
+    seconds.map(Duration::from_secs).ok_or_else(|| "the duration is zero or too long".to_owned())
 }
 
 fn folder(dir: Option<PathBuf>) -> Result<PathBuf> {
@@ -175,7 +177,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
         Command::Init { dir } => {
             cluster::init(dir)?;
             output.print(&json!({ "dir": dir }), || {
-                format!("made a cluster in {0}; add its nodes with: mosixctl cluster add {0} NAME ADDRESS\n", dir.display())
+                format!("created a cluster in {0}; add its nodes with: mosixctl cluster add {0} NAME ADDRESS\n", dir.display())
             })
         }
         Command::Add { dir, name, address, also } => {
@@ -199,12 +201,14 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
                 bail!("{name} is this node, without which no other can join or leave");
             }
             let member = cluster::remove(&dir, name)?;
-            output.print(&member, || format!("{name} is out. If no daemon uses {}, bring each other node a new bundle\n", dir.display()))
+            output.print(&member, || {
+                format!("{name} was removed. If no daemon uses {}, copy a new bundle to every other node\n", dir.display())
+            })
         }
         Command::Bundle { dir, name, out } => {
             cluster::bundle(dir, name, out)?;
             output.print(&json!({ "name": name, "out": out }), || {
-                format!("{} holds all that {name} needs: bring it there, and let nobody else read it\n", out.display())
+                format!("{} holds all that {name} needs: copy it there, and keep it secret\n", out.display())
             })
         }
     }

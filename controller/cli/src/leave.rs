@@ -16,7 +16,7 @@ const LOOK: Duration = Duration::from_millis(500);
 /// How to leave.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Leave even if processes could not come home: those may end
+    /// Leave even if processes could not come home: they may be killed
     #[arg(long)]
     force: bool,
     /// Seconds to wait for processes
@@ -39,13 +39,13 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     }
     if !left.is_empty() && !options.force {
         bail!(
-            "this node is still a member, for these are left: {}. Wait or end them, then leave again; --force leaves at once. To stay: `mosixctl node open` and `mosixctl balance on`",
+            "this node is still a member, because these processes are not home yet: {}. Wait or kill them, then leave again; --force leaves at once. To stay: `mosixctl node open` and `mosixctl balance on`",
             left.join("; ")
         );
     }
     client.ask(&Request::Leave { check: false })?;
     output.print(&json!({ "left": true, "remaining": left }), || {
-        "this node has left the cluster. Its daemon ends with the last process that it carries. Where systemd runs: systemctl disable mosixd\n".to_owned()
+        "this node has left the cluster. Its daemon exits when no process needs it any more. With systemd, run: systemctl disable mosixd\n".to_owned()
     })
 }
 
@@ -54,7 +54,7 @@ fn bring_home(client: &Client) -> Result<Vec<String>> {
     let (Reply::Status(status), Reply::Ps { processes }, Reply::Guests { guests }) =
         (client.ask(&Request::Status)?, client.ask(&Request::Ps { all: false })?, client.ask(&Request::Guests)?)
     else {
-        bail!("mosixd answered something else than was asked: are both of the same version?")
+        bail!("unexpected answer from mosixd: are both of the same version?")
     };
     let mut left: Vec<String> =
         guests.iter().map(|guest| format!("{} of {} (guest, pid {})", guest.command, guest.home, guest.pid)).collect();

@@ -45,16 +45,16 @@ const EXIT_CODES: &str = "\
 Commands can be shortened as long as they are unique: `mosixctl ex 4711`.
 
 Exit codes: 0 done, 1 refused or failed (standard error says why), 2 wrong usage.
-`run` and `restore` exit as the program does: 128 + signal if that was killed; `run`: 126 or 127 if it cannot start.";
+`run` and `restore` exit with the program's status, or 128 + signal if it was killed; `run`: 126 or 127 if it cannot start.";
 
 #[derive(Debug, Parser)]
-#[command(name = "mosixctl", version, about = "Shows and steers the cluster, as this node sees it")]
+#[command(name = "mosixctl", version, about = "Show and control the MOSIX cluster from this node")]
 #[command(infer_subcommands = true, after_help = EXIT_CODES)]
 struct Arguments {
-    /// Print JSON instead of text for people
+    /// Print JSON instead of text
     #[arg(long, global = true)]
     json: bool,
-    /// Control socket of this node's mosixd; without it the variable MOSIX_SOCKET, then /run/mosix/control.sock
+    /// Control socket of this node's mosixd [default: $MOSIX_SOCKET, else /run/mosix/control.sock]
     #[arg(long, global = true, value_name = "PATH")]
     socket: Option<PathBuf>,
     #[command(subcommand)]
@@ -63,59 +63,59 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// The nodes: load, memory, guests
+    /// Show the nodes: load, memory, guests
     Status,
-    /// This home's processes: those away, and those that want a CPU
+    /// List processes started on this node that are away or busy
     Ps {
-        /// Also those that are idle or may not move
+        /// Also list processes that are idle or cannot move
         #[arg(long, short)]
         all: bool,
     },
-    /// The processes of other homes that run here, and on which terms they may
+    /// List processes from other nodes that run here, or set limits for them (root)
     Guests(rules::Terms),
-    /// Move one process; it goes on as if nothing had happened
+    /// Move a running process to another node
     Migrate {
-        /// Pid at this node, its home
+        /// PID on this node, the home of the process
         #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
         pid: i32,
-        /// Name of the target node, or `home`
+        /// Name of the destination node, or `home`
         #[arg(add = complete::targets())]
         node: String,
     },
-    /// Have processes stay where they are, with their children; `migrate` moves them all the same
+    /// Keep processes and their children where they are; `migrate` still moves them
     Stay(rules::Who),
-    /// Have processes run on a node as long as it has a CPU for them
+    /// Run processes on a node as long as it has a free CPU
     Prefer(rules::WhoAndNodes),
-    /// Keep processes from a node; if they are there, they leave
+    /// Keep processes off a node; those already there leave
     Avoid(rules::WhoAndNodes),
-    /// Have processes run on one node, whichever that is
+    /// Keep processes together on one node
     Together(rules::Who),
-    /// What `stay`, `prefer`, `avoid` and `together` have ordered, and how to end it
+    /// List or remove the rules created by `stay`, `prefer`, `avoid` and `together`
     Rules {
         /// Without it: list them
         #[command(subcommand)]
         command: Option<rules::Command>,
     },
-    /// Call all your processes back, and keep them here
+    /// Bring all your processes home, and keep them here
     Bring,
-    /// Save a process in a folder, once or again and again; it runs on, and `restore` makes it again (root)
+    /// Save a running process to a directory, once or periodically
     Checkpoint(checkpoint::Options),
-    /// Show what `checkpoint` has saved
+    /// Verify a checkpoint and show its contents
     Inspect {
-        /// Its folder; of several in it the newest is shown
+        /// Checkpoint directory; if it holds several, the newest is shown
         #[arg(value_hint = ValueHint::DirPath)]
         dir: PathBuf,
     },
-    /// Make a saved process again, as a child of this command, which ends as it does (root)
+    /// Restore a saved process as a child of this command, and wait for it (root)
     Restore(restore::Options),
-    /// What has happened on this node: moves with their reasons, refusals, nodes that come and go
+    /// Show this node's event log: moves and their reasons, refusals, node changes
     Events(events::Options),
-    /// The cluster on one screen: nodes, processes, and moves as they happen
+    /// Watch nodes, processes and moves on one screen
     Top(top::Options),
-    /// Start a program on the best node; it stays a child here, with this terminal, and its exit status is ours
+    /// Start a program on the best node; it keeps this terminal, and its exit status is returned
     ///
-    /// Programs do not notice that they have moved: `hostname` prints this node's name wherever it runs. A terminal is told where that is, and `mosixctl ps`
-    /// shows it. The program starts here, so one that ends within a moment has never left.
+    /// Programs do not notice that they have moved: `hostname` prints this node's name wherever it runs. The node is printed if stderr is a terminal, and `mosixctl ps`
+    /// shows it. The program starts here, so one that exits at once never moves.
     #[command(after_help = "Exit codes: those of the program; 128 + signal if it was killed, 126 or 127 if it cannot start.")]
     Run {
         /// Start it on this node instead (`home`: here)
@@ -129,53 +129,56 @@ enum Command {
     ///
     /// With `--json` the answer includes the inputs of recent decisions, which `pvm-bench sim --replay FILE` repeats.
     Explain(explain::Options),
-    /// Switch automatic balancing at this node; moves by hand go on working
+    /// Switch automatic balancing on this node; manual moves still work (root)
     Balance {
-        /// Wanted state
+        /// New state; it lasts until the machine reboots
         state: Switch,
     },
-    /// What becomes of the processes on this node: `open` takes guests, `evict` sends those of other homes away, `drain` sends all away that may move
+    /// Open this node to guests, evict them, or drain the node (root)
     Node {
-        /// Wanted state, until the daemon's next start
+        /// New state; it lasts until the machine reboots
         stance: Wanted,
     },
-    /// Replace this node's daemon by the program and the configuration that are on the disk now; no process ends by it
+    /// Restart the daemon with the installed program and configuration; processes keep running (root)
     Renew,
-    /// Counters of this node's daemon, and its load
+    /// Show the counters and the load of this node
     Stats {
         /// Explain names and units instead
         #[arg(long)]
         describe: bool,
     },
-    /// What works on this node and with others, what is used instead of what does not, and what that costs
+    /// Check this node and its compatibility with other nodes
     Doctor {
-        /// Check only how this node and that one fit together
+        /// Check only the compatibility with this node
         #[arg(add = complete::nodes())]
         node: Option<String>,
     },
     /// Make this machine a member of a cluster
     Join(join::Options),
-    /// Take this node out of its cluster; no process ends by it
+    /// Remove this node from its cluster; processes keep running
     Leave(leave::Options),
-    /// Make a cluster, let nodes join, take nodes out
+    /// Create a cluster and manage its members
     #[command(subcommand)]
     Cluster(cluster::Command),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Switch {
-    /// Processes move by themselves
+    /// Move processes automatically
     On,
-    /// Nothing moves; `status` and `explain` tell what would
+    /// Move nothing; `status` and `explain` show what would move
     Observe,
-    /// Nothing moves by itself
+    /// Move nothing automatically
     Off,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Wanted {
+    /// Accept guests
     Open,
+    /// Send guests away, and accept no more
     Evict,
+    /// Send all movable processes away, and accept no guests
     Drain,
 }
 
@@ -184,10 +187,8 @@ impl Wanted {
     fn told(self) -> (Stance, &'static str) {
         match self {
             Self::Open => (Stance::Open, "this node takes guests"),
-            Self::Evict => (Stance::Evict, "guests leave this node; `mosixctl guests` shows who is left"),
-            Self::Drain => {
-                (Stance::Drain, "everything leaves this node that may move; `mosixctl ps` shows what is left, `mosixctl explain PID` why")
-            }
+            Self::Evict => (Stance::Evict, "guests leave this node; `mosixctl guests` lists the remaining ones"),
+            Self::Drain => (Stance::Drain, "all movable processes leave this node; `mosixctl ps` lists the remaining ones"),
         }
     }
 }
@@ -247,7 +248,7 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
             order(&client, &Request::Balance { on, observe }, output, &serde_json::json!({ "balance": on }), text.to_owned())?;
         }
         Command::Renew => {
-            let text = "a new daemon is up; the old one stays as long as processes need it\n".to_owned();
+            let text = "the daemon now runs with the installed program and configuration\n".to_owned();
             order(&client, &Request::Renew, output, &serde_json::json!({ "renewed": true }), text)?;
         }
         Command::Node { stance } => {
@@ -307,7 +308,7 @@ fn answers(reply: &Reply, request: &Request) -> bool {
 fn unexpected(reply: &Reply) -> String {
     let mut what = format!("{reply:?}");
     what.truncate(what.floor_char_boundary(60));
-    format!("mosixd answered something else than was asked ({what}): are both of the same version?")
+    format!("unexpected answer from mosixd ({what}): are both of the same version?")
 }
 
 /// Where the daemon listens.

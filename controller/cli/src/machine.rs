@@ -23,7 +23,7 @@ pub(crate) fn address() -> Result<IpAddr> {
         Some((one.interface_name, IpAddr::from(ip)))
     });
     choose(&routes, &addresses.collect::<Vec<_>>())
-        .context("it is not clear by which address others reach this machine (`ip addr` lists them): give it with --address")
+        .context("cannot determine the address at which other nodes reach this machine (`ip addr` lists them): give it with --address")
 }
 
 /// `routes` is `/proc/net/route`. Without a default route, the only address that others can reach.

@@ -35,7 +35,11 @@ impl Rights {
         let mapped = fs::read_dir(format!("/proc/{pid}/map_files")).into_iter().flatten().flatten().map(|link| link.path());
         if let Some(link) = opened.chain(mapped).find(|link| !self.allow_link(link)) {
             let path = fs::read_link(&link).unwrap_or(link);
-            bail!("{} is not for user {}, who may have put it in the place of another file", clean(&path.to_string_lossy()), self.uid);
+            bail!(
+                "{} is not accessible to user {}, who may have substituted it for another file",
+                clean(&path.to_string_lossy()),
+                self.uid
+            );
         }
         Ok(())
     }
@@ -91,6 +95,6 @@ mod tests {
         let expect = |uid, descriptors: &[u32]| Rights { uid, groups: Vec::new() }.expect(pid, descriptors);
         assert!(expect(0, &[fd]).is_ok() && expect(1000, &[]).is_ok());
         let why = expect(1000, &[fd]).unwrap_err().to_string();
-        assert!(why.starts_with(&format!("{} is not for user 1000", secret.path().display())), "{why}");
+        assert!(why.starts_with(&format!("{} is not accessible to user 1000", secret.path().display())), "{why}");
     }
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::complete;
-use crate::format::clean;
+use crate::format::{clean, count};
 use crate::output::Output;
 use crate::show::{table, text_of};
 use crate::unexpected;
@@ -18,7 +18,7 @@ use crate::unexpected;
 /// For whom a rule is.
 #[derive(Debug, Args)]
 pub(crate) struct Who {
-    /// Pids at this node, their home, or names of programs; `*` at the end of a name is a wildcard
+    /// PIDs on this node, or program names; `*` at the end of a name is a wildcard
     #[arg(required = true, value_name = "PID|PROGRAM", add = complete::pids())]
     who: Vec<String>,
 }
@@ -26,7 +26,7 @@ pub(crate) struct Who {
 /// The same with nodes.
 #[derive(Debug, Args)]
 pub(crate) struct WhoAndNodes {
-    /// Pid at this node, its home, or name of a program; `*` at the end of a name is a wildcard
+    /// PID on this node, or program name; `*` at the end of a name is a wildcard
     #[arg(value_name = "PID|PROGRAM", add = complete::pids())]
     who: String,
     /// Names of nodes, or `home`
@@ -48,12 +48,12 @@ impl WhoAndNodes {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// End rules
+    /// Remove rules
     Remove {
-        /// Their numbers
+        /// Rule IDs, as listed by `mosixctl rules`
         #[arg(required_unless_present = "all", value_name = "ID")]
         ids: Vec<u64>,
-        /// All of yours
+        /// Remove all your rules
         #[arg(long, conflicts_with = "ids")]
         all: bool,
     },
@@ -62,19 +62,19 @@ pub(crate) enum Command {
 /// Changes of the terms for guests (root); they hold until the next change, also after a restart.
 #[derive(Debug, Args)]
 pub(crate) struct Terms {
-    /// Take so many at most
+    /// Maximum number of guests
     #[arg(long, value_name = "NUMBER")]
     max: Option<u16>,
-    /// Let them use so much memory at most, all together
+    /// Maximum memory of all guests together: MiB, or a size like `4G`
     #[arg(long, value_name = "MIB")]
     memory_mib: Option<u64>,
-    /// Take them at these times only, e.g. `Mon-Fri 19:00-07:00, Sat, Sun`; `always`: at all times
+    /// Accept guests only at these times, e.g. `Mon-Fri 19:00-07:00, Sat, Sun`, or `always`
     #[arg(long, value_name = "TIMES")]
     welcome: Option<String>,
-    /// Send them away when somebody uses keyboard, mouse or console, until so many minutes later; 0: let them stay
+    /// Evict guests until keyboard, mouse and console have been idle this long; 0 disables this
     #[arg(long, value_name = "MINUTES")]
     idle_min: Option<u64>,
-    /// First forget earlier changes: what `mosixd.toml` says holds
+    /// First reset all limits to those in `mosixd.toml`
     #[arg(long)]
     reset: bool,
 }
@@ -129,7 +129,7 @@ fn terms(guests: &GuestTerms, closed: Option<&str>) -> String {
         text += &format!(", {minutes} min after the last use of keyboard, mouse or console");
     }
     if let Some(why) = closed {
-        text += &format!("\nnone now: {}", clean(why));
+        text += &format!("\nclosed to guests now: {}", clean(why));
     }
     text + "\n"
 }
@@ -151,7 +151,10 @@ pub(crate) fn bring(client: &Client, output: Output) -> Result<ExitCode> {
     };
     output.print(&json!({ "pids": pids, "failed": failed, "rule": rule }), || {
         let stay: String = failed.iter().map(|(pid, why)| format!("process {pid} stays away: {}\n", clean(why))).collect();
-        format!("{} processes came back and stay; `mosixctl rules remove {rule}` lets them go again\n{stay}", pids.len())
+        format!(
+            "{} came back; `mosixctl rules remove {rule}` lets processes leave again\n{stay}",
+            count(pids.len() as u64, "process", "processes")
+        )
     })?;
     Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -176,6 +179,6 @@ mod tests {
         let guests = GuestTerms { max: Some(5), idle_min: Some(15), ..GuestTerms::default() };
         let text = terms(&guests, Some("somebody is there"));
         assert!(text.starts_with("guests: 5 at most, memory: any, welcome: always, 15 min after"), "{text}");
-        assert!(text.ends_with("\nnone now: somebody is there\n"), "{text}");
+        assert!(text.ends_with("\nclosed to guests now: somebody is there\n"), "{text}");
     }
 }

@@ -201,7 +201,7 @@ pub(crate) fn pass_on_keys(mut signals: Signals, pid: Pid, with_keys: bool) -> R
 }
 
 pub(crate) fn pid_of(child: &Child) -> Result<Pid> {
-    i32::try_from(child.id()).map(Pid::from_raw).context("the program's pid is no pid")
+    i32::try_from(child.id()).map(Pid::from_raw).context("the program's PID is out of range")
 }
 
 pub(crate) fn exit_code(status: ExitStatus) -> ExitCode {

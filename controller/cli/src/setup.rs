@@ -28,7 +28,7 @@ pub(crate) struct NodeOptions {
     /// Port of this node's daemon, TCP and UDP
     #[arg(long, default_value_t = DEFAULT_PORT, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) port: u16,
-    /// Folder for keys and members [default: as configured, else /etc/mosix/cluster]
+    /// Directory for keys and members [default: as configured, else /etc/mosix/cluster]
     #[arg(long)]
     dir: Option<PathBuf>,
     /// The daemon's configuration file; written if there is none
@@ -76,7 +76,7 @@ impl Setup {
         }
         if client.ask(&Request::Status).is_ok() {
             bail!(
-                "a mosixd runs on this node already. To change the cluster: `mosixctl leave`; its daemon then ends with its last process"
+                "a mosixd runs on this node already. To change the cluster: `mosixctl leave`; its daemon then exits with its last process"
             );
         }
         let NodeOptions { name, dir, config, .. } = options.clone();
@@ -101,10 +101,10 @@ impl Setup {
             return Ok(());
         }
         if let Some(dir) = self.config.parent() {
-            std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+            std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
         let text = format!(
-            "name = {:?}\ncluster_dir = {:?}\n\n[policy]\n# Set this to true once all nodes share their files, then `mosixctl renew`.\nbalance = false\n",
+            "name = {:?}\ncluster_dir = {:?}\n\n[policy]\n# Set this to true when `mosixctl doctor` finds nothing missing, then run `mosixctl renew`.\nbalance = false\n",
             self.name, self.dir
         );
         std::fs::write(&self.config, text).with_context(|| format!("cannot write {}", self.config.display()))
@@ -114,9 +114,7 @@ impl Setup {
     pub(crate) fn start(&self, client: &Client) -> Started {
         let by_hand = || {
             let config = self.config.display();
-            Started::without_checks(format!(
-                "Start its daemon now: mosixd --config {config}. Then `mosixctl doctor` tells what does not fit"
-            ))
+            Started::without_checks(format!("Start its daemon now: mosixd --config {config}. Then check the node with `mosixctl doctor`"))
         };
         if self.config != Path::new(CONFIG) || !Path::new("/run/systemd/system").is_dir() {
             return by_hand();

@@ -41,7 +41,7 @@ fn node_row(node: &NodeRow, this: bool) -> Vec<String> {
 /// A table of processes.
 pub(crate) fn processes(processes: &[ProcessRow]) -> String {
     if processes.is_empty() {
-        return "no process of this node is away or wants a CPU (--all lists the others)\n".into();
+        return "no process of this node is away or busy (--all lists the others)\n".into();
     }
     let has_rules = processes.iter().any(|process| !process.rules.is_empty());
     let titles = [">PID", ">UID", "COMMAND", "NODE", "STATE", ">SINCE", ">CPU", ">RSS", ">MOVES", "RULES"];
@@ -86,7 +86,7 @@ pub(crate) fn guests(guests: &[GuestRow]) -> String {
 /// The tokens with which nodes can join.
 pub(crate) fn tokens(tokens: &[TokenRow]) -> String {
     if tokens.is_empty() {
-        return "no node can join (`mosixctl cluster token` makes a token)\n".into();
+        return "no node can join (`mosixctl cluster token` creates a token)\n".into();
     }
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut table = table(&["ID", ">NODES", ">ENDS IN"]);
@@ -99,7 +99,7 @@ pub(crate) fn tokens(tokens: &[TokenRow]) -> String {
 /// One line about a move, and where its time went.
 pub(crate) fn moved(moved: &Moved) -> String {
     format!(
-        "process {} moved from {} to {}: {} in all, of which it stood still for {}; {} sent\n{}",
+        "process {} moved from {} to {}: {} in total, {} of downtime; {} sent\n{}",
         moved.pid,
         clean(&moved.from),
         clean(&moved.to),
@@ -111,7 +111,7 @@ pub(crate) fn moved(moved: &Moved) -> String {
 }
 
 fn downtime(record: &Downtime) -> String {
-    let mut text = format!("  target ready after {}", milliseconds(record.prepare_ms));
+    let mut text = format!("  destination ready after {}", milliseconds(record.prepare_ms));
     if !record.frozen_because.is_empty() {
         let rounds: Vec<String> = record.rounds.iter().map(|round| bytes(round.bytes)).collect();
         text += &format!(
@@ -168,7 +168,7 @@ pub(crate) fn metrics() -> String {
 pub(crate) fn stats(stats: &Stats) -> String {
     let rows = [
         ("moves committed", stats.migrations.to_string()),
-        ("moves given up", stats.aborted.to_string()),
+        ("moves aborted", stats.aborted.to_string()),
         ("guests refused", stats.refused.to_string()),
         ("freeze time", freeze(&stats.freeze_ms)),
         ("daemon's CPU time", seconds(stats.daemon_cpu_s)),
@@ -276,9 +276,12 @@ ws3   unknown      -     -     -        -          -       -     -      -
             let (from, to, record) = ("a".into(), "b".into(), record.clone());
             moved(&Moved { pid: 7, from, to, total_ms: 143.2, freeze_ms: 31.04, sent_bytes: 1 << 20, patched: false, record })
         };
-        let first = "process 7 moved from a to b: 143 ms in all, of which it stood still for 31.0 ms; 1.0 MiB sent\n";
+        let first = "process 7 moved from a to b: 143 ms in total, 31.0 ms of downtime; 1.0 MiB sent\n";
         let last = "all sent at 13.5 ms, copy complete at 25.0 ms, running at 31.0 ms\n";
-        assert_eq!(told(&record), format!("{first}  target ready after 20.0 ms\n  after the stop: images complete at 12.0 ms, {last}"));
+        assert_eq!(
+            told(&record),
+            format!("{first}  destination ready after 20.0 ms\n  after the stop: images complete at 12.0 ms, {last}")
+        );
         record.frozen_because = "it fits".into();
         record.rounds = vec![mosix_wire::control::Round { bytes: 4 << 20, ms: 9.0 }, mosix_wire::control::Round { bytes: 8192, ms: 1.0 }];
         (record.precopy_ms, record.delta_ms) = (11.0, 3.0);

@@ -6,12 +6,12 @@ use clap::Parser;
 
 /// The MOSIX node daemon.
 #[derive(Parser)]
-#[command(name = "mosixd", version, after_help = "Exit codes: 0 stopped as told, 1 failed (standard error says why), 2 wrong usage.")]
+#[command(name = "mosixd", version, after_help = "Exit codes: 0 stopped on request, 1 failed (standard error says why), 2 wrong usage.")]
 pub(crate) struct Arguments {
     /// Configuration file.
     #[arg(short, long, default_value = "/etc/mosix/mosixd.toml")]
     pub(crate) config: PathBuf,
-    /// Check the configuration, the cluster folder and the helper programs, and end.
+    /// Check the configuration, the cluster directory and the helper programs, then exit.
     #[arg(long)]
     pub(crate) check_config: bool,
     /// What the daemon starts itself with, see `renewal`.

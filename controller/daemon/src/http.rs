@@ -101,7 +101,7 @@ async fn read(mut reader: impl AsyncRead + Unpin) -> std::io::Result<Result<Requ
             Ok(Status::Complete(_)) => return Ok(understand(&request)),
             Ok(Status::Partial) if !is_end => {}
             Ok(Status::Partial) => return Ok(Err(Response::refusal("400 Bad Request", "The request is cut off or too long"))),
-            Err(error) => return Ok(Err(Response::refusal("400 Bad Request", &format!("This is no request: {error}")))),
+            Err(error) => return Ok(Err(Response::refusal("400 Bad Request", &format!("Invalid request: {error}")))),
         }
     }
 }

@@ -71,8 +71,7 @@ const THREADS_END: Duration = Duration::from_millis(200);
 /// For clients that are still being answered.
 const LAST_ANSWERS: Duration = Duration::from_millis(200);
 /// After a restart of the service that has failed.
-const OLDER_STAYS: &str =
-    "the daemon from before the restart goes on, with its program and configuration. To try again, restart the service";
+const OLDER_STAYS: &str = "the previous daemon keeps running, with its program and configuration. To try again, restart the service";
 
 fn main() -> ExitCode {
     sys::keep_memory_small();
@@ -114,7 +113,7 @@ fn start(args: &Arguments) -> Result<()> {
     if args.check_config {
         return check(args, &config, &identity);
     }
-    std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
+    std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
     if let Err(error) = mosix_attributes::oom::protect_self() {
         tracing::debug!("the OOM killer does not spare mosixd and its shims: {error}");
     }
@@ -141,7 +140,7 @@ fn check(args: &Arguments, config: &Config, identity: &Identity) -> Result<()> {
 }
 
 async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<()> {
-    let client = client.map(sys::inherited).transpose().context("--client is for mosixd alone")?;
+    let client = client.map(sys::inherited).transpose().context("--client is for internal use")?;
     let taken = if service::is_one() { take_over::take_over(true)? } else { Older::None };
     if taken == Older::Stays {
         tracing::warn!("{OLDER_STAYS}");
@@ -149,7 +148,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
     }
     let older = OldDaemons::find(&config.state_dir);
     let orders = match taken {
-        Older::Leaves { pid } => older.orders(pid).context("the old mosixd has another state_dir: for that it must be stopped")?,
+        Older::Leaves { pid } => older.orders(pid).context("the old mosixd uses another state_dir: stop it first")?,
         // An older one may have started this one.
         _ => older.orders(std::os::unix::process::parent_id() as i32).unwrap_or_else(|| orders::load(&config.state_dir)),
     };

@@ -209,7 +209,7 @@ pub(crate) async fn authority(own: &Rc<Membership>) -> Result<String> {
     let dir = &own.node.config.cluster_dir;
     if cluster::holds_authority(dir) {
         bail!(
-            "this node holds the cluster's authority, without which no node can join or leave: first move {} to the same folder of another node",
+            "this node holds the cluster's authority, without which no node can join or leave: first move {} to the same directory on another node",
             dir.join(cluster::CA_KEY).display()
         );
     }
@@ -224,7 +224,7 @@ pub(crate) async fn authority(own: &Rc<Membership>) -> Result<String> {
             return Ok(name);
         }
     }
-    bail!("no node answers that holds the cluster's authority (ca.key in its cluster folder), which takes nodes out. Start its mosixd")
+    bail!("cannot leave: the node that holds the cluster's authority (ca.key in its cluster directory) does not answer. Start its mosixd")
 }
 
 /// Has the authority take this node out of the list, and deletes its keys. The caller ends the duties.

@@ -110,10 +110,10 @@ async fn ask_for_processes(control: &Path) -> Result<Vec<ProcessRow>> {
     let asking = async {
         match pass_on(control, &Request::Ps { all: false }, &mut tokio::io::sink()).await? {
             Reply::Ps { processes } => Ok(processes),
-            _ => bail!("it answered something else"),
+            _ => bail!("unexpected answer from the older mosixd"),
         }
     };
-    tokio::time::timeout(ANSWER, asking).await.context("it does not answer")?
+    tokio::time::timeout(ANSWER, asking).await.context("the older mosixd does not answer")?
 }
 
 /// Has one answer; what it says meanwhile goes to `writer`.

@@ -48,7 +48,7 @@ async fn become_next(daemon: &Daemon, client: Option<&OwnedFd>) -> Result<std::c
     }
     let config = Config::load(&daemon.node.config.file)?;
     if (&config.state_dir, &config.control_socket) != (&daemon.node.config.state_dir, &daemon.node.config.control_socket) {
-        bail!("state_dir or control_socket has changed in {}: for that mosixd must be stopped (SIGINT) and started", config.file.display());
+        bail!("state_dir or control_socket has changed in {}: stop mosixd (SIGINT) and start it again", config.file.display());
     }
     let mut next = command(&program, daemon);
     if let Some(client) = client {

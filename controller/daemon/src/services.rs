@@ -83,7 +83,7 @@ pub(crate) async fn answer_http(daemon: Rc<Daemon>, address: SocketAddr) -> Resu
 pub(crate) fn listen(path: &Path) -> Result<UnixListener> {
     // Of the mosixd before.
     let _ = std::fs::remove_file(path);
-    UnixListener::bind(path).with_context(|| format!("cannot make the socket {}", path.display()))
+    UnixListener::bind(path).with_context(|| format!("cannot create the socket {}", path.display()))
 }
 
 async fn answer(daemon: Rc<Daemon>, incoming: UnixListener) {

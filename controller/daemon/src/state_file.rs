@@ -28,11 +28,11 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path, version: u32) -> Result<Opt
         Err(error) => return Err(error.into()),
     };
     if text.len() as u64 > MAX_BYTES {
-        bail!("it has more than {MAX_BYTES} bytes");
+        bail!("the file is larger than {MAX_BYTES} bytes");
     }
     let head: Head = serde_json::from_slice(&text)?;
     if head.version != version {
-        bail!("it is of version {}, and this daemon understands {version}", head.version);
+        bail!("the file has version {}, but this daemon supports version {version}", head.version);
     }
     Ok(Some(serde_json::from_slice(&text)?))
 }

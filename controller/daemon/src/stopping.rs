@@ -82,8 +82,8 @@ pub(crate) async fn stop(link: &Link, daemon: &Daemon, what: Stop, stops: &mut S
     if !sizes.is_empty() || own > 0 {
         let (guests, mib, seconds) = (sizes.len(), sizes.iter().sum::<u64>() >> 20, for_guests.as_secs());
         tracing::warn!(
-            "{guests} guests with {mib} MiB go home, and have {seconds} s; {own} processes of this home have moved, and end if they do not end by themselves within {} s. \
-             Signal again to end now",
+            "stopping: guests ({guests}, {mib} MiB) have {seconds} s to go home; moved processes of this node ({own}) are killed unless they exit within {} s. \
+             Signal again to stop now",
             least.as_secs()
         );
     }

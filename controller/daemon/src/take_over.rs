@@ -40,7 +40,7 @@ fn address() -> PathBuf {
 /// It goes on, for a reason that it gives.
 pub(crate) fn take_over(able: bool) -> Result<Older> {
     let Ok(mut stream) = UnixStream::connect(address()) else { return Ok(Older::None) };
-    let pid = getsockopt(&stream, PeerCredentials).context("cannot see who answers")?.pid();
+    let pid = getsockopt(&stream, PeerCredentials).context("cannot identify the process at the control socket")?.pid();
     stream.set_read_timeout(Some(PATIENCE))?;
     let mut line = serde_json::to_vec(&Request::TakeOver { able })?;
     line.push(b'\n');
@@ -54,7 +54,7 @@ pub(crate) fn take_over(able: bool) -> Result<Older> {
             Ok(Older::Leaves { pid })
         }
         Reply::Stays => Ok(Older::Stays),
-        Reply::Error { message, .. } => bail!("the old mosixd goes on: {message}"),
-        other => bail!("the old mosixd goes on, and answers something else: {other:?}"),
+        Reply::Error { message, .. } => bail!("the old mosixd keeps running: {message}"),
+        other => bail!("the old mosixd keeps running, and sent an unexpected answer: {other:?}"),
     }
 }

@@ -45,10 +45,10 @@ impl fmt::Display for Ineligible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::InFlight => "it is being moved",
-            Self::Pinned => "it must not move by itself",
-            Self::TooYoung => "it was started just now",
-            Self::JustArrived => "it came here just now",
-            Self::CoolingDown => "it was moved often of late",
+            Self::Pinned => "it is excluded from automatic moves for now",
+            Self::TooYoung => "it has just started",
+            Self::JustArrived => "it has just arrived",
+            Self::CoolingDown => "it has moved too often recently",
             Self::NotMeasured => "it has not been measured yet",
         })
     }
@@ -220,9 +220,9 @@ impl Explanation {
     /// Only the conclusion, with `name` for nodes.
     pub fn outcome(&self, name: &dyn Fn(NodeId) -> String) -> String {
         match self.conclusion {
-            Conclusion::NotReady => "this node's own figures are not known yet".to_owned(),
-            Conclusion::OutgoingFull => "as many processes as allowed are leaving already".to_owned(),
-            Conclusion::GivenUp => "enough nodes have refused for now".to_owned(),
+            Conclusion::NotReady => "this node has not been measured yet".to_owned(),
+            Conclusion::OutgoingFull => "the limit of simultaneous outgoing moves is reached".to_owned(),
+            Conclusion::GivenUp => "several nodes have just refused a process".to_owned(),
             Conclusion::Alone => "no other node is known".to_owned(),
             Conclusion::Rest => "no process would run faster elsewhere".to_owned(),
             Conclusion::NoRoom => "processes must leave, but no known node has room for one".to_owned(),
@@ -239,7 +239,7 @@ impl Explanation {
                 format!("process {key} goes to {}, to gain {gain_s:.2} s", name(target))
             }
             Conclusion::Fills { key, target } => {
-                format!("process {key} goes to {}, where a CPU idles, until it is its turn elsewhere", name(target))
+                format!("process {key} goes to {}, where a CPU is idle", name(target))
             }
             Conclusion::Goes { key, target, .. } => format!("process {key} goes to {}, to make room", name(target)),
             Conclusion::Shares { key, target, behind_s, ahead_s, threshold_s } => format!(

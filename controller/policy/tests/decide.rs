@@ -241,9 +241,9 @@ fn a_decision_explains_itself() {
     let outcome = decide(&params, &local(3, vec![process(1, 10.0), young]), &window(&[figures(1, 0)]), 5.0, &mut rng(1), &[]);
     assert_eq!(
         outcome.explanation.to_string(),
-        "balance: node 0 has 3 committed (0 arriving, 0 leaving) on 1 CPUs of speed 1.000, 1 peers known; of 2 processes \
-         1 left out (it was started just now), 1 would run faster elsewhere (best: 1 at node 1: 3.000 -> 1.000 s per s \
-         of work, gain 20.00 s, cost 0.10 s); process 1 goes to node 1, to gain 20.00 s"
+        "process 1 goes to node 1, to gain 20.00 s. node 0: load 3 (0 arriving, 0 leaving), CPUs 1, speed 1.000. Other nodes: 1 known. \
+         Processes: 2 considered, 1 skipped (it has just started), 1 faster elsewhere. \
+         Best move: process 1 to node 1, slowdown 3.00 here and 1.00 there, gain 20.00 s, cost 0.10 s"
     );
     let json = serde_json::to_string(&outcome.explanation).unwrap();
     assert_eq!(serde_json::from_str::<mosix_policy::Explanation>(&json).unwrap(), outcome.explanation);

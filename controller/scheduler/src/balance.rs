@@ -155,10 +155,10 @@ pub(crate) fn reason(action: &Move) -> String {
         Rule::Balance if action.predicted_gain_s > 0.0 => format!("it runs faster there and gains {:.1} s", action.predicted_gain_s),
         Rule::Balance => "a CPU is idle there".to_owned(),
         Rule::Together => "processes with which it communicates are there".to_owned(),
-        Rule::Usher => "memory is short where it was".to_owned(),
-        Rule::Evict => "its node was to be emptied".to_owned(),
+        Rule::Usher => "its node is short of memory".to_owned(),
+        Rule::Evict => "its node is being emptied".to_owned(),
         Rule::Rotate | Rule::Swap | Rule::SwapBack => "processes take turns on better nodes".to_owned(),
-        Rule::Return => "it gets on faster at home".to_owned(),
+        Rule::Return => "it runs faster at home".to_owned(),
         Rule::None | Rule::Manual => String::new(),
     }
 }
@@ -279,9 +279,9 @@ fn split_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
 pub(crate) fn why_not_candidate(scheduler: &Scheduler, pid: i32) -> Option<&'static str> {
     let trees = scheduler.measured.trees.borrow();
     match trees.get(&Top::Process(pid as u32)) {
-        None if moves_with(scheduler, pid) == pid => Some("it wants less than half a CPU"),
-        Some(tree) if tree.has_subtrees => Some("processes that it has started move by themselves, and it stays their parent here"),
-        Some(tree) if is_too_large(scheduler, tree) => Some("to copy its memory would take longer than a move may (`timing.copy_ms`)"),
+        None if moves_with(scheduler, pid) == pid => Some("it needs less than half a CPU"),
+        Some(tree) if tree.has_subtrees => Some("its children move independently, and it stays here as their parent"),
+        Some(tree) if is_too_large(scheduler, tree) => Some("copying its memory would take longer than `timing.copy_ms` allows"),
         _ => None,
     }
 }

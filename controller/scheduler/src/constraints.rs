@@ -83,11 +83,11 @@ pub(super) fn apply(scheduler: &Scheduler, candidates: &mut [Candidate]) {
 pub(super) fn reason(scheduler: &Scheduler, candidate: &Candidate, action: &Move) -> Option<String> {
     let (affinity, here) = (&candidate.affinity, scheduler.node.id());
     if affinity.avoid.contains(&here) {
-        Some("a rule keeps it from where it was".to_owned())
+        Some("an `avoid` rule excludes its previous node".to_owned())
     } else if affinity.prefer.contains(&action.target) && !affinity.prefer.contains(&here) {
         Some("a rule prefers that node".to_owned())
     } else if affinity.together.iter().any(|partner| partner.node == action.target) {
-        Some("a rule wants it together with others there".to_owned())
+        Some("a `together` rule places it with processes there".to_owned())
     } else {
         None
     }

@@ -142,10 +142,10 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     let stubs = scheduler.stubs();
     // On a blocking thread, because the kernel may stall the inspection for seconds.
     let inspection = tokio::task::spawn_blocking(move || -> Result<_> {
-        let mut group = facts::collect_group(pid).with_context(|| format!("cannot look at process {pid}"))?;
+        let mut group = facts::collect_group(pid).with_context(|| format!("cannot inspect process {pid}"))?;
         leave_out_stubs(&mut group, &stubs);
         group.ask();
-        Ok((group, facts::Own::collect(&[]).context("cannot look at this daemon itself")?))
+        Ok((group, facts::Own::collect(&[]).context("cannot inspect the daemon's own process")?))
     });
     let (group, own) = inspection.await??;
     let refusals: Vec<String> = match judge(&group, &own) {
@@ -163,7 +163,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
     if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies) {
         let wait_s = pin.until.saturating_duration_since(Instant::now()).as_secs_f64();
-        not_automatic.push(format!("it could not be moved {} times in a row and is left alone for another {wait_s:.0} s", pin.failures));
+        not_automatic.push(format!("it could not be moved (attempt {}); the next attempt is in {wait_s:.0} s", pin.failures));
     }
     let is_drained = scheduler.constraints.stance.get() == Stance::Drain;
     let balancing = if !refusals.is_empty() {

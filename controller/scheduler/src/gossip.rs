@@ -21,7 +21,7 @@ const MAX_DATAGRAM_BYTES: usize = 2048;
 /// # Errors
 /// This node is not a member, or its address cannot be bound.
 pub async fn bind(scheduler: &Scheduler) -> Result<UdpSocket> {
-    let address = scheduler.node.identity.members().by_id(scheduler.node.id().0).context("this node is no member")?.address;
+    let address = scheduler.node.identity.members().by_id(scheduler.node.id().0).context("this node is not a cluster member")?.address;
     UdpSocket::bind(address).await.with_context(|| format!("cannot bind the gossip socket to {address}"))
 }
 

@@ -69,13 +69,13 @@ impl ServedFiles {
         let is_often = count > 1 && f64::from(count) >= MAX_CHANGE_RATIO * f64::from(active_polls);
         if count > 0 && (is_often || f64::from(count) / ran_s * trip_s >= MAX_WAIT_RATIO) {
             return Some(format!(
-                "it takes and releases locks on {} all the time, and elsewhere each of them would be a question to this node",
+                "it takes and releases locks on {} all the time, and on another node each would need a round trip",
                 name(file)
             ));
         }
         let calls = calls(first.pid).saturating_sub(calls_before);
         let direct = self.direct.first().filter(|_| calls as f64 / ran_s * trip_s >= MAX_WAIT_RATIO)?;
-        Some(format!("it reads and writes often, and elsewhere it could use {} only by way of this node", name(*direct)))
+        Some(format!("it reads and writes often, and another node could access {} only through this one", name(*direct)))
     }
 }
 
@@ -146,7 +146,7 @@ while (1) { if ($busy) { $lock->(F_WRLCK, 1); $lock->(F_UNLCK, 1) } }
         let end = Descriptor { pid: std::process::id() as i32, fd: file.as_raw_fd() };
         let files = ServedFiles { locked: Vec::new(), direct: vec![end] };
         // The sampling itself makes enough reads.
-        assert!(files.reason_to_stay(1.0).unwrap().contains("only by way of this node"));
+        assert!(files.reason_to_stay(1.0).unwrap().contains("only through this one"));
         assert_eq!(files.reason_to_stay(0.0), None);
     }
 }

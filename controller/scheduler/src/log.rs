@@ -65,7 +65,7 @@ pub(crate) fn completed(scheduler: &Scheduler, key: u64, moved: &Moved) {
 fn describe(moved: &Moved) -> String {
     let record = &moved.record;
     format!(
-        "{} to {} in {:.0} ms, {} MiB sent; {} at the source, {} at the target. Target ready after {:.0} ms, memory copied for {:.0} ms in {} rounds. \
+        "{} to {} in {:.0} ms, {} MiB sent; {} at the source, {} at the destination. Destination ready after {:.0} ms, memory copied for {:.0} ms in {} rounds. \
          After the stop: images complete at {:.1} ms, all sent at {:.1}, copy complete at {:.1}, running at {:.1}",
         moved.from,
         moved.to,

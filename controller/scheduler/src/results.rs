@@ -94,20 +94,17 @@ impl Evaluation {
     /// Describes what the process waits for.
     fn why(&self) -> String {
         let about = match &self.busiest {
-            Some(file) if file.starts_with('/') => format!(", most often about {file}, which stays at home"),
-            Some(_) => ", most often by a pipe or socket".to_owned(),
+            Some(file) if file.starts_with('/') => format!(", mostly for {file}, which stays at home"),
+            Some(_) => ", mostly for a pipe or socket".to_owned(),
             None => String::new(),
         };
-        if self.calls_per_s < 1.0 { String::new() } else { format!("it asks its home {:.0} times a second{about}", self.calls_per_s) }
+        if self.calls_per_s < 1.0 { String::new() } else { format!("it makes {:.0} calls per second to its home{about}", self.calls_per_s) }
     }
 
     fn in_words(&self, there: &str) -> String {
         let Judgement { away, at_home, .. } = self.judgement;
         let why = self.why();
-        format!(
-            "on {there} it does {away:.3} s of work in a second, at home it would do {at_home:.3}{}{why}",
-            if why.is_empty() { "" } else { ": " }
-        )
+        format!("on {there} its speed is {away:.3}, at home it would be {at_home:.3}{}{why}", if why.is_empty() { "" } else { ": " })
     }
 }
 
@@ -253,7 +250,7 @@ pub(crate) fn heard(scheduler: &Rc<Scheduler>, pid: i32) {
 fn recall(scheduler: &Rc<Scheduler>, pid: i32, why: String) {
     let request = moves::request(scheduler, pid);
     scheduler.remember(Rule::Return.name(), Some(pid as u64), why);
-    scheduler.recorder.because(request.id, "it gets on faster at home".to_owned());
+    scheduler.recorder.because(request.id, "it runs faster at home".to_owned());
     let scheduler = scheduler.clone();
     tokio::task::spawn_local(async move {
         if let Err(error) = migrate(&scheduler, pid, scheduler.node.id(), request, None).await {
@@ -281,15 +278,12 @@ pub(crate) fn stays(scheduler: &Scheduler, pid: i32) -> Option<String> {
     let (results, now) = (scheduler.results.borrow(), Instant::now());
     let comm = measure::comm_of(scheduler, pid);
     if let Some(Slowdown { why, .. }) = results.recalls.of(pid, comm, now) {
-        return Some(format!("this process, or another one of its program, had to come home for {why}"));
+        return Some(format!("this program had to come home for {why}"));
     }
     let known = results.of_returned(pid, now).or_else(|| results.programs.of_process(pid.cast_unsigned(), comm?, now));
     let Slowdown { kappa, why } = known?;
     let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-    Some(format!(
-        "away from home it, or another process of its program, has needed {:.1} times as long{why}. It leaves if that pays all the same",
-        1.0 + kappa
-    ))
+    Some(format!("this program took {:.1} times as long away from home{why}. It leaves only if it still gains", 1.0 + kappa))
 }
 
 #[cfg(test)]
@@ -380,7 +374,8 @@ mod tests {
         }
         let text = trial.evaluation.unwrap().in_words("ws2");
         assert!(
-            text.contains("on ws2 it does 0.09") && text.ends_with("500 times a second, most often about /x/jobs.db, which stays at home"),
+            text.contains("on ws2 its speed is 0.09")
+                && text.ends_with("500 calls per second to its home, mostly for /x/jobs.db, which stays at home"),
             "{text}"
         );
     }

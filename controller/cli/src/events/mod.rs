@@ -26,22 +26,22 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Only what has happened since then: `1h`, `2 days`, `10:30` or `2026-12-22T10:00`
+    /// Only events since this time: `1h`, `2 days`, `10:30` or `2026-12-22T10:00`
     #[arg(long, value_name = "TIME", value_parser = when::parse)]
     since: Option<u64>,
-    /// Go on and show what happens
+    /// Keep running and print new events
     #[arg(long, short)]
     follow: bool,
-    /// Only what concerns the process with this pid at its home, with all decisions about it
+    /// Only events and decisions about the process with this PID on its home node
     #[arg(long, value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
     pid: Option<i32>,
-    /// Only what concerns this node
+    /// Only events that involve this node
     #[arg(long, value_name = "NODE", add = complete::nodes())]
     node: Option<String>,
     /// Also decisions after which a process stayed where it was, and the load of each minute
     #[arg(long, short)]
     all: bool,
-    /// At most so many events, the newest [default: 50, with --since 10000]
+    /// Maximum number of events; the newest are shown [default: 50, with --since 10000]
     #[arg(long, short = 'n', value_name = "COUNT")]
     lines: Option<usize>,
 }
@@ -103,7 +103,7 @@ pub(crate) fn is_superseded(event: &Event, ended: &BTreeSet<String>) -> bool {
 
 fn text(events: &[Event]) -> String {
     if events.is_empty() {
-        return "nothing of that kind has been recorded\n".to_owned();
+        return "nothing recorded matches\n".to_owned();
     }
     events.iter().map(|event| line(event) + "\n").collect()
 }

@@ -50,7 +50,13 @@ pub(crate) fn draw(frame: &mut Frame, model: &Model) {
     frame.render_widget(Paragraph::new(keys(model)), areas.keys);
     if let View::Target { id, at } = &model.view {
         let rows = model.nodes().iter().enumerate().map(|(row, node)| {
-            let text = format!("{:<20} {:<8} load {:.2} on {} CPUs", clean(&node.name), clean(&node.state), node.load, node.cpus);
+            let text = format!(
+                "{:<20} {:<8} load {:.2} on {}",
+                clean(&node.name),
+                clean(&node.state),
+                node.load,
+                crate::format::count(node.cpus, "CPU", "CPUs")
+            );
             Line::styled(text, if row == *at { selected() } else { Style::new() })
         });
         let first = (at + 1).saturating_sub(usize::from(model.size.height.saturating_sub(4)));

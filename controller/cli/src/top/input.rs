@@ -55,7 +55,7 @@ impl Model {
                     let (pid, at) = (id.pid, *at);
                     let to = self.nodes().get(at).map(|row| row.name.clone());
                     self.view = View::Tables;
-                    self.notice = to.as_ref().map(|to| format!("process {pid} is asked to go to {to}"));
+                    self.notice = to.as_ref().map(|to| format!("moving process {pid} to {to}"));
                     return to.map(|to| Wish::Move { pid, to });
                 }
                 code => self.go(code),
@@ -94,7 +94,7 @@ impl Model {
 
     fn choose_target(&mut self) {
         match self.subject() {
-            _ if self.playing.is_some() => self.notice = Some("this is a record: nothing can be moved in it".to_owned()),
+            _ if self.playing.is_some() => self.notice = Some("cannot move processes in a replay".to_owned()),
             Some(Subject::Process { id, is_own: true, .. }) => {
                 // Most often one wants it elsewhere.
                 let here = self.processes.iter().find(|process| process.id == id).map(|process| process.node.clone());

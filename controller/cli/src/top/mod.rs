@@ -29,7 +29,7 @@ use signal_hook::iterator::Signals;
 
 use crate::client::Client;
 use crate::output::Output;
-use crate::{events, explain, unexpected};
+use crate::{events, explain, show, unexpected};
 use model::{Control, Model, News, Snapshot, Subject, Wish};
 use replay::Player;
 
@@ -46,7 +46,7 @@ const ONCE_WIDTH: u16 = 110;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Print one frame as text, and end
+    /// Print one frame as text, and exit
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -64,7 +64,7 @@ enum Input {
 /// The verb.
 pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<()> {
     if output.is_json() {
-        bail!("`top` is for people: `status`, `ps`, `guests` and `events` have JSON");
+        bail!("`top` has no JSON output: use `status`, `ps`, `guests` or `events`");
     }
     let player = options.replay.replay.then(|| Player::open(&options.replay, options.once)).transpose()?;
     if options.once {
@@ -89,7 +89,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
             draw::draw(frame, &model);
         });
         drawing.context("cannot write to the terminal")?;
-        let first = inputs.recv().context("nothing is read any more")?;
+        let first = inputs.recv().context("the input thread has stopped")?;
         // One frame for all that has come.
         for input in std::iter::once(first).chain(inputs.try_iter()) {
             let wish = match input {
@@ -105,7 +105,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
             match wish {
                 None => {}
                 Some(Wish::Quit) => return Ok(()),
-                Some(Wish::Play(control)) => controls.send(control).context("the record is not played any more")?,
+                Some(Wish::Play(control)) => controls.send(control).context("the replay has stopped")?,
                 // The daemon knows only the present.
                 Some(Wish::History(subject)) if model.playing.is_some() => {
                     let events = model.events.iter().filter(|event| about(&subject).selects(event)).cloned().collect();
@@ -270,7 +270,7 @@ fn history(client: &Client, subject: &Subject) -> Result<Vec<String>> {
                 Err(error) => text.push(format!("{error:#}")),
             }
         } else {
-            text.push(format!("It is a guest here. At its home {}, `mosixctl explain {}` tells more.", id.home, id.pid));
+            text.push(format!("It is a guest here. At its home {}, run `mosixctl explain {}`.", id.home, id.pid));
         }
     }
     let mut found = events::ask(client, &about(subject))?.events;
@@ -283,7 +283,7 @@ fn history(client: &Client, subject: &Subject) -> Result<Vec<String>> {
 fn in_lines(mut found: Vec<Recorded>) -> Vec<String> {
     let ended = events::ended(&found);
     found.retain(|event| !events::is_superseded(event, &ended));
-    let title = if found.is_empty() { "No events of it have been recorded." } else { "Events, newest first:" };
+    let title = if found.is_empty() { "No events recorded." } else { "Events, newest first:" };
     std::iter::once(title.to_owned()).chain(found.iter().rev().map(events::line)).collect()
 }
 

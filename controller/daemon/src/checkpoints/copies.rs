@@ -73,11 +73,11 @@ async fn offer(node: &Node, to: &str, header: &Header) -> Result<Option<Stream>>
         say(&mut stream, header).await?;
         hear::<Answer>(&mut stream).await
     };
-    match timeout(STALL, asking).await.context("it does not answer")? {
+    match timeout(STALL, asking).await.context("the node does not answer")? {
         Ok(Answer::Send) => Ok(Some(stream)),
         Ok(Answer::Done) => Ok(None),
         Ok(Answer::Refused(why)) => bail!(why),
-        Err(_) => bail!("it takes no checkpoints: its mosixd is older, or does not run"),
+        Err(_) => bail!("the node accepts no checkpoints: its mosixd is too old or not running"),
     }
 }
 
@@ -97,19 +97,16 @@ pub(super) async fn send(node: &Node, to: &str, plan: &Plan, number: u32, Bounds
         pass(&mut file, &mut stream, *size).await.with_context(|| format!("{name} was not sent"))?;
     }
     stream.flush().await?;
-    timeout(STALL, hear::<Result<(), String>>(&mut stream))
-        .await
-        .context("it does not say whether it has all")??
-        .map_err(|why| anyhow!(why))
+    timeout(STALL, hear::<Result<(), String>>(&mut stream)).await.context("the node did not confirm the copy")??.map_err(|why| anyhow!(why))
 }
 
 /// Takes one of another node.
 pub(crate) async fn take(node: &Node, peer: &PeerName, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<()> {
-    let header: Header = timeout(STALL, hear(&mut stream)).await.context("nothing follows")??;
+    let header: Header = timeout(STALL, hear(&mut stream)).await.context("timed out waiting for the header")??;
     let home = peer.name.clone();
     let (header, answer) = match node.config.node.accept_guests {
         // Who can write files here is root.
-        false => (header, Answer::Refused("it takes nothing of other nodes (`node.accept_guests`)".to_owned())),
+        false => (header, Answer::Refused("the node accepts nothing from other nodes (`node.accept_guests`)".to_owned())),
         true => spawn_blocking(move || prepare(header, &home)).await?,
     };
     say(&mut stream, &answer).await?;
@@ -137,7 +134,7 @@ fn prepare(header: Header, home: &str) -> (Header, Answer) {
             |path: &Path| path.is_absolute() && path.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
         let is_name = |name: &str| !name.is_empty() && !name.contains('/') && ![".", ".."].contains(&name);
         if !is_plain(&header.dir) || !header.files.iter().all(|(name, _)| is_name(name)) {
-            bail!("these are no names of files");
+            bail!("invalid file names");
         }
         let place = header.dir.join(header.number.to_string());
         if Checkpoint::read(&place).is_ok_and(|there| (there.home.as_str(), there.pid, there.time_ms) == (home, header.pid, header.time_ms))
@@ -168,7 +165,7 @@ async fn receive(header: &Header, stream: &mut (impl AsyncRead + Unpin)) -> Resu
     let new = partial(header);
     for (name, size) in &header.files {
         let mut file = File::create(new.join(name)).await?;
-        pass(stream, &mut file, *size).await.with_context(|| format!("{name} did not come"))?;
+        pass(stream, &mut file, *size).await.with_context(|| format!("{name} was not received"))?;
         file.flush().await?;
         file.sync_all().await?;
     }
@@ -186,11 +183,11 @@ async fn pass(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + U
     let mut piece = vec![0; PIECE_BYTES];
     while left > 0 {
         let most = PIECE_BYTES.min(usize::try_from(left).unwrap_or(PIECE_BYTES));
-        let length = timeout(STALL, from.read(&mut piece[..most])).await.context("nothing comes")??;
+        let length = timeout(STALL, from.read(&mut piece[..most])).await.context("timed out while reading")??;
         if length == 0 {
             bail!("{left} bytes are missing");
         }
-        timeout(STALL, to.write_all(&piece[..length])).await.context("nothing is taken")??;
+        timeout(STALL, to.write_all(&piece[..length])).await.context("timed out while writing")??;
         left -= length as u64;
     }
     Ok(())

@@ -42,7 +42,7 @@ pub(super) fn expect_of(dir: &Path, home: &str, pid: i32) -> Result<()> {
     let last = newest.or_else(|error| all.find(Result::is_ok).unwrap_or(Err(error)))?;
     if (last.home.as_str(), last.pid) != (home, pid) {
         let (dir, other) = (dir.display(), last.home);
-        bail!("{dir} has checkpoints of process {} ({}) of {other}: name another folder, or delete it", last.pid, last.command);
+        bail!("{dir} has checkpoints of process {} ({}) of {other}: use another directory, or delete it", last.pid, last.command);
     }
     Ok(())
 }
@@ -58,7 +58,7 @@ pub(super) fn make_room(dir: &Path, bounds: Bounds, needed: u64) -> Result<u32> 
             done => done,
         }
     };
-    making().with_context(|| format!("cannot make the folder {}", dir.display()))?;
+    making().with_context(|| format!("cannot create the directory {}", dir.display()))?;
     // What a crash has left.
     for entry in fs::read_dir(dir)?.flatten() {
         if entry.file_name().to_str().and_then(|name| name.strip_suffix(".partial")).is_some_and(|number| number.parse::<u32>().is_ok()) {
@@ -69,12 +69,12 @@ pub(super) fn make_room(dir: &Path, bounds: Bounds, needed: u64) -> Result<u32> 
     let kept: u64 = numbers(dir).iter().map(|number| size(dir, *number)).sum();
     if kept.saturating_add(needed) > bounds.max_bytes {
         let (most, all) = (bytes(bounds.max_bytes), bytes(kept + needed));
-        bail!("the last one and the next would need {all}, and all may have {most}");
+        bail!("the last and the next checkpoint would need {all}, but the limit is {most}");
     }
     let disk = statvfs(dir)?;
     let (free, whole) = (disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size());
     if free < needed.saturating_add(whole / FREE) {
-        bail!("the disk of {} has {} free, and it needs {}", dir.display(), bytes(free), bytes(needed));
+        bail!("the disk of {} has {} free, but the checkpoint needs {}", dir.display(), bytes(free), bytes(needed));
     }
     Ok(numbers(dir).last().map_or(1, |last| last + 1))
 }

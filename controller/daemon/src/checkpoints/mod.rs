@@ -299,16 +299,16 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
     let owner = own.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
     if uid != 0 {
         if uid != owner {
-            bail!("process {pid} belongs to user {owner}: only that user and root may have it saved");
+            bail!("process {pid} belongs to user {owner}: only that user and root may checkpoint it");
         }
         if own.node.config.checkpoints.user_mib == 0 {
-            bail!("only root may have processes saved here (`checkpoints.user_mib`)");
+            bail!("only root may create checkpoints on this node (`checkpoints.user_mib`)");
         }
         if !plan.dir.as_os_str().is_empty() {
-            bail!("only root may name a folder: who could change what is in it would become root with that");
+            bail!("only root may name a directory: a user who can modify a checkpoint could gain root privileges");
         }
         if own.jobs.borrow().iter().any(|job| job.plan.pid == pid && job.uid != uid && job.kept_until_ms.is_none()) {
-            bail!("root has process {pid} saved already: `mosixctl checkpoint` shows how");
+            bail!("root already checkpoints process {pid}: see `mosixctl checkpoint`");
         }
         // Nobody else could restore it.
         plan.restart = true;
@@ -318,26 +318,26 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         plan.dir = own.base.join(format!("{}-{pid}", own.node.identity.name()));
     }
     if !plan.dir.is_absolute() {
-        bail!("{} is no absolute path", plan.dir.display());
+        bail!("{} is not an absolute path", plan.dir.display());
     }
     if let Some(why) = &own.damage {
         bail!("{why}");
     }
     if plan.every_s == 0 || plan.keep == 0 {
-        bail!("one checkpoint must be kept, and a second be between two");
+        bail!("--keep must be at least 1, and --every at least 1 s");
     }
     if let Some(name) = &plan.copy_to {
         own.node.id_of(name).with_context(|| format!("there is no node {name}: `mosixctl status` lists them"))?;
         if name == own.node.identity.name() {
-            bail!("{name} is this node: a copy is for its loss");
+            bail!("{name} is this node: --copy-to needs another node");
         }
     }
     let process = Process::with_pid(pid).with_context(|| format!("there is no process {pid} here"))?;
     if own.jobs.borrow().iter().any(|job| job.plan.dir == plan.dir && job.plan.pid != pid) {
-        bail!("another process is saved in {}: name another folder", plan.dir.display());
+        bail!("another process is saved in {}: use another directory", plan.dir.display());
     }
     if uid != 0 && own.jobs.borrow().len() >= MAX_JOBS {
-        bail!("{MAX_JOBS} processes are saved again and again: `mosixctl checkpoint` lists them");
+        bail!("limit of {MAX_JOBS} periodic checkpoints reached: `mosixctl checkpoint` lists them");
     }
     let saved = save(own, uid, &plan).await;
     if saved.is_err() {
@@ -364,7 +364,7 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         jobs.push(job);
     }
     own.changed.notify_one();
-    own.save().await.context("it is saved only until mosixd is restarted")?;
+    own.save().await.context("the periodic checkpoint lasts only until mosixd is restarted")?;
     Ok(Reply::Checkpoints { plans: vec![row] })
 }
 
@@ -378,9 +378,9 @@ pub(crate) fn list(own: &Checkpoints) -> Reply {
 /// Saves a process no more.
 pub(crate) async fn end(own: &Checkpoints, uid: u32, pid: i32) -> Result<Reply> {
     let job = own.jobs.borrow().iter().find(|job| job.plan.pid == pid).cloned();
-    let job = job.with_context(|| format!("process {pid} is not saved again and again: `mosixctl checkpoint` lists those that are"))?;
+    let job = job.with_context(|| format!("process {pid} has no periodic checkpoint: `mosixctl checkpoint` lists them"))?;
     if uid != 0 && uid != job.uid {
-        bail!("user {} has it saved: only that user and root may end that", job.uid);
+        bail!("user {} started this periodic checkpoint: only that user and root may stop it", job.uid);
     }
     own.remove(pid).await?;
     remove_own(own, &job.plan).await;

@@ -60,7 +60,7 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
     }
     match restore(&plan, &own.node.config.control_socket).await {
         Ok(Restored { from, notes }) => {
-            let what = notes.iter().fold(format!("it was lost, and goes on from {from}"), |all, note| format!("{all}; {note}"));
+            let what = notes.iter().fold(format!("it was lost, and resumes from {from}"), |all, note| format!("{all}; {note}"));
             tracing::warn!(pid, "{what}");
             own.scheduler.remember(RESTORED, Some(pid as u64), what);
             match Process::with_pid(pid) {
@@ -72,7 +72,7 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
                 None => drop(own.remove(pid).await),
             }
         }
-        Err(error) => keep(&own, &plan, RESTORED, &format!("it was lost, and does not go on: {error:#}")).await,
+        Err(error) => keep(&own, &plan, RESTORED, &format!("it was lost, and cannot be restored: {error:#}")).await,
     }
 }
 
@@ -120,7 +120,7 @@ async fn restore(plan: &Plan, socket: &Path) -> Result<Restored> {
             Err(error) => drop(told.send(Err(error))),
         }
     };
-    std::thread::Builder::new().name("restored".into()).spawn(waiting).context("no thread can be had")?;
+    std::thread::Builder::new().name("restored".into()).spawn(waiting).context("cannot start a thread")?;
     Ok(serde_json::from_str(&answer.await??)?)
 }
 

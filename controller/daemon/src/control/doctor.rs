@@ -53,25 +53,25 @@ fn members(daemon: &Daemon) -> Check {
     let silent: Vec<String> = all.iter().filter(|member| is_silent(NodeId(member.id))).map(|member| member.name.clone()).collect();
     // Of a large cluster a node knows a part only.
     if silent.is_empty() || all.len() > daemon.scheduler.params.window_len {
-        return check("members", Health::Good, format!("{} in the list, {} heard of", all.len(), all.len() - silent.len()));
+        return check("members", Health::Good, format!("{} listed, {} responding", all.len(), all.len() - silent.len()));
     }
-    check("members", Health::Missing, format!("{} of {} are not heard of: {}", silent.len(), all.len(), silent.join(", ")))
+    check("members", Health::Missing, format!("no answer from {} of {}: {}", silent.len(), all.len(), silent.join(", ")))
 }
 
 /// What carries processes.
 fn shims(daemon: &Daemon) -> Check {
     let (Some(pid), others) = daemon.shims.census() else {
-        return check("shims", Health::Missing, "mosix-shim is just being started: no process can be moved until it is up");
+        return check("shims", Health::Missing, "mosix-shim is starting: no process can be moved until it is up");
     };
-    let mut text = format!("mosix-shim (process {pid}) has the node's port, and lives on when mosixd ends");
+    let mut text = format!("mosix-shim (process {pid}) owns the node's port and keeps running if mosixd exits");
     if others.for_sessions > 0 {
-        text += &format!("; {} more carry the processes of a login session each", others.for_sessions);
+        text += &format!("; shims for login sessions: {}", others.for_sessions);
     }
     if others.for_guests > 0 {
-        text += &format!("; {} more carry a guest each", others.for_guests);
+        text += &format!("; shims for guests: {}", others.for_guests);
     }
     if others.replaced > 0 {
-        text += &format!("; {} of an earlier version or configuration end with their last processes", others.replaced);
+        text += &format!("; shims of an earlier version or configuration, which exit with their last process: {}", others.replaced);
     }
     check("shims", Health::Good, text)
 }
@@ -79,15 +79,13 @@ fn shims(daemon: &Daemon) -> Check {
 fn tracking(daemon: &Daemon) -> Check {
     let wanted = daemon.node.config.moving.track.kind();
     let Some(kind) = wanted.or_else(|| BEST_FIRST.into_iter().find(|kind| is_supported(*kind))).filter(|kind| is_supported(*kind)) else {
-        return check("changed pages", Health::Missing, "moving.track names a way that does not work on this kernel: use \"auto\"");
+        return check("changed pages", Health::Missing, "this kernel does not support the method in moving.track: use \"auto\"");
     };
     let (state, cost) = match kind {
-        TrackKind::SoftDirty => (Health::Good, "the process stands still for each look at its page tables, some ms a GiB"),
-        TrackKind::Mixed => (Health::Good, "2 ms a GiB in the blackout, and up to 15 ms for reading what is left"),
-        TrackKind::WriteProtect => (Health::Slow, "2 ms a GiB in the blackout; meanwhile an mremap over a new and an old mapping fails"),
-        TrackKind::Content => {
-            (Health::Slow, "all memory is read and hashed in each round, in the last one in the blackout: some 300 ms a GiB")
-        }
+        TrackKind::SoftDirty => (Health::Good, "each scan of the page tables pauses the process for a few ms per GiB"),
+        TrackKind::Mixed => (Health::Good, "2 ms of downtime per GiB, and up to 15 ms to read the remaining pages"),
+        TrackKind::WriteProtect => (Health::Slow, "2 ms of downtime per GiB; during a move, mremap across a new and an old mapping fails"),
+        TrackKind::Content => (Health::Slow, "each round reads and hashes all memory: about 300 ms of downtime per GiB"),
     };
     check("changed pages", state, format!("{kind}: {cost}"))
 }
@@ -98,10 +96,10 @@ fn probe(daemon: &Daemon) -> Check {
     let missing = match (lost.exits, lost.totals) {
         (0, 0) => String::new(),
         (exits, events) => {
-            format!("; since the start there was no room to count {exits} processes that ended and {events} messages and calls")
+            format!("; not counted because buffers were full: process exits {exits}, messages and calls {events}")
         }
     };
-    check("measuring", state, if by.is_empty() { "not begun yet".to_owned() } else { by + &missing })
+    check("measuring", state, if by.is_empty() { "not started yet".to_owned() } else { by + &missing })
 }
 
 fn hook(state: &HookState) -> Check {
@@ -115,13 +113,13 @@ fn hook(state: &HookState) -> Check {
 fn ipc(daemon: &Daemon) -> Check {
     let measuring = &daemon.node.config.measuring;
     match measuring.ipc {
-        Watch::Off => check("communication", Health::Slow, "not watched (measuring.ipc): ties to home and between processes are not known"),
-        Watch::Always => {
-            check("communication", Health::Good, "watched all the time: exact, and each system call of the machine costs more")
+        Watch::Off => {
+            check("communication", Health::Slow, "not watched (measuring.ipc): communication with home and between processes is unknown")
         }
+        Watch::Always => check("communication", Health::Good, "watched all the time: exact, but slows every system call on this machine"),
         Watch::Windows => {
             let (window, every) = (measuring.window_ms, measuring.every_ms);
-            check("communication", Health::Good, format!("watched for {window} ms in {every} ms: rates are estimates"))
+            check("communication", Health::Good, format!("watched for {window} ms every {every} ms: rates are estimates"))
         }
     }
 }
@@ -137,17 +135,14 @@ fn guest_weight(daemon: &Daemon) -> Check {
 }
 
 fn speed(daemon: &Daemon) -> Check {
-    let origin = if daemon.node.config.node.speed.is_some() { "configured" } else { "the best that was measured" };
+    let origin = if daemon.node.config.node.speed.is_some() { "configured" } else { "best measurement" };
     let (steal, clock) = (daemon.scheduler.sample().steal, mosix_probe::speed::clock());
     let state = if steal < MUCH_LOSS && clock > 1.0 - MUCH_LOSS { Health::Good } else { Health::Slow };
     let (steal, clock) = (steal * 100.0, clock * 100.0);
     check(
         "speed",
         state,
-        format!(
-            "{:.3} ({origin}); a hypervisor steals {steal:.1} % of the CPUs' time, their clocks may go at {clock:.0} % of their highest frequency",
-            daemon.scheduler.speed()
-        ),
+        format!("{:.3} ({origin}); steal time {steal:.1} %, CPU frequency limit {clock:.0} % of the maximum", daemon.scheduler.speed()),
     )
 }
 
@@ -155,11 +150,11 @@ fn speed(daemon: &Daemon) -> Check {
 fn cpu(daemon: &Daemon, other: Option<&str>) -> Check {
     let (there, here) = unlike_cpus(&daemon.scheduler, other);
     let told = |what: &str, nodes: &[String]| (!nodes.is_empty()).then(|| format!("{what}: {}", nodes.join("; ")));
-    let away = told("what is started here cannot run on nodes whose CPUs lack something of this one's", &there);
-    let guests = told("what is started on these nodes cannot run here, where the CPU lacks something of theirs", &here);
+    let away = told("processes started here cannot run on nodes that lack CPU features", &there);
+    let guests = told("processes started on these nodes cannot run here, because this CPU lacks features", &here);
     let all: Vec<String> = away.into_iter().chain(guests).collect();
     if all.is_empty() {
-        check("cpu", Health::Good, "what is started here can run on all nodes that are known here, and the other way round")
+        check("cpu", Health::Good, "compatible with the CPUs of all known nodes, in both directions")
     } else {
         check("cpu", Health::Slow, all.join(". "))
     }
@@ -169,11 +164,11 @@ fn privileges() -> Check {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
     match effective {
-        Some(mask) if mask >> CAP_SYS_RESOURCE & 1 == 1 => check("privileges", Health::Good, "all that is needed"),
+        Some(mask) if mask >> CAP_SYS_RESOURCE & 1 == 1 => check("privileges", Health::Good, "all required capabilities"),
         Some(_) => check(
             "privileges",
             Health::Missing,
-            "no CAP_SYS_RESOURCE: without our patches CRIU cannot dump the processes of other users here; limits may not be raised",
+            "no CAP_SYS_RESOURCE: an unpatched CRIU cannot dump other users' processes, and resource limits cannot be raised",
         ),
         None => check("privileges", Health::Missing, "cannot read /proc/self/status"),
     }

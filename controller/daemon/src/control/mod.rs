@@ -62,7 +62,7 @@ fn is_answered(path: &Path) -> bool {
 /// Makes the socket; an old one that nobody listens on is removed.
 pub(crate) fn bind(path: &Path) -> Result<UnixListener> {
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     if path.exists() {
         if is_answered(path) {
@@ -70,7 +70,7 @@ pub(crate) fn bind(path: &Path) -> Result<UnixListener> {
         }
         std::fs::remove_file(path).with_context(|| format!("cannot remove the old socket {}", path.display()))?;
     }
-    let listener = UnixListener::bind(path).with_context(|| format!("cannot make the control socket {}", path.display()))?;
+    let listener = UnixListener::bind(path).with_context(|| format!("cannot create the control socket {}", path.display()))?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))?;
     Ok(listener)
 }
@@ -103,7 +103,7 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
     let (reader, mut writer) = stream.split();
     let mut line = Vec::new();
     let mut reader = BufReader::new(reader.take(MAX_LINE_BYTES as u64));
-    tokio::time::timeout(PATIENCE, reader.read_until(b'\n', &mut line)).await.context("the client says nothing")??;
+    tokio::time::timeout(PATIENCE, reader.read_until(b'\n', &mut line)).await.context("the client sent no request")??;
     let request = serde_json::from_slice::<Request>(&line);
     if matches!(request, Ok(Request::Renew)) && client.uid() == 0 {
         return renewal::renew(daemon, Some(stream)).await;
@@ -158,7 +158,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         }),
         Request::Balance { on, observe } => {
             if uid != 0 {
-                bail!("only root may switch the balancing");
+                bail!("only root may switch balancing");
             }
             let state = match (on, observe) {
                 (true, _) => Balancing::On,
@@ -173,7 +173,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         }
         Request::Stance { stance } => {
             if uid != 0 {
-                bail!("only root may say what becomes of a node's processes");
+                bail!("only root may open, evict or drain a node");
             }
             let new = match stance {
                 Stance::Open => mosix_policy::Stance::Open,
@@ -198,11 +198,11 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         Request::Checkpoint { pid, dir } => {
             if uid != 0 {
                 bail!(
-                    "only root may save processes in a folder: who could change their images would become root with them. Add --every, and name none"
+                    "only root may name a directory: a user who can modify a checkpoint could gain root privileges. Use --every without a directory"
                 );
             }
             if !dir.is_absolute() {
-                bail!("{} is no absolute path", dir.display());
+                bail!("{} is not an absolute path", dir.display());
             }
             daemon.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
             let saved = daemon.shims.checkpoint(pid, dir, moves::copy(&daemon.scheduler, pid)).await;

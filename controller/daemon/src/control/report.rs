@@ -6,6 +6,7 @@ use mosix_policy::{Balancing, Stance};
 use mosix_protocol::local::{Guest, Process};
 use mosix_scheduler::{Migrator as _, measure, process};
 use mosix_wire::control::{GuestRow, NodeRow, ObservedRow, ProcessRow, Stats, Status};
+use mosix_wire::format::count;
 use mosix_wire::view::View;
 
 use super::troubles;
@@ -22,10 +23,10 @@ pub(crate) fn status(daemon: &Daemon) -> Status {
     let silent = (!silent.is_empty()).then(|| format!("no answer from {}", troubles::list(&silent)));
     let wrong = silent.into_iter().chain(troubles::own(daemon).into_iter().map(|(_, text)| text));
     let mut health = wrong.fold(String::new(), |all, text| all + &text + "; ");
-    health += &format!("{up} of {} nodes up, {:.0} processes want a CPU", nodes.len(), nodes.iter().fold(0.0, |sum, row| sum + row.load));
+    health += &format!("{up} of {} nodes up, total load {:.1}", nodes.len(), nodes.iter().fold(0.0, |sum, row| sum + row.load));
     let unknown: Vec<&str> = nodes.iter().filter(|row| row.state == "unknown").map(|row| row.name.as_str()).collect();
     if !unknown.is_empty() {
-        health.push_str(&format!("; not heard of: {}", troubles::list(&unknown)));
+        health.push_str(&format!("; no contact yet with: {}", troubles::list(&unknown)));
     }
     // The package's prerm looks for these words.
     match daemon.scheduler.stance() {
@@ -40,7 +41,8 @@ pub(crate) fn status(daemon: &Daemon) -> Status {
     let observed = daemon.scheduler.observed();
     match observed {
         Some(ObservedRow { moves, gain_s, for_s }) => health.push_str(&format!(
-            "; balancing only observes at this node: in {for_s:.0} s it would have moved {moves} processes, to gain {gain_s:.0} s"
+            "; balancing only observes at this node: in {for_s:.0} s it would have made {}, to gain {gain_s:.0} s",
+            count(moves, "move", "moves")
         )),
         None if balancing == Balancing::Off => health.push_str("; balancing is off at this node"),
         None => {}

@@ -110,10 +110,10 @@ async fn greet(config: &Config, path: &Path) -> Result<Connected> {
         let mut receiver = Receiver::new(reader);
         match receiver.next().await? {
             FromShim::Hello(hello) => Ok(Connected { hello, receiver, writer }),
-            other => bail!("it says {other:?}"),
+            other => bail!("unexpected message from mosix-shim: {other:?}"),
         }
     };
-    tokio::time::timeout(ANSWER, greeting).await.context("it says nothing")?
+    tokio::time::timeout(ANSWER, greeting).await.context("no greeting from mosix-shim")?
 }
 
 /// Has it leave the port to another one.
@@ -128,7 +128,7 @@ async fn retire(mut shim: Connected) -> Result<()> {
             }
         }
     };
-    tokio::time::timeout(RETIRING, answer).await.context("it does not answer")?
+    tokio::time::timeout(RETIRING, answer).await.context("mosix-shim does not answer")?
 }
 
 async fn start(config: &Config) -> Result<Connected> {
@@ -152,7 +152,7 @@ async fn start(config: &Config) -> Result<Connected> {
         tokio::time::sleep(LOOK).await;
     };
     // It stays a child of this process as long as that lives.
-    std::thread::Builder::new().name("shim".into()).spawn(move || child.wait()).context("no thread can be had")?;
+    std::thread::Builder::new().name("shim".into()).spawn(move || child.wait()).context("cannot start a thread")?;
     Ok(shim)
 }
 

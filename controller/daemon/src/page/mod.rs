@@ -95,7 +95,7 @@ impl Page {
 
 fn file(request: &Request) -> Response {
     if !request.is_local {
-        return Response::refusal("403 Forbidden", "This page is for this machine only: call it by http://localhost and its port");
+        return Response::refusal("403 Forbidden", "This page is for this machine only: open it as http://localhost:PORT");
     }
     match FILES.iter().find(|(path, ..)| *path == request.path) {
         Some((_, kind, text)) => Response::new(kind, *text),

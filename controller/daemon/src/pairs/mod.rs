@@ -132,7 +132,7 @@ pub(crate) async fn examine(pairs: &Rc<Pairs>, only: Option<&str>) -> Result<Vec
 /// What can be said of those without a problem, and of those that were not looked at.
 fn summary(fits: &[String], checked: usize, others: usize) -> Option<Check> {
     let more = if checked < others {
-        format!("{checked} of {others} other nodes were checked; `mosixctl doctor NODE` checks a certain one")
+        format!("{checked} of {others} other nodes were checked; `mosixctl doctor NODE` checks a specific one")
     } else {
         String::new()
     };
@@ -264,7 +264,7 @@ pub(crate) async fn answer(pairs: &Rc<Pairs>, peer: &PeerName, mut stream: impl 
         .datagrams
         .greeting(NodeId(peer.id), answering)
         .await
-        .with_context(|| format!("{} checks this node and does not go on", peer.name))?
+        .with_context(|| format!("{} stalled while checking this node", peer.name))?
 }
 
 async fn reply(pairs: &Rc<Pairs>, asker: NodeId, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Result<()> {

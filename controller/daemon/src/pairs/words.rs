@@ -36,7 +36,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
         Way::In => format!("from {nodes} to {own}"),
     };
     let closed = |protocol: &str, way: &Way, port: &u16| {
-        format!("{protocol} port {port} is closed {}: open it in the firewalls on this way", between(way))
+        format!("{protocol} port {port} is closed {}: open it in the firewalls between them", between(way))
     };
     let (what, state, detail) = match problem {
         Problem::Silent { port } => (
@@ -52,7 +52,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "gossip",
             Health::Missing,
             format!(
-                "datagrams {} have another key: copy gossip.key of the cluster folder from a node that works, then `mosixctl renew`",
+                "datagrams {} have another key: copy gossip.key in the cluster directory from a node that works, then `mosixctl renew`",
                 between(way)
             ),
         ),
@@ -60,13 +60,13 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "gossip",
             Health::Missing,
             format!(
-                "datagrams {} are taken for old ones, since the sender's clock was set back: run `mosixctl renew` on the receiver",
+                "datagrams {} are dropped as stale, because the sender's clock was set back: run `mosixctl renew` on the receiver",
                 between(way)
             ),
         ),
         Problem::Refused { way, why } => ("reachable", Health::Missing, format!("connections {} fail: {why}", between(way))),
         Problem::TooOld => {
-            ("version", Health::Slow, format!("{nodes}: too old to tell how it fits {own}. Install the same version of mosixd there"))
+            ("version", Health::Slow, format!("{nodes}: too old to be compared with {own}. Install the same version of mosixd there"))
         }
         Problem::Clock { ahead_ds } => {
             let by_s = ahead_ds.unsigned_abs() as f64 / 10.0;
@@ -83,7 +83,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "clocks",
             Health::Slow,
             format!(
-                "{nodes}: the clock is not synchronised, so nodes drift apart. If a time service is installed, `timedatectl` tells its state; else `apt install systemd-timesyncd`"
+                "{nodes}: the clock is not synchronised, so nodes drift apart. If a time service is installed, `timedatectl` shows its state; else `apt install systemd-timesyncd`"
             ),
         ),
         Problem::Suspended => (
@@ -110,15 +110,13 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "users",
             Health::Missing,
             format!(
-                "{nodes}: {} (here: {own}). A guest keeps its number, and so gets another user's rights: make them equal with `usermod -u`",
+                "{nodes}: {} (here: {own}). A guest keeps its UID, and so gets another user's permissions: make them equal with `usermod -u`",
                 listed(wrong)
             ),
         ),
-        Problem::UnknownUsers(names) => (
-            "users",
-            Health::Slow,
-            format!("{nodes}: does not know {}. Add them there with the numbers that they have on {own}", listed(names)),
-        ),
+        Problem::UnknownUsers(names) => {
+            ("users", Health::Slow, format!("{nodes}: does not know {}. Add them there with the same IDs as on {own}", listed(names)))
+        }
         Problem::NotShared { tree } => (
             "files",
             Health::Missing,
@@ -127,7 +125,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             ),
         ),
         Problem::Served { tree } => {
-            ("files", Health::Good, format!("{nodes}: {tree} is not the same as on {own}, so processes find that of their home there"))
+            ("files", Health::Good, format!("{nodes}: {tree} is not the same as on {own}, so guests there use their home's directory"))
         }
         Problem::OtherOwner { tree } => (
             "files",
@@ -148,7 +146,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
                 "{nodes}: root may not write in {tree}, so files of guests cannot be opened. Export it with no_root_squash (/etc/exports of the server)"
             ),
         ),
-        Problem::Hangs { tree } => ("files", Health::Missing, format!("{nodes}: {tree} does not answer. Look at its file server")),
+        Problem::Hangs { tree } => ("files", Health::Missing, format!("{nodes}: {tree} does not answer. Check its file server")),
     };
     Check { what: what.to_owned(), state, detail }
 }

@@ -122,7 +122,7 @@ impl Recorder {
         drop(reasons);
         match &mut event.what {
             What::MoveBegan(of) | What::Moved { of, .. } | What::MoveFailed { of, .. } => {
-                of.why = known.unwrap_or_else(|| format!("{} wanted that", of.from));
+                of.why = known.unwrap_or_else(|| format!("requested by {}", of.from));
             }
             What::Left(of) => of.why = known.unwrap_or_default(),
             _ => {}

@@ -87,7 +87,7 @@ fn rules_of(rules: &Rules, pid: i32) -> Vec<Rule> {
 /// Makes a rule; the answer shows it.
 pub(crate) async fn set(rules: &Rc<Rules>, uid: u32, order: RuleOrder) -> Result<Reply> {
     let id = add(rules, uid, order)?;
-    save(rules, "the rule holds").await?;
+    save(rules, "the rule applies").await?;
     let rows = rules.kept.borrow().rules.iter().filter(|rule| rule.id == id).map(|rule| row(rules, rule)).collect();
     Ok(Reply::Rules { rules: rows, guests: terms(rules), closed: None })
 }
@@ -108,7 +108,7 @@ fn add(rules: &Rc<Rules>, uid: u32, order: RuleOrder) -> Result<u64> {
     let who: Vec<Who> = who.iter().map(|name| named(rules, uid, name)).collect::<Result<_>>()?;
     let nodes: Vec<String> = nodes.iter().map(|name| member(rules, name)).collect::<Result<_>>()?;
     if kind == RuleKind::Avoid && rules.node.identity.members().iter().all(|member| nodes.contains(&member.name)) {
-        bail!("there would be no node left");
+        bail!("cannot avoid every node");
     }
     let id = {
         let mut kept = rules.kept.borrow_mut();
@@ -120,7 +120,7 @@ fn add(rules: &Rc<Rules>, uid: u32, order: RuleOrder) -> Result<u64> {
             let own = kept.rules.iter().filter(|rule| rule.uid == uid).count();
             // Others cannot keep root from making some.
             if own >= MAX_OF_USER || uid != 0 && kept.rules.len() >= MAX_RULES {
-                bail!("there are {own} rules of yours and {} in all: remove some (`mosixctl rules`)", kept.rules.len());
+                bail!("too many rules ({own} of yours, {} in total): remove some (`mosixctl rules`)", kept.rules.len());
             }
             kept.last_id += 1;
             let id = kept.last_id;
@@ -136,16 +136,16 @@ fn add(rules: &Rc<Rules>, uid: u32, order: RuleOrder) -> Result<u64> {
 /// A pid, or a program's name.
 fn named(rules: &Rules, uid: u32, name: &str) -> Result<Who> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        bail!("{name:?} is no name of a program");
+        bail!("{name:?} is not a valid program name");
     }
     let Ok(pid) = name.parse::<i32>() else { return Ok(Who::Program(name.to_owned())) };
     let process = Process::with_pid(pid).with_context(|| format!("there is no process {pid} here"))?;
     if rules.scheduler.sample().processes.iter().any(|process| process.pid as i32 == pid && process.nested) {
-        bail!("process {pid} is a guest or in a container: its home makes rules for it");
+        bail!("process {pid} is a guest or in a container: create the rule on its home node");
     }
     match rules.shims.owner(pid) {
         Some(owner) if uid == 0 || uid == owner => Ok(Who::Process(process)),
-        Some(owner) => bail!("process {pid} belongs to user {owner}: only that user and root may make rules for it"),
+        Some(owner) => bail!("process {pid} belongs to user {owner}: only that user and root may create rules for it"),
         None => bail!("there is no process {pid} here"),
     }
 }
@@ -167,7 +167,7 @@ pub(crate) async fn remove(rules: &Rc<Rules>, uid: u32, ids: &[u64]) -> Result<R
             match kept.rules.iter().find(|rule| rule.id == *id) {
                 None => bail!("there is no rule {id}: `mosixctl rules` lists them"),
                 Some(rule) if uid != 0 && rule.uid != uid => {
-                    bail!("rule {id} is of user {}: only that user and root may remove it", rule.uid)
+                    bail!("rule {id} belongs to user {}: only that user and root may remove it", rule.uid)
                 }
                 Some(_) => {}
             }
@@ -183,7 +183,7 @@ pub(crate) async fn remove(rules: &Rc<Rules>, uid: u32, ids: &[u64]) -> Result<R
 /// Changes the terms for guests.
 pub(crate) async fn set_terms(rules: &Rules, uid: u32, terms: GuestTerms, reset: bool) -> Result<Reply> {
     if uid != 0 {
-        bail!("only root may say on which terms this node takes guests");
+        bail!("only root may change the limits for guests");
     }
     if let Some(Err(why)) = terms.welcome.as_ref().map(|text| text.parse::<Hours>()) {
         bail!("{why}");
@@ -200,7 +200,7 @@ pub(crate) async fn set_terms(rules: &Rules, uid: u32, terms: GuestTerms, reset:
         rules.scheduler.set_guest_limits(limits(&kept, &rules.node.config));
     }
     rules.terms.notify_one();
-    save(rules, "this holds").await?;
+    save(rules, "these limits apply").await?;
     list(rules)
 }
 
@@ -208,7 +208,7 @@ pub(crate) async fn set_terms(rules: &Rules, uid: u32, terms: GuestTerms, reset:
 pub(crate) async fn bring(rules: &Rc<Rules>, uid: u32, progress: mpsc::UnboundedSender<String>) -> Result<Reply> {
     let stay = RuleOrder { kind: RuleKind::Stay, who: vec!["*".to_owned()], nodes: Vec::new() };
     let rule = add(rules, uid, stay)?;
-    save(rules, "the rule that keeps them here holds").await?;
+    save(rules, "the rule that keeps the processes here applies").await?;
     let away: Vec<i32> = {
         let processes = rules.shims.processes();
         let is_away = |pid: i32| {

@@ -64,13 +64,13 @@ pub(super) async fn run(rules: Rc<Rules>) {
         if rules.scheduler.stance() == Stance::Open || guests.is_empty() {
             leaving_since = None;
         } else if leaving_since.get_or_insert_with(Instant::now).elapsed() >= BY_CHOICE {
-            let why = format!("{} is wanted by its owner", rules.node.identity.name());
+            let why = format!("{} is evicting its guests", rules.node.identity.name());
             guests.iter().for_each(|(group, ..)| rules.shims.evict(*group, &why));
         }
         if rules.scheduler.stance() == Stance::Open {
             let limits = limits(&rules.kept.borrow(), &rules.node.config);
             let sizes: Vec<u64> = guests.iter().map(|(.., bytes)| *bytes).collect();
-            let why = format!("{} takes fewer guests", rules.node.identity.name());
+            let why = format!("{} is above its limit for guests", rules.node.identity.name());
             guests.iter().rev().take(limits.surplus(&sizes)).for_each(|(group, ..)| rules.shims.evict(*group, &why));
         }
         tokio::select! { () = pace::sleep(LOOK) => {}, () = rules.terms.notified() => {} }
@@ -94,7 +94,7 @@ fn find_reason(rules: &Rules, console: &mut Option<Option<Console>>, now: &Zoned
     }
     let watch = || Console::new().inspect_err(|error| tracing::warn!("use of the console is not noticed: {error}")).ok();
     let used = console.get_or_insert_with(watch).as_mut()?.last_use(&rules.node.config.guests.console)?;
-    (used.elapsed() < idle).then(|| format!("somebody uses this machine: guests may come back {} min later", idle.as_secs() / 60))
+    (used.elapsed() < idle).then(|| format!("the console is in use: guests may return after {} min without input", idle.as_secs() / 60))
 }
 
 /// By the clock on the wall, whatever the time zone makes of it today.

@@ -77,8 +77,8 @@ async fn tell(rules: &Rules, id: NodeId, guests: &Guests) -> Result<()> {
         frame::write_frame(&mut stream, &Opening::Affinities(list)).await?;
         frame::read_frame(&mut stream, ANSWER_BYTES).await
     };
-    if !tokio::time::timeout(limit, asking).await.context("it does not answer")?? {
-        bail!("it does not agree");
+    if !tokio::time::timeout(limit, asking).await.context("the node does not answer")?? {
+        bail!("the node rejected the rules");
     }
     Ok(())
 }
