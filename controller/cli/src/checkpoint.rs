@@ -14,7 +14,7 @@ use crate::events::time_in_words;
 use crate::format::{bytes, clean, count};
 use crate::output::Output;
 use crate::show::{table, text_of};
-use crate::{complete, unexpected};
+use crate::{complete, unexpected, values};
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("what").args(["dir", "every", "end"]).multiple(true)))]
@@ -26,13 +26,13 @@ pub(crate) struct Options {
     #[arg(value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
     /// Save now and then at this interval, e.g. `10min`, until the process exits
-    #[arg(long, value_name = "TIME", value_parser = seconds, requires = "pid")]
+    #[arg(long, value_name = "TIME", value_parser = values::interval_s, requires = "pid")]
     every: Option<u64>,
     /// Number of checkpoints to keep
     #[arg(long, value_name = "NUMBER", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..), requires = "every")]
     keep: u32,
     /// Maximum disk space for all checkpoints of the process: MiB, or a size like `4G`
-    #[arg(long, value_name = "MIB", requires = "every")]
+    #[arg(long, value_name = "MIB", value_parser = values::mebibytes, requires = "every")]
     max_mib: Option<u64>,
     /// Also copy the checkpoints to this node, at the same path
     #[arg(long, value_name = "NODE", add = complete::nodes(), requires = "every")]
@@ -46,11 +46,6 @@ pub(crate) struct Options {
     /// Stop the periodic checkpoint; a directory that you named is kept
     #[arg(long, conflicts_with_all = ["dir", "every"])]
     end: bool,
-}
-
-fn seconds(text: &str) -> Result<u64, String> {
-    let time = text.parse::<SignedDuration>().ok().and_then(|time| u64::try_from(time.as_secs()).ok());
-    time.filter(|seconds| *seconds > 0).ok_or_else(|| "give a time like `10min` or `1h 30m`, at least a second".to_owned())
 }
 
 /// Has a process saved, once or again and again.
@@ -172,9 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_are_read_and_shown() {
-        assert_eq!(["10min", "1h 30m", "90s"].map(|text| seconds(text).unwrap()), [600, 5400, 90]);
-        assert!(["", "10", "0s", "-5s", "soon"].iter().all(|text| seconds(text).is_err()));
+    fn plans_are_a_table_with_their_errors() {
         let plan = Plan {
             pid: 7,
             dir: "/saved/job".into(),

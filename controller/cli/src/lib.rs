@@ -24,6 +24,7 @@ mod run;
 mod setup;
 mod show;
 mod top;
+mod values;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

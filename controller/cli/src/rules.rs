@@ -9,17 +9,16 @@ use mosix_wire::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
 use serde_json::json;
 
 use crate::client::Client;
-use crate::complete;
 use crate::format::{clean, count};
 use crate::output::Output;
 use crate::show::{table, text_of};
-use crate::unexpected;
+use crate::{complete, unexpected, values};
 
 /// For whom a rule is.
 #[derive(Debug, Args)]
 pub(crate) struct Who {
     /// PIDs on this node, or program names; `*` at the end of a name is a wildcard
-    #[arg(required = true, value_name = "PID|PROGRAM", add = complete::pids())]
+    #[arg(required = true, value_name = "PID|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
     who: Vec<String>,
 }
 
@@ -27,7 +26,7 @@ pub(crate) struct Who {
 #[derive(Debug, Args)]
 pub(crate) struct WhoAndNodes {
     /// PID on this node, or program name; `*` at the end of a name is a wildcard
-    #[arg(value_name = "PID|PROGRAM", add = complete::pids())]
+    #[arg(value_name = "PID|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
     who: String,
     /// Names of nodes, or `home`
     #[arg(required = true, value_name = "NODE", add = complete::targets())]
@@ -66,10 +65,10 @@ pub(crate) struct Terms {
     #[arg(long, value_name = "NUMBER")]
     max: Option<u16>,
     /// Maximum memory of all guests together: MiB, or a size like `4G`
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", value_parser = values::mebibytes)]
     memory_mib: Option<u64>,
     /// Accept guests only at these times, e.g. `Mon-Fri 19:00-07:00, Sat, Sun`, or `always`
-    #[arg(long, value_name = "TIMES")]
+    #[arg(long, value_name = "TIMES", value_parser = values::week_times)]
     welcome: Option<String>,
     /// Evict guests until keyboard, mouse and console have been idle this long; 0 disables this
     #[arg(long, value_name = "MINUTES")]

@@ -26,8 +26,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Only events since this time: `1h`, `2 days`, `10:30` or `2026-12-22T10:00`
-    #[arg(long, value_name = "TIME", value_parser = when::parse)]
+    /// Only events since this time: `1h`, `2 days`, `yesterday`, `10:30` or `2026-12-22T10:00`
+    #[arg(long, value_name = "TIME", value_parser = when::parse, allow_hyphen_values = true)]
     since: Option<u64>,
     /// Keep running and print new events
     #[arg(long, short)]
@@ -69,12 +69,20 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     let mut query = Query {
         since_ms: options.since,
         pid: options.pid,
-        node: options.node.clone(),
+        // Node names are lowercase.
+        node: options.node.as_deref().map(str::to_ascii_lowercase),
         details: options.all,
         limit: limit.clamp(1, MOST),
         ..Query::default()
     };
     let Answer { mut events, has_more, last } = ask(client, &query)?;
+    // A node that has left the cluster may still have events, and `--follow` may wait for one that joins.
+    if let Some(node) = query.node.as_ref().filter(|_| events.is_empty() && !options.follow)
+        && let Reply::Status(status) = client.ask(&Request::Status)?
+        && status.nodes.iter().all(|row| row.name != *node)
+    {
+        bail!("there is no node {node}, and no event matches: `mosixctl status` lists the nodes");
+    }
     if !output.is_json() {
         let ended = ended(&events);
         events.retain(|event| !is_superseded(event, &ended));

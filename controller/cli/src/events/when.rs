@@ -4,7 +4,7 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, Zoned};
 
-/// Milliseconds since 1970 of a time ago, a time of this day, or a date with or without time.
+/// Milliseconds since 1970 of a time ago, a time of day within the last 24 hours, or a date with or without time.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
     parse_at(text, &Zoned::now())
 }
@@ -12,13 +12,26 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
 fn parse_at(text: &str, now: &Zoned) -> Result<u64, String> {
     let text = text.trim();
     let zone = || now.time_zone().clone();
-    let ago = || now.checked_sub(text.parse::<Span>().ok()?).ok();
-    let today = || now.date().to_datetime(text.parse::<Time>().ok()?).to_zoned(zone()).ok();
+    // `2h`, `-2h` and `2 hours ago` all mean the past.
+    let ago = || now.checked_sub(text.parse::<Span>().ok()?.abs()).ok();
+    let day = || match text.to_ascii_lowercase().as_str() {
+        "today" => now.start_of_day().ok(),
+        "yesterday" => now.yesterday().ok()?.start_of_day().ok(),
+        _ => None,
+    };
+    let last_time_of_day = || {
+        let padding = if text.find(':') == Some(1) { "0" } else { "" };
+        let today = now.date().to_datetime(format!("{padding}{text}").parse::<Time>().ok()?).to_zoned(zone()).ok()?;
+        if today > *now { today.yesterday().ok() } else { Some(today) }
+    };
     let date = || text.parse::<DateTime>().ok()?.to_zoned(zone()).ok();
     let exact = || Some(text.parse::<Timestamp>().ok()?.to_zoned(zone()));
-    let time = exact().or_else(date).or_else(today).or_else(ago);
+    let time = exact().or_else(date).or_else(day).or_else(last_time_of_day).or_else(ago);
+    if time.as_ref().is_some_and(|time| time > now) {
+        return Err("this time is in the future".to_owned());
+    }
     let ms = time.and_then(|time| u64::try_from(time.timestamp().as_millisecond()).ok());
-    ms.ok_or_else(|| "give a time ago like `1h` or `2 days`, a time of today like `10:30`, or `2026-12-22T10:00`".to_owned())
+    ms.ok_or_else(|| "give a time ago like `1h` or `2 days`, a time of day like `10:30`, `yesterday`, or `2026-12-22T10:00`".to_owned())
 }
 
 /// Date and time here.
@@ -47,7 +60,13 @@ mod tests {
             ("1h", 1.0),
             ("90m", 1.5),
             ("2 days", 48.0),
+            ("2 hours ago", 2.0),
+            ("-2h", 2.0),
+            ("today", 12.0),
+            ("Yesterday", 36.0),
             ("10:30", 1.5),
+            ("3:30", 8.5),
+            ("23:00", 13.0),
             ("2026-12-22T10:00", 2.0),
             ("2026-12-22 10:00", 2.0),
             ("2026-12-22", 12.0),
@@ -55,7 +74,7 @@ mod tests {
         ] {
             assert_eq!(hours_ago(text), hours, "{text}");
         }
-        for nonsense in ["", "soon", "1", "25:00"] {
+        for nonsense in ["", "soon", "1", "25:00", "2026-12-23"] {
             assert!(parse_at(nonsense, &now).is_err(), "{nonsense}");
         }
     }

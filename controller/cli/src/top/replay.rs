@@ -36,7 +36,7 @@ pub(super) struct ReplayOptions {
     #[arg(long)]
     pub(super) replay: bool,
     /// Start at this time: `2h` ago, `10:30` or `2026-12-22T10:00` [default: the last hour of the record]
-    #[arg(long, value_name = "TIME", value_parser = events::parse_time, requires = "replay")]
+    #[arg(long, value_name = "TIME", value_parser = events::parse_time, allow_hyphen_values = true, requires = "replay")]
     since: Option<u64>,
     /// Playback speed, as a multiple of real time [default: 10]
     #[arg(long, value_name = "N", value_parser = parse_speed, requires = "replay")]

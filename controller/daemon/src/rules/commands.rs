@@ -200,6 +200,8 @@ pub(crate) async fn set_terms(rules: &Rules, uid: u32, terms: GuestTerms, reset:
         rules.scheduler.set_guest_limits(limits(&kept, &rules.node.config));
     }
     rules.terms.notify_one();
+    // The task that applies the terms must run before the answer says whether the node is closed.
+    tokio::task::yield_now().await;
     save(rules, "these limits apply").await?;
     list(rules)
 }

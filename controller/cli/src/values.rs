@@ -1,0 +1,91 @@
+//! Parsers for option values. Each accepts the usual spellings, and refuses those that would be misread.
+
+use jiff::{Span, SpanRelativeTo};
+
+const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+
+/// An interval in seconds, at least one.
+pub(crate) fn interval_s(text: &str) -> Result<u64, String> {
+    let duration = text.parse::<Span>().ok().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok());
+    let seconds = duration.and_then(|duration| u64::try_from(duration.as_secs()).ok()).filter(|seconds| *seconds > 0);
+    seconds.ok_or_else(|| "give a time like `10min`, `1h 30m` or `1d`, at least a second".to_owned())
+}
+
+/// A size in MiB. All units are binary.
+pub(crate) fn mebibytes(text: &str) -> Result<u64, String> {
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let factor = match text[number.len()..].to_ascii_lowercase().as_str() {
+        "" | "m" | "mb" | "mib" => Some(1),
+        "g" | "gb" | "gib" => Some(1 << 10),
+        "t" | "tb" | "tib" => Some(1 << 20),
+        _ => None,
+    };
+    let size = factor.and_then(|factor| number.trim_end().parse::<u64>().ok()?.checked_mul(factor));
+    size.ok_or_else(|| "give a whole number of MiB, or a size like `512M` or `4G`".to_owned())
+}
+
+/// A PID or a program name in a rule.
+pub(crate) fn pid_or_program(text: &str) -> Result<String, String> {
+    if let Some((_, name)) = text.rsplit_once('/') {
+        return Err(format!("rules match the name of a program, not its path: use `{name}`"));
+    }
+    if text.contains(',') && text.chars().all(|c| c.is_ascii_digit() || c == ',' || c == ' ') {
+        return Err("give each PID as a separate argument, without commas".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+/// Times of the week, in the spelling that every release of the daemon reads. The daemon checks the rest.
+pub(crate) fn week_times(text: &str) -> Result<String, String> {
+    if text.trim().eq_ignore_ascii_case("always") {
+        return Ok("always".to_owned());
+    }
+    let entries: Vec<&str> = text.split(',').collect();
+    for pair in entries.windows(2) {
+        // `Sat,Sun 17:00-17:30` looks like a list of days with one time, but means all of Saturday.
+        if let [days, next] = pair
+            && !days.contains(':')
+            && next.contains(':')
+            && !next.starts_with(' ')
+        {
+            return Err(format!("`{}` has no time and would mean the whole day: give it one, or put whole days last", days.trim()));
+        }
+    }
+    let shorten = |word: &str| {
+        let name = word.trim_end_matches([' ', ',', '-']);
+        if DAYS.contains(&name.to_ascii_lowercase().as_str()) { [&name[..3], &word[name.len()..]].concat() } else { word.to_owned() }
+    };
+    Ok(text.split_inclusive([' ', ',', '-']).map(shorten).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intervals_have_units_up_to_weeks() {
+        assert_eq!(["10min", "1h 30m", "90s", "1d", "1w"].map(|text| interval_s(text).unwrap()), [600, 5400, 90, 86_400, 604_800]);
+        assert!(["", "10", "0s", "-5s", "soon", "1 month"].iter().all(|text| interval_s(text).is_err()));
+    }
+
+    #[test]
+    fn sizes_have_binary_units() {
+        assert_eq!(["0", "150", "512M", "4G", "4 GiB", "1t"].map(|text| mebibytes(text).unwrap()), [0, 150, 512, 4096, 4096, 1 << 20]);
+        assert!(["", "G", "4K", "1.5G", "-1", "99999999999999999T"].iter().all(|text| mebibytes(text).is_err()));
+    }
+
+    #[test]
+    fn rules_that_could_match_nothing_are_refused() {
+        assert!(pid_or_program("/usr/bin/ffmpeg").unwrap_err().ends_with("use `ffmpeg`"));
+        assert!(pid_or_program("60,61").unwrap_err().contains("without commas"));
+        assert!(["60", "ffmpeg*", "a,b"].iter().all(|text| pid_or_program(text).as_deref() == Ok(*text)));
+    }
+
+    #[test]
+    fn week_times_are_normalised_or_refused() {
+        assert_eq!(week_times("Always").unwrap(), "always");
+        assert_eq!(week_times("Monday-friday 19:00-07:00,Saturday, Sun").unwrap(), "Mon-fri 19:00-07:00,Sat, Sun");
+        assert_eq!(week_times("Sat, Sun, Mon-Fri 19:00-07:00").unwrap(), "Sat, Sun, Mon-Fri 19:00-07:00");
+        assert!(week_times("Sat,Sun 17:00-17:30").unwrap_err().starts_with("`Sat` has no time"));
+    }
+}
