@@ -230,7 +230,7 @@ fn rules_are_ordered_by_pid_or_program() {
         let output = daemon.ctl(arguments);
         assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     }
-    assert!(stdout(&daemon.ctl(&["rules"])).ends_with("none now: it is Monday\n"));
+    assert!(stdout(&daemon.ctl(&["rules"])).ends_with("closed to guests now: it is Monday\n"));
     assert_eq!(daemon.ctl(&["rules", "remove"]).status.code(), Some(2));
     let strings = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let order = |kind, who: &[&str], nodes: &[&str]| Request::SetRule(RuleOrder { kind, who: strings(who), nodes: strings(nodes) });

@@ -32,7 +32,12 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
             movable: !process.moving,
             refusals: if process.moving { vec!["it is being moved".to_owned()] } else { Vec::new() },
             not_automatic: Vec::new(),
-            balancing: Some(format!("{} decides while the process runs there", scheduler.node.name_of(process.node))),
+            // A process that has returned runs as a guest of its own home.
+            balancing: if process.node == scheduler.node.id() {
+                balancing(scheduler, process.group, true)
+            } else {
+                Some(format!("{} decides while the process runs there", scheduler.node.name_of(process.node)))
+            },
             rules: Vec::new(),
             unfit: Vec::new(),
             memory: None,
@@ -69,6 +74,17 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
         explained.cases = scheduler.log.replay.borrow().about(pid as u64);
     }
     Ok(explained)
+}
+
+/// What balancing would do with a candidate on this node. `None` if it does not consider the process.
+fn balancing(scheduler: &Scheduler, key: u64, is_automatic: bool) -> Option<String> {
+    // Draining overrides both the switch and the rules for automatic moves.
+    let is_drained = scheduler.constraints.stance.get() == Stance::Drain;
+    if scheduler.balance.get() == Balancing::Off && !is_drained {
+        return Some("off on this node; root can run `mosixctl balance on`".to_owned());
+    }
+    let (candidate, outcome) = (is_automatic || is_drained).then(|| balance::preview(scheduler, key))??;
+    Some(verdict(scheduler, &candidate, &outcome))
 }
 
 /// A decision about a single candidate, in one short line.
@@ -154,25 +170,13 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     };
     let facts = group.root;
     let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
-    // A process that has returned runs as a guest of its own home, and its PID is that of an idle stub.
-    let group = scheduler.migrator.processes().get(&pid).map(|process| process.group);
-    let preview = balance::preview(scheduler, group.unwrap_or(pid as u64));
-    if preview.is_none() || group.is_none() {
-        not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
-    }
+    not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
     let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
     if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies) {
         let wait_s = pin.until.saturating_duration_since(Instant::now()).as_secs_f64();
         not_automatic.push(format!("it could not be moved (attempt {}); the next attempt is in {wait_s:.0} s", pin.failures));
     }
-    let is_drained = scheduler.constraints.stance.get() == Stance::Drain;
-    let balancing = if !refusals.is_empty() {
-        None
-    } else if scheduler.balance.get() == Balancing::Off && !is_drained {
-        Some("off on this node; root can run `mosixctl balance on`".to_owned())
-    } else {
-        preview.filter(|_| not_automatic.is_empty() || is_drained).map(|(candidate, outcome)| verdict(scheduler, &candidate, &outcome))
-    };
+    let balancing = refusals.is_empty().then(|| balancing(scheduler, pid as u64, not_automatic.is_empty())).flatten();
     Ok(Explained {
         pid,
         balancing,
