@@ -38,6 +38,14 @@ pub(crate) struct Declined {
     pub(crate) refused: bool,
     /// The reason soon does not hold any more.
     pub(crate) passing: bool,
+    about_process: Option<bool>,
+}
+
+impl Declined {
+    /// Whether the failure concerns this process, not the daemon or the name of a node. Older daemons say so only in the text.
+    pub(crate) fn concerns(&self, pid: i32) -> bool {
+        self.about_process.unwrap_or_else(|| self.message.contains(&format!("process {pid} ")))
+    }
 }
 
 impl std::fmt::Display for Declined {
@@ -89,14 +97,14 @@ impl Client {
         for _ in 0..MAX_PROGRESS_LINES {
             match self.read_reply(&mut reader)? {
                 Reply::Progress { stage } => progress(&stage),
-                Reply::Error { message, refused, passing } => {
+                Reply::Error { message, refused, passing, about_process } => {
                     let passing = passing.unwrap_or_else(|| message.contains(PASSING));
-                    return Err(Declined { message, refused, passing }.into());
+                    return Err(Declined { message, refused, passing, about_process }.into());
                 }
                 answer => return Ok(answer),
             }
         }
-        bail!("mosixd reports progress without end: {MAX_PROGRESS_LINES} lines")
+        bail!("mosixd sent {MAX_PROGRESS_LINES} progress lines without an answer")
     }
 
     /// The same once more, and some times again, while the reason against it is one that soon does not hold any more.
@@ -118,7 +126,7 @@ impl Client {
                  --socket or MOSIX_SOCKET"
             ),
             ErrorKind::PermissionDenied => {
-                anyhow!("you may not use mosixd's socket {path} ({error}): ask root to let you")
+                anyhow!("you may not use mosixd's socket {path} ({error}): ask root for access")
             }
             _ => anyhow!("cannot connect to mosixd at {path}: {error}"),
         })?;
@@ -147,7 +155,7 @@ impl Client {
             bail!("mosixd's answer is longer than {MAX_LINE_BYTES} bytes: it was not read");
         }
         if line.last() != Some(&b'\n') {
-            bail!("mosixd's answer ends in its middle: did the daemon stop? Its log says why");
+            bail!("mosixd's answer is truncated: did the daemon stop? Its log says why");
         }
         serde_json::from_slice(&line).map_err(|error| {
             let start = String::from_utf8_lossy(&line[..line.len().min(80)]).trim().to_owned();
@@ -182,10 +190,18 @@ mod tests {
     }
 
     #[test]
+    fn the_text_of_an_error_counts_only_without_the_field() {
+        let concerns =
+            |message: &str, about_process| Declined { message: message.into(), refused: false, passing: false, about_process }.concerns(7);
+        assert!(concerns("process 7 was not moved", None) && !concerns("process 71 was not moved", None));
+        assert!(concerns("it has exited", Some(true)) && !concerns("process 7 was not moved", Some(false)));
+    }
+
+    #[test]
     fn bad_answers_are_told_apart() {
         let error = |bytes: &[u8]| read(bytes.to_vec()).unwrap_err().to_string();
         assert!(error(b"").contains("without an answer"));
-        assert!(error(b"{\"reply\":\"done\"}").contains("in its middle"));
+        assert!(error(b"{\"reply\":\"done\"}").contains("truncated"));
         assert!(error(b"{\"reply\":\"other\"}\n").contains("same version"));
         assert!(!error(b"\x1b[2Jjunk\n").contains('\x1b'));
     }

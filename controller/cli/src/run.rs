@@ -130,7 +130,7 @@ fn start_move(client: Client, pid: Pid, on: Option<String>, output: Output, ende
 
 /// Whether the reason lies in the program, not in the daemon or the wanted node.
 fn concerns(error: &anyhow::Error, pid: Pid) -> bool {
-    error.to_string().contains(&format!("process {pid} "))
+    error.downcast_ref::<Declined>().is_some_and(|declined| declined.concerns(pid.as_raw()))
 }
 
 /// Whether the program has ended, or does so at once.
@@ -201,7 +201,7 @@ pub(crate) fn pass_on_keys(mut signals: Signals, pid: Pid, with_keys: bool) -> R
 }
 
 pub(crate) fn pid_of(child: &Child) -> Result<Pid> {
-    i32::try_from(child.id()).map(Pid::from_raw).context("the program's pid is no pid")
+    i32::try_from(child.id()).map(Pid::from_raw).context("the program's PID is out of range")
 }
 
 pub(crate) fn exit_code(status: ExitStatus) -> ExitCode {

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use comfy_table::{CellAlignment, Table, presets};
 use mosix_wire::cluster::TokenRow;
-use mosix_wire::control::{Check, Downtime, Explained, GuestRow, Health, MemoryRow, Moved, NodeRow, ProcessRow, Stats, Status};
+use mosix_wire::control::{Check, Downtime, GuestRow, Health, Moved, NodeRow, ProcessRow, Stats, Status};
 use mosix_wire::metrics::{Kind, METRICS, Metric};
 
 use crate::format::{bytes, clean, milliseconds, seconds};
@@ -41,7 +41,7 @@ fn node_row(node: &NodeRow, this: bool) -> Vec<String> {
 /// A table of processes.
 pub(crate) fn processes(processes: &[ProcessRow]) -> String {
     if processes.is_empty() {
-        return "no process of this node is away or wants a CPU (--all lists the others)\n".into();
+        return "no process of this node is away or busy (--all lists the others)\n".into();
     }
     let has_rules = processes.iter().any(|process| !process.rules.is_empty());
     let titles = [">PID", ">UID", "COMMAND", "NODE", "STATE", ">SINCE", ">CPU", ">RSS", ">MOVES", "RULES"];
@@ -86,7 +86,7 @@ pub(crate) fn guests(guests: &[GuestRow]) -> String {
 /// The tokens with which nodes can join.
 pub(crate) fn tokens(tokens: &[TokenRow]) -> String {
     if tokens.is_empty() {
-        return "no node can join (`mosixctl cluster token` makes a token)\n".into();
+        return "no node can join (`mosixctl cluster token` creates a token)\n".into();
     }
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut table = table(&["ID", ">NODES", ">ENDS IN"]);
@@ -99,7 +99,7 @@ pub(crate) fn tokens(tokens: &[TokenRow]) -> String {
 /// One line about a move, and where its time went.
 pub(crate) fn moved(moved: &Moved) -> String {
     format!(
-        "process {} moved from {} to {}: {} in all, of which it stood still for {}; {} sent\n{}",
+        "process {} moved from {} to {}: {} in total, {} of downtime; {} sent\n{}",
         moved.pid,
         clean(&moved.from),
         clean(&moved.to),
@@ -111,7 +111,7 @@ pub(crate) fn moved(moved: &Moved) -> String {
 }
 
 fn downtime(record: &Downtime) -> String {
-    let mut text = format!("  target ready after {}", milliseconds(record.prepare_ms));
+    let mut text = format!("  destination ready after {}", milliseconds(record.prepare_ms));
     if !record.frozen_because.is_empty() {
         let rounds: Vec<String> = record.rounds.iter().map(|round| bytes(round.bytes)).collect();
         text += &format!(
@@ -132,55 +132,6 @@ fn downtime(record: &Downtime) -> String {
         milliseconds(record.freeze_ms)
     );
     text
-}
-
-/// What keeps a process where it is, and what was decided about it.
-pub(crate) fn explained(explained: &Explained) -> String {
-    let mut text = format!(
-        "process {} ({}) runs on {} and {} be moved\n",
-        explained.pid,
-        clean(&explained.command),
-        clean(&explained.node),
-        if explained.movable { "can" } else { "cannot" }
-    );
-    text += &list("cannot be moved because", &explained.refusals);
-    text += &list("is not moved by itself because", &explained.not_automatic);
-    text += &list("rules", &explained.rules);
-    text += &list("cannot run on nodes whose CPUs lack something that it may use", &explained.unfit);
-    if let Some(memory) = &explained.memory {
-        text += &written(memory);
-    }
-    if explained.decisions.is_empty() {
-        text += "no decision about it yet\n";
-    } else {
-        let mut table = table(&["AGO", "RULE", "DECISION"]);
-        for decision in &explained.decisions {
-            table.add_row([seconds(decision.ago_s), clean(&decision.rule), clean(&decision.text)]);
-        }
-        text += &text_of(&table);
-    }
-    text
-}
-
-fn written(memory: &MemoryRow) -> String {
-    format!(
-        "memory: of {} it changed {} within {} ms, at {}/s; a move would stop it for {} ms or so, and counts as {} ms lost (looked at {} ago)\n",
-        bytes(memory.memory_bytes),
-        bytes(memory.written_bytes),
-        (memory.window_s * 1000.0).round(),
-        bytes(memory.dirty_bytes_per_s as u64),
-        (memory.cost_s * 1000.0).round(),
-        (memory.whole_s * 1000.0).round(),
-        seconds(memory.ago_s)
-    )
-}
-
-fn list(title: &str, reasons: &[String]) -> String {
-    if reasons.is_empty() {
-        return String::new();
-    }
-    let lines: String = reasons.iter().map(|reason| format!("  - {}\n", clean(reason))).collect();
-    format!("{title}:\n{lines}")
 }
 
 /// One line for each thing that was looked at.
@@ -217,7 +168,7 @@ pub(crate) fn metrics() -> String {
 pub(crate) fn stats(stats: &Stats) -> String {
     let rows = [
         ("moves committed", stats.migrations.to_string()),
-        ("moves given up", stats.aborted.to_string()),
+        ("moves aborted", stats.aborted.to_string()),
         ("guests refused", stats.refused.to_string()),
         ("freeze time", freeze(&stats.freeze_ms)),
         ("daemon's CPU time", seconds(stats.daemon_cpu_s)),
@@ -263,7 +214,6 @@ pub(crate) fn text_of(table: &Table) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mosix_wire::control::DecisionRow;
 
     fn node(name: &str, age_s: Option<f64>) -> NodeRow {
         NodeRow {
@@ -326,55 +276,18 @@ ws3   unknown      -     -     -        -          -       -     -      -
             let (from, to, record) = ("a".into(), "b".into(), record.clone());
             moved(&Moved { pid: 7, from, to, total_ms: 143.2, freeze_ms: 31.04, sent_bytes: 1 << 20, patched: false, record })
         };
-        let first = "process 7 moved from a to b: 143 ms in all, of which it stood still for 31.0 ms; 1.0 MiB sent\n";
+        let first = "process 7 moved from a to b: 143 ms in total, 31.0 ms of downtime; 1.0 MiB sent\n";
         let last = "all sent at 13.5 ms, copy complete at 25.0 ms, running at 31.0 ms\n";
-        assert_eq!(told(&record), format!("{first}  target ready after 20.0 ms\n  after the stop: images complete at 12.0 ms, {last}"));
+        assert_eq!(
+            told(&record),
+            format!("{first}  destination ready after 20.0 ms\n  after the stop: images complete at 12.0 ms, {last}")
+        );
         record.frozen_because = "it fits".into();
         record.rounds = vec![mosix_wire::control::Round { bytes: 4 << 20, ms: 9.0 }, mosix_wire::control::Round { bytes: 8192, ms: 1.0 }];
         (record.precopy_ms, record.delta_ms) = (11.0, 3.0);
         let text = told(&record);
         assert!(text.contains("; memory copied in 11.0 ms while it ran (4.0 MiB, 8.0 KiB): it fits\n"), "{text}");
         assert!(text.contains("complete at 12.0 ms, last pages sent at 3.0 ms, all sent"), "{text}");
-    }
-
-    #[test]
-    fn an_explanation_gives_every_reason() {
-        let text = explained(&Explained {
-            pid: 9,
-            command: "vim".into(),
-            node: "a".into(),
-            movable: false,
-            refusals: vec!["it uses io_uring".into()],
-            not_automatic: vec!["it is interactive".into()],
-            rules: vec!["avoid ws3, for make: rule 7 of root".into()],
-            unfit: vec!["ws3, ws4: no avx2".into()],
-            memory: Some(MemoryRow {
-                memory_bytes: 64 << 20,
-                dirty_bytes_per_s: 10_485_760.0,
-                written_bytes: 1 << 20,
-                window_s: 0.1,
-                ago_s: 3.0,
-                cost_s: 0.03,
-                whole_s: 0.05,
-            }),
-            decisions: vec![DecisionRow { ago_s: 2.0, rule: "balance".into(), text: "stay: no gain".into() }],
-            cases: Vec::new(),
-        });
-        assert!(text.starts_with("process 9 (vim) runs on a and cannot be moved\n"));
-        assert!(
-            text.contains("memory: of 64.0 MiB it changed 1.0 MiB within 100 ms, at 10.0 MiB/s; a move would stop it for 30 ms or so, and counts as 50 ms lost"),
-            "{text}"
-        );
-        for part in [
-            "  - it uses io_uring\n",
-            "rules:\n  - avoid ws3, for make: rule 7 of root\n",
-            "  - it is interactive\n",
-            "  - ws3, ws4: no avx2\n",
-            "balance",
-            "stay: no gain",
-        ] {
-            assert!(text.contains(part), "{part} is not in {text}");
-        }
     }
 
     #[test]

@@ -45,10 +45,10 @@ impl fmt::Display for Ineligible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::InFlight => "it is being moved",
-            Self::Pinned => "it must not move by itself",
-            Self::TooYoung => "it was started just now",
-            Self::JustArrived => "it came here just now",
-            Self::CoolingDown => "it was moved often of late",
+            Self::Pinned => "it is excluded from automatic moves for now",
+            Self::TooYoung => "it has just started",
+            Self::JustArrived => "it has just arrived",
+            Self::CoolingDown => "it has moved too often recently",
             Self::NotMeasured => "it has not been measured yet",
         })
     }
@@ -185,8 +185,8 @@ impl Explanation {
     pub fn in_words(&self, name: &dyn Fn(NodeId) -> String) -> String {
         let here = &self.here;
         let mut text = format!(
-            "{}: {} has {} committed ({} arriving, {} leaving) on {} CPUs of speed {:.3}, {} peers known",
-            self.rule.name(),
+            "{}. {}: load {} ({} arriving, {} leaving), CPUs {}, speed {:.3}. Other nodes: {} known",
+            self.outcome(name),
             name(here.node),
             here.committed,
             self.incoming,
@@ -198,14 +198,14 @@ impl Explanation {
         if self.tried > 0 {
             text += &format!(", {} refused", self.tried);
         }
-        text += &format!("; of {} processes", self.candidates);
+        text += &format!(". Processes: {} considered", self.candidates);
         for (why, count) in &self.left_out {
-            text += &format!(" {count} left out ({why}),");
+            text += &format!(", {count} skipped ({why})");
         }
-        text += &format!(" {} would run faster elsewhere", self.rows.len());
+        text += &format!(", {} faster elsewhere", self.rows.len());
         if let Some(r) = self.rows.first() {
             text += &format!(
-                " (best: {} at {}: {:.3} -> {:.3} s per s of work, gain {:.2} s, cost {:.2} s)",
+                ". Best move: process {} to {}, slowdown {:.2} here and {:.2} there, gain {:.2} s, cost {:.2} s",
                 r.key,
                 name(r.target),
                 r.here,
@@ -214,14 +214,15 @@ impl Explanation {
                 r.cost_s
             );
         }
-        text + "; " + &self.outcome(name)
+        text
     }
 
-    fn outcome(&self, name: &dyn Fn(NodeId) -> String) -> String {
+    /// Only the conclusion, with `name` for nodes.
+    pub fn outcome(&self, name: &dyn Fn(NodeId) -> String) -> String {
         match self.conclusion {
-            Conclusion::NotReady => "this node's own figures are not known yet".to_owned(),
-            Conclusion::OutgoingFull => "as many processes as allowed are leaving already".to_owned(),
-            Conclusion::GivenUp => "enough nodes have refused for now".to_owned(),
+            Conclusion::NotReady => "this node has not been measured yet".to_owned(),
+            Conclusion::OutgoingFull => "the limit of simultaneous outgoing moves is reached".to_owned(),
+            Conclusion::GivenUp => "several nodes have just refused a process".to_owned(),
             Conclusion::Alone => "no other node is known".to_owned(),
             Conclusion::Rest => "no process would run faster elsewhere".to_owned(),
             Conclusion::NoRoom => "processes must leave, but no known node has room for one".to_owned(),
@@ -238,7 +239,7 @@ impl Explanation {
                 format!("process {key} goes to {}, to gain {gain_s:.2} s", name(target))
             }
             Conclusion::Fills { key, target } => {
-                format!("process {key} goes to {}, where a CPU idles, until it is its turn elsewhere", name(target))
+                format!("process {key} goes to {}, where a CPU is idle", name(target))
             }
             Conclusion::Goes { key, target, .. } => format!("process {key} goes to {}, to make room", name(target)),
             Conclusion::Shares { key, target, behind_s, ahead_s, threshold_s } => format!(

@@ -26,22 +26,22 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Only what has happened since then: `1h`, `2 days`, `10:30` or `2026-12-22T10:00`
-    #[arg(long, value_name = "TIME", value_parser = when::parse)]
+    /// Only events since this time: `1h`, `2 days`, `yesterday`, `10:30` or `2026-12-22T10:00`
+    #[arg(long, value_name = "TIME", value_parser = when::parse, allow_hyphen_values = true)]
     since: Option<u64>,
-    /// Go on and show what happens
+    /// Keep running and print new events
     #[arg(long, short)]
     follow: bool,
-    /// Only what concerns the process with this pid at its home, with all decisions about it
+    /// Only events and decisions about the process with this PID on its home node
     #[arg(long, value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
     pid: Option<i32>,
-    /// Only what concerns this node
+    /// Only events that involve this node
     #[arg(long, value_name = "NODE", add = complete::nodes())]
     node: Option<String>,
     /// Also decisions after which a process stayed where it was, and the load of each minute
     #[arg(long, short)]
     all: bool,
-    /// At most so many events, the newest [default: 50, with --since 10000]
+    /// Maximum number of events; the newest are shown [default: 50, with --since 10000]
     #[arg(long, short = 'n', value_name = "COUNT")]
     lines: Option<usize>,
 }
@@ -69,12 +69,20 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     let mut query = Query {
         since_ms: options.since,
         pid: options.pid,
-        node: options.node.clone(),
+        // Node names are lowercase.
+        node: options.node.as_deref().map(str::to_ascii_lowercase),
         details: options.all,
         limit: limit.clamp(1, MOST),
         ..Query::default()
     };
     let Answer { mut events, has_more, last } = ask(client, &query)?;
+    // A node that has left the cluster may still have events, and `--follow` may wait for one that joins.
+    if let Some(node) = query.node.as_ref().filter(|_| events.is_empty() && !options.follow)
+        && let Reply::Status(status) = client.ask(&Request::Status)?
+        && status.nodes.iter().all(|row| row.name != *node)
+    {
+        bail!("there is no node {node}, and no event matches: `mosixctl status` lists the nodes");
+    }
     if !output.is_json() {
         let ended = ended(&events);
         events.retain(|event| !is_superseded(event, &ended));
@@ -103,7 +111,7 @@ pub(crate) fn is_superseded(event: &Event, ended: &BTreeSet<String>) -> bool {
 
 fn text(events: &[Event]) -> String {
     if events.is_empty() {
-        return "nothing of that kind has been recorded\n".to_owned();
+        return "nothing recorded matches\n".to_owned();
     }
     events.iter().map(|event| line(event) + "\n").collect()
 }

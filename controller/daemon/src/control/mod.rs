@@ -38,6 +38,16 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const CLOSING: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(20);
 
+/// A request fails because of the state or the owner of its process.
+#[derive(Debug)]
+struct ProcessError(String);
+
+impl std::fmt::Display for ProcessError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 fn is_answered(path: &Path) -> bool {
     let begun = Instant::now();
     while std::os::unix::net::UnixStream::connect(path).is_ok() {
@@ -52,7 +62,7 @@ fn is_answered(path: &Path) -> bool {
 /// Makes the socket; an old one that nobody listens on is removed.
 pub(crate) fn bind(path: &Path) -> Result<UnixListener> {
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     if path.exists() {
         if is_answered(path) {
@@ -60,7 +70,7 @@ pub(crate) fn bind(path: &Path) -> Result<UnixListener> {
         }
         std::fs::remove_file(path).with_context(|| format!("cannot remove the old socket {}", path.display()))?;
     }
-    let listener = UnixListener::bind(path).with_context(|| format!("cannot make the control socket {}", path.display()))?;
+    let listener = UnixListener::bind(path).with_context(|| format!("cannot create the control socket {}", path.display()))?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))?;
     Ok(listener)
 }
@@ -93,7 +103,7 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
     let (reader, mut writer) = stream.split();
     let mut line = Vec::new();
     let mut reader = BufReader::new(reader.take(MAX_LINE_BYTES as u64));
-    tokio::time::timeout(PATIENCE, reader.read_until(b'\n', &mut line)).await.context("the client says nothing")??;
+    tokio::time::timeout(PATIENCE, reader.read_until(b'\n', &mut line)).await.context("the client sent no request")??;
     let request = serde_json::from_slice::<Request>(&line);
     if matches!(request, Ok(Request::Renew)) && client.uid() == 0 {
         return renewal::renew(daemon, Some(stream)).await;
@@ -102,7 +112,12 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
         Ok(request) => answer(daemon, client, request, &mut writer).await,
         Err(error) => Err(anyhow!("not understood: {error}; are mosixctl and mosixd of the same version?")),
     };
-    let reply = reply.unwrap_or_else(|error| Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(false) });
+    let reply = reply.unwrap_or_else(|error| Reply::Error {
+        message: format!("{error:#}"),
+        refused: false,
+        passing: Some(false),
+        about_process: Some(error.is::<ProcessError>()),
+    });
     write(&mut writer, &reply).await
 }
 
@@ -143,7 +158,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         }),
         Request::Balance { on, observe } => {
             if uid != 0 {
-                bail!("only root may switch the balancing");
+                bail!("only root may switch balancing");
             }
             let state = match (on, observe) {
                 (true, _) => Balancing::On,
@@ -158,7 +173,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         }
         Request::Stance { stance } => {
             if uid != 0 {
-                bail!("only root may say what becomes of a node's processes");
+                bail!("only root may open, evict or drain a node");
             }
             let new = match stance {
                 Stance::Open => mosix_policy::Stance::Open,
@@ -183,11 +198,11 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         Request::Checkpoint { pid, dir } => {
             if uid != 0 {
                 bail!(
-                    "only root may save processes in a folder: who could change their images would become root with them. Add --every, and name none"
+                    "only root may name a directory: a user who can modify a checkpoint could gain root privileges. Use --every without a directory"
                 );
             }
             if !dir.is_absolute() {
-                bail!("{} is no absolute path", dir.display());
+                bail!("{} is not an absolute path", dir.display());
             }
             daemon.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
             let saved = daemon.shims.checkpoint(pid, dir, moves::copy(&daemon.scheduler, pid)).await;
@@ -196,6 +211,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
                 message: format!("process {pid} was not saved and runs on: {why}"),
                 refused: false,
                 passing: Some(is_passing(&why)),
+                about_process: Some(true),
             };
             Ok(saved.map_or_else(not_saved, Reply::Saved))
         }
@@ -222,9 +238,9 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
 }
 
 fn may_move(daemon: &Daemon, uid: u32, pid: i32) -> Result<()> {
-    let owner = daemon.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
+    let owner = daemon.shims.owner(pid).with_context(|| ProcessError(format!("there is no process {pid} here")))?;
     if uid != 0 && uid != owner {
-        bail!("process {pid} belongs to user {owner}: only that user and root may move it");
+        bail!(ProcessError(format!("process {pid} belongs to user {owner}: only that user and root may move it")));
     }
     Ok(())
 }
@@ -248,7 +264,7 @@ async fn migrate(daemon: &Rc<Daemon>, uid: u32, pid: i32, target: &str, writer: 
     };
     let is_native = !daemon.shims.processes().contains_key(&pid);
     if is_native && target == daemon.node.id() {
-        bail!("process {pid} is at home");
+        bail!(ProcessError(format!("process {pid} is at home")));
     }
     let request = moves::request(&daemon.scheduler, pid);
     daemon.recorder.because(request.id, if uid == 0 { "root asked for it".to_owned() } else { format!("user {uid} asked for it") });
@@ -260,7 +276,7 @@ async fn migrate(daemon: &Rc<Daemon>, uid: u32, pid: i32, target: &str, writer: 
 fn not_moved(pid: i32, error: &MoveError) -> Reply {
     let outcome = if error.cause == Cause::Gone { "was not moved" } else { "was not moved and runs on" };
     let message = format!("process {pid} {outcome}: {error}");
-    Reply::Error { message, refused: error.cause == Cause::Refused, passing: Some(error.is_transient) }
+    Reply::Error { message, refused: error.cause == Cause::Refused, passing: Some(error.is_transient), about_process: Some(true) }
 }
 
 /// Tells the client each stage of something until that is done.
