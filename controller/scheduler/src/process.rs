@@ -1,6 +1,6 @@
 //! Information about a local process from `/proc`.
 
-use mosix_sys::procfs::text;
+use mosix_sys::procfs::{Stat, number, text};
 use serde::{Deserialize, Serialize};
 
 /// Length of a clock tick, the unit of times in `/proc`.
@@ -23,10 +23,8 @@ pub struct Process {
 impl Process {
     /// The process that currently has this pid.
     pub fn with_pid(pid: i32) -> Option<Self> {
-        let stat = text(pid, "stat").ok()?;
-        let (head, rest) = stat.rsplit_once(") ")?;
-        let ticks: u64 = rest.split(' ').nth(19)?.parse().ok()?;
-        Some(Self { pid: pid.unsigned_abs(), started_ns: ticks * TICK_NS, name: head.split_once(" (")?.1.to_owned() })
+        let stat = Stat::read(pid).ok()?;
+        Some(Self { pid: pid.unsigned_abs(), started_ns: stat.start_ticks()? * TICK_NS, name: stat.name().to_owned() })
     }
 
     /// Whether this pid and start time identify the same process.
@@ -37,8 +35,7 @@ impl Process {
     /// Whether the process still exists and is not a zombie.
     pub fn lives(&self) -> bool {
         let pid = self.pid.cast_signed();
-        let stat = || text(pid, "stat").unwrap_or_default();
-        Self::with_pid(pid).as_ref() == Some(self) && stat().rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
+        Self::with_pid(pid).as_ref() == Some(self) && Stat::read(pid).is_ok_and(|stat| !stat.has_exited())
     }
 }
 
@@ -50,16 +47,14 @@ pub fn resident_bytes(pid: i32) -> Option<u64> {
 
 /// CPU time of a process and of its children that have ended, in seconds.
 pub fn cpu_s(pid: i32) -> Option<f64> {
-    let stat = text(pid, "stat").ok()?;
-    let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(4);
-    let ticks: u64 = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+    let stat = Stat::read(pid).ok()?;
+    let ticks: u64 = [stat.user_ticks(), stat.system_ticks(), stat.child_user_ticks(), stat.child_system_ticks()].iter().flatten().sum();
     Some(ticks as f64 / nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK).ok()?? as f64)
 }
 
 /// Real user ID of a process.
 pub fn uid(pid: i32) -> Option<u32> {
     use std::os::unix::fs::MetadataExt;
-    let status = text(pid, "status").ok()?;
-    let real = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_ascii_whitespace().next()?.parse().ok());
+    let real = number(&text(pid, "status").ok()?, "Uid");
     real.or_else(|| std::fs::metadata(format!("/proc/{pid}")).ok().map(|metadata| metadata.uid()))
 }

@@ -162,8 +162,7 @@ fn cpu(daemon: &Daemon, other: Option<&str>) -> Check {
 
 fn privileges() -> Check {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    match effective {
+    match mosix_sys::procfs::hex(&status, "CapEff") {
         Some(mask) if mask >> CAP_SYS_RESOURCE & 1 == 1 => check("privileges", Health::Good, "all required capabilities"),
         Some(_) => check(
             "privileges",

@@ -137,9 +137,8 @@ pub(crate) fn of_new_program(rules: &Rules, pid: i32) -> Affinity {
         return Affinity::default();
     }
     let status = text(pid, "status").unwrap_or_default();
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
-    let number = |name| field(name).and_then(|text| text.parse::<u32>().ok());
-    let (members, uid, parent) = (rules.members.borrow(), number("Uid:"), number("PPid:").unwrap_or(0));
+    let number = |name| mosix_sys::procfs::number::<u32>(&status, name);
+    let (members, uid, parent) = (rules.members.borrow(), number("Uid"), number("PPid").unwrap_or(0));
     let comm = Process::with_pid(pid).map(|process| process.name).unwrap_or_default();
     let holds = |rule: &&Rule| {
         let is_named = uid.is_some_and(|uid| names(rule, &comm, uid));

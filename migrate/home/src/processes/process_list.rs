@@ -350,7 +350,7 @@ mod tests {
         assert_eq!((found.process.uids, found.process.gids), ([1000, 1001, 1002], [5, 6, 7]));
         assert!(found.started > Duration::ZERO);
         let nested = STATUS.replace("NSpid:\t70", "NSpid:\t70\t3");
-        for (stat, status) in [(stat('Z', 0), STATUS), (stat('S', KERNEL_THREAD), STATUS), (stat('S', 0), &nested), ("7".into(), "")] {
+        for (stat, status) in [(stat('Z', 0), STATUS), (stat('S', 0x0020_0000), STATUS), (stat('S', 0), &nested), ("7".into(), "")] {
             assert_eq!(ProcessEntry::parse(70, &stat, status), None);
         }
         let own = std::process::id().cast_signed();
