@@ -64,7 +64,7 @@ enum Task {
     Demo(release::Demo),
     /// Repeat all experiments of the 1996 paper, and write a page with figures
     Report {
-        /// Arguments of `pvm-bench report`: `--quick` takes up to 10 minutes, `--full` up to 90
+        /// Arguments of `pvm-bench report`: `--quick`, `--full`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },

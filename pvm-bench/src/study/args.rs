@@ -16,10 +16,10 @@ pub(super) const MOVING: f64 = 1.4;
 /// What to measure, how often, and where results are kept
 #[derive(Debug, Clone, Args)]
 pub struct StudyArgs {
-    /// Few points, one run of each: the whole report takes up to 10 minutes on 2 cores
+    /// Few points, one run of each
     #[arg(long, conflicts_with = "full")]
     quick: bool,
-    /// All points, several runs of each: the whole report takes up to 90 minutes
+    /// All points, several runs of each
     #[arg(long)]
     full: bool,
     /// Runs of each point [default: 1; with --full 2 or 3, as many as there is time for]
