@@ -6,6 +6,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::bed::{Bed, eventually};
 use crate::counter::Counter;
+use crate::members::ctl;
 use crate::plain;
 use crate::victim::Victim;
 
@@ -107,6 +108,11 @@ fn lab_a_process_too_large_for_the_state_folder_is_not_stopped_in_vain() {
         Scarce::Disk.leave(&bed, short, None);
     }
     bed.must_move(victim.pid(), "node2");
+    // The end of a move replaces its beginning, if both have the same ID.
+    let events = eventually("the move is recorded", || {
+        ctl(&bed, 0, &["events"]).and_then(|all| if all.contains(" moved from ") { Ok(all) } else { Err(all) })
+    });
+    assert!(!events.contains("begins to move"), "{events}");
     victim.finish(&bed);
     bed.assert_nothing_left();
 }

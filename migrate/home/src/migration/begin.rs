@@ -37,10 +37,9 @@ impl DeputyTask {
         }
         let begin = if order.is_checkpoint() { Input::BeginCheckpoint { target } } else { On::Begin { target }.into() };
         let migration_id = MigrationId { epoch: last.epoch + 1, ..last };
-        let span = span(migration_id);
-        self.migration = Some(Migration::new(order, span.clone()));
+        self.migration = Some(Migration::new(order, migration_id));
         self.info.borrow_mut().moving = true;
-        self.step(migration_id, begin).instrument(span).await;
+        self.step(migration_id, begin).instrument(span(migration_id)).await;
     }
 
     /// Why the order cannot be carried out at present.

@@ -103,7 +103,7 @@ impl DeputyTask {
     pub(super) fn movement(&self, order: &MoveOrder, from: NodeId) -> Move {
         let root = &self.plan.root;
         Move {
-            id: self.machine.migration_id().to_string(),
+            id: self.migration.as_ref().map_or_else(|| self.machine.migration_id(), Migration::id).to_string(),
             pid: root.pid,
             command: root.comm.clone(),
             uid: root.uid,

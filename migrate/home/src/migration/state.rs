@@ -64,7 +64,8 @@ pub(crate) struct Migration {
     stub_error: Option<String>,
     frozen_at: Option<Instant>,
     downtime: Downtime,
-    span: Span,
+    /// The state machine's ID has advanced by the time at which a failure is reported.
+    id: MigrationId,
 }
 
 /// Result of a successful move.
@@ -79,7 +80,7 @@ fn elapsed_ms(since: Instant) -> f64 {
 }
 
 impl Migration {
-    pub(super) fn new(order: MoveOrder, span: Span) -> Self {
+    pub(super) fn new(order: MoveOrder, id: MigrationId) -> Self {
         Self {
             departure: None,
             link: None,
@@ -94,7 +95,7 @@ impl Migration {
             stub_error: None,
             frozen_at: None,
             downtime: Downtime::default(),
-            span,
+            id,
         }
     }
 
@@ -103,7 +104,11 @@ impl Migration {
     }
 
     pub(crate) fn span(&self) -> Span {
-        self.span.clone()
+        mosix_transfer::span(self.id)
+    }
+
+    pub(super) fn id(&self) -> MigrationId {
+        self.id
     }
 
     /// Shows a stage of the move to the user who waits for it.
@@ -275,7 +280,7 @@ mod tests {
             apart_there: 0.0,
             terms: Terms::Room,
         };
-        Migration::new(MoveOrder::new(NodeId(2), request, goal), Span::none())
+        Migration::new(MoveOrder::new(NodeId(2), request, goal), MigrationId { group: 1, epoch: 1 })
     }
 
     fn moving() -> Migration {
