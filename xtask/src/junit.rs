@@ -37,6 +37,9 @@ pub(crate) fn count(xml: &str) -> Counts {
     let mut counts = Counts::default();
     for case in cases(xml) {
         let name = || unescape(attribute(case, "name").unwrap_or_default());
+        if is_auxiliary(&name()) && !case.contains("<failure") {
+            continue;
+        }
         if let Some(complaint) = complaint(case) {
             counts.complaints.push(format!("{}: {complaint}", name()));
         }
@@ -53,6 +56,12 @@ pub(crate) fn count(xml: &str) -> Counts {
         }
     }
     counts
+}
+
+/// Whether this is a program that tests start, or a measurement. Test binaries contain them as tests that return at once.
+fn is_auxiliary(name: &str) -> bool {
+    let name = name.rsplit("::").next().unwrap_or(name);
+    name == "times" || name.starts_with("helper_") || name.strip_suffix("_program").is_some_and(|role| !role.contains('_'))
 }
 
 /// Each `<testcase ...>` with what is in it.
@@ -165,6 +174,12 @@ ok</system-out>
         let counts = count(XML);
         assert_eq!((counts.passed, counts.failed, counts.skipped), (2, 1, 2));
         assert_eq!(counts.reasons, ["lab_up: no <root> & no cgroups", "on_err: no BTF"]);
+    }
+
+    #[test]
+    fn auxiliary_programs_are_not_counted() {
+        let names = ["victim::victim_program", "talk::helper_talk", "times", "a_guest_keeps_its_program"];
+        assert_eq!(count(&names.map(|name| format!("<testcase name=\"{name}\"/>")).concat()).passed, 1);
     }
 
     #[test]
