@@ -47,10 +47,10 @@ pub enum Reason {
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Reason::Fits => "what is left fits the blackout aimed at",
+            Reason::Fits => "the remaining pages fit into the downtime goal",
             Reason::NotShrinking => "the program writes as fast as pages can be sent",
-            Reason::Rounds => "the number of rounds is used up",
-            Reason::Bytes => "the number of bytes is used up",
+            Reason::Rounds => "the limit of rounds is reached",
+            Reason::Bytes => "the limit of bytes is reached",
         })
     }
 }

@@ -19,7 +19,7 @@ const EXPLANATIONS: [(&str, &str); 9] = [
         "Some file locks are hold",
         "it has just locked a file that was not locked when it was looked at: try again when it has given the lock back",
     ),
-    ("Dangling connection", "somebody is just connecting to one of its Unix sockets: try again"),
+    ("Dangling connection", "a client is just connecting to one of its Unix sockets: try again"),
     ("unix: FATAL: Peer", "one of its processes has just connected to a Unix socket that does not move with it: try again"),
     ("in-flight socket", "a connection to one of its Unix sockets has not been accepted yet: try again"),
     (

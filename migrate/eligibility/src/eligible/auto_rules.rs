@@ -19,19 +19,22 @@ pub fn automatic(facts: &Facts, rules: &AutoRules, cpus: usize) -> Vec<String> {
         reasons.push(format!("its name {comm} is on the list of programs that are left alone ({pattern})"));
     }
     if facts.age_ms < rules.min_age_ms {
-        reasons.push(format!("it is {} ms old (less than {}): most so young end before a move would pay", facts.age_ms, rules.min_age_ms));
+        reasons.push(format!(
+            "it is {} ms old (less than {}): most young processes exit before a move pays off",
+            facts.age_ms, rules.min_age_ms
+        ));
     }
     if facts.nice < rules.min_nice {
-        reasons.push(format!("its nice value {} is below {}: somebody wants it served here and now", facts.nice, rules.min_nice));
+        reasons.push(format!("its nice value {} is below {}, which asks for low latency", facts.nice, rules.min_nice));
     }
     if facts.realtime {
         reasons.push("it has a real-time priority, which only this machine's scheduler can honour".to_owned());
     }
     if let Some(thread) = facts.threads.iter().find(|thread| thread.cpus < cpus) {
-        reasons.push(format!("it is bound to {} of {cpus} CPUs: somebody wants it there, and elsewhere it would run on all", thread.cpus));
+        reasons.push(format!("it is bound to {} of {cpus} CPUs: its CPU affinity is meant for this machine", thread.cpus));
     }
     if rules.keep_session_leaders && facts.tty.is_some() && facts.sid == facts.pid {
-        reasons.push("it leads a terminal's session: it is what its user talks to".to_owned());
+        reasons.push("it leads a terminal's session, so it is interactive".to_owned());
     }
     if rules.keep_foreground && reads_its_terminal(facts) {
         reasons.push("it holds the foreground of a terminal and can read from it: its user may be typing".to_owned());

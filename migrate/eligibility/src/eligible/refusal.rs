@@ -7,44 +7,40 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
     /// Pid 1.
-    #[error("it is the first process of the machine: everything depends on it here")]
+    #[error("it is the machine's init process")]
     Init,
     /// No user process.
-    #[error("it is a thread of the kernel: it has no program to move")]
+    #[error("it is a kernel thread")]
     KernelThread,
     /// Zombie.
-    #[error("it has ended and waits for its parent to notice: there is nothing left to move")]
+    #[error("it has ended, and is a zombie until its parent reaps it")]
     Ended,
     /// A zombie with threads that live.
-    #[error("its first thread has ended while others go on, and CRIU cannot carry such a process")]
+    #[error("its first thread has ended while others still run, which CRIU cannot dump")]
     FirstThreadEnded,
     /// On the caller's list.
-    #[error("it belongs to MOSIX itself, or MOSIX was started from it: it has to stay where it works")]
+    #[error("it belongs to MOSIX itself, or MOSIX was started from it")]
     OurOwn,
     /// A debugger.
-    #[error("process {tracer} traces it (a debugger, strace): it can move when that lets go")]
+    #[error("process {tracer} traces it (a debugger, strace): it can move when the tracer detaches")]
     Traced {
         /// The tracer; 0 if unknown.
         tracer: i32,
     },
     /// Threads with something of their own.
-    #[error(
-        "its threads do not share one table of open files, one working directory and the same namespaces, which CRIU cannot carry: it stays"
-    )]
+    #[error("its threads have different file descriptor tables, working directories or namespaces, which CRIU cannot dump")]
     ThreadsDiffer,
     /// Blocked in a lock call.
-    #[error("it waits for a file lock: try again when it has it and gave it back")]
+    #[error("it waits for a file lock: try again when it has acquired and released the lock")]
     WaitsForLock,
     /// Container.
-    #[error("it lives in namespaces of its own ({}), like a container: move only what runs directly on the machine", names.join(", "))]
+    #[error("it runs in namespaces of its own ({}), like a container: only processes outside of containers can move", names.join(", "))]
     OtherNamespaces {
         /// Which differ from ours.
         names: Vec<String>,
     },
     /// The session or group has no number in this pid namespace.
-    #[error(
-        "its session or process group is led from outside of this machine's process numbers (a container's entry, an init that made no session): CRIU cannot carry it; start it under `setsid`"
-    )]
+    #[error("its session or process group has its leader outside of this PID namespace, which CRIU cannot dump: start it under `setsid`")]
     LedFromOutside,
     /// Of a process of the tree, not its root.
     #[error("process {pid} ({comm}) of its tree: {reason}")]
@@ -75,41 +71,39 @@ pub enum Refusal {
         pid: i32,
     },
     /// `CLONE_FILES`.
-    #[error("it shares its table of open files with process {pid}, which this version cannot carry")]
+    #[error("it shares its file descriptor table with process {pid}, which is not supported")]
     SharesFiles {
         /// The other.
         pid: i32,
     },
     /// `CLONE_FS`.
-    #[error("it shares its working directory with process {pid}, which this version cannot carry")]
+    #[error("it shares its working directory with process {pid}, which is not supported")]
     SharesDirectory {
         /// The other.
         pid: i32,
     },
     /// Deleted.
-    #[error("its root directory {path} was deleted: it could not be entered elsewhere")]
+    #[error("its root directory {path} was deleted")]
     Chroot {
         /// Its root.
         path: String,
     },
     /// Deleted or hidden.
-    #[error(
-        "its working directory {path} was deleted or replaced, or root may not look there (NFS with root_squash): it could not be entered elsewhere"
-    )]
+    #[error("its working directory {path} was deleted or replaced, or root cannot access it (NFS with root_squash)")]
     DirectoryGone {
         /// The link's text.
         path: String,
     },
     /// Deleted or replaced.
     #[error(
-        "its program {path} was deleted or replaced since it started (an upgrade?), or root may not look there (NFS with root_squash): start it anew"
+        "its program {path} was deleted or replaced since it started (an upgrade?), or root cannot access it (NFS with root_squash): restart the program"
     )]
     ProgramGone {
         /// The link's text.
         path: String,
     },
     /// 32 bits, or emulated.
-    #[error("its program {path} is not a 64-bit one for x86-64: home could not stand in for it")]
+    #[error("its program {path} is not a 64-bit program for x86-64, which its stub requires")]
     ForeignProgram {
         /// The link's text.
         path: String,
@@ -123,9 +117,7 @@ pub enum Refusal {
         profile: String,
     },
     /// `landlock_restrict_self(2)`.
-    #[error(
-        "it has restricted its own access with Landlock, and the kernel does not tell the rules: a copy would be without. Start it without its sandbox to have it moved"
-    )]
+    #[error("it has restricted its own access with Landlock, whose rules cannot be read or restored: it can move only without its sandbox")]
     Landlocked,
     /// `PR_SET_SYSCALL_USER_DISPATCH`.
     #[error("it handles system calls itself (as Wine does), which CRIU cannot carry: it stays")]
@@ -148,7 +140,7 @@ pub enum Refusal {
     },
     /// The server of tmux or screen.
     #[error(
-        "it shows other programs in windows to which terminals are attached from outside (tmux, screen): none could be attached to it after a move. Move the programs in its windows instead"
+        "it is a terminal multiplexer (tmux, screen): no terminal could attach to it after a move. Move the programs in its windows instead"
     )]
     ShowsWindows,
     /// `shmat(2)`.
@@ -158,7 +150,7 @@ pub enum Refusal {
     #[error("it uses System V semaphores or message queues, which belong to the machine: it can move when they are removed")]
     SystemVObjects,
     /// A deleted file.
-    #[error("the deleted file {what} has {} MiB on disk: it would have to travel while the process stands still (the limit is {} MiB)", bytes >> 20, super::MAX_DELETED_BYTES >> 20)]
+    #[error("the deleted file {what} has {} MiB on disk: it would have to be copied while the process is frozen (the limit is {} MiB)", bytes >> 20, super::MAX_DELETED_BYTES >> 20)]
     TooLarge {
         /// The file.
         what: String,
@@ -166,9 +158,7 @@ pub enum Refusal {
         bytes: u64,
     },
     /// A deleted file that others have open.
-    #[error(
-        "descriptor {fd} is {path}, which has no name any more and which process {pid} has open, too: each would have its own after a move"
-    )]
+    #[error("descriptor {fd} is {path}, which was deleted and which process {pid} has open, too: a move would give each its own copy")]
     SharedFile {
         /// Which.
         fd: i32,
@@ -202,7 +192,7 @@ pub enum Refusal {
     },
     /// A network socket that others have, too.
     #[error(
-        "descriptor {fd} is a network socket that process {pid} has, too: what comes in would reach only one of them. Move their common parent instead, which takes both along"
+        "descriptor {fd} is a network socket that process {pid} has, too: incoming data would reach only one of them. Move their common parent instead"
     )]
     SharedSocket {
         /// Which.
@@ -212,7 +202,7 @@ pub enum Refusal {
     },
     /// `SO_REUSEPORT`, or datagrams for many.
     #[error(
-        "descriptor {fd} gets what comes for {address}, and so does a socket of another process here: the packets would follow only one of them"
+        "descriptor {fd} receives packets for {address}, and so does a socket of another process: they could be steered to only one of them"
     )]
     SharedPort {
         /// Which.
@@ -230,7 +220,7 @@ pub enum Refusal {
     },
     /// A Unix socket to another process.
     #[error(
-        "descriptor {fd} is a Unix socket with several partners, or one in another network namespace (a container), or with a connection that is waited for, or of a pair of which one end is bound: this version does not carry that"
+        "descriptor {fd} is a Unix socket with several partners, or one in another network namespace (a container), or with a pending connection, or of a pair with a bound end: that is not supported"
     )]
     ConnectedSocket {
         /// Which.
@@ -268,7 +258,7 @@ pub enum Refusal {
         group: i32,
     },
     /// A pseudo-terminal of the group's that has an end outside.
-    #[error("descriptor {fd} is the terminal {path}, which process {pid} uses, too: its two sides would part")]
+    #[error("descriptor {fd} is the terminal {path}, which process {pid} uses, too: a move would separate its master and slave")]
     SharedTerminal {
         /// Which.
         fd: i32,
@@ -294,7 +284,7 @@ pub enum Refusal {
         kind: String,
     },
     /// An anonymous inode that another process holds.
-    #[error("descriptor {fd} ({kind}) is shared with process {pid}: each would have its own after a move")]
+    #[error("descriptor {fd} ({kind}) is shared with process {pid}: a move would give each its own copy")]
     SharedObject {
         /// Which.
         fd: i32,
@@ -305,7 +295,7 @@ pub enum Refusal {
     },
     /// Deleted file.
     #[error(
-        "descriptor {fd} is the deleted or replaced file {path}, or root may not look there (NFS with root_squash): it could not be opened elsewhere"
+        "descriptor {fd} is the deleted or replaced file {path}, or root cannot access it (NFS with root_squash): another node could not open it"
     )]
     FileGone {
         /// Which.
@@ -315,7 +305,7 @@ pub enum Refusal {
     },
     /// From another mount namespace.
     #[error(
-        "descriptor {fd} ({path}) was opened in another mount namespace and handed over: its path means nothing here, so it could not be opened elsewhere"
+        "descriptor {fd} ({path}) was opened in another mount namespace and passed to the process: it cannot be opened again by its path"
     )]
     ForeignMount {
         /// Which.
@@ -324,9 +314,7 @@ pub enum Refusal {
         path: String,
     },
     /// /proc, /sys.
-    #[error(
-        "descriptor {fd} is {path}, which tells of this machine: another node's would tell something else; try again when it is closed"
-    )]
+    #[error("descriptor {fd} is {path}, which describes this machine and differs on other nodes: try again when it is closed")]
     MachineFile {
         /// Which.
         fd: i32,
@@ -335,7 +323,7 @@ pub enum Refusal {
     },
     /// A lease, or a lock on a folder.
     #[error(
-        "it holds a lease or a lock on descriptor {fd} ({path}) that only this machine's kernel can keep: try again when it gave it back"
+        "it holds a lease or a lock on descriptor {fd} ({path}) that only this machine's kernel can keep: try again when it has released it"
     )]
     Locked {
         /// Which.
@@ -344,7 +332,7 @@ pub enum Refusal {
         path: String,
     },
     /// A folder's description shared with an outside process.
-    #[error("descriptor {fd} is the folder {path}, which it reads together with process {pid}: they would part on a move")]
+    #[error("descriptor {fd} (directory {path}) shares its read position with process {pid}: a move would separate the two")]
     SharedOffset {
         /// Which.
         fd: i32,
@@ -355,7 +343,7 @@ pub enum Refusal {
     },
     /// A file that must stay at home and is mapped, too.
     #[error(
-        "it has {path} (descriptor {fd}) open together with others, locked or deleted, and also mapped (a database in use?) or running: elsewhere the two would not be the same file"
+        "it has {path} (descriptor {fd}) open together with others, locked or deleted, and also mapped (a database in use?) or running: on another node the descriptor and the mapping would not be the same file"
     )]
     MixedFile {
         /// Which.
@@ -364,7 +352,7 @@ pub enum Refusal {
         path: String,
     },
     /// Of a kind that this version does not know.
-    #[error("descriptor {fd} ({link}) is of a kind that this version does not know: it stays")]
+    #[error("descriptor {fd} ({link}) is of an unknown type")]
     UnknownFile {
         /// Which.
         fd: i32,

@@ -265,7 +265,7 @@ impl PacketGate {
         let diversion = self.diversion()?;
         let sockets = Sockets::of(pids)?;
         if sockets.unsettled > 0 {
-            bail!("somebody connected to it while it was being frozen: try again");
+            bail!("a client connected to it while it was being frozen: try again");
         }
         sockets.own.iter().try_for_each(|flow| diversion.add(&steered(flow)))?;
         sockets.beside.iter().try_for_each(|flow| diversion.except(&steered(flow)))?;
