@@ -60,6 +60,29 @@ fn lab_guests_and_their_moves_outlive_resets() {
     bed.assert_nothing_left();
 }
 
+/// A connection that is kept would wait for its kernel's retransmission timer, which has doubled during the outage.
+#[test]
+fn lab_all_connections_are_replaced_after_an_outage() {
+    let Some(bed) = Bed::boot_with("replaced", 2, false, &[LEASE]) else { return };
+    let (counter, (mut cat, mut check)) = (Counter::start(&bed, "counter"), echo(&bed));
+    bed.must_move(counter.pid(), "node2");
+    let list = format!("ss -Htn state established dport = :{PORT} | while read -r _ _ own _; do echo \"$own\"; done");
+    let connections = || (0..2).map(|node| run(&bed, node, &list)).collect::<String>();
+    let before = connections();
+    assert!(!before.is_empty());
+    bed.lab.set_link(bed.node(0), false).unwrap();
+    std::thread::sleep(Duration::from_secs(5));
+    bed.lab.set_link(bed.node(0), true).unwrap();
+    check(1);
+    bed::eventually("no old connection is left", || {
+        let now = connections();
+        now.lines().find(|own| before.lines().any(|old| old == *own)).map_or(Ok(()), |own| Err(own.to_owned()))
+    });
+    counter.finish(&bed);
+    drop(check);
+    assert!(bed::status(&mut cat).success());
+}
+
 #[test]
 fn lab_guests_outlive_a_firewall_that_forgets_their_connections() {
     let Some(bed) = Bed::boot_with("forgets", 2, false, &[LEASE]) else { return };

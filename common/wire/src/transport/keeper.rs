@@ -30,6 +30,9 @@ const EXCHANGE_LIMIT: Duration = Duration::from_secs(2);
 const ROUND_TRIPS: u32 = 4;
 /// Between two attempts of the client, and two questions of the server.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Attempts to replace a connection that has stalled and answers again. The server's kernel may wait many seconds before it retransmits, and
+/// the client cannot see that.
+const ATTEMPTS_AFTER_STALL: u32 = 5;
 /// How often a dropped stream is checked for its last acknowledgement.
 const DELIVERY_POLL: Duration = Duration::from_millis(20);
 
@@ -86,6 +89,8 @@ struct Keeper {
 struct View {
     socket: Arc<TcpStream>,
     is_broken: bool,
+    /// Only the client looks for that.
+    is_stalled: bool,
     has_unsent: bool,
     is_released: bool,
 }
@@ -94,23 +99,27 @@ impl Keeper {
     async fn run(self) {
         let changed = self.shared.lock().keeper.clone();
         let (mut attempt, mut is_closing) = (0, false);
-        let mut has_failed = false;
+        let (mut has_failed, mut attempts_left) = (false, 0_u32);
         while let Some(view) = self.shared.change(|line| self.look(line, std::mem::take(&mut has_failed))) {
             if view.is_released && !std::mem::replace(&mut is_closing, true) {
                 self.resumption.closing.fetch_add(1, Ordering::Relaxed);
+            }
+            if view.is_stalled {
+                attempts_left = ATTEMPTS_AFTER_STALL;
             }
             let is_client = self.resumption.role == Role::Client;
             tokio::select! {
                 // A new connection first: the timers below start anew in each round.
                 biased;
                 tcp = request::next(&self.listener) => drop(self.within_limit(&view, self.serve(tcp, &mut attempt)).await),
-                tcp = self.reconnect(&view), if is_client => {
+                tcp = self.reconnect(&view, attempts_left > 0), if is_client => {
                     attempt += 1;
                     has_failed = match tcp {
                         Ok(Some(tcp)) => self.within_limit(&view, self.resume(tcp, attempt)).await.is_err(),
                         Ok(None) => false,
                         Err(_) => true,
                     };
+                    attempts_left = if has_failed { attempts_left.saturating_sub(1) } else { 0 };
                     if has_failed {
                         sleep(RETRY_PAUSE).await;
                     }
@@ -128,14 +137,13 @@ impl Keeper {
     fn look(&self, line: &mut Line, has_failed: bool) -> Option<View> {
         let Patience { open, dropped } = self.resumption.patience;
         let open = open.min(line.patience);
-        if line.state == State::Connected
-            && line.is_resumable
-            && let Ok(health) = sys::health(&line.socket)
-        {
+        let health = sys::health(&line.socket).ok().filter(|_| line.state == State::Connected);
+        let is_stalled = self.resumption.role == Role::Client && health.is_some_and(|it| !it.is_closed && time_to_stall(it).is_zero());
+        if let Some(health) = health.filter(|_| line.is_resumable) {
             if health.is_closed {
                 let error = line.socket.take_error().ok().flatten();
                 let _ = line.take_error(error.unwrap_or_else(|| ErrorKind::BrokenPipe.into()));
-            } else if self.resumption.role == Role::Client && time_to_stall(health).is_zero() {
+            } else if is_stalled {
                 if has_failed && health.silence > open {
                     line.end(UNREACHABLE);
                 } else if line.released.is_some() {
@@ -157,6 +165,7 @@ impl Keeper {
         is_needed.then(|| View {
             socket: line.socket.clone(),
             is_broken: line.state != State::Connected,
+            is_stalled,
             has_unsent: line.has_unsent(),
             is_released: line.released.is_some(),
         })
@@ -170,18 +179,13 @@ impl Keeper {
         timeout(CONNECT_LIMIT + slack(&view.socket), dial(&self.resumption.dialer, self.resumption.peer)).await?
     }
 
-    /// Waits until the client needs a new connection, and opens one. `None`: the state of the old one has changed meanwhile.
-    async fn reconnect(&self, view: &View) -> io::Result<Option<tokio::net::TcpStream>> {
-        if view.is_broken {
+    /// Opens a new connection if the client needs one. Else returns `None` when the old one may have stalled.
+    async fn reconnect(&self, view: &View, has_stalled: bool) -> io::Result<Option<tokio::net::TcpStream>> {
+        if view.is_broken || has_stalled {
             return self.connect(view).await.map(Some);
         }
-        let health = sys::health(&view.socket)?;
-        if health.is_closed || !time_to_stall(health).is_zero() {
-            sleep(time_to_stall(health)).await;
-            return Ok(None);
-        }
-        let tcp = self.connect(view).await?;
-        Ok(time_to_stall(sys::health(&view.socket)?).is_zero().then_some(tcp))
+        sleep(time_to_stall(sys::health(&view.socket)?)).await;
+        Ok(None)
     }
 
     async fn resume(&self, mut tcp: tokio::net::TcpStream, attempt: u64) -> io::Result<()> {
