@@ -197,6 +197,9 @@ struct Repeats {
 impl Repeats {
     /// How many were left out before this one; `None`: this one is, too.
     fn take(&mut self, rule: &str, pid: Option<i32>, now: Instant) -> Option<u32> {
+        if matches!(rule, "lost" | "restored") {
+            return Some(0);
+        }
         // Refusals come in turn for all processes that could leave.
         let key = (rule.to_owned(), pid.filter(|_| rule != "refused"));
         if let Some((at, more)) = self.last.get_mut(&key)
@@ -280,6 +283,7 @@ mod tests {
         assert_eq!(repeats.take("refused", Some(2), start), None);
         assert_eq!(repeats.take("stays", Some(1), start), Some(0));
         assert_eq!(repeats.take("stays", Some(2), start), Some(0));
+        assert_eq!(["lost"; 2].map(|rule| repeats.take(rule, Some(1), start)), [Some(0); 2]);
         assert_eq!(repeats.take("refused", Some(1), start + REPEATS), Some(1));
     }
 }
