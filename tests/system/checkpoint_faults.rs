@@ -107,6 +107,47 @@ fn lab_a_lost_job_goes_on_from_the_older_checkpoint_and_spares_a_shared_log() {
 }
 
 #[test]
+fn lab_a_file_that_has_replaced_an_output_is_neither_cut_nor_overwritten() {
+    let Some(bed) = Bed::boot("rotated", 1, false) else { return };
+    let [file, log, result] = ["job", "log", "result"].map(|name| bed.file(name));
+    let script = format!("exec </dev/null 2>>\"$2\" 3>\"$3\"\n{SCRIPT}");
+    let job = bed.start(bed.script("job", &script, &[&file, &log, &result]));
+    let dir = save(&bed, &job, &file);
+    kill(&bed, job);
+    for path in [&log, &result] {
+        fs::rename(path, path.with_extension("1")).and_then(|()| fs::write(path, "of another job\n")).unwrap();
+    }
+    let said = ctl(&bed, 0, &["restore", "--cut-files", &dir]).unwrap_err();
+    assert!(said.contains("would overwrite") && said.contains(result.to_str().unwrap()), "{said}");
+    fs::rename(result.with_extension("1"), &result).unwrap();
+    finish(&bed, &dir, &file);
+    assert_eq!(fs::read_to_string(&log).unwrap(), "of another job\n");
+}
+
+#[test]
+fn lab_a_job_with_a_deleted_file_is_restored_with_its_contents() {
+    let Some(bed) = Bed::boot("scratch", 2, false) else { return };
+    for node in ["node1", "node2"] {
+        let [file, scratch] = ["job", "scratch"].map(|name| bed.file(&format!("{name}-{node}")));
+        // The counter's status follows only if the deleted file is whole.
+        let start =
+            "exec </dev/null 2>/dev/null 3>\"$2\" 4<\"$2\"; rm \"$2\"; echo kept >&3; trap '[ \"$(cat <&4)\" = kept ] || exit 1' EXIT";
+        let job = bed.start(bed.script("job", &format!("{start}\n{SCRIPT}"), &[&file, &scratch]));
+        grows(&file);
+        if node != "node1" {
+            bed.must_move(job.pid(), node);
+        }
+        let dir = save(&bed, &job, &file);
+        kill(&bed, job);
+        fs::write(&scratch, "a new file of that name\n").unwrap();
+        finish(&bed, &dir, &file);
+        assert_eq!(fs::read_to_string(&scratch).unwrap(), "a new file of that name\n");
+        ctl(&bed, 0, &["inspect", &dir]).unwrap();
+        fs::remove_dir_all(dir).unwrap();
+    }
+}
+
+#[test]
 fn lab_a_checkpoint_outlives_an_upgrade_and_runs_only_once() {
     let Some(bed) = Bed::boot("upgrade", 1, false) else { return };
     let (file, shell) = (bed.file("job"), bed.file("shell"));

@@ -4,10 +4,12 @@
 //! newest. A checkpoint appears there whole, under its name, or not at all.
 
 mod contents;
+mod identity;
 
 use std::path::{Path, PathBuf};
 
 pub use contents::{Content, Intact, Manifest, SUM_FILE};
+pub use identity::FileIdentity;
 use serde::{Deserialize, Serialize};
 
 /// Name of the file in the folder of a checkpoint.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Checkpoint, CheckpointError, FILE, numbers};
+use super::{Checkpoint, CheckpointError, FILE, FileIdentity, numbers};
 
 /// Name of the file with the checksum of [`FILE`].
 pub const SUM_FILE: &str = "checkpoint.sum";
@@ -48,6 +48,9 @@ pub struct Manifest {
     /// Indexes of those [`Checkpoint::files`] that other processes had open for writing, too.
     #[serde(default)]
     pub shared_files: Vec<usize>,
+    /// For each of [`Checkpoint::files`]. Empty in checkpoints of earlier releases.
+    #[serde(default)]
+    pub identities: Vec<Option<FileIdentity>>,
     /// The other files of the folder, by name. Empty in checkpoints of the first release.
     #[serde(default)]
     pub contents: std::collections::BTreeMap<String, Content>,
@@ -69,7 +72,8 @@ impl Manifest {
     /// # Errors
     /// A file cannot be read or written.
     pub fn write(dir: &Path, checkpoint: Checkpoint, shared_files: Vec<usize>) -> io::Result<Self> {
-        let mut manifest = Self { checkpoint, shared_files, contents: Default::default() };
+        let identities = checkpoint.files.iter().map(FileIdentity::of).collect();
+        let mut manifest = Self { checkpoint, shared_files, identities, contents: Default::default() };
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let file = File::open(entry.path())?;

@@ -2,14 +2,16 @@
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
+use mosix_criu::images::written;
 use mosix_criu::{CriuError, misses_file};
 use mosix_wire::checkpoint::{Checkpoint, Manifest, SavedFile, written_by_others};
 use mosix_wire::words::files;
 use nix::unistd::{Uid, setfsuid};
 
-/// Names the output files that do not exist here, if CRIU has failed for want of a file. They are not checked before: CRIU restores deleted ones.
+/// Names the output files that do not exist here, if CRIU has failed for want of a file.
 pub(super) fn explain(saved: &Checkpoint, error: CriuError) -> anyhow::Error {
     let text = error.to_string();
     let is_named = |file: &SavedFile| text.contains(file.path.to_string_lossy().trim_start_matches('/'));
@@ -29,23 +31,45 @@ pub(super) struct Changed<'a> {
     to_cut: Vec<&'a SavedFile>,
     /// Other processes write these, too: a cut would remove their output.
     shared: Vec<&'a SavedFile>,
+    /// Other files have taken these names.
+    replaced: Vec<&'a SavedFile>,
     /// A cut is not wanted.
     left: Vec<&'a SavedFile>,
 }
 
 impl<'a> Changed<'a> {
     /// Call this while `/proc` shows all processes of the machine.
-    pub(super) fn find(Manifest { checkpoint: saved, shared_files, .. }: &'a Manifest, cuts: bool) -> Self {
+    pub(super) fn find(Manifest { checkpoint: saved, shared_files, identities, .. }: &'a Manifest, cuts: bool) -> Self {
         let open_now = if cuts { written_by_others(&saved.files, |_| false) } else { Vec::new() };
-        let mut changed = Self { uid: saved.uid, to_cut: Vec::new(), shared: Vec::new(), left: Vec::new() };
+        let mut changed = Self { uid: saved.uid, to_cut: Vec::new(), shared: Vec::new(), replaced: Vec::new(), left: Vec::new() };
         for (index, file) in saved.files.iter().enumerate().filter(|(_, file)| file.has_changed(saved.time_ms)) {
+            let is_replaced = identities.get(index).and_then(Option::as_ref).is_some_and(|identity| identity.is_replaced(file));
             match (cuts, shared_files.contains(&index) || open_now.contains(&index)) {
+                // Checkpoints of earlier releases list deleted files, too.
+                _ if !file.path.is_file() => {}
+                _ if is_replaced => changed.replaced.push(file),
                 (false, _) => changed.left.push(file),
                 (true, true) => changed.shared.push(file),
                 (true, false) => changed.to_cut.push(file),
             }
         }
         changed
+    }
+
+    /// Fails if the process in the images of `dir` would write over the contents of a file that has replaced one of its own.
+    pub(super) fn expect_nothing_overwritten(&self, dir: &Path) -> Result<()> {
+        let open = written::written(dir)?;
+        let overwrites = |file: &SavedFile| {
+            let bytes = file.path.metadata().map_or(0, |now| now.len());
+            open.iter().any(|it| written::path_of(it) == file.path && it.flags.cast_signed() & nix::libc::O_APPEND == 0 && it.pos < bytes)
+        };
+        let endangered: Vec<&SavedFile> = self.replaced.iter().copied().filter(|file| overwrites(file)).collect();
+        ensure!(
+            endangered.is_empty(),
+            "cannot restore: the process would overwrite another file that has replaced its output: {}. Put the original back, or add --force",
+            files(endangered.iter().copied())
+        );
+        Ok(())
     }
 
     /// Cuts the files, or none if one cannot be opened. Call this when the process is restored and has not run yet.
@@ -65,6 +89,7 @@ impl<'a> Changed<'a> {
         let all = [
             (&self.to_cut, "cut to their size at that time: ", ""),
             (&self.shared, "not cut, because other processes write them, too: ", ""),
+            (&self.replaced, "replaced by other files since then, and not cut: ", ""),
             (&self.left, "written since then, and now again: ", " (--cut-files cuts them to their size at that time)"),
         ];
         all.into_iter()
@@ -85,7 +110,6 @@ fn open(file: &SavedFile, uid: u32) -> std::io::Result<File> {
 mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, chown, symlink};
-    use std::path::Path;
 
     use super::*;
 
@@ -101,7 +125,7 @@ mod tests {
         chown(&own, Some(1000), None).and_then(|()| symlink(&own, &link)).unwrap();
         let cut = |paths: &[&Path]| {
             let all: Vec<SavedFile> = paths.iter().map(|path| SavedFile { path: path.into(), bytes: 4 }).collect();
-            Changed { uid: 1000, to_cut: all.iter().collect(), shared: Vec::new(), left: Vec::new() }.cut()
+            Changed { uid: 1000, to_cut: all.iter().collect(), shared: Vec::new(), replaced: Vec::new(), left: Vec::new() }.cut()
         };
         assert!(cut(&[&own, &foreign]).is_err() && cut(&[&link]).is_err());
         assert_eq!(fs::read(&own).unwrap().len(), 10);

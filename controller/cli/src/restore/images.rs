@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::{Timens, Timespec};
-use mosix_criu::images::{fpu, mapped, written};
+use mosix_criu::images::{fpu, mapped, unnamed, written};
 use mosix_wire::checkpoint::{Content, MAPPED_PREFIX, Manifest};
 use nix::libc;
 use nix::time::ClockId;
@@ -18,6 +18,8 @@ use tempfile::TempDir;
 /// Image with the clocks of the process, and what the clocks of one machine may differ by.
 const CLOCKS: &str = "timens-0.img";
 const CLOCK_SLACK_S: f64 = 5.0;
+/// The image that lists deleted files. It is changed, so it must not be a link into the checkpoint.
+const REMAPS: &str = "remap-fpath.img";
 /// Where replaced libraries are kept while the process lives. A process with a deleted library could be neither moved nor saved.
 const COPIES_IN: &str = "/var/tmp";
 
@@ -27,6 +29,8 @@ pub(super) struct Images {
     /// The programs and libraries that have changed on this machine. The process gets copies of its own ones.
     pub(super) replaced: Vec<PathBuf>,
     copies: Option<TempDir>,
+    /// The deleted files of the process, until it has opened them.
+    pub(super) unnamed: Vec<File>,
 }
 
 impl Images {
@@ -39,13 +43,14 @@ impl Images {
             let link = new.path().join(entry.file_name());
             let is_needed = entry.file_name() != CLOCKS || !has_own_clocks(&entry.path(), manifest.checkpoint.time_ms)?;
             if is_needed && !link.exists() {
-                symlink(entry.path(), link)?;
+                if entry.file_name() == REMAPS { fs::copy(entry.path(), link).map(drop) } else { symlink(entry.path(), link) }?;
             }
         }
         fpu::fit(new.path(), fpu::Cpu::own())?;
-        let mut images = Self { dir: new, replaced: Vec::new(), copies: None };
+        let mut images = Self { dir: new, replaced: Vec::new(), copies: None, unnamed: Vec::new() };
         images.replace_programs(dir, manifest).context("cannot give the process the programs and libraries that it had")?;
         written::accept_growth(images.dir.path())?;
+        images.unnamed = unnamed::make_all(images.dir.path(), std::process::id())?;
         Ok(images)
     }
 

@@ -53,7 +53,7 @@ pub(crate) struct Options {
     /// If its pids are taken, keep them in a namespace of its own; it then stays on this node
     #[arg(long)]
     own_pids: bool,
-    /// Even if it may still run, or has files now that its user may not open
+    /// Even if it may still run, would overwrite another file, or has files now that its user may not open
     #[arg(long)]
     force: bool,
 }
@@ -89,9 +89,12 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).context("cannot separate mounts")?;
         mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).context("cannot mount /proc")?;
     }
+    if !options.force {
+        changed.expect_nothing_overwritten(dir)?;
+    }
     let criu = find_criu(client.socket(), saved)?;
     oom::unprotect_self().context("cannot reset oom_score_adj")?;
-    let images = Images::prepare(dir, manifest)?;
+    let mut images = Images::prepare(dir, manifest)?;
     let request = RestoreRequest { images_dir: images.dir.path(), inherit: &[], terminal: None, shell_job: saved.shell_job };
     let signals = Signals::new(run::watched(&run::own_status())).context("cannot watch signals")?;
     let rights = Rights::of(saved.uid);
@@ -113,6 +116,7 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
         .restore(&request, &RestoreOptions::default(), PATIENCE, &mut judge)
         .map_err(|error| files::explain(saved, error))
         .with_context(|| format!("process {} could not be restored", saved.pid))?;
+    images.unnamed.clear();
     let replaced = images.replaced.iter().map(|path| format!("{} has changed: the process keeps its own", clean(&path.to_string_lossy())));
     let notes: Vec<String> = changed.notes().chain(replaced).collect();
     notes.iter().for_each(|note| eprintln!("mosixctl: {note}"));

@@ -8,6 +8,5 @@ pub(crate) mod node_files;
 pub(crate) mod refresh_queue;
 mod served;
 mod trees;
-mod unnamed;
 
 pub(crate) use served::{Files, Home, Replacements};

@@ -19,8 +19,8 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
 
+use super::node_files;
 use super::trees::{self, SystemMounts};
-use super::{node_files, unnamed};
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
@@ -115,7 +115,7 @@ impl Files {
 
     /// Creates the unlinked files that the images refer to.
     pub(crate) fn create_unnamed(&mut self, images_dir: &Path) -> Result<()> {
-        self.unnamed = unnamed::make(images_dir)?;
+        self.unnamed = mosix_criu::images::unnamed::make_all(images_dir, 1)?;
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -118,6 +119,32 @@ pub fn find_deleted(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
         let had_name = folder_of(&file.name).is_none() && file.mode.is_some_and(is_data);
         Path::new(OsStr::from_bytes(&file.name)).parent().filter(|_| had_name).map(Path::to_owned)
     })
+}
+
+/// The IDs of the files in `files.img` whose contents are in the images, because they have no name.
+///
+/// # Errors
+/// An image cannot be read.
+pub fn ids(dir: &Path) -> Result<Vec<u32>, ImageError> {
+    Ok(remaps(dir)?.iter().filter(|remap| remap.kind == Some(GHOST)).map(|remap| remap.file).collect())
+}
+
+/// Creates the files without a name, and makes the restore from `dir` open them through descriptors of the process `owner`, which is the caller.
+/// They must be kept until the restore has ended.
+///
+/// # Errors
+/// An image cannot be read or written.
+pub fn make_all(dir: &Path, owner: u32) -> Result<Vec<File>, ImageError> {
+    let (mut files, mut provided) = (Vec::new(), Vec::new());
+    for unnamed in [find(dir)?, find_deleted(dir)?].concat() {
+        // If that is impossible CRIU makes the file, which then gets no name.
+        if let Ok(file) = unnamed.make(dir) {
+            provided.push((unnamed, format!("/proc/{owner}/fd/{}", file.as_raw_fd()).into()));
+            files.push(file);
+        }
+    }
+    provide(dir, &provided)?;
+    Ok(files)
 }
 
 /// `folder` says where a file is to be made, if at all.

@@ -68,13 +68,12 @@ impl DeputyTask {
     /// Why a checkpoint could not be restored: the group has connections that cannot be recreated. `None` if it has none.
     fn is_connected(&self) -> Option<String> {
         let what = if self.plan.tty.is_some() {
-            "a terminal"
+            "a terminal".to_owned()
         } else if self.plan.has_network {
-            "network sockets"
-        } else if !self.plan.channels.is_empty() {
-            "pipes, sockets or files that others have, too, or that are locked"
+            "network sockets".to_owned()
         } else {
-            return None;
+            let end = self.plan.channels.first()?.fds.first().map(|end| format!(" (descriptor {} of process {})", end.fd, end.pid));
+            format!("a pipe, a socket, or a shared or locked file{}", end.unwrap_or_default())
         };
         Some(format!("it has {what}, which could not be made again. Redirect its input and output to files of its own, e.g. with nohup"))
     }

@@ -18,7 +18,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::{PstreeItem, RegFile};
 use mosix_criu::images::written::{self, path_of};
-use mosix_criu::images::{mapped, processes_in};
+use mosix_criu::images::{mapped, processes_in, unnamed};
 use mosix_model::Request;
 use mosix_protocol::agent::Carried;
 use mosix_protocol::local::MoveError;
@@ -179,7 +179,9 @@ fn size_now(file: &RegFile) -> Option<u64> {
 fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
     // Written last before the process resumed.
     let frozen = fs::metadata(staged.join("files.img"))?;
-    let files = written::written(staged)?.into_iter();
+    // Deleted files are in the images. Their names may belong to other files.
+    let deleted = unnamed::ids(staged)?;
+    let files = written::written(staged)?.into_iter().filter(|file| !deleted.contains(&file.id));
     let checkpoint = Checkpoint {
         time_ms: u64::try_from(frozen.mtime() * 1000 + frozen.mtime_nsec() / 1_000_000).unwrap_or(0),
         processes: processes_in(staged)?,
