@@ -43,7 +43,7 @@ fn finish(bed: &Bed, dir: &str, file: &Path) {
     fs::write(file.with_extension("stop"), "").unwrap();
     let (status, said) = bed.node(0).output(mosixctl(&["restore", "--cut-files"], Path::new(dir))).unwrap();
     assert_eq!(status.code(), Some(STATUS), "{said}");
-    assert_no_gap("job", &fs::read_to_string(file).unwrap());
+    assert_no_gap(&format!("job, restored with {said:?}"), &fs::read_to_string(file).unwrap());
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use mosix_criu::images::written;
@@ -10,6 +11,9 @@ use mosix_criu::{CriuError, misses_file};
 use mosix_wire::checkpoint::{Checkpoint, Manifest, SavedFile, written_by_others};
 use mosix_wire::words::files;
 use nix::unistd::{Uid, setfsuid};
+
+/// Maximum wait for other processes to close an output file.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names the output files that do not exist here, if CRIU has failed for want of a file.
 pub(super) fn explain(saved: &Checkpoint, error: CriuError) -> anyhow::Error {
@@ -40,14 +44,15 @@ pub(super) struct Changed<'a> {
 impl<'a> Changed<'a> {
     /// Call this while `/proc` shows all processes of the machine.
     pub(super) fn find(Manifest { checkpoint: saved, shared_files, identities, .. }: &'a Manifest, cuts: bool) -> Self {
-        let open_now = if cuts { written_by_others(&saved.files, |_| false) } else { Vec::new() };
+        let open_now = if cuts { other_writers(&saved.files, shared_files) } else { Vec::new() };
         let mut changed = Self { uid: saved.uid, to_cut: Vec::new(), shared: Vec::new(), replaced: Vec::new(), left: Vec::new() };
-        for (index, file) in saved.files.iter().enumerate().filter(|(_, file)| file.has_changed(saved.time_ms)) {
+        for (index, file) in saved.files.iter().enumerate() {
             let is_replaced = identities.get(index).and_then(Option::as_ref).is_some_and(|identity| identity.is_replaced(file));
             match (cuts, shared_files.contains(&index) || open_now.contains(&index)) {
                 // Checkpoints of earlier releases list deleted files, too.
                 _ if !file.path.is_file() => {}
                 _ if is_replaced => changed.replaced.push(file),
+                _ if !file.has_changed(saved.time_ms) => {}
                 (false, _) => changed.left.push(file),
                 (true, true) => changed.shared.push(file),
                 (true, false) => changed.to_cut.push(file),
@@ -98,6 +103,19 @@ impl<'a> Changed<'a> {
     }
 }
 
+/// The indexes of the files that other processes have open for writing. The shim of a job that was away closes its files a moment after the job's
+/// end, so this waits for writers of files that were not `shared` at the checkpoint.
+fn other_writers(files: &[SavedFile], shared: &[usize]) -> Vec<usize> {
+    let began = Instant::now();
+    loop {
+        let written = written_by_others(files, |_| false);
+        if written.iter().all(|index| shared.contains(index)) || began.elapsed() > CLOSE_TIMEOUT {
+            return written;
+        }
+        std::thread::sleep(CLOSE_TIMEOUT / 100);
+    }
+}
+
 /// With the rights of the process's owner, who may have put a link in the place of the file.
 fn open(file: &SavedFile, uid: u32) -> std::io::Result<File> {
     let own = setfsuid(Uid::from_raw(uid));
@@ -112,6 +130,21 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, chown, symlink};
 
     use super::*;
+
+    #[test]
+    fn an_older_file_of_the_same_size_counts_as_a_replacement() {
+        let dir = tempfile::tempdir().unwrap();
+        let [output, other, saved] = ["output", "other", "saved"].map(|name| dir.path().join(name));
+        fs::write(&output, "one").and_then(|()| fs::write(&other, "two")).and_then(|()| fs::create_dir(&saved)).unwrap();
+        let checkpoint = serde_json::json!({
+            "version": 1, "pid": 7, "command": "job", "uid": 1000, "home": "ws1", "time_ms": i64::MAX, "processes": [7], "bytes": 0,
+            "shell_job": false, "criu": "criu", "files": [{ "path": output, "bytes": 3 }],
+        });
+        let manifest = Manifest::write(&saved, serde_json::from_value(checkpoint).unwrap(), Vec::new()).unwrap();
+        assert!(Changed::find(&manifest, false).replaced.is_empty());
+        fs::rename(&other, &output).unwrap();
+        assert_eq!(Changed::find(&manifest, false).replaced.len(), 1);
+    }
 
     #[test]
     fn only_the_owners_own_files_are_cut_and_all_or_none() {
