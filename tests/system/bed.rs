@@ -319,7 +319,8 @@ impl Bed {
             }
             let helpers = processes::descendants(self.shim(node));
             left.extend(helpers.into_iter().map(|(pid, comm)| format!("{name}: process {pid} ({comm})")));
-            left.extend(self.freezers(node));
+            let members = |group: &String| fs::read_to_string(format!("{group}/cgroup.procs")).unwrap_or_default();
+            left.extend(self.freezers(node).iter().map(|group| format!("{group} with {:?}", members(group))));
             left.extend(folders(&self.state_dir(node).join("images")));
             let devices = fs::read_to_string(format!("/proc/{}/net/dev", self.daemon(node))).unwrap_or_default();
             left.extend(devices.lines().filter(|line| line.trim_start().starts_with("mosix")).map(|line| format!("{name}: {line}")));
@@ -368,7 +369,7 @@ impl DerefMut for Bed {
 
 /// Reasons to ask again: the last move is answered a moment before all of it is done, a shell opens files while it starts or is just starting a program, and of a busy server's
 /// connections one may always be ending.
-pub(crate) const PASSING: [&str; 5] = [
+const PASSING: [&str; 5] = [
     "being moved already",
     "open files changed meanwhile",
     "while it was being frozen",

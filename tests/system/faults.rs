@@ -1,17 +1,14 @@
-//! The fault matrix: each party of a move is killed (SIGKILL), and the target's link is cut, at each step of a real move.
+//! The fault matrix: each party of a move is killed (SIGKILL), and the target's link is cut, at each fail point of a real move.
 //!
-//! The steps are those that a healthy move showed just before ([`crate::steps`]); nothing is timed. Whatever happens: at most one body runs, exactly
-//! one unless what held it at its node or at home died, which `mosixd` never does; the counter's file has every number once; its parent and its terminal notice
-//! nothing but, perhaps, one end; a move works afterwards, and nothing is left.
-
-use std::thread;
+//! Whatever happens: at most one body runs, exactly one unless what held it at its node or at home died, which `mosixd` never does; the counter's
+//! file has every number once; its parent and its terminal notice nothing but, perhaps, one end; a move works afterwards, and nothing is left.
 
 use nix::sys::signal::Signal;
 
 use crate::bed::{Bed, eventually};
 use crate::job::{End, Job};
 use crate::processes;
-use crate::steps::{Step, Watched};
+use crate::steps::{self, FailPoint, Route, helper};
 
 /// Who is hit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,8 +50,6 @@ struct Way {
 
 const AWAY: Way = Way { source: 0, target: 1, is_tree: false };
 const HOP: Way = Way { source: 1, target: 2, is_tree: false };
-/// A cell is tried so often until its step was seen before the answer.
-const TRIES: usize = 3;
 
 fn start(bed: &Bed, mark: &str, way: Way) -> Job {
     let job = Job::start_as(bed, mark, way.is_tree);
@@ -66,25 +61,8 @@ fn start(bed: &Bed, mark: &str, way: Way) -> Job {
     job
 }
 
-/// A healthy move; the steps that it showed.
-fn healthy(bed: &Bed, mark: &str, way: Way) -> Vec<Step> {
-    let job = start(bed, mark, way);
-    let watched = Watched::new(bed, way.source, way.target);
-    let steps = thread::scope(|scope| {
-        let moving = scope.spawn(|| watched.go(job.pid()));
-        let steps = watched.record();
-        moving.join().unwrap().unwrap();
-        steps
-    });
-    println!("steps: {steps:?}; said: {:?}", watched.said());
-    assert_eq!(job.settled(bed), Some(bed.node(way.target).name.clone()));
-    job.finish(bed, End::Asked);
-    bed.assert_nothing_left();
-    steps
-}
-
 /// Hits the victim. `false` if there is none now.
-fn hit(bed: &Bed, watched: &Watched<'_>, way: Way, victim: Victim, itself: Option<i32>) -> bool {
+fn hit(bed: &Bed, way: Way, victim: Victim, itself: Option<i32>) -> bool {
     let pid = match victim {
         Victim::Itself => itself,
         Victim::HomeMosixd => Some(bed.daemon(0)),
@@ -98,10 +76,10 @@ fn hit(bed: &Bed, watched: &Watched<'_>, way: Way, victim: Victim, itself: Optio
         Victim::HomeSession => bed.session_shims(0).pop(),
         Victim::SourceGuest => bed.guest_shims(way.source).first().copied(),
         Victim::TargetGuest => bed.guest_shims(way.target).first().copied(),
-        Victim::SourceAgent => watched.helper(way.source, "mosix-agent"),
-        Victim::TargetAgent => watched.helper(way.target, "mosix-agent"),
-        Victim::SourceCriu => watched.helper(way.source, "criu"),
-        Victim::TargetCriu => watched.helper(way.target, "criu"),
+        Victim::SourceAgent => helper(bed, way.source, "mosix-agent"),
+        Victim::TargetAgent => helper(bed, way.target, "mosix-agent"),
+        Victim::SourceCriu => helper(bed, way.source, "criu"),
+        Victim::TargetCriu => helper(bed, way.target, "criu"),
         Victim::Link => {
             bed.set_link(way.target, false);
             return true;
@@ -127,29 +105,13 @@ fn kill_all(bed: &Bed, node: usize) -> bool {
     true
 }
 
-/// What the hit was.
-#[derive(Debug, PartialEq, Eq)]
-enum Hit {
-    Done,
-    TooLate,
-    NobodyThere,
-}
-
-/// One try of one cell.
-fn one(bed: &mut Bed, mark: &str, way: Way, step: &Step, victim: Victim) -> Hit {
+/// Runs one cell of the matrix. Returns whether the victim existed at that point.
+fn one(bed: &mut Bed, mark: &str, way: Way, point: FailPoint, victim: Victim) -> bool {
     let job = start(bed, mark, way);
     let known = bed.commit_records().len();
-    let watched = Watched::new(bed, way.source, way.target);
     let itself = processes::in_node(bed.lab_id(), "node1", job.pid());
-    let (hit, result) = thread::scope(|scope| {
-        let moving = scope.spawn(|| watched.go(job.pid()));
-        let hit = match watched.wait_for(step) {
-            true if hit(bed, &watched, way, victim, itself) => Hit::Done,
-            true => Hit::NobodyThere,
-            false => Hit::TooLate,
-        };
-        (hit, moving.join().unwrap())
-    });
+    let route = Route { source: way.source, target: way.target };
+    let (result, is_hit) = route.move_with(bed, job.pid(), point, || hit(bed, way, victim, itself));
     if victim == Victim::Link {
         bed.set_link(way.target, true);
     }
@@ -159,14 +121,14 @@ fn one(bed: &mut Bed, mark: &str, way: Way, step: &Step, victim: Victim) -> Hit 
         Victim::TargetMosixd => Some(way.target),
         _ => None,
     };
-    if let Some(node) = alone.filter(|_| hit == Hit::Done) {
+    if let Some(node) = alone.filter(|_| is_hit) {
         bed.start_daemon(node);
         // It finds a move that goes on.
         eventually("the move has ended", || if bed.is_moving(job.pid()) { Err("not yet".into()) } else { Ok(()) });
     }
     let committed = bed.was_committed(known);
     println!(
-        "{mark}: {hit:?}, {}{}",
+        "{mark}: hit: {is_hit}, {}{}",
         result.as_ref().map_or_else(Clone::clone, |()| "moved".into()),
         if committed { ", committed" } else { "" }
     );
@@ -176,7 +138,7 @@ fn one(bed: &mut Bed, mark: &str, way: Way, step: &Step, victim: Victim) -> Hit 
         Victim::TargetDaemon => Some(way.target),
         _ => None,
     };
-    if let Some(node) = daemon.filter(|_| hit == Hit::Done) {
+    if let Some(node) = daemon.filter(|_| is_hit) {
         bed.restart(node);
     }
     let shim = match victim {
@@ -184,25 +146,22 @@ fn one(bed: &mut Bed, mark: &str, way: Way, step: &Step, victim: Victim) -> Hit 
         Victim::TargetShim => Some(way.target),
         _ => None,
     };
-    if let Some(node) = shim.filter(|_| hit == Hit::Done) {
+    if let Some(node) = shim.filter(|_| is_hit) {
         bed.wait_for_port(node);
     }
     let place = job.settled(bed);
-    assert_allowed(bed, mark, way, victim, &hit, committed, place.as_deref());
-    if hit == Hit::Done
-        && matches!(&result, Err(why) if why.contains("runs on"))
-        && !matches!(victim, Victim::SourceDaemon | Victim::SourceGuest)
-    {
+    assert_allowed(bed, mark, way, victim, is_hit, committed, place.as_deref());
+    if is_hit && matches!(&result, Err(why) if why.contains("runs on")) && !matches!(victim, Victim::SourceDaemon | Victim::SourceGuest) {
         assert_eq!(place.as_deref(), Some(bed.node(way.source).name.as_str()), "{mark}: the daemon said that it runs on");
     }
     job.finish(bed, if place.is_some() { End::Asked } else { End::Killed });
-    hit
+    is_hit
 }
 
 /// It may only be where it was, or where it was to go; and may only have ended if who held it died.
-fn assert_allowed(bed: &Bed, mark: &str, way: Way, victim: Victim, hit: &Hit, committed: bool, place: Option<&str>) {
+fn assert_allowed(bed: &Bed, mark: &str, way: Way, victim: Victim, is_hit: bool, committed: bool, place: Option<&str>) {
     let (source, target) = (bed.node(way.source).name.as_str(), bed.node(way.target).name.as_str());
-    let holder_died = *hit == Hit::Done
+    let holder_died = is_hit
         && match victim {
             // A process that is away ends with the shim that holds its stub.
             Victim::HomeDaemon | Victim::HomeSession => committed || way.source != 0,
@@ -218,7 +177,7 @@ fn assert_allowed(bed: &Bed, mark: &str, way: Way, victim: Victim, hit: &Hit, co
             | Victim::SourceCriu => false,
             Victim::Itself => true,
         };
-    if victim == Victim::Itself && *hit == Hit::Done {
+    if victim == Victim::Itself && is_hit {
         assert_eq!(place, None, "{mark}: it was killed");
     }
     match place {
@@ -228,43 +187,32 @@ fn assert_allowed(bed: &Bed, mark: &str, way: Way, victim: Victim, hit: &Hit, co
     }
 }
 
-/// Healthy moves that are looked at for their steps. On a busy machine whoever looks misses many.
-const MOST_LOOKS: usize = 40;
+/// The points at which the victim must exist. At the others it may.
+fn lifetime(victim: Victim) -> &'static [FailPoint] {
+    use FailPoint::{Copied, Dumped, Received, Restored, Stopped};
+    match victim {
+        Victim::SourceCriu => &[Copied, Stopped, Dumped],
+        Victim::TargetCriu => &[Received, Restored],
+        Victim::TargetAgent => &FailPoint::ALL[1..],
+        _ => &FailPoint::ALL,
+    }
+}
 
-/// All steps of one victim.
+/// All fail points for one victim.
 fn matrix(name: &str, way: Way, victim: Victim) {
+    if !steps::are_enabled() {
+        return;
+    }
     let Some(mut bed) = Bed::boot(name, 3, false) else { return };
     if std::process::Command::new("script").arg("--version").output().is_err() {
         println!("skipped: no script(1), which makes the terminal");
         return;
     }
-    // A blackout of 15 ms is easily missed by who looks from outside: then another healthy move is looked at.
-    let own = match victim {
-        Victim::SourceCriu => Step::SourceCriu,
-        Victim::TargetCriu => Step::TargetCriu,
-        _ => Step::Agent,
-    };
-    let needed = [Step::Said(1), Step::Agent, Step::Frozen, Step::Committed, own];
-    let shows_all = |steps: &Vec<Step>| needed.iter().all(|step| steps.contains(step));
-    let mut seen = Vec::new();
-    let found =
-        (0..MOST_LOOKS).map(|look| healthy(&bed, &format!("healthy{look}"), way)).inspect(|steps| seen.clone_from(steps)).find(shows_all);
-    let Some(steps) = found else { panic!("{MOST_LOOKS} healthy moves did not show all of {needed:?}, the last only {seen:?}") };
-    let (mut hits, mut late) = (0, 0);
-    for step in &steps {
-        let tries = (0..TRIES).map(|attempt| {
-            let mark = format!("{name}-{step:?}-{attempt}").replace(['(', ')'], "");
-            one(&mut bed, &mark, way, step, victim)
-        });
-        match { tries }.find(|hit| *hit != Hit::TooLate) {
-            Some(Hit::Done) => hits += 1,
-            Some(_) => {}
-            None => late += 1,
-        }
+    for point in FailPoint::ALL {
+        let is_hit = one(&mut bed, &format!("{name}-{point:?}"), way, point, victim);
+        assert!(is_hit || !lifetime(victim).contains(&point), "{victim:?} does not exist at {point:?}");
         bed.assert_nothing_left();
     }
-    println!("hit at {hits} of {} steps; {late} were always over before", steps.len());
-    assert!(hits > 0 && late * 2 < steps.len(), "too little was hit");
     let job = Job::start(&bed, "last");
     eventually("a move works again", || bed.migrate(job.pid(), "node2").map(drop));
     assert_eq!(job.settled(&bed).as_deref(), Some("node2"));

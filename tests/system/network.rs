@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt as _;
-use std::thread;
 use std::time::Instant;
 
 use mosix_lab::{Child, Exec};
@@ -15,7 +14,7 @@ use pvm_bench::paths::{self, carried_by_daemon, carried_by_home, carried_by_lane
 
 use crate::bed::{self, Bed, eventually};
 use crate::processes;
-use crate::steps::{Step, Watched};
+use crate::steps::{self, FailPoint, Route, helper};
 use crate::talker::{Habit, Talker};
 
 /// Through all of its ways: out, on from there, home, and out again.
@@ -76,31 +75,18 @@ fn lab_a_client_moves_and_its_servers_notice_nothing() {
 
 #[test]
 fn lab_a_move_that_fails_breaks_no_connection() {
+    if !steps::are_enabled() {
+        return;
+    }
     let Some(bed) = Bed::boot_for_sockets("serve-on", 2, &[]) else { return };
-    let stayed = (0..8).any(|round| {
-        let server = Talker::server(&bed, 0, &format!("server-{round}"), &format!("0.0.0.0:77{round}0"));
-        let steady = Talker::client(&bed, 0, Habit::Steady, &format!("127.0.0.1:77{round}0"));
-        let fresh = Talker::client(&bed, 1, Habit::Fresh, &format!("{}:77{round}0", bed.node(0).ip));
-        let watched = Watched::new(&bed, 0, 1);
-        let result = thread::scope(|scope| {
-            let moving = scope.spawn(|| watched.go(server.pid()));
-            if watched.wait_for(&Step::Frozen)
-                && let Some(criu) = watched.helper(1, "criu")
-            {
-                processes::kill(criu, Signal::SIGKILL);
-            }
-            moving.join().unwrap()
-        });
-        println!("{result:?}");
-        // Hit later, it may have been lost; that is another test's business.
-        let stayed = result.is_err_and(|why| why.contains("runs on")) && !watched.was_committed();
-        if stayed {
-            [&steady, &fresh].into_iter().for_each(Talker::assert_goes_on);
-            [steady, fresh, server].into_iter().for_each(Talker::finish);
-        }
-        stayed
-    });
-    assert!(stayed, "no move was hit before its commit");
+    let server = Talker::server(&bed, 0, "server", "0.0.0.0:7700");
+    let steady = Talker::client(&bed, 0, Habit::Steady, "127.0.0.1:7700");
+    let fresh = Talker::client(&bed, 1, Habit::Fresh, &format!("{}:7700", bed.node(0).ip));
+    let kill_criu = || processes::kill(helper(&bed, 1, "criu").unwrap(), Signal::SIGKILL);
+    let why = Route::AWAY.move_with(&bed, server.pid(), FailPoint::Received, kill_criu).0.unwrap_err();
+    assert!(why.contains("runs on"), "{why}");
+    [&steady, &fresh].into_iter().for_each(Talker::assert_goes_on);
+    [steady, fresh, server].into_iter().for_each(Talker::finish);
     bed.assert_nothing_left();
 }
 

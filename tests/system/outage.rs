@@ -10,7 +10,7 @@ use crate::bed::{Bed, eventually};
 use crate::counter::Counter;
 use crate::job::{End, Job};
 use crate::processes;
-use crate::steps::{Step, Watched};
+use crate::steps::{self, FailPoint, Route, helper};
 
 #[test]
 fn lab_a_cable_that_is_pulled_for_a_while_costs_no_process() {
@@ -68,34 +68,23 @@ fn set_deaf(bed: &Bed, from: usize, to: &str, is_deaf: bool) {
 
 #[test]
 fn lab_a_commit_that_does_not_arrive_costs_no_process() {
-    // The target must not need home for any file of the restore.
-    let Some(bed) = Bed::boot_shared_with("unheard", 3, &["files.home_trees=[]"]) else { return };
-    let counter = Counter::start(&bed, "unheard");
-    let mut was_in_doubt = false;
-    for _ in 0..10 {
-        bed.must_move(counter.pid(), "node2");
-        let watched = Watched::new(&bed, 1, 2);
-        let result = thread::scope(|scope| {
-            let moving = scope.spawn(|| watched.go(counter.pid()));
-            // From now on home says nothing to the target but that it may let the copy run.
-            watched.wait_for(&Step::Said(2));
-            set_deaf(&bed, 0, "node3", true);
-            eventually("the copy runs, or is no more", || {
-                let is_over = watched.is_answered() || watched.helper(2, "mosix-agent").is_none();
-                if is_over { Ok(()) } else { Err("it waits".into()) }
-            });
-            set_deaf(&bed, 0, "node3", false);
-            moving.join().unwrap()
-        });
-        println!("{result:?}, committed: {}", watched.was_logged());
-        if result.is_ok() {
-            continue;
-        }
-        counter.assert_one_at(&bed, "node2");
-        was_in_doubt = watched.was_logged();
-        break;
+    if !steps::are_enabled() {
+        return;
     }
-    assert!(was_in_doubt, "the commit always arrived");
+    let Some(bed) = Bed::boot("unheard", 3, false) else { return };
+    let counter = Counter::start(&bed, "unheard");
+    bed.must_move(counter.pid(), "node2");
+    let (result, ()) = thread::scope(|scope| {
+        Route::HOP.move_with(&bed, counter.pid(), FailPoint::Committed, || {
+            set_deaf(&bed, 0, "node3", true);
+            scope.spawn(|| {
+                eventually("the copy is dropped", || helper(&bed, 2, "mosix-agent").map_or(Ok(()), |_| Err("it waits".into())));
+                set_deaf(&bed, 0, "node3", false);
+            });
+        })
+    });
+    assert!(result.is_err(), "the commit has arrived");
+    counter.assert_one_at(&bed, "node2");
     counter.finish(&bed);
     bed.assert_nothing_left();
 }

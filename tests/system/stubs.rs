@@ -12,7 +12,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use crate::bed::{self, Bed, eventually};
 use crate::counter::Counter;
 use crate::processes;
-use crate::steps::{Step, Watched};
+use crate::steps::{self, FailPoint, Route};
 
 /// Lets a process have no more memory than this (`None`: as much as it wants).
 fn limit_memory(pid: i32, bytes: Option<u64>) {
@@ -21,30 +21,20 @@ fn limit_memory(pid: i32, bytes: Option<u64>) {
 
 /// A counter that has moved to `node2`, and whose body could not become a stub.
 fn moved_without_stub(bed: &Bed, mark: &str) -> (Counter, i32) {
-    for attempt in 0..20 {
-        let counter = Counter::start(bed, &format!("{mark}{attempt}"));
-        let body = counter.child.pid_outside().unwrap();
-        let watched = Watched::new(bed, 0, 1);
-        let result = thread::scope(|scope| {
-            let moving = scope.spawn(|| watched.go(counter.pid()));
-            if watched.wait_for(&Step::Frozen) {
-                limit_memory(body, Some(4096));
-            }
-            moving.join().unwrap()
-        });
-        counter.assert_goes_on();
-        if result.is_ok() && !is_stub(body) {
-            return (counter, body);
-        }
-        // Too late, or so early that CRIU had no memory either.
-        limit_memory(body, None);
-        counter.finish(bed);
-    }
-    panic!("the limit never came at the right moment");
+    let counter = Counter::start(bed, mark);
+    let body = counter.child.pid_outside().unwrap();
+    let (result, ()) = Route::AWAY.move_with(bed, counter.pid(), FailPoint::Committed, || limit_memory(body, Some(4096)));
+    result.unwrap();
+    counter.assert_goes_on();
+    assert!(!is_stub(body));
+    (counter, body)
 }
 
 #[test]
 fn lab_a_body_that_cannot_become_a_stub_at_once_becomes_one_later() {
+    if !steps::are_enabled() {
+        return;
+    }
     let Some(bed) = Bed::boot("late-stub", 3, false) else { return };
     let (counter, body) = moved_without_stub(&bed, "late");
     let why = bed.migrate(counter.pid(), "node3").unwrap_err();
@@ -59,6 +49,9 @@ fn lab_a_body_that_cannot_become_a_stub_at_once_becomes_one_later() {
 
 #[test]
 fn lab_a_body_that_never_becomes_a_stub_ends_with_its_process() {
+    if !steps::are_enabled() {
+        return;
+    }
     let Some(bed) = Bed::boot("no-stub", 2, false) else { return };
     let (mut counter, body) = moved_without_stub(&bed, "killed");
     processes::kill(body, Signal::SIGKILL);

@@ -1,14 +1,13 @@
 //! What a process has not read of its Unix sockets when a move is given up after the dump.
 
 use std::fs;
-use std::thread;
 
 use nix::sys::signal::Signal;
 
 use crate::bed::{self, Bed};
 use crate::processes;
 use crate::sockets::{file_of, perl};
-use crate::steps::{Step, Watched};
+use crate::steps::{self, FailPoint, Route, helper};
 
 /// A child has sockets of each type to its parent, which has written something to them and then ended that, half of them by closing. It reads when it is told to.
 const LAST_WORDS: &str = r#"
@@ -41,29 +40,19 @@ exit($? >> 8);
 "#;
 
 /// Has so many moves from `node3` to `node2` fail while the process is frozen.
-fn fail_frozen(bed: &Bed, pid: i32, mut times: u32) {
-    while times > 0 {
-        let watched = Watched::new(bed, 2, 1);
-        let result = thread::scope(|scope| {
-            let moving = scope.spawn(|| watched.go(pid));
-            if watched.wait_for(&Step::Frozen) {
-                watched.helper(1, "mosix-agent").into_iter().for_each(|agent| processes::kill(agent, Signal::SIGKILL));
-            }
-            moving.join().unwrap()
-        });
-        match result {
-            Ok(()) => drop(bed.must_move(pid, "node3")),
-            Err(why) => {
-                println!("{why}");
-                assert!(why.contains("runs on"), "{why}");
-                times -= 1;
-            }
-        }
+fn fail_frozen(bed: &Bed, pid: i32, times: u32) {
+    for _ in 0..times {
+        let kill_agent = || processes::kill(helper(bed, 1, "mosix-agent").unwrap(), Signal::SIGKILL);
+        let why = Route { source: 2, target: 1 }.move_with(bed, pid, FailPoint::Dumped, kill_agent).0.unwrap_err();
+        assert!(why.contains("runs on"), "{why}");
     }
 }
 
 #[test]
 fn lab_what_was_not_read_of_a_socket_outlives_moves_that_are_given_up() {
+    if !steps::are_enabled() {
+        return;
+    }
     let Some(bed) = Bed::boot("words", 3, false) else { return };
     let dir = bed.file("words");
     fs::create_dir(&dir).unwrap();

@@ -16,6 +16,8 @@ compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere els
 
 pub mod cgroup;
 mod cpus;
+#[doc(hidden)]
+pub mod fail_point;
 pub mod park;
 pub mod partial;
 pub mod path_text;

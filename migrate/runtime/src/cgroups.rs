@@ -163,6 +163,11 @@ pub fn remove_when_empty(freezer: &Freezer) {
     }
 }
 
+/// Runs [`remove_when_empty`] for each freezer in a new thread. If no thread can be started, they stay until the next start of the node's shim.
+pub fn remove_in_background(freezers: Vec<Freezer>) {
+    let _ = Builder::new().name("cgroup".into()).spawn(move || freezers.iter().for_each(remove_when_empty));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use mosix_commit::{MigrationId, Record};
 use mosix_config::{CgroupRoots, Config};
 use mosix_criu::freezer::Freezer;
-use mosix_runtime::cgroups::remove_when_empty;
+use mosix_runtime::cgroups::{remove_in_background, remove_when_empty};
 use mosix_runtime::stubs;
 use mosix_transfer::{files, spill};
 use nix::sys::signal::{Signal, kill};
@@ -64,7 +64,7 @@ pub(crate) fn run(state_dir: &Path, found: Leftovers, held: &BTreeSet<u64>, is_a
             release(state_dir, dir);
         } else if name.starts_with(GUEST_PREFIX) {
             // Its agent ended with the old shim, and everything in the agent's pid namespace with it.
-            freezers_of(dir).iter().for_each(Freezer::remove);
+            remove_in_background(freezers_of(dir));
         }
     }
     if is_alone {
@@ -187,7 +187,7 @@ fn release(state_dir: &Path, dir: &Path) {
         // Move it to the root of the hierarchy, since its previous cgroup is unknown.
         let _ = std::fs::write(dir.join("../../cgroup.procs"), pid.to_string());
     }
-    freezer.remove();
+    remove_in_background(vec![freezer]);
 }
 
 #[cfg(test)]

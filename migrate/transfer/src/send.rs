@@ -28,6 +28,7 @@ use mosix_protocol::agent::{Carried, Placed};
 use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Trusted;
 use mosix_stub::stub_image::is_stub;
+use mosix_sys::fail_point::FailPoint;
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::control::{Downtime, MemoryMode, Round};
 
@@ -262,6 +263,15 @@ fn send_images(
 
 /// Runs the dump. If `on_stage` cancels it, returns that error, of which the dumper only knows the text.
 fn dump(dumper: &mut dyn Dumper, options: &DumpOptions<'_>, mut on_stage: impl FnMut(DumpStage) -> Result<()>) -> Result<()> {
+    let mut on_stage = |stage| {
+        match stage {
+            DumpStage::Ready => FailPoint::Copied.reach(),
+            DumpStage::Quiet => {}
+            DumpStage::Stopped => FailPoint::Stopped.reach(),
+            DumpStage::Held { .. } => FailPoint::Dumped.reach(),
+        }
+        on_stage(stage)
+    };
     let mut veto = None;
     let dumped = dumper.dump(options, &mut |stage| on_stage(stage).map_err(|error| format!("{:#}", veto.get_or_insert(error))));
     dumped.map_err(|error| veto.unwrap_or(error))

@@ -101,7 +101,7 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
     if scope == Scope::Report {
         steps.push(Box::new(packages::FOR_REPORT));
     }
-    if scope == Scope::Zdtm {
+    if matches!(scope, Scope::Zdtm | Scope::Everything) {
         steps.push(Box::new(zdtm::Zdtm));
     }
     if scope == Scope::Suites {
@@ -142,7 +142,7 @@ pub(crate) fn run(workspace: &Workspace, scope: Scope) -> Result<()> {
 /// If anything is missing.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut missing = 0;
-    let last: [Box<dyn Step>; 3] = [Box::new(zdtm::Zdtm), Box::new(suites::Suites), Box::new(fsx::Fsx)];
+    let last: [Box<dyn Step>; 2] = [Box::new(suites::Suites), Box::new(fsx::Fsx)];
     for step in steps(Scope::Everything).into_iter().chain(last) {
         match step.check(workspace)? {
             State::Ready(what) => say(step.as_ref(), &format!("there: {what}")),

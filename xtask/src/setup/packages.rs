@@ -23,11 +23,11 @@ pub(super) const SYSTEM: Packages = Packages {
     names: &["ca-certificates", "gcc", "iproute2", "libc6-dev", "make", "procps", "util-linux"],
 };
 
-/// Programs that tests move as they are. A test without its program would be skipped.
+/// Programs that tests move as they are, and a browser for the web page. A test without its program would be skipped.
 pub(super) const FOR_TESTS: Packages = Packages {
     name: "Moved programs",
     log_name: "moved-programs",
-    names: &["bash", "dash", "less", "lsof", "monit", "python3", "tmux", "vim", "zsh"],
+    names: &["bash", "chromium-headless-shell", "dash", "less", "lsof", "monit", "python3", "tmux", "vim", "zsh"],
 };
 
 /// Other tools that place processes once, with which the report compares.

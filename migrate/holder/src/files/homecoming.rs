@@ -9,7 +9,7 @@ use mosix_commit::MigrationId;
 use mosix_criu::freezer::{Freezer, WAITING_ROOM};
 use mosix_files::trees::Homecoming;
 use mosix_home::Home;
-use mosix_runtime::cgroups::remove_when_empty;
+use mosix_runtime::cgroups::remove_in_background;
 use mosix_sys::procfs::innermost_pid;
 use tokio::task::spawn_blocking;
 
@@ -30,8 +30,7 @@ impl Drop for WaitingRoom {
     fn drop(&mut self) {
         // After a failed move its processes are still being killed.
         if !self.cgroup.remove_within(std::time::Duration::ZERO) {
-            let cgroup = self.cgroup.clone();
-            let _ = std::thread::Builder::new().name("cgroup".into()).spawn(move || remove_when_empty(&cgroup));
+            remove_in_background(vec![self.cgroup.clone()]);
         }
     }
 }

@@ -7,6 +7,7 @@ use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On,
 use mosix_protocol::agent::{Carried, FromAgent, Setup, Site, Supply, ToAgent, Tree, Trees};
 use mosix_protocol::peer::FromHolder;
 use mosix_runtime::agent::{Agent, OwnFiles};
+use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::files;
 use mosix_wire::tls::Stream;
 
@@ -213,6 +214,7 @@ impl GuestTask {
 
     /// Reserves room or refuses, then prepares what the copy needs.
     async fn admit(&mut self) {
+        FailPoint::Offered.reach();
         if let Err(why) = self.arrival.admission.reserve(&self.group, self.arrival.body.memory_mode()).await {
             return Box::pin(self.step(On::Denied { why })).await;
         }
@@ -277,6 +279,7 @@ impl GuestTask {
         drop(self.arrival.body.take_thread());
         match received {
             Ok(carried) => {
+                FailPoint::Received.reach();
                 self.placeholders.register_detached(&carried.placeholders);
                 self.links.tell_agent(ToAgent::Restore { carried }).await;
             }
@@ -286,6 +289,7 @@ impl GuestTask {
 
     /// Adds to the held copy what CRIU does not restore.
     async fn prepare(&mut self) {
+        FailPoint::Restored.reach();
         let (group, arrival) = (&self.group, &mut self.arrival);
         group.info.borrow_mut().needs.record_programs();
         arrival.own_attributes = OwnAttributes::restore_others(group, arrival.body.images_dir().to_owned()).await;
@@ -295,6 +299,7 @@ impl GuestTask {
 
     /// Does what was impossible while CRIU was attached.
     async fn finish_start(&mut self, inputs: &[(u16, i32, u64)]) {
+        FailPoint::Running.reach();
         if let Some(returning) = self.arrival.returning.take()
             && let Err(error) = returning.finish(self.group.freezer.clone()).await
         {

@@ -21,7 +21,7 @@ use mosix_pages::Source;
 use mosix_protocol::agent::{Carried, Placed};
 use mosix_protocol::local::MoveError;
 use mosix_runtime::attributes;
-use mosix_runtime::cgroups::{Membership, Mounts, Occupant, remove_when_empty};
+use mosix_runtime::cgroups::{Membership, Mounts, Occupant, remove_in_background};
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
 use mosix_runtime::sys::has_ended;
@@ -298,10 +298,8 @@ impl Body {
     /// Removes the freezer, if it still exists, once it is empty: killed processes take a while to exit.
     pub(crate) fn remove_freezer(&self) {
         if self.freezer_dir.exists() {
-            let freezer = Freezer::known(&self.freezer_dir);
-            // Nobody waits for this: the next deputy of this process has another group number. If no thread can be started, the directory
-            // stays until the next start.
-            let _thread = std::thread::Builder::new().spawn(move || remove_when_empty(&freezer));
+            // Nobody waits for this: the next deputy of this process has another group number.
+            remove_in_background(vec![Freezer::known(&self.freezer_dir)]);
         }
     }
 

@@ -9,6 +9,7 @@ use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_protocol::peer::ToHolder;
 use mosix_runtime::same_files::{expect, files_of_plan};
+use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::classify;
 use mosix_transfer::{in_thread, room};
 use mosix_wire::control::Downtime;
@@ -72,6 +73,7 @@ impl DeputyTask {
     }
 
     async fn start_copy(&mut self) -> Option<Input> {
+        FailPoint::Accepted.reach();
         let (stamp, migration) = (self.machine.migration_id(), self.migration.as_ref()?);
         let (order, takes) = (migration.order()?, migration.takes());
         let (target, needs) = (self.node.name_of(order.target), order.request.needs);
@@ -198,6 +200,7 @@ impl DeputyTask {
     }
 
     fn send_commit(&self) {
+        FailPoint::Committed.reach();
         let Some(migration) = &self.migration else { return };
         // The terminal's foreground job may have changed since the offer: a process that must not read is stopped.
         if let Some(window) = self.channels.stdio().and_then(Stdio::window) {
@@ -207,6 +210,7 @@ impl DeputyTask {
     }
 
     async fn switch_holder(&mut self) -> Option<Input> {
+        FailPoint::Done.reach();
         // This must come first: when a former holder kills its frozen copy, that closes the connections to all peers, and these packets
         // must not get through.
         if let Some(network) = &self.network {

@@ -1,0 +1,64 @@
+//! Points in a move at which a test can hold the move, to inject a fault exactly there.
+//!
+//! A test arms a point by listening on its socket. The thread that reaches the point connects, and blocks until the test closes the
+//! connection. Builds without debug assertions have no fail points.
+
+use std::io::Read;
+use std::os::unix::net::UnixStream;
+
+/// Whether this build has fail points.
+pub const IS_ENABLED: bool = cfg!(debug_assertions);
+
+/// A point in a move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailPoint {
+    /// The destination has read the offer.
+    Offered,
+    /// Home knows that the destination has accepted.
+    Accepted,
+    /// The source has copied the memory and started CRIU. The process still runs.
+    Copied,
+    /// CRIU has stopped the process at the source.
+    Stopped,
+    /// The process is frozen at the source, and its images are written but not sent.
+    Dumped,
+    /// The destination has all images.
+    Received,
+    /// The destination holds a complete copy, and has not reported it.
+    Restored,
+    /// Home has recorded the commit, and has not sent it.
+    Committed,
+    /// The copy runs, and the destination has not reported it.
+    Running,
+    /// Home knows that the copy runs. The original still exists.
+    Done,
+}
+
+impl FailPoint {
+    /// All points, in the order in which a move reaches them.
+    pub const ALL: [Self; 10] = [
+        Self::Offered,
+        Self::Accepted,
+        Self::Copied,
+        Self::Stopped,
+        Self::Dumped,
+        Self::Received,
+        Self::Restored,
+        Self::Committed,
+        Self::Running,
+        Self::Done,
+    ];
+
+    /// Path of the socket. Only root can create it.
+    #[must_use]
+    pub fn socket(self) -> String {
+        format!("/run/mosix-fail-point-{self:?}")
+    }
+
+    /// Blocks while a test holds this point.
+    pub fn reach(self) {
+        if IS_ENABLED && let Ok(mut test) = UnixStream::connect(self.socket()) {
+            let _ = test.read_to_end(&mut Vec::new());
+        }
+    }
+}
