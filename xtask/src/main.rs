@@ -32,15 +32,20 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Task {
     /// Provide everything that building, testing and running needs (once; later runs only look)
+    ///
+    /// If no mirror has CRIU's source archive, set `MOSIX_CRIU_TARBALL` to its path.
     Setup {
         /// Only report what is there and what is missing
         #[arg(long)]
         check: bool,
-        /// Install the programs of the everyday jobs of `cargo xtask harm` instead (some GB)
+        /// Install the programs of the everyday jobs of `cargo xtask harm` instead (some GB); three jobs also need `micromamba`
         #[arg(long, conflicts_with = "check")]
         jobs: bool,
     },
     /// Run all tests; the last line is `N passed, N failed, N skipped`
+    ///
+    /// A test is skipped, with a reason, if the machine lacks something. A filter that matches no test is an error.
+    /// `.config/nextest.toml` says which tests run in parallel or are retried.
     Test {
         /// Only unit tests, the policy and the commit model
         #[arg(long)]
@@ -61,6 +66,10 @@ enum Task {
         arguments: Vec<OsString>,
     },
     /// Run the comparison with PVM's static placement in the lab, and print its table
+    ///
+    /// Tasks `start` where PVM `placed` them, or all at `home`. `bound` is the shortest possible time, `greedy` that of balancing with free
+    /// moves, `PVM` that of static placement, and `live` that with `mosixd`. `each ms` is the median downtime. `entitled` is the CPU share
+    /// that the worst node got; rows below 0.98 are repeated and marked.
     Demo(release::Demo),
     /// Repeat all experiments of the 1996 paper, and write a page with figures
     Report {
@@ -69,12 +78,19 @@ enum Task {
         arguments: Vec<OsString>,
     },
     /// Time ordinary jobs with balancing off and on: is any kind slower?
+    ///
+    /// `--only everyday` runs the jobs of real programs in `pvm-bench/src/harm/jobs/`, whose output must not change either. It needs
+    /// `cargo xtask setup --jobs`, and takes about an hour.
     Harm {
         /// Arguments of `pvm-bench harm`: `--quick`, `--only sqlite,redis`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
     /// Run random programs at home and with moves: does any result differ?
+    ///
+    /// For a difference, the command prints the seed and the steps that matter, which `--replay FILE` runs again. A seed alone may not
+    /// repeat it, because a program begins where the previous one left its processes. Refused moves are counted, but are no difference;
+    /// neither is the time that data takes between nodes.
     Differential {
         /// Arguments of `pvm-bench differential`: `--programs 10000`, `--seed 7`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -86,11 +102,11 @@ enum Task {
     Suites(release::Suites),
     /// Move redis, nginx and other well-known services from node to node while they are used
     Services(release::Services),
-    /// Run the probe's tests on Debian's kernels, in virtual machines
+    /// Run the probe's tests on Debian's kernels, or a whole cluster, in virtual machines
     Vm(vm::Vm),
     /// Build a Debian package and a tarball for installation, into target/dist
     Dist(dist::Dist),
-    /// Pass a command to the lab: up, down, list, exec, shell, selftest
+    /// Pass a command to the lab, which starts no daemons: up, down, list, exec, shell, selftest
     #[command(disable_help_flag = true)]
     Lab {
         /// The lab's own arguments; `--help` shows them

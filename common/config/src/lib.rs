@@ -32,7 +32,8 @@ pub struct Config {
     pub name: String,
     /// Cluster folder, made by `mosixctl cluster bundle`.
     pub cluster_dir: PathBuf,
-    /// Folder for images in transit and the sockets of shims. A tmpfs keeps moves fast.
+    /// Directory for the sockets of shims, images in transit, logs of failed moves and hashes of mapped files. A tmpfs keeps moves
+    /// fast; Debian 13 gives `/run` 10 % of the RAM.
     #[serde(default = "default_state_dir")]
     pub state_dir: PathBuf,
     /// Control socket for `mosixctl`.

@@ -28,7 +28,8 @@ pub struct NodeConfig {
     pub guest_cgroups: Vec<PathBuf>,
     /// Cgroups without a quota, joined while a process is dumped; not in the hierarchy of the freezers.
     pub dump_cgroups: Vec<PathBuf>,
-    /// Cgroup-v2 directory for guests of other homes; absent: `mosix` in the cgroup-v2 mount.
+    /// Cgroup-v2 directory for guests of other homes; absent: `mosix` in the cgroup-v2 mount. Shims and this home's processes use a
+    /// sibling whose name ends in `-home`.
     pub freezer_root: Option<PathBuf>,
     /// `cpu.weight` of `freezer_root`. Other cgroups have 100 by default.
     pub guest_cpu_weight: u16,
@@ -67,7 +68,8 @@ pub struct Timing {
     pub copy_ms: u64,
     /// A guest is ended after this time without a message from home. Home waits half as long again.
     pub lease_ms: u64,
-    /// Time limit for a clean stop to wait for processes whose home this is.
+    /// Time limit for a clean stop to wait for processes whose home this is. Guests get four times the duration of earlier moves of
+    /// their size, but at least this. Afterwards `mosixd` exits within 22 s, even if a file server hangs.
     pub stop_ms: u64,
 }
 
@@ -121,7 +123,7 @@ pub struct Moving {
     pub rest_ms: u64,
     /// Maximum number of rounds.
     pub rounds: usize,
-    /// Maximum amount of data sent, as a multiple of the memory size.
+    /// Maximum amount of data sent, as a multiple of the memory size. It is 2 for a process that writes faster than it is copied.
     pub factor: f64,
     /// Bandwidth limit for the pages of one move, in MiB/s; absent: unlimited.
     pub limit_mib_per_s: Option<u64>,
@@ -267,7 +269,8 @@ impl Default for PolicyConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Events {
-    /// Size limit on the disk; 0: only the last events are kept, in memory.
+    /// Maximum compressed size on the disk; 0: only the last 512 events are kept, in memory. On a full disk, events are dropped and
+    /// counted.
     pub size_mib: u64,
     /// The same for what `mosixctl top --replay` plays; 0: nothing is kept.
     pub replay_mib: u64,

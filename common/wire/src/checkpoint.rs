@@ -2,6 +2,13 @@
 //!
 //! A folder is a checkpoint if it has the file [`FILE`]. Who is saved again and again has a folder of checkpoints, with numbers for names: the highest is the
 //! newest. A checkpoint appears there whole, under its name, or not at all.
+//!
+//! | file | content |
+//! |---|---|
+//! | `*.img` | CRIU's images |
+//! | `mapped-N` | mapped programs and libraries, and mapped data below `/usr` |
+//! | `checkpoint.json` | the process; size and XXH3 checksum of each other file |
+//! | `checkpoint.sum` | the checksum of `checkpoint.json` |
 
 mod contents;
 mod identity;

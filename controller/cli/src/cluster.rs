@@ -52,13 +52,13 @@ pub(crate) enum Command {
         /// Directory for the cluster; keep it secret. It is needed only to add nodes
         dir: PathBuf,
     },
-    /// Add a node and create its certificate; all nodes then need a new bundle
+    /// Add a node and create its certificate; the others learn of it from a new bundle on any one of them
     Add {
         /// Cluster directory
         dir: PathBuf,
         /// Name of the node: lowercase letters, digits, `-`
         name: String,
-        /// Where its daemon listens: IP address or host's name, with `:PORT` if that is not 7660
+        /// Where its daemon listens: IP address or host name (resolved once), with `:PORT` if that is not 7660, e.g. `[2001:db8::1]:7661`
         address: String,
         /// Other addresses of the node (IPv6, other networks): guests talk directly to these, too
         also: Vec<IpAddr>,

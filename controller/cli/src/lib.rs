@@ -65,6 +65,9 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Show the nodes: load, memory, guests
+    ///
+    /// Problems come first: silent nodes, failing checkpoints, memory shortage, and processes lost in the last hour. A node is `up`,
+    /// `closed` (to guests), `silent` (not heard lately) or `unknown` (never heard).
     Status,
     /// List processes started on this node that are away or busy
     Ps {
@@ -73,6 +76,8 @@ enum Command {
         all: bool,
     },
     /// List processes from other nodes that run here, or set limits for them (root)
+    ///
+    /// `rules` shows the limits. In `--welcome`, a day without a time means the whole day.
     Guests(rules::Terms),
     /// Move a running process to another node
     Migrate {
@@ -88,8 +93,12 @@ enum Command {
     /// Run processes on a node as long as it has a free CPU
     Prefer(rules::WhoAndNodes),
     /// Keep processes off a node; those already there leave
+    ///
+    /// A process leaves for any node on which it is not ten times slower.
     Avoid(rules::WhoAndNodes),
     /// Keep processes together on one node
+    ///
+    /// They meet on the node that has most of them.
     Together(rules::Who),
     /// List or remove the rules created by `stay`, `prefer`, `avoid` and `together`
     Rules {
@@ -98,25 +107,43 @@ enum Command {
         command: Option<rules::Command>,
     },
     /// Bring all your processes home, and keep them here
+    ///
+    /// For root this applies to the processes of all users. It adds a rule, which `rules remove` removes.
     Bring,
     /// Save a running process to a directory, once or periodically
+    ///
+    /// Only root can name a directory, because the images determine the user of the restored process. Such a directory is never
+    /// deleted, and needs no `--copy-to` if it is on a file server. For other users `--restart` is always on. `--cut-files` needs
+    /// `--restart`.
     Checkpoint(checkpoint::Options),
     /// Verify a checkpoint and show its contents
+    ///
+    /// Any missing, short or changed file is named. Checkpoints of the first release have no checksums: only their total size is checked.
     Inspect {
         /// Checkpoint directory; if it holds several, the newest is shown
         #[arg(value_hint = ValueHint::DirPath)]
         dir: PathBuf,
     },
     /// Restore a saved process as a child of this command, and wait for it (root)
+    ///
+    /// Signals are forwarded to the process. Without `--force`, the command refuses while the original or a restored copy runs on this
+    /// node, and while the home of the job is up or has been lost for less than the lease.
+    ///
+    /// Saved programs and libraries that have since changed are kept in `/var/tmp/mosix-restored-*` while the command runs. It uses the
+    /// CRIU of the local `mosixd`, else the one that saved the process, else one on `PATH`.
     Restore(restore::Options),
     /// Show this node's event log: moves and their reasons, refusals, node changes
     Events(events::Options),
     /// Watch nodes, processes and moves on one screen
+    ///
+    /// `?` lists the keys, and `NO_COLOR` disables colours. For `--replay`, the daemon records changes every 5 s in
+    /// `/var/lib/mosix/replay`; processes that never moved appear once they are 10 s old.
     Top(top::Options),
     /// Start a program on the best node; it keeps this terminal, and its exit status is returned
     ///
     /// Programs do not notice that they have moved: `hostname` prints this node's name wherever it runs. The node is printed if stderr is a terminal, and `mosixctl ps`
     /// shows it. The program starts here, so one that exits at once never moves.
+    /// Without `--on`, a shell script stays here and its children spread.
     #[command(after_help = "Exit codes: those of the program; 128 + signal if it was killed, 126 or 127 if it cannot start.")]
     Run {
         /// Start it on this node instead (`home`: here)
@@ -149,6 +176,9 @@ enum Command {
         describe: bool,
     },
     /// Check this node and its compatibility with other nodes
+    ///
+    /// Ports, clocks, software, users, CPUs and shared files are compared with NODE, or with up to 16 other nodes. The exit code is 1 if
+    /// anything but `privileges` or `sockets` is missing.
     Doctor {
         /// Check only the compatibility with this node
         #[arg(add = complete::nodes())]

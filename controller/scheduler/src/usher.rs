@@ -1,4 +1,6 @@
 //! Ushering: frees memory before it runs out, by [`mosix_policy::relieve`]. It works with balancing off, too: the alternative is the OOM killer.
+//!
+//! While memory is short, processes are copied at full speed. With balancing off, the node's own processes leave only 3 s before the limit.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

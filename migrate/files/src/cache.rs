@@ -5,6 +5,8 @@
 //!
 //! To drop the pages of a file waits for those that are just being read, which need home's answers. So a thread of its own does it, never the one that takes
 //! the answers.
+//!
+//! A locked file is cached if only the group has its open file descriptions, none has `O_APPEND`, and no other process has mapped it writable.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};

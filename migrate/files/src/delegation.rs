@@ -7,6 +7,8 @@
 //! Home thus never holds less than the guest believes to have. If a recall is not answered in time the gate opens all the same, and others find the file locked.
 //!
 //! A delegation is also returned when another owner of the guest asks for a lock, when a descriptor of the file is closed, before a hop, and when it is not used.
+//!
+//! Only files on home's local file systems are delegated. Each delegated lock still costs one FUSE call.
 
 mod gate;
 

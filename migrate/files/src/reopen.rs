@@ -5,7 +5,8 @@
 //! as it returns from an unlock, and made to open the file itself.
 //!
 //! After that the file is an ordinary one, with which the process moves only while it holds no lock. Files whose locks are held for long therefore stay served, and so do
-//! those outside home's trees: by their names other nodes might find other files.
+//! those outside home's trees: by their names other nodes might find other files. So does a file that is not cached, is mapped, is shared with a
+//! relative, or cannot be opened by name.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

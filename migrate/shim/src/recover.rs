@@ -1,4 +1,7 @@
 //! Recovery after a shim crash: frozen processes are thawed, or killed if their freezer is marked as committed, since their copies ran elsewhere.
+//!
+//! A start after a crash during a move can take a minute, because `criu check` waits for the kernel. Downtime is longer until a recheck succeeds
+//! (after 10 s, 20 s and so on).
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

@@ -8,11 +8,11 @@
 //! | `ca.key` | 0600 | its key: whoever has it can make members. Keep it on the administrator's machine only |
 //! | `gossip.key` | 0600 | 32 random bytes under which load gossip is sealed |
 //! | `tokens.toml` | 0600 | with which nodes can join; beside `ca.key` only |
-//! | `members.toml` | 0644 | `[[member]]` tables with `name`, `id`, `address`, and other addresses of the node (`also`) |
+//! | `members.toml` | 0644 | `[[member]]` tables with `name`, `id`, `address`, and other addresses of the node (`also`); the authority's `version` and `signature` |
 //!
 //! [`add`] issues `<name>.pem` and `<name>.key` and appends the member. [`bundle`] copies what one node needs (everything
 //! but `ca.key` and the other nodes' keys) into a folder of its own, from which that node's daemon [`load`]s its
-//! [`Identity`]. A member is revoked by deleting its table from `members.toml` on every node: its certificate stays
+//! [`Identity`]. A member is revoked by a newer `members.toml` without its table: its certificate stays
 //! valid but [`crate::tls`] refuses who is not listed, and gossip under its id is dropped.
 //!
 //! Certificates do not expire in practice (2020 to 2099): nodes need no synchronised clocks.

@@ -44,16 +44,16 @@ const INIT: &str = "MOSIXCTL_RESTORE_INIT";
 #[derive(Debug, Args)]
 #[command(after_help = "Exit codes: those of the process; 128 + signal if it was killed, 1 if it could not be restored.")]
 pub(crate) struct Options {
-    /// Folder of the checkpoint, which stays as it is; of several in it the newest that is not damaged counts
+    /// Checkpoint directory, which is not changed; if it holds several, the newest intact one is used
     #[arg(value_hint = ValueHint::DirPath)]
     dir: PathBuf,
-    /// Cut the files that it alone writes to their size at that time, so that it writes nothing twice
+    /// Truncate files that only this process writes to their saved size, so that it writes nothing twice
     #[arg(long)]
     cut_files: bool,
-    /// If its pids are taken, keep them in a namespace of its own; it then stays on this node
+    /// If its PIDs are in use, keep them in a new PID namespace; the process then stays on this node
     #[arg(long)]
     own_pids: bool,
-    /// Even if it may still run, would overwrite another file, or has files now that its user may not open
+    /// Restore even if the process may still run, would overwrite another file, or would get files that its user cannot open
     #[arg(long)]
     force: bool,
 }

@@ -1,4 +1,6 @@
 //! Which shim carries a process that leaves home for the first time: that of its login session, so that a crash costs no other one.
+//!
+//! The shim of a relative that has already moved takes precedence, so a pipeline mostly shares one shim.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -10,6 +10,10 @@
 //!
 //! [`supervisor`] gets the calls that the seccomp filter holds (`mosix_eligibility::calls`), [`special`] those that open a FIFO or device in a served
 //! directory. A guest that is at home has no such filter; [`anchors`] keeps it there while it holds something that only home has.
+//!
+//! A held call is cancelled before it takes effect, and the call and the signal mask are written back into the images. The rest of the group runs
+//! until the freeze. If the group has lost its first process, an orphan of that session replaces it; an orphan of another session, or a caller
+//! whose group contains a process that cannot move, moves with only its descendants. The filter is removed at the next move.
 
 mod abstract_names;
 pub(crate) mod anchors;

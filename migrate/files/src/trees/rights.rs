@@ -2,6 +2,8 @@
 //!
 //! The guest's node says which user makes a call, and home believes it only as far as the processes that left home had these rights. What runs there as
 //! somebody else (CRIU while it restores the guest, or a program with the set-user-ID bit) acts with the rights of the group's first process.
+//!
+//! Root's processes can change their user, so the guest's kernel caches no names for them. That costs some µs per lookup.
 
 use std::cell::RefCell;
 use std::io;

@@ -2,6 +2,9 @@
 //!
 //! A holder gets the processes of the guest's user before the guest runs there, and changes within a fraction of a second ([`Opening::Processes`]).
 //! Signals that the guest sends to these processes are re-sent here by the sender's stub.
+//!
+//! The list has the processes of the guest's session first, then the oldest. A guest gets none if it was CPU-bound when it left, and for most of
+//! its life. Changes arrive later if many login sessions have processes away, because their shims share the time for scans.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

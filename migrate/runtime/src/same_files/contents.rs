@@ -1,7 +1,7 @@
 //! Proof that a mapped file has the same contents on two nodes.
 //!
 //! Equal [`FileVersion`]s are one file, on a file server or served by home, and nothing is read. Other files are compared by their
-//! [`Proof`]s.
+//! [`Proof`]s: programs and libraries by build ID, the rest by content.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
