@@ -399,12 +399,13 @@ fn folders(dir: &Path) -> Vec<String> {
 
 /// Waits until it is so; a panic, with the last reason why not, if it does not come.
 pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let started = Instant::now();
     loop {
         match look() {
             Ok(found) => return found,
-            Err(why) if Instant::now() > deadline => panic!("waited for: {what}; but {why}"),
-            Err(_) => std::thread::sleep(Duration::from_millis(5)),
+            Err(why) if started.elapsed() > PATIENCE => panic!("waited for: {what}; but {why}"),
+            // Many checks read all of `/proc`, so long waits poll less often.
+            Err(_) => std::thread::sleep((started.elapsed() / 4).clamp(Duration::from_millis(5), Duration::from_millis(50))),
         }
     }
 }

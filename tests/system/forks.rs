@@ -246,8 +246,16 @@ fn lab_a_number_that_is_taken_at_home_is_left_to_its_owner() {
     let first = shell.ask_number("sleep 1000 & echo $!");
     // The next but one is somebody else's at home.
     let owner = first + 2;
-    let mut other = bed.start(Exec::new(["sh", "-c", &format!("echo {} >/proc/sys/kernel/ns_last_pid; sleep 1000 & wait", owner - 1)]));
-    eventually("the number is taken", || if is_at_home(&bed, owner) { Ok(()) } else { Err("not yet".into()) });
+    // The counter is set back at once, or new threads of home's daemons would take the following numbers.
+    let script = r#"counter=/proc/sys/kernel/ns_last_pid; last=$(cat $counter)
+        until [ "$!" = "$1" ]; do
+            [ -z "$!" ] || kill $!
+            echo $(($1 - 1)) >$counter; sleep 1000 & echo $last >$counter
+        done
+        : >"$2"; wait"#;
+    let taken = bed.file("taken");
+    let mut other = bed.start(bed.script("owner", script, &[Path::new(&owner.to_string()), &taken]));
+    eventually("the number is taken", || if taken.exists() { Ok(()) } else { Err("not yet".into()) });
     let [others_parent, ..] = family(&bed, owner);
     let jobs: Vec<i32> = (0..3).map(|_| shell.ask_number("sleep 1000 & echo $!")).collect();
     assert_eq!(jobs, [first + 1, first + 2, first + 3]);

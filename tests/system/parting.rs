@@ -106,6 +106,8 @@ fn lab_a_part_outlives_its_parent() {
     bed.must_move(parent, "node2");
     shell.order(&job(&dir));
     let job = shell.ask_number("echo $!");
+    // Until the job has made its redirections, it shares the shell's files.
+    assert_it_counts(&dir);
     bed.must_move(job, "node3");
     shell.finish();
     assert_it_counts(&dir);

@@ -122,14 +122,12 @@ type Tell = Box<dyn FnOnce(Result<Done, i32>) + Send>;
 
 /// As the shim does it.
 fn wait_for_news(trees: Arc<Trees>, after: u64, tell: Tell) {
-    let (user, again) = (User { uid: 0, gid: 0 }, trees.clone());
-    trees.call(user, Call::Check(after), move |answer| {
-        if has_news(&answer) {
-            return tell(answer);
-        }
-        std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(2));
-            wait_for_news(again, after, tell);
+    std::thread::spawn(move || {
+        // A polled file is reported as changed each time.
+        std::thread::sleep(Duration::from_millis(if trees.polls() { 100 } else { 2 }));
+        let again = trees.clone();
+        trees.call(User { uid: 0, gid: 0 }, Call::Check(after), move |answer| {
+            if has_news(&answer) { tell(answer) } else { wait_for_news(again, after, tell) }
         });
     });
 }

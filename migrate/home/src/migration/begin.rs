@@ -16,7 +16,11 @@ use crate::{Event, MoveOrder};
 pub(super) const CHANGED: &str = "its open files changed meanwhile: try again";
 
 impl DeputyTask {
-    pub(super) async fn begin(&mut self, order: MoveOrder) {
+    pub(super) async fn begin(&mut self, mut order: MoveOrder) {
+        // `mosixd` may not know of the last move yet, and a destination refuses a request that names itself as the source.
+        if order.request.manual && !order.is_checkpoint() {
+            order.request.source.node = self.info.borrow().node;
+        }
         let obstacle = match self.obstacle(&order) {
             None => self.prepare().await.err(),
             obstacle => obstacle,
