@@ -9,17 +9,16 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mosix_lab::{Child, Exec, Lab, LabSpec, Node, StopFlag, find_beside};
+use mosix_lab::{Child, Exec, Lab, Node, StopFlag, find_beside};
 use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec};
+use crate::lab_args::unlimited_lab;
 use crate::trips::{self, Row, Samples, TripArgs};
-use crate::{BenchError, Result, failed};
+use crate::{BenchError, Result, failed, save_json};
 
-/// As in [`paths`](crate::paths).
-const CLAIM: f64 = 0.8;
 const NODES: usize = 3;
 /// For an answer.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -63,14 +62,12 @@ struct Report {
 /// If the lab or a move fails.
 pub fn command(args: &ChannelsArgs) -> Result<()> {
     let stop = StopFlag::install()?;
-    let spec =
-        LabSpec { id: args.id.clone(), run_dir: args.trips.run_dir(), nodes: NODES, speed: CLAIM / NODES as f64, ..LabSpec::default() };
-    let lab = Lab::up(&spec)?.with_failure_logs();
+    let lab = unlimited_lab(&args.id, args.trips.run_dir(), NODES)?;
     let report = measure(&lab, args, &stop)?;
     lab.down()?;
     trips::print("between two of one home", &report.channels);
     println!("a process and its end: {:.0} us at home, {:.0} us away", report.fork_us[0], report.fork_us[1]);
-    trips::save(&report, args.trips.json.as_deref())
+    save_json(&report, args.trips.json.as_deref())
 }
 
 fn measure(lab: &Lab, args: &ChannelsArgs, stop: &StopFlag) -> Result<Report> {

@@ -17,7 +17,7 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec, tool_folders};
-use crate::{BenchError, Result, failed, folders};
+use crate::{BenchError, Result, failed, folders, save_json};
 
 /// Begins the names of the source's archive.
 const ARCHIVE: &str = "criu_";
@@ -114,10 +114,7 @@ pub fn command(args: &CompileArgs) -> Result<()> {
     for row in &rows {
         println!("  {:24} {:>7.1} s  {:>4} moves  {} objects differ", row.way, row.seconds, row.moves, row.different.len());
     }
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&rows).map_err(|error| bad(error.to_string()))?;
-        fs::write(path, text).map_err(failed(format!("writing {}", path.display())))?;
-    }
+    save_json(&rows, args.json.as_deref())?;
     let different: Vec<&str> = rows.iter().flat_map(|row| &row.different).map(String::as_str).collect();
     if different.is_empty() { Ok(()) } else { Err(bad(format!("not as built without a lab: {}", different.join(" ")))) }
 }

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
-use mosix_lab::{Child, Exec, Lab, LabSpec, Node, StopFlag, default_run_dir};
+use mosix_lab::{Child, Exec, Lab, Node, StopFlag, default_run_dir};
 use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec};
-use crate::{BenchError, Result, failed, folders, trips};
+use crate::lab_args::unlimited_lab;
+use crate::stats::extremes_and_median;
+use crate::{BenchError, Result, failed, folders, save_json};
 
-/// As in [`paths`](crate::paths).
-const CLAIM: f64 = 0.8;
 /// 1000 text files in 40 folders, a repository with them, a program of ten files, and a large file.
 /// Git reads files again that are as old as what it knows of them.
 const MAKE_TREE: &str = r#"mkdir /srv/tree && cd /srv/tree
@@ -81,23 +81,19 @@ struct Row {
 pub fn command(args: &FilesArgs) -> Result<()> {
     let stop = StopFlag::install()?;
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
-    let lab = Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes: 2, speed: CLAIM / 2.0, ..LabSpec::default() })?.with_failure_logs();
+    let lab = unlimited_lab(&args.id, run_dir, 2)?;
     let rows = measure(&lab, args, &stop)?;
     lab.down()?;
     println!("{:24} {:>22} {:>22} {:>22}", "median, least to most, ms", "at home", "away, first time", "away, again");
     for Row { command, home, first, again } in &rows {
         println!("{command:24} {:>22} {:>22} {:>22}", summary(home), summary(first), summary(again));
     }
-    trips::save(&rows, args.json.as_deref())
+    save_json(&rows, args.json.as_deref())
 }
 
 pub(crate) fn summary(seconds: &[f64]) -> String {
-    let mut sorted: Vec<f64> = seconds.iter().map(|seconds| seconds * 1e3).collect();
-    sorted.sort_by(f64::total_cmp);
-    match (sorted.first(), sorted.get(sorted.len() / 2), sorted.last()) {
-        (Some(least), Some(median), Some(most)) => format!("{median:.0}, {least:.0} to {most:.0}"),
-        _ => String::new(),
-    }
+    let spread = extremes_and_median(seconds.iter().map(|seconds| seconds * 1e3));
+    spread.map(|(least, median, most)| format!("{median:.0}, {least:.0} to {most:.0}")).unwrap_or_default()
 }
 
 fn measure(lab: &Lab, args: &FilesArgs, stop: &StopFlag) -> Result<Vec<Row>> {

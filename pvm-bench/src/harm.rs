@@ -19,6 +19,7 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, ClusterSpec, tool_folders};
+use crate::stats::{extremes_and_median, upper_median};
 use crate::{BenchError, Result, failed};
 use everyday::Everyday;
 pub use kinds::{KINDS, Kind};
@@ -107,9 +108,8 @@ pub struct Row {
 impl Row {
     /// On by off: median, least and most of the repetitions.
     pub fn ratio(&self) -> Option<(f64, f64, f64)> {
-        let mut ratios: Vec<f64> = self.on_s.iter().zip(&self.off_s).map(|(on, off)| on / off).collect();
-        ratios.sort_by(f64::total_cmp);
-        Some((*ratios.get(ratios.len() / 2)?, *ratios.first()?, *ratios.last()?))
+        let (least, median, most) = extremes_and_median(self.on_s.iter().zip(&self.off_s).map(|(on, off)| on / off))?;
+        Some((median, least, most))
     }
 
     fn needs_run(&self, repeat: u32) -> bool {
@@ -145,11 +145,7 @@ impl Report {
 
     /// `goal` follows the mean; the command `install` gets missing programs.
     fn text_with(&self, goal: &str, install: &str) -> String {
-        let median = |times: &[f64]| {
-            let mut sorted = times.to_vec();
-            sorted.sort_by(f64::total_cmp);
-            sorted.get(sorted.len() / 2).copied().unwrap_or_default()
-        };
+        let median = |times: &[f64]| upper_median(times).unwrap_or_default();
         let mut table = comfy_table::Table::new();
         table.load_preset(comfy_table::presets::NOTHING).set_header(["kind", "off, s", "on, s", "on / off", "least-most", "moves"]);
         for row in &self.rows {

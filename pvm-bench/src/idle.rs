@@ -12,7 +12,8 @@ use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::lab_args::LabArgs;
-use crate::trips::save;
+use crate::save_json;
+use crate::stats::extremes_and_median;
 use crate::{BenchError, Result};
 
 /// After boot, until caches are filled and all nodes have heard of each other.
@@ -66,7 +67,7 @@ pub fn command(args: IdleArgs) -> Result<()> {
         }
         None => print("all nodes", &uses),
     }
-    save(&uses, args.json.as_deref())?;
+    save_json(&uses, args.json.as_deref())?;
     Ok(lab.down()?)
 }
 
@@ -137,10 +138,6 @@ fn private_bytes(pid: i32) -> u64 {
 /// Least, median and most of a figure, for people.
 #[must_use]
 pub fn spread(uses: &[DaemonUse], figure: impl Fn(&DaemonUse) -> f64, digits: usize) -> String {
-    let mut values: Vec<f64> = uses.iter().map(figure).collect();
-    values.sort_by(f64::total_cmp);
-    match (values.first(), values.get(values.len() / 2), values.last()) {
-        (Some(least), Some(median), Some(most)) => format!("{median:.digits$} ({least:.digits$}-{most:.digits$})"),
-        _ => "-".into(),
-    }
+    let text = |(least, median, most)| format!("{median:.digits$} ({least:.digits$}-{most:.digits$})");
+    extremes_and_median(uses.iter().map(figure)).map_or_else(|| "-".into(), text)
 }

@@ -7,6 +7,14 @@ use mosix_lab::{Folders, Lab, LabSpec, SlowNodes, default_run_dir};
 
 use crate::up;
 
+/// Part of the machine that the nodes of a lab without a speed limit claim. Only the lab's own check reads it.
+pub(crate) const CLAIM: f64 = 0.8;
+
+/// Starts a lab for a command that switches the speed limit off.
+pub(crate) fn unlimited_lab(id: &str, run_dir: PathBuf, nodes: usize) -> mosix_lab::Result<Lab> {
+    Ok(Lab::up(&LabSpec { id: id.into(), run_dir, nodes, speed: CLAIM / nodes as f64, ..LabSpec::default() })?.with_failure_logs())
+}
+
 /// The lab to run in; it is taken down at the end.
 #[derive(Debug, Args)]
 pub(crate) struct LabArgs {

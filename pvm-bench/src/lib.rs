@@ -98,3 +98,10 @@ pub(crate) fn failed(action: impl Into<String>) -> impl FnOnce(std::io::Error) -
     let action = action.into();
     move |source| BenchError::Io { action, source }
 }
+
+/// Writes the result of a command to the file of its option `--json`, if there is one.
+pub(crate) fn save_json(result: &impl serde::Serialize, file: Option<&std::path::Path>) -> Result<()> {
+    let Some(path) = file else { return Ok(()) };
+    let write = || std::fs::write(path, serde_json::to_string_pretty(result)?);
+    write().map_err(failed(format!("writing {}", path.display())))
+}

@@ -12,17 +12,16 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mosix_lab::{Child, Exec, Lab, LabSpec, Node, StopFlag, find_beside};
+use mosix_lab::{Child, Exec, Lab, Node, StopFlag, find_beside};
 use mosix_wire::control::{Reply, Request};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, ClusterSpec};
+use crate::lab_args::unlimited_lab;
 use crate::trips::{self, Row, Samples, TripArgs};
-use crate::{BenchError, Result, failed};
+use crate::{BenchError, Result, failed, save_json};
 
-/// Part of the machine that the nodes may claim; only the lab's own check reads it, as the speed limit is off.
-const CLAIM: f64 = 0.8;
 /// The fourth has no part: the third and the fifth share a CPU, so that their guests are alike.
 const NODES: usize = 5;
 const TRUSTED: &str = "moving.trusted=[\"node1\", \"node2\", \"node3\"]";
@@ -68,18 +67,11 @@ struct Way {
 /// If the lab or a move fails, or no direct way is found.
 pub fn command(args: &PathsArgs) -> Result<()> {
     let stop = StopFlag::install()?;
-    let lab = Lab::up(&LabSpec {
-        id: args.id.clone(),
-        run_dir: args.trips.run_dir(),
-        nodes: NODES,
-        speed: CLAIM / NODES as f64,
-        ..LabSpec::default()
-    })?
-    .with_failure_logs();
+    let lab = unlimited_lab(&args.id, args.trips.run_dir(), NODES)?;
     let rows = measure(&lab, args, &stop)?;
     lab.down()?;
     trips::print("TCP", &rows);
-    trips::save(&rows, args.trips.json.as_deref())
+    save_json(&rows, args.trips.json.as_deref())
 }
 
 fn measure(lab: &Lab, args: &PathsArgs, stop: &StopFlag) -> Result<Vec<Row>> {

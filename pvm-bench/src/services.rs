@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Cluster, ClusterSpec, ConfigItem, tool_folders};
 use crate::killer::kill_in_turn;
 use crate::soak::reason;
+use crate::stats::extremes_and_median;
 use crate::{BenchError, Result, failed};
 use catalog::{Case, Client};
 use client::{Gap, Told, shared_clock_ms};
@@ -340,9 +341,7 @@ impl Move {
 impl User {
     /// Median and most of [`Self::beyond_ms`], if it tells them.
     fn beyond(&self) -> Option<(f64, f64)> {
-        let mut sorted = self.beyond_ms.clone();
-        sorted.sort_by(f64::total_cmp);
-        Some((*sorted.get(sorted.len() / 2)?, *sorted.last()?))
+        extremes_and_median(self.beyond_ms.iter().copied()).map(|(_, median, most)| (median, most))
     }
 }
 

@@ -4,17 +4,17 @@ use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write, pipe};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mosix_lab::{Child, Exec, Lab, LabSpec, Node, StopFlag, default_run_dir};
+use mosix_lab::{Child, Exec, Lab, Node, StopFlag, default_run_dir};
 use mosix_wire::control::Request;
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::files::summary;
-use crate::{BenchError, Result, failed, trips};
+use crate::lab_args::unlimited_lab;
+use crate::stats::upper_median;
+use crate::{BenchError, Result, failed, save_json};
 
-/// As in [`paths`](crate::paths).
-const CLAIM: f64 = 0.8;
 /// Makes a database of 3 MB with a cache of 10 pages, and takes a read lock on it. Answers each order with the seconds that it took; both end with the lock taken.
 const PROGRAM: &str = r#"
 import sqlite3, sys, time
@@ -65,9 +65,8 @@ struct Row {
 impl Row {
     /// Median over the rounds of moved by unmoved.
     fn ratio(&self) -> f64 {
-        let mut ratios: Vec<f64> = self.moved.iter().zip(&self.unmoved).map(|(moved, unmoved)| moved / unmoved).collect();
-        ratios.sort_by(f64::total_cmp);
-        ratios.get(ratios.len() / 2).copied().unwrap_or(f64::NAN)
+        let ratios: Vec<f64> = self.moved.iter().zip(&self.unmoved).map(|(moved, unmoved)| moved / unmoved).collect();
+        upper_median(&ratios).unwrap_or(f64::NAN)
     }
 }
 
@@ -78,7 +77,7 @@ impl Row {
 pub fn command(args: &SqliteArgs) -> Result<()> {
     let stop = StopFlag::install()?;
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
-    let lab = Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes: 2, speed: CLAIM / 2.0, ..LabSpec::default() })?.with_failure_logs();
+    let lab = unlimited_lab(&args.id, run_dir, 2)?;
     let rows = measure(&lab, args.rounds, &stop)?;
     lab.down()?;
     println!("{:30} {:>22} {:>22} {:>7}", "median, least to most, ms", "never moved", "moved", "ratio");
@@ -91,7 +90,7 @@ pub fn command(args: &SqliteArgs) -> Result<()> {
             row.ratio()
         );
     }
-    trips::save(&rows, args.json.as_deref())
+    save_json(&rows, args.json.as_deref())
 }
 
 fn measure(lab: &Lab, rounds: u32, stop: &StopFlag) -> Result<Vec<Row>> {

@@ -33,6 +33,18 @@ impl Spread {
     }
 }
 
+/// The least value, the median and the largest. Unlike that of a [`Spread`], this median is always one of the values.
+pub(crate) fn extremes_and_median(values: impl IntoIterator<Item = f64>) -> Option<(f64, f64, f64)> {
+    let mut values: Vec<f64> = values.into_iter().collect();
+    values.sort_by(f64::total_cmp);
+    Some((*values.first()?, *values.get(values.len() / 2)?, *values.last()?))
+}
+
+/// The middle value, or the larger of the two in the middle.
+pub(crate) fn upper_median(values: &[f64]) -> Option<f64> {
+    extremes_and_median(values.iter().copied()).map(|(_, median, _)| median)
+}
+
 /// By how much `value` is above `base`, in words; `-` if one of them is not known.
 #[must_use]
 pub fn percent(value: Option<f64>, base: Option<f64>) -> String {
@@ -66,6 +78,12 @@ mod tests {
         assert_eq!(percent(Some(604.36), Some(452.84)), "+33.5 %");
         assert_eq!(percent(Some(1.0), Some(2.0)), "-50.0 %");
         assert_eq!((percent(None, Some(1.0)), percent(Some(1.0), Some(0.0))), ("-".into(), "-".into()));
+    }
+
+    #[test]
+    fn the_upper_median_is_one_of_the_values() {
+        assert_eq!(extremes_and_median([3.0, 1.0, 2.0, 10.0]), Some((1.0, 3.0, 10.0)));
+        assert_eq!((upper_median(&[]), upper_median(&[5.0, 1.0, 2.0])), (None, Some(2.0)));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::progress::{self, OVERHEAD_S, duration, say};
 use crate::pvm::Run;
 use crate::row::{Conditions, Report, Row};
 use crate::scale::TimeScale;
+use crate::stats::upper_median;
 use crate::table1::{LiveRun, MAX_PROCESSES, Options};
 use crate::{BenchError, Result};
 
@@ -85,7 +86,7 @@ impl Table {
             let (run, again) = checked(|| run(placement))?;
             row.live_s = Some(scale.to_paper_s(run.elapsed_s));
             row.migrations = Some(run.migrations);
-            row.freeze_p50_ms = median(run.freezes_ms);
+            row.freeze_p50_ms = upper_median(&run.freezes_ms);
             finish(row, run.entitlement, again, conditions, progress);
             say(progress, &news(row, left, *scale));
             rest = left;
@@ -137,11 +138,6 @@ fn news(row: &Row, left: &[Row], scale: TimeScale) -> String {
 /// How long these rows will take.
 fn about(rows: &[Row], scale: TimeScale, paper_s: impl Fn(&Row) -> f64) -> String {
     duration(rows.iter().map(|row| scale.to_real_s(paper_s(row)) + OVERHEAD_S).sum())
-}
-
-fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied()
 }
 
 /// Writes down how believable a side of a row is.

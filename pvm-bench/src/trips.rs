@@ -1,13 +1,12 @@
 //! Round trips of one byte, and throughput: what [`paths`](crate::paths) and [`channels`](crate::channels) tell.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use mosix_lab::default_run_dir;
 use serde::{Deserialize, Serialize};
 
-use crate::{BenchError, Result, failed};
+use crate::stats::{extremes_and_median, upper_median};
 
 /// What both commands want to know.
 #[derive(Debug, Args)]
@@ -54,16 +53,9 @@ pub(crate) struct Samples {
 }
 
 impl Samples {
-    pub(crate) fn row(mut self, path: impl Into<String>) -> Row {
-        self.trips_us.sort_by(f64::total_cmp);
-        self.speeds.sort_by(f64::total_cmp);
-        let at = |values: &[f64], index: usize| values.get(index).copied().unwrap_or(f64::NAN);
-        Row {
-            path: path.into(),
-            least_us: at(&self.trips_us, 0),
-            median_us: at(&self.trips_us, self.trips_us.len() / 2),
-            mib_per_s: at(&self.speeds, self.speeds.len() / 2),
-        }
+    pub(crate) fn row(self, path: impl Into<String>) -> Row {
+        let (least_us, median_us, _) = extremes_and_median(self.trips_us).unwrap_or((f64::NAN, f64::NAN, f64::NAN));
+        Row { path: path.into(), least_us, median_us, mib_per_s: upper_median(&self.speeds).unwrap_or(f64::NAN) }
     }
 }
 
@@ -72,12 +64,4 @@ pub(crate) fn print(over: &str, rows: &[Row]) {
     for Row { path, least_us, median_us, mib_per_s } in rows {
         println!("{path:44} {least_us:>6.1} us {median_us:>6.1} us {mib_per_s:>9.0}");
     }
-}
-
-/// Writes a result as JSON, if that is wanted.
-pub(crate) fn save(result: &impl Serialize, file: Option<&Path>) -> Result<()> {
-    let Some(path) = file else { return Ok(()) };
-    let text = serde_json::to_string_pretty(result)
-        .map_err(|error| BenchError::Run { what: "writing the result".into(), why: error.to_string() })?;
-    fs::write(path, text).map_err(failed(format!("writing {}", path.display())))
 }

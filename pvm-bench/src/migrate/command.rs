@@ -9,10 +9,9 @@ use super::load::Program;
 use super::report::{Report, table};
 use super::{Options, bad, run};
 use crate::cluster::ConfigItem;
-use crate::{Result, failed};
+use crate::lab_args::CLAIM;
+use crate::{Result, save_json};
 
-/// Part of the machine that the nodes may claim; only the lab's own check reads it, as the speed limit is off.
-const CLAIM: f64 = 0.8;
 /// No node is set up faster than this.
 const FASTEST: f64 = 0.4;
 
@@ -106,10 +105,7 @@ pub fn command(args: &MigrateArgs) -> Result<()> {
     let report = run(&lab, &args.options(), &stop)?;
     lab.down()?;
     show(&report);
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&report).map_err(|error| bad(error.to_string()))?;
-        std::fs::write(path, text).map_err(failed(format!("writing {}", path.display())))?;
-    }
+    save_json(&report, args.json.as_deref())?;
     let unsound = report.rows.iter().filter(|row| !row.is_sound()).count();
     if unsound == 0 { Ok(()) } else { Err(bad(format!("{unsound} of {} processes had trouble, see above", report.rows.len()))) }
 }

@@ -4,15 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir};
+use mosix_lab::{StopFlag, default_run_dir};
 
 use super::catalog::{CASES, Case};
 use super::{Options, Route, Row, run_and_kill};
 use crate::cluster::ConfigItem;
-use crate::{BenchError, Result, failed};
-
-/// Part of the machine that the nodes may claim; only the lab's own check reads it, as the speed limit is off.
-const CLAIM: f64 = 0.8;
+use crate::lab_args::unlimited_lab;
+use crate::{BenchError, Result, save_json};
 
 /// Well-known servers and clients that are moved while they are used.
 #[derive(Debug, Args)]
@@ -68,18 +66,14 @@ pub fn command(args: &ServicesArgs) -> Result<()> {
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
     let work = run_dir.join(format!("{}-files", args.id));
     let nodes = usize::from(args.nodes);
-    let lab =
-        Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes, speed: CLAIM / nodes as f64, ..LabSpec::default() })?.with_failure_logs();
+    let lab = unlimited_lab(&args.id, run_dir, nodes)?;
     let options = Options { every: Duration::from_secs_f64(args.every), seconds: args.seconds, config: args.config.clone() };
     let pause = args.kill_every.map(|seconds| Duration::from_secs(seconds.into()));
     let run = || run_and_kill(&lab, (&cases, &routes), &work, &options, (pause, &stop), |row| print!("{}", row.text()));
     let (result, resets) = crate::resets::during(&lab, args.reset_every.map(Duration::from_secs), run);
     let (rows, killed) = result?;
     lab.down()?;
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&rows).map_err(|error| bad(error.to_string()))?;
-        std::fs::write(path, text).map_err(failed(format!("writing {}", path.display())))?;
-    }
+    save_json(&rows, args.json.as_deref())?;
     let good = rows.iter().filter(|row| row.is_good()).count();
     let moves: usize = rows.iter().map(|row: &Row| row.moves.len()).sum();
     if args.reset_every.is_some() {

@@ -4,15 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir};
+use mosix_lab::{StopFlag, default_run_dir};
 
 use super::{Options, Report, run};
 use crate::cluster::ConfigItem;
+use crate::lab_args::unlimited_lab;
 use crate::migrate::bad;
-use crate::{Result, failed};
-
-/// Part of the machine that the nodes may claim; only the lab's own check reads it, as the speed limit is off.
-const CLAIM: f64 = 0.8;
+use crate::{Result, save_json};
 
 /// Many moves under load: is anything lost, doubled, damaged or left behind?
 #[derive(Debug, Args)]
@@ -54,8 +52,7 @@ pub fn command(args: &SoakArgs) -> Result<()> {
     let stop = StopFlag::install()?;
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
     let nodes = usize::from(args.nodes);
-    let lab =
-        Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes, speed: CLAIM / nodes as f64, ..LabSpec::default() })?.with_failure_logs();
+    let lab = unlimited_lab(&args.id, run_dir, nodes)?;
     let options = Options {
         moves: args.moves,
         seed: args.seed,
@@ -69,10 +66,7 @@ pub fn command(args: &SoakArgs) -> Result<()> {
     if args.reset_every.is_some() {
         println!("{resets} connections were reset meanwhile");
     }
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&report).map_err(|error| bad(error.to_string()))?;
-        std::fs::write(path, text).map_err(failed(format!("writing {}", path.display())))?;
-    }
+    save_json(&report, args.json.as_deref())?;
     if report.is_sound(args.moves) { Ok(()) } else { Err(bad("not everything was as it must be, see above")) }
 }
 

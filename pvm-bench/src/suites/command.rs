@@ -3,15 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir};
+use mosix_lab::{StopFlag, default_run_dir};
 
 use super::catalog::{CASES, Case};
 use super::{Row, run};
 use crate::cluster::ConfigItem;
-use crate::{BenchError, Result, failed};
-
-/// Part of the machine that the nodes may claim; only the lab's own check reads it, as the speed limit is off.
-const CLAIM: f64 = 0.8;
+use crate::lab_args::unlimited_lab;
+use crate::{BenchError, Result, save_json};
 
 /// Test suites of others, run by programs that are moved all the time.
 #[derive(Debug, Args)]
@@ -56,14 +54,10 @@ pub fn command(args: &SuitesArgs) -> Result<()> {
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
     let work = run_dir.join(format!("{}-files", args.id));
     let nodes = usize::from(args.nodes);
-    let lab =
-        Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes, speed: CLAIM / nodes as f64, ..LabSpec::default() })?.with_failure_logs();
+    let lab = unlimited_lab(&args.id, run_dir, nodes)?;
     let rows = run(&lab, &cases, (&work, args.apart), &args.config, &stop, |row| print!("{}", row.text()))?;
     lab.down()?;
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&rows).map_err(|error| bad(error.to_string()))?;
-        std::fs::write(path, text).map_err(failed(format!("writing {}", path.display())))?;
-    }
+    save_json(&rows, args.json.as_deref())?;
     let count = |wanted: fn(&Row) -> bool| rows.iter().filter(|row| wanted(row)).count();
     let (same, stayed, differ) = (count(|row| row.same && row.moves > 0), count(|row| row.same && row.moves == 0), count(|row| !row.same));
     let moves = rows.iter().map(|row| row.moves).sum::<u32>();

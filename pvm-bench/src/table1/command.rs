@@ -1,6 +1,6 @@
 //! `pvm-bench table1`: in a lab, or on the nodes of a real cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, bail};
@@ -17,7 +17,7 @@ use crate::lab_args::LabArgs;
 use crate::live::{Live, Start};
 use crate::row::{Report, hosts_table, report_table};
 use crate::scale::{TimeScale, time_scale};
-use crate::up;
+use crate::{save_json, up};
 
 /// What only a lab can do.
 const LAB_ONLY: [&str; 11] = ["home_rows", "no_home", "keep", "control", "plain", "rotation", "nodes", "speed", "slow", "id", "run_dir"];
@@ -108,7 +108,7 @@ pub fn command(args: Table1Args) -> anyhow::Result<()> {
         Side::Live { home_rows: if no_home { Vec::new() } else { home_rows }, rotation, plain }
     };
     let result = measure(&lab, &options, &what, runs, &stop).and_then(|(reports, cluster)| {
-        show(&reports, json)?;
+        show(&reports, json.as_deref())?;
         Ok(cluster)
     });
     match result {
@@ -134,7 +134,7 @@ fn run_on_hosts(args: Table1Args, stop: &StopFlag) -> anyhow::Result<()> {
         reports.push(hosts.table(&options, !args.static_only, stop)?);
     }
     drop(hosts);
-    show(&reports, args.json)
+    show(&reports, args.json.as_deref())
 }
 
 enum Side {
@@ -198,7 +198,7 @@ fn live_run(
     Ok((report, cluster.context("no live run was asked for: give --rows or --home-rows")?))
 }
 
-fn show(reports: &[Report], json: Option<PathBuf>) -> anyhow::Result<()> {
+fn show(reports: &[Report], json: Option<&Path>) -> anyhow::Result<()> {
     let Some(first) = reports.first() else { bail!("nothing was measured") };
     println!("{}", report_table(reports));
     println!("live side: {}", first.conditions.live_side);
@@ -211,12 +211,8 @@ fn show(reports: &[Report], json: Option<PathBuf>) -> anyhow::Result<()> {
     for row in reports.iter().flat_map(|report| &report.rows).filter(|row| row.entitlement < MIN_ENTITLEMENT) {
         println!("row {}: not to be trusted, the nodes got only {:.3} of their CPU", row.processes, row.entitlement);
     }
-    if let Some(path) = json {
-        let all = Report { conditions: first.conditions.clone(), rows: reports.iter().flat_map(|report| report.rows.clone()).collect() };
-        let text = serde_json::to_string_pretty(&all)?;
-        std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
-    }
-    Ok(())
+    let all = Report { conditions: first.conditions.clone(), rows: reports.iter().flat_map(|report| report.rows.clone()).collect() };
+    Ok(save_json(&all, json)?)
 }
 
 fn status_table(status: &mosix_wire::control::Status) -> String {

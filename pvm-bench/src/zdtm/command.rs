@@ -3,14 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir};
+use mosix_lab::{Lab, StopFlag, default_run_dir};
 
 use super::{Options, bad, run};
 use crate::cluster::ConfigItem;
-use crate::{Result, failed, folders};
-
-/// Part of the machine that the nodes may claim; only the lab's own check reads it, as the speed limit is off.
-const CLAIM: f64 = 0.8;
+use crate::lab_args::unlimited_lab;
+use crate::{Result, failed, folders, save_json};
 
 /// CRIU's own tests, moved; beside it CRIU alone.
 #[derive(Debug, Args)]
@@ -59,8 +57,7 @@ pub fn command(args: &ZdtmArgs) -> Result<()> {
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
     let nodes = usize::from(args.nodes);
     let work = run_dir.join(format!("{}-tests", args.id));
-    let lab =
-        Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes, speed: CLAIM / nodes as f64, ..LabSpec::default() })?.with_failure_logs();
+    let lab = unlimited_lab(&args.id, run_dir, nodes)?;
     let mut options = Options {
         suite: args.suite.clone(),
         hops: args.hops,
@@ -74,9 +71,7 @@ pub fn command(args: &ZdtmArgs) -> Result<()> {
     }
     let report = run(&lab, &options, &stop)?;
     lab.down()?;
-    if let Some(path) = &args.json {
-        write(path, &serde_json::to_string_pretty(&report).map_err(|error| bad(error.to_string()))?)?;
-    }
+    save_json(&report, args.json.as_deref())?;
     if let Some(path) = &args.doc {
         write(path, &report.markdown())?;
     }
