@@ -16,7 +16,7 @@ pub(crate) fn unlimited_lab(id: &str, run_dir: PathBuf, nodes: usize) -> mosix_l
 }
 
 /// The lab to run in; it is taken down at the end.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct LabArgs {
     /// Workstations
     #[arg(long, default_value_t = 16)]
@@ -40,10 +40,9 @@ pub(crate) struct LabArgs {
 
 impl LabArgs {
     /// Starts it.
-    pub(crate) fn up(self, keep: bool) -> mosix_lab::Result<Lab> {
-        let run_dir = self.run_dir.unwrap_or_else(default_run_dir);
-        let Self { nodes, speed, slow, shared, id, .. } = self;
-        let spec = LabSpec { id, run_dir, nodes, speed, slow, keep, ..LabSpec::default() };
+    pub(crate) fn up(&self, keep: bool) -> mosix_lab::Result<Lab> {
+        let Self { nodes, speed, slow, shared, id, run_dir } = self.clone();
+        let spec = LabSpec { id, run_dir: run_dir.unwrap_or_else(default_run_dir), nodes, speed, slow, keep, ..LabSpec::default() };
         Ok(Lab::up_with(&spec, Folders::chosen(shared))?.with_failure_logs())
     }
 }

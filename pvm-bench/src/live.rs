@@ -87,12 +87,13 @@ impl Live {
         self.cluster.take()
     }
 
-    /// Does something while the daemons balance, which are started if they do not run yet. Its result, how many processes were moved meanwhile, and how long each
-    /// stood still, ms.
+    /// Runs `work` while the daemons balance, and counts its moves. Starts the daemons if they do not run yet.
+    ///
+    /// Table 1 and all studies measure their runs with migration here.
     ///
     /// # Errors
-    /// Its own, or if the daemons do not answer.
-    pub(crate) fn balanced<T>(&mut self, lab: &Lab, stop: &StopFlag, work: impl FnOnce() -> Result<T>) -> Result<(T, u32, Vec<f64>)> {
+    /// That of `work`, or the daemons do not answer.
+    pub(crate) fn balanced(&mut self, lab: &Lab, stop: &StopFlag, work: impl FnOnce() -> Result<Times>) -> Result<LiveRun> {
         let cluster = match self.cluster.take() {
             Some(cluster) => cluster,
             None => {
@@ -108,9 +109,9 @@ impl Live {
         std::thread::sleep(SETTLE);
         let after = cluster.stats();
         self.cluster = Some(cluster);
-        let result = result?;
-        let (moves, freezes_ms) = moves_between(&before, &after?);
-        Ok((result, moves, freezes_ms))
+        let Times { elapsed_s, entitlement } = result?;
+        let (migrations, freezes_ms) = moves_between(&before, &after?);
+        Ok(LiveRun { elapsed_s, migrations, freezes_ms, entitlement })
     }
 }
 
@@ -146,14 +147,13 @@ impl LiveSide for Live {
             Start::Home => vec![0; placement.len()],
         };
         let (moves_pvm_tasks, burn) = (self.moves_pvm_tasks(), self.burn.clone());
-        let (times, migrations, freezes_ms) = self.balanced(lab, stop, || {
+        self.balanced(lab, stop, || {
             if !moves_pvm_tasks {
                 return race::run(lab, &burn, &places, cpu_s, stop, &mut |_| Ok(()));
             }
             let tasks = u32::try_from(places.len()).unwrap_or(u32::MAX);
             let run = VirtualMachine::boot(lab, stop)?.run_once(tasks, cpu_s, true)?;
             Ok(Times { elapsed_s: run.elapsed_s, entitlement: run.entitlement })
-        })?;
-        Ok(LiveRun { elapsed_s: times.elapsed_s, migrations, freezes_ms, entitlement: times.entitlement })
+        })
     }
 }

@@ -10,15 +10,15 @@ use nix::sys::signal::Signal;
 use super::args::{MOVING, Place, Plan, STILL, Size};
 use super::draw::{background, background_hosts, lengths};
 use super::ideal::ideal_s;
-use super::site::{Moving, SPEED, Site, Timed};
-use super::{Bench, Figures, Outcome, Run, Step, Study};
+use super::site::{SPEED, Site, System};
+use super::{Bench, Outcome, Run, Step, Study};
 use crate::paper::{self, SLOWER, WORK_S};
 use crate::progress::OVERHEAD_S;
 use crate::pvm::{Tasks, VirtualMachine};
 use crate::report::balance as page;
 use crate::report::section::Section;
 use crate::scale::TimeScale;
-use crate::{BenchError, Result, failed};
+use crate::{Result, failed};
 
 /// Tasks stay where PVM puts them.
 pub const STATIC: &str = "PVM";
@@ -201,30 +201,20 @@ struct OnSite {
 
 impl Bench for OnSite {
     fn run(&mut self, step: &Step) -> Result<Vec<Outcome>> {
-        let scale = TimeScale::new(step.time_scale_s).map_err(bad)?;
-        let moving = (step.system != STATIC).then_some(Moving { scale, rotation: step.system == ROTATED });
-        let cpu_s: Vec<f64> = works_s(step).into_iter().map(|work_s| scale.to_real_s(work_s) * SPEED).collect();
-        let phases = self.study.background(step);
-        let hosts = background_hosts(step.seed.unwrap_or(0), step.round, self.site.lab.nodes().len());
-        let Timed { elapsed_s, moves, freeze_p50_ms, served } = self.site.measure(moving, |lab, stop| {
+        let is_moved = step.system != STATIC;
+        let system = if is_moved { System::Moved { rotation: step.system == ROTATED } } else { System::Static };
+        let (phases, nodes) = (self.study.background(step), self.site.lab.nodes().len());
+        let hosts = background_hosts(step.seed.unwrap_or(0), step.round, nodes);
+        self.site.measure(step, system, self.study.ideal_s(step, nodes), |lab, scale, stop| {
+            let cpu_s: Vec<f64> = works_s(step).into_iter().map(|work_s| scale.to_real_s(work_s) * SPEED).collect();
             let mut machine = VirtualMachine::boot(lab, stop)?;
             let mut background = Background::prepare(lab, &phases, &hosts, scale)?;
-            let run = machine.run_each(Tasks { cpu_s: &cpu_s, moved: moving.is_some(), at_go: &mut || background.start() });
+            let run = machine.run_each(Tasks { cpu_s: &cpu_s, moved: is_moved, at_go: &mut || background.start() });
             drop(background);
             let halted = machine.halt();
             let run = run?;
             halted.map(|()| run.elapsed_s)
-        })?;
-        let figures = Figures {
-            value: scale.to_paper_s(elapsed_s),
-            unit: "s".into(),
-            ideal: Some(self.study.ideal_s(step, self.site.lab.nodes().len())),
-            mib_per_s: None,
-            moves,
-            freeze_p50_ms,
-            served: Some(served),
-        };
-        Ok(vec![Outcome { step: step.clone(), figures }])
+        })
     }
 
     fn close(self: Box<Self>) -> Result<()> {
@@ -261,10 +251,6 @@ impl Background {
     fn start(&mut self) -> Result<()> {
         self.processes.iter_mut().try_for_each(|(_, go)| go.write_all(b"\n")).map_err(failed("starting the background load"))
     }
-}
-
-fn bad(why: String) -> BenchError {
-    BenchError::Run { what: "the time scale".into(), why }
 }
 
 #[cfg(test)]

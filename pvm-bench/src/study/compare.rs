@@ -16,8 +16,8 @@ use nix::sys::stat::Mode;
 
 use super::args::{MOVING, Place, Plan, STILL};
 use super::ideal::ideal_s;
-use super::site::{Moving, SPEED, Site, Timed};
-use super::{Bench, Figures, Outcome, Run, Step, Study};
+use super::site::{SPEED, Site, System};
+use super::{Bench, Outcome, Run, Step, Study};
 use crate::paper::{NODES, WORK_S};
 use crate::progress::OVERHEAD_S;
 use crate::report::compare as page;
@@ -181,21 +181,9 @@ struct OnSite(Site);
 impl Bench for OnSite {
     fn run(&mut self, step: &Step) -> Result<Vec<Outcome>> {
         let tool = tool(step).ok_or_else(|| bad(format!("there is no tool `{}`", step.variant)))?;
-        let scale = TimeScale::new(step.time_scale_s).map_err(bad)?;
-        let start = |lab: &Lab, stop: &StopFlag| start_and_wait(lab, tool, step.processes, scale, stop);
-        let Timed { elapsed_s, moves, freeze_p50_ms, served } =
-            self.0.measure((step.system == MOVED).then_some(Moving { scale, rotation: false }), start)?;
-        let speeds = vec![1.0; self.0.lab.nodes().len()];
-        let figures = Figures {
-            value: scale.to_paper_s(elapsed_s),
-            unit: "s".into(),
-            ideal: Some(ideal_s(&vec![WORK_S; step.processes as usize], &speeds, &[])),
-            mib_per_s: None,
-            moves,
-            freeze_p50_ms,
-            served: Some(served),
-        };
-        Ok(vec![Outcome { step: step.clone(), figures }])
+        let system = if step.system == MOVED { System::Moved { rotation: false } } else { System::Static };
+        let ideal_s = ideal_s(&vec![WORK_S; step.processes as usize], &vec![1.0; self.0.lab.nodes().len()], &[]);
+        self.0.measure(step, system, ideal_s, |lab, scale, stop| start_and_wait(lab, tool, step.processes, scale, stop))
     }
 
     fn close(self: Box<Self>) -> Result<()> {

@@ -6,24 +6,28 @@ use mosix_lab::{Child, Exec, Lab, LabSpec, Node, SlowNodes, StopFlag, find_besid
 use nix::sys::signal::Signal;
 
 use super::args::Place;
-use crate::Result;
-use crate::check::{Measured, checked, lowest};
+use super::{Figures, Outcome, Step};
+use crate::check::{checked, lowest};
 use crate::live::{Live, Start};
+use crate::race::Times;
 use crate::scale::TimeScale;
-use crate::table1::LiveSide as _;
+use crate::stats::upper_median;
+use crate::table1::{LiveRun, LiveSide as _};
+use crate::{BenchError, Result};
 
 /// Speed of a workstation as a share of one core.
 pub(super) const SPEED: f64 = 0.05;
 /// Of the witness's work, which never ends.
 const FOREVER_S: &str = "1000000";
 
-/// How processes are moved.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Moving {
-    /// Periods of the daemons follow that of the first run.
-    pub(super) scale: TimeScale,
-    /// What balancing leaves unequal is shared by taking turns.
-    pub(super) rotation: bool,
+/// Whether the processes of a run are moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum System {
+    Static,
+    /// With `rotation`, processes take turns on the nodes that balancing leaves less loaded.
+    Moved {
+        rotation: bool,
+    },
 }
 
 /// A lab, its daemons once something has been moved, and the witness.
@@ -33,24 +37,6 @@ pub(super) struct Site {
     pub(super) lab: Lab,
     witness: Witness,
     stop: StopFlag,
-}
-
-/// A run on the site.
-pub(super) struct Timed {
-    /// From the start signal to the end of the last process, real seconds.
-    pub(super) elapsed_s: f64,
-    /// Processes that were moved; `None` if none should be.
-    pub(super) moves: Option<u32>,
-    /// Median, ms.
-    pub(super) freeze_p50_ms: Option<f64>,
-    /// Part of its CPU that the witness got.
-    pub(super) served: f64,
-}
-
-impl Measured for Timed {
-    fn entitlement(&self) -> f64 {
-        self.served
-    }
 }
 
 impl Site {
@@ -63,30 +49,49 @@ impl Site {
         Ok(Self { live: None, lab, witness, stop: stop.clone() })
     }
 
-    /// Runs some work, which returns how long it took, with daemons that move its processes or without; once more if the workstations were starved.
-    pub(super) fn measure(&mut self, moved: Option<Moving>, mut work: impl FnMut(&Lab, &StopFlag) -> Result<f64>) -> Result<Timed> {
-        checked(|| self.once(moved, &mut work)).map(|(timed, _)| timed)
-    }
-
-    fn once(&mut self, moved: Option<Moving>, work: &mut dyn FnMut(&Lab, &StopFlag) -> Result<f64>) -> Result<Timed> {
+    /// Times `work`, which returns its real seconds, with or without migration. Repeats it once if the workstations were starved.
+    ///
+    /// `ideal_s` is the least time that balancing could reach, in seconds of the paper.
+    pub(super) fn measure(
+        &mut self,
+        step: &Step,
+        system: System,
+        ideal_s: f64,
+        mut work: impl FnMut(&Lab, TimeScale, &StopFlag) -> Result<f64>,
+    ) -> Result<Vec<Outcome>> {
+        let scale = TimeScale::new(step.time_scale_s).map_err(|why| BenchError::Run { what: "the time scale".into(), why })?;
         let Self { live, lab, witness, stop } = self;
-        let before = witness.lab.snapshot()?;
-        let (elapsed_s, moves, mut freezes_ms) = if let Some(Moving { scale, rotation }) = moved {
-            let live = match live {
-                Some(live) => live,
-                None => live.insert(Live::new(Start::Placed, scale, rotation)?),
+        let (run, _) = checked(|| {
+            let before = witness.lab.snapshot()?;
+            // The entitlement is that of the witness, see below.
+            let mut work = || Ok(Times { elapsed_s: work(lab, scale, stop)?, entitlement: 0.0 });
+            let run = match system {
+                System::Static => {
+                    live.iter_mut().try_for_each(Live::rest)?;
+                    LiveRun { elapsed_s: work()?.elapsed_s, migrations: 0, freezes_ms: Vec::new(), entitlement: 0.0 }
+                }
+                System::Moved { rotation } => {
+                    // The period of the daemons follows the time scale of the first run.
+                    let live = match live {
+                        Some(live) => live,
+                        None => live.insert(Live::new(Start::Placed, scale, rotation)?),
+                    };
+                    live.rotate(rotation, lab, stop)?;
+                    live.balanced(lab, stop, work)?
+                }
             };
-            live.rotate(rotation, lab, stop)?;
-            let (elapsed_s, moves, freezes_ms) = live.balanced(lab, stop, || work(lab, stop))?;
-            (elapsed_s, Some(moves), freezes_ms)
-        } else {
-            live.iter_mut().try_for_each(Live::rest)?;
-            (work(lab, stop)?, None, Vec::new())
+            Ok(LiveRun { entitlement: lowest(&before.entitlement_until(&witness.lab.snapshot()?), |_| true), ..run })
+        })?;
+        let figures = Figures {
+            value: scale.to_paper_s(run.elapsed_s),
+            unit: "s".into(),
+            ideal: Some(ideal_s),
+            mib_per_s: None,
+            moves: (system != System::Static).then_some(run.migrations),
+            freeze_p50_ms: upper_median(&run.freezes_ms),
+            served: Some(run.entitlement),
         };
-        freezes_ms.sort_by(f64::total_cmp);
-        let freeze_p50_ms = freezes_ms.get(freezes_ms.len() / 2).copied();
-        let served = lowest(&before.entitlement_until(&witness.lab.snapshot()?), |_| true);
-        Ok(Timed { elapsed_s, moves, freeze_p50_ms, served })
+        Ok(vec![Outcome { step: step.clone(), figures }])
     }
 
     pub(super) fn close(self) -> Result<()> {

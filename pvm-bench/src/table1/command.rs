@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Args;
 use clap::builder::ArgPredicate;
 use mosix_lab::{Lab, StopFlag};
@@ -17,7 +17,7 @@ use crate::lab_args::LabArgs;
 use crate::live::{Live, Start};
 use crate::row::{Report, hosts_table, report_table};
 use crate::scale::{TimeScale, time_scale};
-use crate::{save_json, up};
+use crate::{Result, save_json, up};
 
 /// What only a lab can do.
 const LAB_ONLY: [&str; 11] = ["home_rows", "no_home", "keep", "control", "plain", "rotation", "nodes", "speed", "slow", "id", "run_dir"];
@@ -78,124 +78,72 @@ const HOME_SCALE: f64 = 3.0;
 pub fn command(args: Table1Args) -> anyhow::Result<()> {
     let stop = StopFlag::install()?;
     if !args.hosts.is_empty() {
-        return run_on_hosts(args, &stop);
+        let mut hosts = Hosts::connect(&args.hosts, &stop)?;
+        let options = args.options(|| hosts.rows());
+        let reports = args.repeat(|| hosts.table(&options, !args.static_only, &stop))?;
+        drop(hosts);
+        return show(&reports, args.json.as_deref());
     }
-    let Table1Args {
-        hosts: _,
-        rows,
-        time_scale,
-        home_rows,
-        no_home,
-        runs,
-        keep,
-        static_only,
-        control,
-        rotation,
-        plain,
-        no_static,
-        json,
-        lab,
-    } = args;
-    let options = Options { rows: if rows.is_empty() { all_rows() } else { rows }, scale: time_scale, with_static: !no_static };
     let started = Instant::now();
-    let lab = lab.up(keep)?;
+    let lab = args.lab.up(args.keep)?;
     eprintln!("lab: {} workstations up in {:.1} s", lab.nodes().len(), started.elapsed().as_secs_f64());
-    let what = if static_only {
-        Side::Static
-    } else if control {
-        Side::Control
-    } else {
-        Side::Live { home_rows: if no_home { Vec::new() } else { home_rows }, rotation, plain }
-    };
-    let result = measure(&lab, &options, &what, runs, &stop).and_then(|(reports, cluster)| {
-        show(&reports, json.as_deref())?;
-        Ok(cluster)
-    });
-    match result {
-        Ok(Some(cluster)) if keep => {
-            lab.set_quota(true)?;
-            up::leave(&lab, cluster);
-            Ok(())
+    let (options, mut cluster) = (args.options(all_rows), None);
+    let reports = args.repeat(|| {
+        if args.static_only {
+            super::run(&lab, &options, None, &stop)
+        } else if args.control {
+            super::run(&lab, &options, Some(&mut FreeMigration::new()?), &stop)
+        } else {
+            args.run_live(&lab, &options, &mut cluster, &stop)
         }
-        other => {
-            drop(other?);
-            Ok(lab.down()?)
-        }
-    }
-}
-
-fn run_on_hosts(args: Table1Args, stop: &StopFlag) -> anyhow::Result<()> {
-    let mut hosts = Hosts::connect(&args.hosts, stop)?;
-    let rows = if args.rows.is_empty() { hosts.rows() } else { args.rows };
-    let options = Options { rows, scale: args.time_scale, with_static: !args.no_static };
-    let mut reports = Vec::new();
-    for run in 1..=args.runs {
-        announce(run, args.runs);
-        reports.push(hosts.table(&options, !args.static_only, stop)?);
-    }
-    drop(hosts);
-    show(&reports, args.json.as_deref())
-}
-
-enum Side {
-    Static,
-    Control,
-    Live { home_rows: Vec<u32>, rotation: bool, plain: bool },
-}
-
-fn measure(lab: &Lab, options: &Options, side: &Side, runs: u32, stop: &StopFlag) -> anyhow::Result<(Vec<Report>, Option<Cluster>)> {
-    let mut reports = Vec::new();
-    let mut cluster = None;
-    for run in 1..=runs {
-        announce(run, runs);
-        match side {
-            Side::Static => reports.push(super::run(lab, options, None, stop)?),
-            Side::Control => reports.push(super::run(lab, options, Some(&mut FreeMigration::new()?), stop)?),
-            Side::Live { home_rows, rotation, plain } => {
-                let (report, left) = live_run(lab, options, (home_rows, *rotation, *plain), cluster.take(), stop)?;
-                reports.push(report);
-                cluster = Some(left);
-            }
-        }
-    }
+    })?;
     if let Some(cluster) = &cluster {
         println!("{}", status_table(&cluster.status(0)?));
     }
-    Ok((reports, cluster))
-}
-
-fn announce(run: u32, runs: u32) {
-    if runs > 1 {
-        eprintln!("run {run} of {runs}");
-    }
-}
-
-/// PVM's side, the live side from PVM's placement, and the live side from one node.
-fn live_run(
-    lab: &Lab,
-    options: &Options,
-    (home_rows, rotation, plain): (&[u32], bool, bool),
-    cluster: Option<Cluster>,
-    stop: &StopFlag,
-) -> anyhow::Result<(Report, Cluster)> {
-    let mut live = Live::new(Start::Placed, options.scale, rotation)?.with_plain(plain);
-    if let Some(cluster) = cluster {
-        live = live.with_cluster(cluster);
-    }
-    let mut report = super::run(lab, options, Some(&mut live), stop)?;
-    let mut cluster = live.take_cluster();
-    if !home_rows.is_empty() {
-        let scale = options.scale.times(HOME_SCALE);
-        let mut from_home = Live::new(Start::Home, scale, rotation)?;
-        if let Some(cluster) = cluster.take() {
-            from_home = from_home.with_cluster(cluster);
+    show(&reports, args.json.as_deref())?;
+    match cluster.filter(|_| args.keep) {
+        Some(cluster) => {
+            lab.set_quota(true)?;
+            up::leave(&lab, cluster);
         }
-        let home_options = Options { rows: home_rows.to_vec(), scale, with_static: false };
-        let home = super::run(lab, &home_options, Some(&mut from_home), stop)?;
-        cluster = from_home.take_cluster();
-        report.add_home_rows(home);
+        None => lab.down()?,
     }
-    Ok((report, cluster.context("no live run was asked for: give --rows or --home-rows")?))
+    Ok(())
+}
+
+impl Table1Args {
+    fn options(&self, default_rows: impl FnOnce() -> Vec<u32>) -> Options {
+        let rows = if self.rows.is_empty() { default_rows() } else { self.rows.clone() };
+        Options { rows, scale: self.time_scale, with_static: !self.no_static }
+    }
+
+    fn repeat(&self, mut table: impl FnMut() -> Result<Report>) -> Result<Vec<Report>> {
+        let announce = |run: &u32| {
+            if self.runs > 1 {
+                eprintln!("run {run} of {}", self.runs);
+            }
+        };
+        (1..=self.runs).inspect(announce).map(|_| table()).collect()
+    }
+
+    /// PVM's side, the live side from PVM's placement, and the live side from one node. All runs use the daemons of `cluster`.
+    fn run_live(&self, lab: &Lab, options: &Options, cluster: &mut Option<Cluster>, stop: &StopFlag) -> Result<Report> {
+        let mut run = |start, options: &Options| -> Result<Report> {
+            let mut live = Live::new(start, options.scale, self.rotation)?.with_plain(self.plain);
+            if let Some(cluster) = cluster.take() {
+                live = live.with_cluster(cluster);
+            }
+            let report = super::run(lab, options, Some(&mut live), stop)?;
+            *cluster = live.take_cluster();
+            Ok(report)
+        };
+        let mut report = run(Start::Placed, options)?;
+        if !self.no_home && !self.home_rows.is_empty() {
+            let options = Options { rows: self.home_rows.clone(), scale: options.scale.times(HOME_SCALE), with_static: false };
+            report.add_home_rows(run(Start::Home, &options)?);
+        }
+        Ok(report)
+    }
 }
 
 fn show(reports: &[Report], json: Option<&Path>) -> anyhow::Result<()> {
