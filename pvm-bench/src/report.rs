@@ -50,13 +50,13 @@ pub fn command(args: &ReportArgs) -> Result<()> {
     }
     let (mut parts, mut failures) = (Vec::new(), Vec::new());
     for study in studies {
-        let mut missing = study.missing();
         let measured = if args.no_run || session.is_stopped() { Ok(()) } else { session.complete(study.as_ref()).map(drop) };
+        let (runs, mut missing) =
+            if args.no_run { session.read_stored(study.as_ref())? } else { (session.read(study.as_ref())?, study.missing()) };
         if let Err(error) = measured {
             missing.push(error.to_string());
             failures.push(format!("{}: {error}", study.name()));
         }
-        let runs = session.read(study.as_ref())?;
         if !runs.is_empty() {
             println!("{}\n", study.section(&runs).text());
         }
@@ -71,4 +71,35 @@ pub fn command(args: &ReportArgs) -> Result<()> {
     }
     let why = format!("{}\nWhat was measured is kept: the same command continues", failures.join("\n"));
     Err(BenchError::Run { what: "not all was measured".into(), why })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use clap::Parser;
+
+    use super::*;
+    use crate::study::Run;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        report: ReportArgs,
+    }
+
+    #[test]
+    fn a_page_from_the_published_results_has_all_their_runs() {
+        let results = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/report");
+        let dir = tempfile::tempdir().unwrap();
+        let html = dir.path().join("report.html");
+        let line = ["report", "--no-run", "--full", "--results", results.to_str().unwrap(), "--html", html.to_str().unwrap()];
+        command(&Cli::parse_from(line).report).unwrap();
+        let html = std::fs::read_to_string(html).unwrap();
+        for name in NAMES {
+            let stored: Vec<Run> = serde_json::from_slice(&std::fs::read(results.join(format!("{name}.json"))).unwrap()).unwrap();
+            // Each run is a line of the CSV file that the page contains.
+            assert_eq!(html.matches(&format!("%0A{name},")).count(), stored.len(), "{name}");
+        }
+    }
 }

@@ -103,6 +103,11 @@ pub trait Study {
     /// What is to be measured, in this order: all of the first round first, so that an interruption leaves a whole picture.
     fn steps(&self, plan: &Plan) -> Vec<Step>;
 
+    /// The same, including steps that cannot be measured here. Their results may be there from earlier or from another machine.
+    fn all_steps(&self, plan: &Plan) -> Vec<Step> {
+        self.steps(plan)
+    }
+
     /// What cannot be measured here, and why.
     fn missing(&self) -> Vec<String> {
         Vec::new()

@@ -80,7 +80,7 @@ fn part_html(Part { name, section, runs, command, missing }: &Part, with_figure:
         html += &table("", &section.grid);
         let _ = writeln!(
             html,
-            "<p class=\"made\">{} Made by <code>{}</code>; <a download=\"{name}.csv\" href=\"data:text/csv,{}\">all runs as CSV</a>.</p>",
+            "<p class=\"made\">{} Command: <code>{}</code>; <a download=\"{name}.csv\" href=\"data:text/csv,{}\">all runs as CSV</a>.</p>",
             escape(&made(runs)),
             escape(command),
             encode(&csv(runs))

@@ -127,11 +127,15 @@ impl Study for Compare {
     }
 
     fn steps(&self, plan: &Plan) -> Vec<Step> {
-        let tools: Vec<Tool> = TOOLS.into_iter().filter(Tool::is_installed).collect();
+        let installed: Vec<&str> = TOOLS.iter().filter(|tool| tool.is_installed()).map(|tool| tool.name).collect();
+        self.all_steps(plan).into_iter().filter(|step| installed.contains(&step.variant.as_str())).collect()
+    }
+
+    fn all_steps(&self, plan: &Plan) -> Vec<Step> {
         let mut steps = Vec::new();
         for round in plan.rounds(2) {
             for processes in plan.choose(&[17], &[17, 33]) {
-                for tool in &tools {
+                for tool in &TOOLS {
                     steps.extend([ALONE, MOVED].map(|system| Step {
                         processes: *processes,
                         variant: tool.name.into(),

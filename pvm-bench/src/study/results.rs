@@ -46,6 +46,16 @@ impl Results {
         steps.iter().filter_map(|step| self.runs.iter().find(|run| run.step == *step)).cloned().collect()
     }
 
+    /// As [`Self::select`], but a step without a run gets the newest one at another time scale. Values are in seconds of the paper, so
+    /// they are comparable; and the scale of a step may differ between versions.
+    pub(crate) fn select_at_any_scale(&self, steps: &[Step]) -> Vec<Run> {
+        let best = |step: &Step| {
+            let similar = self.runs.iter().filter(|run| Step { time_scale_s: step.time_scale_s, ..run.step.clone() } == *step);
+            similar.max_by_key(|run| run.step == *step)
+        };
+        steps.iter().filter_map(best).cloned().collect()
+    }
+
     /// Forgets these, so that they are measured again. The files change with the next run.
     pub fn forget(&mut self, steps: &[Step]) {
         self.runs.retain(|run| !steps.contains(&run.step));
@@ -152,6 +162,17 @@ mod tests {
         results.add(vec![run(2, 700.0)]).unwrap();
         let results = Results::open(folder.path(), "t").unwrap();
         assert_eq!(results.select(&steps), [run(2, 700.0)], "measured again, it replaces what was there");
+    }
+
+    #[test]
+    fn a_run_at_another_scale_stands_in_only_for_a_missing_one() {
+        let at = |time_scale_s, value| {
+            let run = run(1, value);
+            Run { step: Step { time_scale_s, ..run.step }, ..run }
+        };
+        let results = Results { path: PathBuf::new(), runs: vec![at(5.0, 1.0), at(12.0, 2.0), at(7.0, 3.0)] };
+        let found = results.select_at_any_scale(&[at(12.0, 0.0).step, at(10.0, 0.0).step, run(2, 0.0).step]);
+        assert_eq!(found.iter().map(|run| run.figures.value).collect::<Vec<_>>(), [2.0, 3.0]);
     }
 
     #[test]

@@ -69,6 +69,14 @@ impl Session {
         Ok(Results::open(&self.results, study.name())?.select(&study.steps(&self.plan)))
     }
 
+    /// All stored runs that fit the plan, whatever their time scale and the tools of this machine; and a warning if some are missing.
+    pub(crate) fn read_stored(&self, study: &dyn Study) -> Result<(Vec<Run>, Vec<String>)> {
+        let steps = study.all_steps(&self.plan);
+        let runs = Results::open(&self.results, study.name())?.select_at_any_scale(&steps);
+        let missing = steps.len() - runs.len();
+        Ok((runs, if missing > 0 { [vec![format!("{missing} of {} runs", steps.len())], study.missing()].concat() } else { Vec::new() }))
+    }
+
     /// Adds the steps that a study lacks to what is to be waited for.
     ///
     /// # Errors
