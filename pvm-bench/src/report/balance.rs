@@ -39,28 +39,28 @@ fn words(study: &str) -> Words {
         "table1" => Words {
             title: "Identical processes (Table 1, Figure 1)",
             text: &[
-                "K processes of 300 s each start at once where PVM places them, on 16 equal workstations. PVM leaves them there, so one process more than workstations doubles the time.",
+                "PVM places K processes of 300 s each on 16 identical workstations. It never moves them, so 17 processes take twice as long as 16.",
             ],
             paper: [None, None],
         },
         "fig2" => Words {
             title: "Random lengths (Figure 2)",
             text: &[
-                "As before, with processes of 0 to 600 s, drawn evenly. PVM and mosixd get the same draws with the same placement; each run has new ones. The paper gives its Figure 2 no numbers but an average and a maximum.",
+                "Process lengths are uniformly distributed between 0 and 600 s. Runs with and without migration use the same lengths and placement; each repetition uses new lengths. For Figure 2, the paper states only an average and a maximum.",
             ],
             paper: [None, Some(Says { what: "random lengths", source: "Section 4.2", slower: paper::FIG2, above: paper::NODES })],
         },
         "fig3" => Words {
             title: "Background load (Figure 3)",
             text: &[
-                "K processes of 300 s each beside 8 of other users, on workstations drawn anew for each run, which work and sleep in turns for 0 to 30 s each. Work is counted in CPU time, sleep in time.",
+                "K processes of 300 s each compete with 8 background processes, placed at random for each run. These alternately compute for 0 to 30 s of CPU time and sleep for 0 to 30 s.",
             ],
             paper: [Some(Says { what: "background load", source: "Section 4.3", slower: paper::FIG3, above: 0 }), None],
         },
         _ => Words {
             title: "Workstations of two speeds (Section 4)",
             text: &[
-                "4 of the 16 workstations are three times slower. PVM places on them as much as on the others. The paper does not say how many of its workstations were slow, so its figures can be met in direction only.",
+                "4 of the 16 workstations are three times slower. PVM gives them as many processes as the others. The paper does not say how many of its workstations were slow, so only the trend is comparable.",
             ],
             paper: [
                 Some(Says { what: "two speeds, identical processes", source: "Section 4.1", slower: paper::HETERO, above: 0 }),
@@ -187,7 +187,7 @@ fn table1_claims(runs: Runs<'_>, points: &[(u32, &str)]) -> Vec<Claim> {
     }
     if !crowded.is_empty() {
         let here = mean_of_medians(crowded.iter().map(|point| slower(runs, *point)));
-        let what = format!("{UNMOVED}: identical processes, average of {} numbers above 16", crowded.len());
+        let what = format!("{UNMOVED}: identical processes, average of {} process counts above 16", crowded.len());
         let ideal = mean_of_medians(crowded.iter().map(|point| runs.above_ideal(*point, STATIC))).map(signed);
         claims.push(Claim { ideal, ..claim(what, mean(rows().map(papers_slower)), or_nothing(here)) });
     }

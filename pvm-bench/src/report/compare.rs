@@ -12,8 +12,8 @@ pub(crate) fn section(runs: &[Run]) -> Section {
     let runs = Runs(runs);
     let points = runs.points();
     let text = [
-        "K processes of 300 s each, started by other tools. OpenMPI and GNU parallel spread them evenly over 16 workstations and leave them there, as PVM does; make starts all on its own workstation. Then the same once more with mosixd, which the tools know nothing of. OpenMPI gives its processes terminals of their own for their output, which cannot move along: here it goes through a pipe (`PROGRAM | cat`).",
-        "The paper measured PVM alone and predicts the same of other environments that place processes once.",
+        "K processes of 300 s each, started by other tools. OpenMPI and GNU parallel spread them evenly over 16 workstations and leave them there, as PVM does; make starts them all on one workstation. Each run is repeated under mosixd, without changes to the tools. OpenMPI connects each process's output to a pseudoterminal, which prevents migration, so the output goes through a pipe (`PROGRAM | cat`).",
+        "The paper measured only PVM, and predicts similar results for other environments with static placement.",
     ];
     let row = |point: &(u32, &str)| {
         let moves = Spread::of(runs.of(*point, MOVED).filter_map(|run| run.figures.moves).map(f64::from));

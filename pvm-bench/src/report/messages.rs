@@ -22,8 +22,8 @@ pub(crate) fn ring(runs: &[Run]) -> Section {
     // By size, then by number, as in the paper.
     points.sort_by_key(|point| papers(*point).map(|row| (row.kib, row.processes)));
     let text = [
-        "A ring of processes on 4 to 16 workstations. In each of 60 cycles every process sends a message to both neighbours and receives one from both. PVM sends messages through its daemons, or by connections between its tasks; plain sockets are what processes under MOSIX used. Nothing is moved.",
-        "All messages cross one wire, as on the paper's Ethernet. Its speed follows from the paper: with 16 processes plain sockets took as long as a wire of 10 Mbit/s takes. Only the wire is slowed down here, not the CPU, so the cost of PVM's daemons, which a Pentium-90 felt, is small.",
+        "A ring of processes on 4 to 16 workstations. In each of 60 cycles every process sends a message to both neighbours and receives one from both. PVM sends messages through its daemons, or over direct connections between its tasks. Processes under MOSIX used plain sockets. No process is moved.",
+        "All messages cross one wire, as on the paper's Ethernet. Its speed is 10 Mbit/s, which matches the paper's time for plain sockets with 16 processes. The CPUs are not slowed down, so PVM's daemons cost much less than on the paper's Pentium-90.",
     ];
     Section {
         title: "Messages in a ring (Table 2)".into(),
@@ -96,8 +96,8 @@ fn ring_claims(runs: Runs<'_>, points: &[(u32, &str)]) -> Vec<Claim> {
 pub(crate) fn ipc(runs: &[Run]) -> Section {
     let runs = Runs(runs);
     let text = [
-        "Two processes that were started on one node talk by a pipe, a Unix socket or TCP to 127.0.0.1. After a move their messages go by way of home. The time is that of one byte there and back.",
-        "The paper compares with two processes on two nodes that have no common home, and so talk directly. A frame of 1500 bytes alone took 1.2 ms on its Ethernet; between namespaces of one machine a message is there and back within some 30 us, so the same detour weighs more here.",
+        "Two processes that were started on one node communicate through a pipe, a Unix socket or TCP to 127.0.0.1. After a move, their messages pass through home. Times are round trips of one byte.",
+        "The paper compares with two processes on two nodes that have no common home, and therefore communicate directly. A frame of 1500 bytes took 1.2 ms on its Ethernet. A round trip between namespaces of one machine takes about 30 us, so the relative cost of the detour is higher here.",
     ];
     let row = |kind: &&str| {
         let places = [HOME, ONE_AWAY, BOTH_AWAY, STRANGERS];
@@ -136,7 +136,7 @@ fn ipc_chart(runs: Runs<'_>, kinds: &[&str]) -> Chart {
     let groups = kinds.iter().map(|kind| (*kind).to_owned()).collect();
     Chart {
         title: String::new(),
-        y: "us there and back".into(),
+        y: "round trip, us".into(),
         series: places.map(series).to_vec(),
         axis: Axis::Groups(groups),
         narrow: false,
@@ -146,7 +146,7 @@ fn ipc_chart(runs: Runs<'_>, kinds: &[&str]) -> Chart {
 fn ipc_claims(runs: Runs<'_>) -> Vec<Claim> {
     let claim = |(what, place, paper): (&str, &str, String)| {
         let slower = runs.slower((2, LOOPBACK), place, STRANGERS);
-        let what = format!("Messages by way of home instead of directly: {what}");
+        let what = format!("Messages through home instead of directly: {what}");
         (!slower.is_empty()).then(|| Claim { what, source: "Section 5", paper, here: percent_cell(&slower), ideal: None })
     };
     let [one, both] = IPC;

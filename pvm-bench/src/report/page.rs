@@ -47,7 +47,7 @@ pub fn page(parts: &[Part]) -> Result<String> {
         html += &table("claims", &claims_grid(&claims));
     }
     html += "<p>All times are in seconds of the paper, in which a process takes 300 s on an idle workstation. Where a point was measured several times, the median is \
-             given, with the range in brackets. <i>Ideal</i> is what the paper calls optimal: the same balancing with perfect knowledge and moves that cost nothing.</p>\n";
+             given, with the range in brackets. <i>Ideal</i> is the paper\u{2019}s optimum: the same balancing with exact load figures and moves that take no time.</p>\n";
     for (at, part) in parts.iter().enumerate() {
         html += &part_html(part, at > 0)?;
     }
@@ -143,10 +143,10 @@ fn made(runs: &[Run]) -> String {
     let served = match Spread::of(served) {
         Some(Spread { least, .. }) if starved > 0 => {
             format!(
-                " In {starved} runs the workstations got less of their CPU than {MIN_ENTITLEMENT}, down to {least:.2}: something else was running."
+                " In {starved} runs, other load left the workstations less than {MIN_ENTITLEMENT} of their CPU share (minimum {least:.2})."
             )
         }
-        Some(Spread { least, .. }) => format!(" The workstations got at least {least:.3} of their CPU."),
+        Some(Spread { least, .. }) => format!(" The workstations received at least {least:.3} of their CPU share."),
         None => String::new(),
     };
     let repeated = if rounds == 1 { "One run".into() } else { format!("{rounds} runs") };
@@ -172,8 +172,8 @@ fn conditions(parts: &[Part]) -> String {
         ("PVM", "3.4.6, from Debian".into()),
     ];
     let rows: Vec<Vec<String>> = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
-    let text = "Workstations are namespaces with a share of a CPU each, on a virtual Ethernet. All processes of a run are started first, wait for one signal, and are timed \
-                from there to the end of the last one. The daemons run outside of the workstations\u{2019} share.";
+    let text = "Workstations are namespaces with a share of a CPU each, on a virtual Ethernet. All processes of a run start and wait for a common signal. A run is timed \
+                from that signal to the exit of its last process. The daemons do not count against the workstations\u{2019} shares.";
     format!(
         "<section id=\"conditions\">\n<h2>Conditions</h2>\n<p>{text}</p>\n{}</section>\n",
         table("claims", &Grid { head: Vec::new(), rows })

@@ -1,4 +1,4 @@
-// Load over time. What was before the page was opened comes from mosixd.
+// Load over time. mosixd supplies the history from before the page was opened.
 
 const STEP_MS = 5000;
 const MAX_STEPS = 180;
@@ -7,7 +7,7 @@ const MAX_STEPS = 180;
 let loads = new Map();
 let lastMs = 0;
 
-/** Keeps the present load if its time has come. */
+/** Records the current load, at most once per step. */
 export function remember({ time_ms, nodes, history }) {
   if (history) loads = new Map(Object.entries(history.loads));
   else if (time_ms - lastMs < STEP_MS) return;
@@ -43,5 +43,5 @@ export function drawLoad({ nodes, time_ms }, events) {
   const now = `${load.toFixed(1)} on ${cpus} CPUs`;
   document.getElementById("load-now").textContent = now;
   document.getElementById("load-from").textContent = `${Math.round((STEP_MS * MAX_STEPS) / 60000)} min ago`;
-  chart.setAttribute("aria-label", `Load ${now}; at most ${Math.max(load, ...totals).toFixed(1)} in the last 15 minutes`);
+  chart.setAttribute("aria-label", `Load ${now}; maximum ${Math.max(load, ...totals).toFixed(1)} in the last 15 minutes`);
 }

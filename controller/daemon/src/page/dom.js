@@ -1,6 +1,6 @@
-// Small helpers to change the page without disturbing who reads it.
+// Helpers that update the page without losing the reader's focus or selection.
 
-/** Sets a text if it is another one. */
+/** Sets an element's text only if it has changed. */
 export function write(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
@@ -8,7 +8,7 @@ export function write(element, text) {
 /** Copy of a template's only element. */
 export const copy = (id) => document.getElementById(id).content.firstElementChild.cloneNode(true);
 
-/** Makes the children of `parent` those of `items`. Whoever stays keeps its element, and with it focus and animations. */
+/** Makes the children of `parent` those of `items`. An existing item keeps its element, focus and animations. */
 export function sync(parent, items, keyOf, make, update) {
   const old = new Map([...parent.children].map((child) => [child.dataset.key, child]));
   let next = parent.firstElementChild;

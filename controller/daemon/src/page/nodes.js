@@ -1,9 +1,9 @@
-// Nodes as cards with their processes, which fly from one to the other.
+// Nodes as cards with their processes, and the animation of moves.
 
 import { trace } from "./charts.js";
 import { copy, sync, write } from "./dom.js";
 
-/** From so many nodes on cards are smaller, and most processes that a card shows. */
+/** Minimum number of nodes, card size, and maximum number of processes on a card. */
 const SIZES = [[41, "small", 8], [13, "medium", 6], [0, "large", 8]];
 const FLIGHT_MS = 1400;
 const TRAIL_MS = 8000;
@@ -17,9 +17,9 @@ const isCalm = matchMedia("(prefers-reduced-motion: reduce)");
 
 const cardOf = (name) => list.querySelector(`[data-key="${CSS.escape(name)}"] .node`);
 
-/** What is special about a node. */
+/** A node's state and its numbers of guests and moved processes. */
 function note({ name, state, guests, away }, thisNode) {
-  const notes = { closed: "takes no guests", silent: "not heard of any more", unknown: "never heard of" };
+  const notes = { closed: "accepts no guests", silent: "not responding", unknown: "no contact yet" };
   const counts = [[guests, guests === 1 ? "guest" : "guests"], [away, "away"]].filter(([count]) => count).map((words) => words.join(" "));
   return [name === thisNode && "this node", notes[state], ...counts].filter(Boolean).join(", ");
 }
@@ -32,7 +32,7 @@ function showJobs(parent, jobs, others, most) {
     item.className = job.rest ? "job others" : `job ${job.state === "guest" ? "guest" : "own"}`;
     item.classList.toggle("moving", job.state === "moving");
     write(item, job.rest ? `+${job.rest}` : job.command);
-    item.title = job.rest ? `${job.rest} more processes want a CPU` : `${job.command}, process ${job.pid} of ${job.home}`;
+    item.title = job.rest ? `${job.rest} more runnable processes` : `${job.command}, PID ${job.pid} on ${job.home}`;
   });
 }
 
@@ -64,11 +64,11 @@ export function showNodes({ nodes, this_node }, processes, selected, select) {
     part(".trace path").setAttribute("d", trace(node));
     showJobs(part(".jobs"), jobs, others, most);
     const free = `${(node.memory_free_bytes / 2 ** 30).toFixed(1)} of ${(node.memory_total_bytes / 2 ** 30).toFixed(1)} GiB free`;
-    const words = isKnown ? `${load.toFixed(1)} processes want ${cpus} CPUs, ${free}` : "no figures";
+    const words = isKnown ? `${load.toFixed(1)} runnable processes on ${cpus} CPUs, ${free}` : "no data";
     card.title = `${name}: ${words}`;
     card.setAttribute("aria-label", [name, words, note(node, this_node)].filter(Boolean).join(", "));
   });
-  // One of them can be reached by the Tab key, the others from there.
+  // The Tab key reaches one card, and the arrow keys the others.
   if (!list.querySelector('[tabindex="0"]')) list.querySelector(".node")?.setAttribute("tabindex", 0);
 }
 
@@ -103,7 +103,7 @@ export function fly({ from, to, command }) {
     return [left - box.left + width / 2, top - box.top + height / 2];
   };
   const [[x1, y1], [x2, y2]] = [middle(source), middle(target)];
-  // Bent to the left of its way, so that there and back are two lines.
+  // The path bends to the left, so that moves in opposite directions do not overlap.
   const bend = [(x1 + x2) / 2 + BEND * (y2 - y1), (y1 + y2) / 2 - BEND * (x2 - x1)];
   const path = `M${x1},${y1}Q${bend} ${x2},${y2}`;
   const trail = trails.appendChild(document.createElementNS(trails.namespaceURI, "path"));

@@ -1,11 +1,11 @@
-// Asks mosixd for the state of the cluster every second, and shows it. Nothing here changes anything.
+// Asks mosixd for the state of the cluster every second, and shows it. The page is read-only.
 
 import { drawLoad, remember } from "./charts.js";
 import { copy, sync, write } from "./dom.js";
 import { fly, showNodes } from "./nodes.js";
 
 const PERIOD_MS = 1000;
-/** After a longer pause everything is asked for again. */
+/** After a longer pause, the full state is requested again. */
 const FRESH_MS = 15000;
 const MAX_EVENTS = 100;
 const MAX_PROCESSES = 200;
@@ -14,7 +14,7 @@ const $ = (selector) => document.querySelector(selector);
 
 /** Newest first. */
 let events = [];
-/** Of the last answer. */
+/** Last event number, mosixd version and time of the last answer. */
 let [last, version, answeredMs] = [0, null, 0];
 /** Name of the node whose processes and events are shown; null: all. */
 let selected = null;
@@ -41,7 +41,7 @@ function allProcesses({ this_node, processes = [], guests = [] }) {
   return [...own, ...others];
 }
 
-/** The beginning of a move says nothing more once it has ended. */
+/** Adds new events, and drops the start event of each move that has ended. */
 function keepEvents(news) {
   const isEnd = (event) => event.event === "moved" || event.event === "move_failed";
   const ended = new Set(news.filter(isEnd).map((event) => event.id));
@@ -69,7 +69,7 @@ function showProcesses(processes) {
   });
   $("#no-processes").hidden = shown.length > 0;
   const more = shown.length - MAX_PROCESSES;
-  write($("#processes .about"), (selected ? `on or of ${selected}` : "") + (more > 0 ? ` (${more} more are not shown)` : ""));
+  write($("#processes .about"), (selected ? `on or from ${selected}` : "") + (more > 0 ? ` (${more} more are not shown)` : ""));
 }
 
 function show() {
@@ -98,7 +98,7 @@ async function ask() {
   const news = await answer.json();
   // After an upgrade of mosixd.
   if (version && version !== news.version) location.reload();
-  // A record that was begun anew counts from 1.
+  // A new event log restarts its numbers at 1.
   if (isWhole || news.last < last) events = [];
   ({ last, version } = state = news);
   answeredMs = Date.now();
@@ -117,7 +117,7 @@ async function live() {
       document.body.dataset.link = "live";
     } catch (error) {
       console.debug(error);
-      if (document.body.dataset.link !== "lost") write($("#link"), `no answer since ${new Date().toLocaleTimeString([], { hour12: false })}, trying again`);
+      if (document.body.dataset.link !== "lost") write($("#link"), `no answer since ${new Date().toLocaleTimeString([], { hour12: false })}, retrying`);
       document.body.dataset.link = "lost";
     }
   }
