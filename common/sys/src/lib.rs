@@ -8,12 +8,14 @@
 //! * [`pause`]: a process stands still for a while.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
+//! * [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`.
 //!
 //! No instruction of the program is changed, so its other threads may run meanwhile.
 
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
 compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere else");
 
+pub mod allocator;
 pub mod cgroup;
 mod cpus;
 pub mod park;
@@ -21,6 +23,7 @@ pub mod partial;
 pub mod path_text;
 pub mod pause;
 pub mod procfs;
+pub mod sock_diag;
 mod stop_signal;
 pub mod sys;
 pub mod tracee;

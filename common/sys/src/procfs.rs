@@ -162,6 +162,14 @@ pub fn highest_thread(pids: &[i32]) -> i32 {
     pids.iter().flat_map(|pid| threads(*pid).unwrap_or_default()).max().unwrap_or(1)
 }
 
+/// Current resident memory of a process.
+#[must_use]
+pub fn resident_bytes(pid: i32) -> Option<u64> {
+    const PAGE_BYTES: u64 = 4096;
+    let pages: u64 = text(pid, "statm").ok()?.split_ascii_whitespace().nth(1)?.parse().ok()?;
+    Some(pages * PAGE_BYTES)
+}
+
 /// The number by which a process knows itself: the last in its list of numbers.
 #[must_use]
 pub fn innermost_pid(pid: i32) -> Option<i32> {

@@ -74,7 +74,7 @@ const LAST_ANSWERS: Duration = Duration::from_millis(200);
 const OLDER_STAYS: &str = "the previous daemon keeps running, with its program and configuration. To try again, restart the service";
 
 fn main() -> ExitCode {
-    sys::keep_memory_small();
+    mosix_sys::allocator::keep_memory_small();
     match start(&Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -2,21 +2,6 @@
 
 use std::os::fd::{FromRawFd, OwnedFd};
 
-/// Has the allocator give back what is not needed any more: a move is the work of several short-lived threads with large buffers, and
-/// without this each leaves some MiB in an arena that nobody else uses. To be called before there is any other thread.
-#[cfg(target_env = "gnu")]
-pub(crate) fn keep_memory_small() {
-    const ARENAS: libc::c_int = 2;
-    const OWN_MAPPING_BYTES: libc::c_int = 128 << 10; // glibc's own first value, which it would raise with each larger block that is freed
-    for (what, value) in [(libc::M_ARENA_MAX, ARENAS), (libc::M_MMAP_THRESHOLD, OWN_MAPPING_BYTES)] {
-        // SAFETY: changes settings of the allocator only; if it does not know them, nothing happens.
-        unsafe { libc::mallopt(what, value) };
-    }
-}
-
-#[cfg(not(target_env = "gnu"))]
-pub(crate) fn keep_memory_small() {}
-
 /// Whether something keeps the kernel's clock right, e.g. NTP.
 pub(crate) fn clock_is_synchronised() -> bool {
     // SAFETY: zeros are a valid timex, which asks for no change; adjtimex fills it.

@@ -1,5 +1,6 @@
 //! Information about a local process from `/proc`.
 
+pub use mosix_sys::procfs::resident_bytes;
 use mosix_sys::procfs::{Stat, number, text};
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +8,6 @@ use serde::{Deserialize, Serialize};
 const TICK_NS: u64 = 10_000_000;
 /// Tolerance for comparing start times: the probe's are more precise than those in `/proc`.
 const SAME_START_NS: u64 = 2 * TICK_NS;
-const PAGE_BYTES: u64 = 4096;
 
 /// Identity of a process that stays unique when its pid is reused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,12 +37,6 @@ impl Process {
         let pid = self.pid.cast_signed();
         Self::with_pid(pid).as_ref() == Some(self) && Stat::read(pid).is_ok_and(|stat| !stat.has_exited())
     }
-}
-
-/// Current resident memory of a process.
-pub fn resident_bytes(pid: i32) -> Option<u64> {
-    let pages: u64 = text(pid, "statm").ok()?.split_ascii_whitespace().nth(1)?.parse().ok()?;
-    Some(pages * PAGE_BYTES)
 }
 
 /// CPU time of a process and of its children that have ended, in seconds.

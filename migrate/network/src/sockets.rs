@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
+use mosix_sys::sock_diag;
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::{Flow, NetworkError, Protocol};
 
@@ -48,46 +47,16 @@ fn list(protocol: Protocol, states: &StateFlags) -> Result<Vec<Flow>, NetworkErr
 }
 
 fn dump(protocol: Protocol, states: &StateFlags, socket_id: SocketId, flows: &mut Vec<Flow>) -> io::Result<()> {
-    let mut socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
-    socket.bind_auto()?;
-    socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
     let family = if socket_id.source_address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 } as u8;
     let request =
         InetRequest { family, protocol: protocol.number(), extensions: ExtensionFlags::empty(), states: states.clone(), socket_id };
-    let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(request).into());
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    socket.send(&bytes, 0)?;
-    loop {
-        let (packet, _) = socket.recv_from_full()?;
-        if take(&packet, protocol, flows)? {
-            return Ok(());
+    sock_diag::dump(SockDiagMessage::InetRequest(request), &mut |answer| {
+        if let SockDiagMessage::InetResponse(response) = answer {
+            let id = &response.header.socket_id;
+            let remote = (id.destination_port != 0).then(|| address(id.destination_address, id.destination_port));
+            flows.push(Flow { protocol, local: address(id.source_address, id.source_port), remote });
         }
-    }
-}
-
-/// Adds what one packet tells; true if it was the last one.
-fn take(packet: &[u8], protocol: Protocol, flows: &mut Vec<Flow>) -> io::Result<bool> {
-    let mut rest = packet;
-    while !rest.is_empty() {
-        let message = NetlinkMessage::<SockDiagMessage>::deserialize(rest).map_err(io::Error::other)?;
-        let length = (message.header.length as usize).next_multiple_of(4);
-        match message.payload {
-            NetlinkPayload::Done(_) => return Ok(true),
-            NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
-            NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(response)) => {
-                let id = &response.header.socket_id;
-                let remote = (id.destination_port != 0).then(|| address(id.destination_address, id.destination_port));
-                flows.push(Flow { protocol, local: address(id.source_address, id.source_port), remote });
-            }
-            _ => {}
-        }
-        rest = rest.get(length..).unwrap_or_default();
-    }
-    Ok(false)
+    })
 }
 
 fn address(ip: IpAddr, port: u16) -> SocketAddr {

@@ -12,23 +12,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+pub use mosix_sys::allocator::keep_memory_small;
+pub use mosix_sys::procfs::resident_bytes;
 pub use mosix_sys::sys::fd_of as take_descriptor;
-
-/// Makes the allocator return unused memory. A move uses several short-lived threads with large buffers, and without this each of them
-/// leaves some MiB in an arena that no other thread uses. Call this before any other thread exists.
-#[cfg(target_env = "gnu")]
-pub fn keep_memory_small() {
-    const ARENAS: libc::c_int = 2;
-    const OWN_MAPPING_BYTES: libc::c_int = 128 << 10; // glibc's initial value; unset, it grows with each larger block that is freed
-    for (what, value) in [(libc::M_ARENA_MAX, ARENAS), (libc::M_MMAP_THRESHOLD, OWN_MAPPING_BYTES)] {
-        // SAFETY: this changes only settings of the allocator, which ignores unknown ones.
-        unsafe { libc::mallopt(what, value) };
-    }
-}
-
-/// Other allocators need no tuning.
-#[cfg(not(target_env = "gnu"))]
-pub fn keep_memory_small() {}
 
 /// A descriptor that becomes readable when the process ends.
 ///
@@ -107,13 +93,6 @@ pub(crate) fn choose_port_from(socket: BorrowedFd<'_>, ports: &RangeInclusive<u1
 pub fn memory_bytes(what: &str) -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     procfs::number::<u64>(&text, what).map_or(0, |kib| kib << 10)
-}
-
-/// Resident memory of a process.
-pub fn resident_bytes(pid: i32) -> Option<u64> {
-    let statm = std::fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
-    let pages: u64 = statm.split_ascii_whitespace().nth(1)?.parse().ok()?;
-    Some(pages * 4096)
 }
 
 /// Rows and columns of a terminal.

@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use mosix_sys::sock_diag;
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{
     AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, TCP_CLOSE, TCP_CLOSING, TCP_FIN_WAIT1, TCP_LAST_ACK, TCP_LISTEN, TCP_SYN_RECV,
@@ -18,7 +19,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde::{Deserialize, Serialize};
 
-use super::{FactsError, Fd, Proc, diag, sys};
+use super::{FactsError, Fd, Proc, sys};
 
 /// A peer that was told something so often and does not answer has gone.
 const MOST_REPEATS: u8 = 2;
@@ -228,7 +229,7 @@ fn add_sockets(proc: &Proc, protocol: InetProtocol, states: &StateFlags, to: &mu
     };
     for (family, socket_id) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
         let request = InetRequest { family, protocol: number, extensions: ExtensionFlags::empty(), states: states.clone(), socket_id };
-        let asked = diag::dump(SockDiagMessage::InetRequest(request), &mut |answer| {
+        let asked = sock_diag::dump(SockDiagMessage::InetRequest(request), &mut |answer| {
             if let SockDiagMessage::InetResponse(response) = answer {
                 to.push(socket(protocol, &response));
             }

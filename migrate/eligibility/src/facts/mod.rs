@@ -12,7 +12,6 @@
 //! A process that ends meanwhile is [`FactsError::Gone`]. A pid that was reused meanwhile is the same: the start time is read
 //! first and last.
 
-mod diag;
 mod fds;
 mod fingerprint;
 mod group;

@@ -9,13 +9,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirEntryExt, FileTypeExt};
 use std::path::Path;
 
+use mosix_sys::sock_diag;
 use netlink_packet_core::Emitable;
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::unix::nlas::{Nla, UnixDiagName};
 use netlink_packet_sock_diag::unix::{ShowFlags, StateFlags, UnixRequest, UnixResponse};
 use serde::{Deserialize, Serialize};
 
-use super::{FactsError, Fd, Proc, diag};
+use super::{FactsError, Fd, Proc};
 use mosix_sys::path_text::text_of;
 
 /// State of a listening socket in the kernel's table.
@@ -192,7 +193,7 @@ fn table() -> std::io::Result<Vec<UnixResponse>> {
         cookie: [0xff; 8],
     };
     let mut found = Vec::new();
-    diag::dump(SockDiagMessage::UnixRequest(request), &mut |answer| {
+    sock_diag::dump(SockDiagMessage::UnixRequest(request), &mut |answer| {
         if let SockDiagMessage::UnixResponse(response) = answer {
             found.push(*response);
         }

@@ -1,4 +1,4 @@
-//! Questions to the kernel about sockets (`sock_diag`, netlink). CRIU needs the same.
+//! Lists sockets with sock_diag(7).
 
 use std::io;
 
@@ -7,8 +7,11 @@ use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use netlink_sys::{Socket, SocketAddr};
 
-/// Asks for all sockets of our network namespace that the request describes; each answer goes to `each`.
-pub(super) fn dump(request: SockDiagMessage, each: &mut dyn FnMut(SockDiagMessage)) -> io::Result<()> {
+/// Calls `each` for all sockets in the thread's network namespace that match the request.
+///
+/// # Errors
+/// The kernel rejects the request, for example because it lacks the module for this address family.
+pub fn dump(request: SockDiagMessage, each: &mut dyn FnMut(SockDiagMessage)) -> io::Result<()> {
     let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
@@ -27,7 +30,7 @@ pub(super) fn dump(request: SockDiagMessage, each: &mut dyn FnMut(SockDiagMessag
     }
 }
 
-/// Hands on what one packet tells; true if it was the last one.
+/// Passes on the answers in one packet. Returns whether it was the last one.
 fn take(packet: &[u8], each: &mut dyn FnMut(SockDiagMessage)) -> io::Result<bool> {
     let mut rest = packet;
     while !rest.is_empty() {
