@@ -7,6 +7,7 @@
 use std::io::{self, Read, Write};
 
 pub use mosix_protocol::agent::Placed;
+use mosix_protocol::agent::{self, ProtocolError};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::trees::protocol::{Call, Outcome, User};
@@ -248,10 +249,7 @@ pub struct Stat {
 /// # Errors
 /// From the stream.
 pub fn send<T: Serialize>(to: &mut impl Write, message: &T) -> io::Result<()> {
-    let mut bytes = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
-    let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
-    bytes[..4].copy_from_slice(&length.to_le_bytes());
-    to.write_all(&bytes)
+    agent::send(to, message).map_err(io_error)
 }
 
 /// Reads a message.
@@ -259,15 +257,15 @@ pub fn send<T: Serialize>(to: &mut impl Write, message: &T) -> io::Result<()> {
 /// # Errors
 /// From the stream; it is longer than [`MAX_MESSAGE_BYTES`], or another one.
 pub fn receive<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
-    let mut length = [0; 4];
-    from.read_exact(&mut length)?;
-    let length = u32::from_le_bytes(length) as usize;
-    if length > MAX_MESSAGE_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
+    agent::receive_within(from, MAX_MESSAGE_BYTES).map_err(io_error)
+}
+
+fn io_error(error: ProtocolError) -> io::Error {
+    match error {
+        ProtocolError::Io(error) => error,
+        ProtocolError::TooLong(length) => io::Error::new(io::ErrorKind::InvalidData, format!("a message of {length} bytes is too long")),
+        ProtocolError::Malformed(error) => io::Error::other(error),
     }
-    let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes)?;
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -282,6 +280,8 @@ mod tests {
         assert_eq!(receive::<Ask>(&mut bytes.as_slice()).unwrap(), ask);
         assert!(receive::<Ask>(&mut bytes.get(..9).unwrap()).is_err());
         assert!(receive::<Ask>(&mut [0xff; 8].as_slice()).is_err());
+        let too_long = (MAX_MESSAGE_BYTES as u32 + 1).to_le_bytes();
+        assert_eq!(receive::<Ask>(&mut too_long.as_slice()).unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     #[test]

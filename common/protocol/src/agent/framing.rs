@@ -60,9 +60,20 @@ pub fn send<T: Serialize>(to: &mut impl Write, message: &T) -> Result<(), Protoc
 /// # Errors
 /// See [`ProtocolError`]; an end of stream is `Io(UnexpectedEof)`.
 pub fn receive<T: DeserializeOwned>(from: &mut impl Read) -> Result<T, ProtocolError> {
+    receive_within(from, MAX_MESSAGE_BYTES)
+}
+
+/// As [`receive`], for a stream whose messages have at most `max_bytes`.
+///
+/// # Errors
+/// As [`receive`].
+pub fn receive_within<T: DeserializeOwned>(from: &mut impl Read, max_bytes: usize) -> Result<T, ProtocolError> {
     let mut length = [0; 4];
     from.read_exact(&mut length)?;
     let length = checked_length(length)?;
+    if length > max_bytes {
+        return Err(ProtocolError::TooLong(length));
+    }
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
     Ok(postcard::from_bytes(&bytes)?)

@@ -47,7 +47,7 @@ pub mod socket;
 
 use serde::{Deserialize, Serialize};
 
-pub use framing::{ProtocolError, checked_length, encode, receive, send};
+pub use framing::{ProtocolError, checked_length, encode, receive, receive_within, send};
 pub use held_call::{HeldCall, Site, Stay};
 pub use kin::{COMMAND_LINE_BYTES, Kin, Numbers};
 pub use lines::{in_lines, read_lines};
