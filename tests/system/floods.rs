@@ -106,7 +106,7 @@ fn lab_a_storm_of_packets_both_ways_comes_to_its_end() {
     bed.assert_nothing_left();
 }
 
-/// A child echoes a stream. Short exchanges, after which the shim reads the socket in place of the agent, alternate with floods that fill both directions.
+/// A child echoes a stream. Short exchanges alternate with floods that fill both directions.
 const ECHO: &str = r#"
 use strict; use Socket;
 my ($dir) = @ARGV;

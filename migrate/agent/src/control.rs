@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use mosix_protocol::agent::{FromAgent, ProtocolError, ToAgent, encode, receive};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -60,27 +60,6 @@ impl Control {
     /// The next order; waits for it.
     pub(crate) fn hear(&mut self) -> Result<ToAgent, ProtocolError> {
         self.orders.pop_front().map_or_else(|| self.receive(), Ok)
-    }
-
-    /// Waits for an order of this kind, and keeps all others for [`Self::hear`]. An error if nothing comes for so long.
-    pub(crate) fn wait_for(&mut self, is_it: impl Fn(&ToAgent) -> bool, silence: Duration) -> Result<ToAgent> {
-        if let Some(order) = self.orders.iter().position(&is_it).and_then(|place| self.orders.remove(place)) {
-            return Ok(order);
-        }
-        loop {
-            let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
-            match poll(&mut fds, PollTimeout::try_from(silence).unwrap_or(PollTimeout::MAX)) {
-                Ok(0) => bail!("mosix-shim is silent, so the guest has no home any more"),
-                Ok(_) => {}
-                Err(Errno::EINTR) => continue,
-                Err(errno) => return Err(errno).context("waiting for mosix-shim"),
-            }
-            let order = self.receive().context("mosix-shim has gone")?;
-            if is_it(&order) {
-                return Ok(order);
-            }
-            self.orders.push_back(order);
-        }
     }
 
     fn receive(&mut self) -> Result<ToAgent, ProtocolError> {

@@ -14,9 +14,8 @@
 //!   Commit | Abort   ------->
 //!                    <-------     Running             (or Failed, and the copy is gone)
 //!                    <-------     Filled              (all its memory is in; at once, unless it comes from the store)
-//!   Signal, Data, Connect, Credit, Closed, Pending, Unseen, Terminal, Borrow, BorrowWithSockets, Returned, Processes
-//!                               Data, Modes, InputFlushed, Wants, Listens, WroteAll, Eof, Stopped, Continued, Born, Changed, Exited, Empty, Lends, Recalls,
-//!                               Sent
+//!   Signal, Data, Connect, Credit, Closed, Pending, Unseen, Terminal, Processes
+//!                               Data, Modes, InputFlushed, Wants, Listens, WroteAll, Eof, Stopped, Continued, Born, Changed, Exited, Empty, Sent
 //!   Dump             ------->       criu dump, frozen         (the next hop)
 //!                    <-------     Step Before .. Stopped .. Held
 //!   GoOn             ------->       after Before and Held
@@ -191,8 +190,10 @@ pub enum ToAgent {
     /// Home and mosixd are there.
     Beat,
     /// The shim can read output pipes itself ([`FromAgent::Lends`]).
+    #[deprecated = "the agent reads all outputs itself"]
     Borrow,
     /// A lent output belongs to the agent again.
+    #[deprecated = "the agent reads all outputs itself"]
     Returned {
         /// Channel.
         id: u16,
@@ -207,6 +208,7 @@ pub enum ToAgent {
     /// First message in place of [`Self::Setup`] if the guest is to see some of home's folders.
     SetupWithTrees(Box<Setup>, Trees),
     /// As [`Self::Borrow`], and the shim can read stream sockets, too.
+    #[deprecated = "the agent reads all outputs itself"]
     BorrowWithSockets,
     /// Comes before the set-up, from a shim that can recall guests.
     Site(Site),
@@ -255,10 +257,9 @@ impl ToAgent {
             | Self::Beat
             | Self::SetupWithTrees(..)
             | Self::Site(_)
-            | Self::Stays
-            | Self::Borrow
-            | Self::BorrowWithSockets
-            | Self::Returned { .. } => false,
+            | Self::Stays => false,
+            #[allow(deprecated)]
+            Self::Borrow | Self::BorrowWithSockets | Self::Returned { .. } => false,
         }
     }
 }
@@ -376,8 +377,10 @@ pub enum FromAgent {
         why: String,
     },
     /// The shim may read this output, until it returns it or the agent recalls it. The answer is [`ToAgent::Returned`].
+    #[deprecated = "the agent reads all outputs itself"]
     Lends(Loan),
     /// The agent needs all lent outputs.
+    #[deprecated = "the agent reads all outputs itself"]
     Recalls,
     /// One of its processes has sent a signal to one at home ([`ToAgent::Processes`]).
     Sent(SentSignal),

@@ -338,7 +338,7 @@ pub enum Reach {
     Group,
 }
 
-/// An output that the shim may read instead of the agent.
+/// An output that the shim may read instead of the agent. Only the deprecated `FromAgent::Lends` uses it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loan {
     /// Channel.

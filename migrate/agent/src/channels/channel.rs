@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use mosix_criu::images::sockets::{Replaced, inherit_key};
 use mosix_protocol::agent::socket::{Received, send};
 use mosix_protocol::agent::{
-    CHUNK_BYTES, ChannelSpec, Direction, INPUT_WINDOW_BYTES, Loan, Socket, in_lines, message_cost, read_lines, read_with,
+    CHUNK_BYTES, ChannelSpec, Direction, INPUT_WINDOW_BYTES, Socket, in_lines, message_cost, read_lines, read_with,
 };
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -36,10 +36,6 @@ pub(crate) struct Channel {
     theirs: Option<OwnedFd>,
     /// Output: what home can still take.
     credit: Credit,
-    /// Output: the shim reads it.
-    is_lent: bool,
-    /// Output: something has come since this was last asked.
-    was_busy: bool,
     /// The guest writes no more.
     wrote_all: bool,
     /// Input: not yet in the pipe. Bounded by what the guest asked for plus what an earlier hop brought.
@@ -148,8 +144,6 @@ impl Channel {
             end: Some(File::from(ours)),
             theirs,
             credit: Credit::default(),
-            is_lent: false,
-            was_busy: false,
             wrote_all: false,
             backlog: VecDeque::new(),
             end_of_input: false,
@@ -216,10 +210,6 @@ impl Channel {
     /// What poll(2) should watch for.
     pub(crate) fn interest(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
         let end = self.end.as_ref()?;
-        if self.is_lent {
-            // The input of a socket is not lent.
-            return (!self.backlog.is_empty()).then(|| (end.as_fd(), PollFlags::POLLOUT));
-        }
         let mut flags = PollFlags::empty();
         flags.set(PollFlags::POLLIN, self.spec.direction != Direction::Input && self.credit.left() > 0 && !self.wrote_all);
         flags.set(PollFlags::POLLOUT, !self.backlog.is_empty() && self.pause_end().is_none());
@@ -251,7 +241,7 @@ impl Channel {
 
     /// Reads what the guest has written, if home takes any.
     pub(crate) fn take_output(&mut self) -> Output {
-        if self.spec.direction == Direction::Input || self.credit.left() == 0 || self.wrote_all || self.is_lent {
+        if self.spec.direction == Direction::Input || self.credit.left() == 0 || self.wrote_all {
             return Output::Nothing;
         }
         let socket = self.socket();
@@ -266,10 +256,7 @@ impl Channel {
             Some(Received::End) => Output::WroteAll,
         };
         match &output {
-            Output::Bytes(bytes) => {
-                self.credit.spend(bytes.len());
-                self.was_busy = true;
-            }
+            Output::Bytes(bytes) => self.credit.spend(bytes.len()),
             Output::WroteAll => self.wrote_all = true,
             Output::Eof | Output::Uncarried(_) => self.close(),
             Output::Nothing => {}
@@ -301,37 +288,6 @@ impl Channel {
 
     pub(crate) fn credit(&mut self) -> &mut Credit {
         &mut self.credit
-    }
-
-    pub(crate) fn was_busy(&mut self) -> bool {
-        std::mem::take(&mut self.was_busy)
-    }
-
-    pub(crate) fn is_lent(&self) -> bool {
-        self.is_lent
-    }
-
-    /// Lends the output of a pipe to the shim, or that of a stream socket if it `takes_sockets`. `members` are the guest's processes.
-    pub(crate) fn lend(&mut self, members: &[i32], takes_sockets: bool) -> Option<Loan> {
-        let is_stream = match self.spec.direction {
-            Direction::Output => true,
-            Direction::Both(socket) => takes_sockets && !socket.has_packets() && !self.wrote_all,
-            Direction::Input => false,
-        };
-        let can_lend = is_stream && self.credit.left() > 0 && !self.is_lent;
-        let end = self.end.as_ref().filter(|_| can_lend)?;
-        let inode = nix::sys::stat::fstat(end).ok()?.st_ino;
-        self.is_lent = true;
-        Some(Loan { id: self.spec.id, fd: end.as_raw_fd(), inode, credit: self.credit.left() as i64, members: members.to_vec() })
-    }
-
-    /// The shim has returned the output, and `length` bytes that are still to be sent.
-    pub(crate) fn take_back(&mut self, credit: i64, length: usize) {
-        self.is_lent = false;
-        self.credit.change(credit);
-        if length > 0 {
-            self.credit.spend(length);
-        }
     }
 
     /// Home cannot take any more output: the guest sees a broken pipe. What it can still read, it reads.

@@ -22,9 +22,6 @@ impl Channels {
         socket: Socket,
         shim: &mut impl OutputSink,
     ) -> Result<bool> {
-        if self.with_id(id).any(|old| old.is_lent()) {
-            self.recall_loans(shim)?;
-        }
         let Some(known) = listeners.iter().find(|known| known.id == listener) else {
             return shim.send(FromAgent::Eof { id }).map(|()| false);
         };

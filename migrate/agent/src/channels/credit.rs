@@ -21,11 +21,6 @@ impl Credit {
         self.0 -= message_cost(length) as isize;
     }
 
-    /// So much more has been granted than spent while the shim read the output; or less.
-    pub(crate) fn change(&mut self, by: i64) {
-        self.0 = self.0.saturating_add(by as isize).min(OUTPUT_WINDOW_BYTES as isize);
-    }
-
     /// Allows [`OVERDRAFT_BYTES`] more until [`Self::repay`]. Nothing may be granted in between.
     pub(crate) fn overdraw(&mut self) {
         self.0 += OVERDRAFT_BYTES as isize;

@@ -1,12 +1,11 @@
 //! The guest's pipes, Unix socket connections and terminal, which init relays to and from the shim.
 //!
 //! [`Channels`] owns the pipes and connections (each is a [`channel`]), and [`terminal`] owns the terminal. [`relay`] routes data between them
-//! and the shim by channel ID. [`credit`] bounds the output in flight, and [`loans`] lets the shim read busy outputs directly.
+//! and the shim by channel ID. [`credit`] bounds the output in flight.
 
 mod channel;
 mod connections;
 pub(crate) mod credit;
-mod loans;
 pub(crate) mod ownership;
 mod pending_output;
 mod pipe_fairness;
@@ -25,23 +24,19 @@ use std::time::Instant;
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
 use mosix_criu::images::sockets::Replaced;
-use mosix_protocol::agent::{ChannelSpec, Direction, FromAgent, ToAgent};
+use mosix_protocol::agent::{ChannelSpec, Direction, FromAgent};
 use nix::poll::PollFlags;
 
 use crate::control::Sink;
 use crate::files::Replacements;
 use channel::{Channel, Output};
 use credit::Credit;
-pub(crate) use loans::Lending;
 use pending_output::PendingOutput;
 
 /// The shim, as the channels see it.
 pub(crate) trait OutputSink: Sink {
     /// Sends output of the guest. Output may contain PIDs, so new processes are reported first.
     fn send_output(&mut self, message: FromAgent) -> Result<()>;
-
-    /// Waits for the next [`ToAgent::Returned`].
-    fn next_returned_loan(&mut self) -> Result<ToAgent>;
 }
 
 /// Init's ends of the guest's pipes and Unix socket connections.
@@ -49,7 +44,6 @@ pub(crate) trait OutputSink: Sink {
 pub(crate) struct Channels {
     all: Vec<Channel>,
     pending: PendingOutput,
-    lending: Lending,
 }
 
 impl Channels {
@@ -181,8 +175,7 @@ impl Channels {
     }
 
     /// Home's reader has closed an output.
-    pub(crate) fn close_output(&mut self, id: u16, shim: &mut impl OutputSink) -> Result<()> {
-        self.recall_loans(shim)?;
+    pub(crate) fn close_output(&mut self, id: u16, shim: &mut impl Sink) -> Result<()> {
         self.with_id(id).for_each(Channel::refuse_output);
         self.report_if_closed(id, shim)?;
         self.pending.advance(id, usize::MAX, shim)

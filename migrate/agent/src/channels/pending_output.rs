@@ -16,10 +16,6 @@ struct Remainder {
 }
 
 impl PendingOutput {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// The next `bytes` of channel `id` may be from process `pid`.
     pub(super) fn add(&mut self, pid: i32, id: u16, bytes: usize, shim: &mut impl Sink) -> Result<()> {
         self.0.push(Remainder { pid, id, bytes });

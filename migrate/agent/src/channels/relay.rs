@@ -121,7 +121,6 @@ impl<S: OutputSink> Relay<'_, S> {
 
     /// Sends all available output. Returns false if home must grant credit first.
     pub(crate) fn drain(&mut self) -> Result<bool> {
-        self.channels.recall_loans(&mut self.shim)?;
         self.terminal.drain(&mut self.shim)?;
         self.channels.drain(&mut self.shim)?;
         self.drain_datagrams()?;
@@ -137,7 +136,6 @@ impl<S: OutputSink> Relay<'_, S> {
 
     /// Sends all output of the frozen guest, beyond home's credit. Returns false if it exceeds the overdraft, too.
     pub(crate) fn drain_frozen(&mut self) -> Result<bool> {
-        self.channels.recall_loans(&mut self.shim)?;
         self.credits().for_each(Credit::overdraw);
         let drained = self.drain();
         self.credits().for_each(Credit::repay);

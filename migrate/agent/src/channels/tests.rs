@@ -3,13 +3,13 @@
 use std::fs::File;
 use std::io::{Read, Write};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use mosix_criu::freezer::Freezer;
-use mosix_protocol::agent::{ChannelSpec, DatagramSpec, Direction, FromAgent, INPUT_WINDOW_BYTES, OUTPUT_WINDOW_BYTES, Socket, ToAgent};
+use mosix_protocol::agent::{ChannelSpec, DatagramSpec, Direction, FromAgent, INPUT_WINDOW_BYTES, OUTPUT_WINDOW_BYTES, Socket};
 
 use super::relay::Relay;
 use super::terminal::TerminalChannel;
-use super::{Channels, Lending, OutputSink};
+use super::{Channels, OutputSink};
 use crate::control::Sink;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
@@ -19,7 +19,6 @@ const ID: u16 = 1;
 #[derive(Default)]
 struct FakeShim {
     received: Vec<FromAgent>,
-    returned: Option<ToAgent>,
 }
 
 impl Sink for FakeShim {
@@ -32,10 +31,6 @@ impl Sink for FakeShim {
 impl OutputSink for FakeShim {
     fn send_output(&mut self, message: FromAgent) -> Result<()> {
         self.received.send(message)
-    }
-
-    fn next_returned_loan(&mut self) -> Result<ToAgent> {
-        self.returned.take().context("no loan to return")
     }
 }
 
@@ -102,25 +97,6 @@ fn only_a_frozen_guest_sends_beyond_its_credit() {
         assert!(relay.drain().unwrap());
     });
     assert_eq!(sent, [data("line\n")]);
-}
-
-#[test]
-fn a_recalled_output_keeps_its_order() {
-    let sent = with_pipe(Direction::Output, |relay, mut guest| {
-        for (lending, line) in [(Lending::Off, "1\n"), (Lending::Pipes, "2\n")] {
-            relay.channels.allow_loans(lending);
-            guest.write_all(line.as_bytes()).unwrap();
-            relay.transfer(false, &[0]).unwrap();
-            relay.channels.lend_outputs(|| Some(vec![7]), &mut relay.shim).unwrap();
-        }
-        guest.write_all(b"4\n").unwrap();
-        relay.transfer(false, &[0]).unwrap();
-        relay.shim.returned = Some(ToAgent::Returned { id: ID, credit: 0, bytes: b"3\n".into() });
-        assert!(relay.drain().unwrap());
-    });
-    assert_eq!(sent[..2], [data("1\n"), data("2\n")]);
-    assert!(matches!(&sent[2], FromAgent::Lends(loan) if loan.id == ID && loan.members == [7]), "{sent:?}");
-    assert_eq!(sent[3..], [FromAgent::Recalls, data("3\n"), data("4\n")]);
 }
 
 #[test]

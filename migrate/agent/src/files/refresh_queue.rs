@@ -88,10 +88,9 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::SetupWithTrees(..)
         | ToAgent::Site(_)
         | ToAgent::Stays
-        | ToAgent::Beat
-        | ToAgent::Borrow
-        | ToAgent::BorrowWithSockets
-        | ToAgent::Returned { .. } => false,
+        | ToAgent::Beat => false,
+        #[allow(deprecated)]
+        ToAgent::Borrow | ToAgent::BorrowWithSockets | ToAgent::Returned { .. } => false,
     }
 }
 

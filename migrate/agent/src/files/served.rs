@@ -104,10 +104,6 @@ impl Files {
         Ok((Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout }, guest_ends))
     }
 
-    pub(crate) fn has_server(&self) -> bool {
-        self.server.is_some()
-    }
-
     /// Readable when a refresh is complete, or when the server has exited.
     pub(crate) fn interest(&self) -> Option<BorrowedFd<'_>> {
         self.server.as_ref().map(AsFd::as_fd)

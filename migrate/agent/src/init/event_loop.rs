@@ -156,11 +156,7 @@ impl Agent {
         self.recalls.close_backlog();
         self.datagrams.take_closed().into_iter().try_for_each(|id| self.send(FromAgent::Eof { id }))?;
         self.migration.sample_timeouts(|| self.freezer.members());
-        // Lent output bypasses the `Sender`, so it could overtake writes to served files.
-        let may_lend = self.setup.pid != 0 && !self.files.has_server();
-        let mut sender = Sender { control: &mut self.control, files: &mut self.files };
-        self.processes.scan(&mut sender)?;
-        self.channels.lend_outputs(|| if may_lend { self.processes.stable_members() } else { None }, &mut sender)
+        self.processes.scan(&mut Sender { control: &mut self.control, files: &mut self.files })
     }
 
     /// Asks the shim to move the guest home if one of its system calls is held.

@@ -6,7 +6,6 @@ use anyhow::{Context, Result, bail};
 use mosix_protocol::agent::{Modes, ProtocolError, ToAgent, Window};
 
 use super::Agent;
-use crate::channels::Lending;
 use crate::channels::relay::Relay;
 use crate::files::node_files::{relocated, relocated_skeleton};
 use crate::files::refresh_queue::Admission;
@@ -83,7 +82,6 @@ impl Agent {
             ToAgent::GoOn { .. } => {}
             ToAgent::Abort | ToAgent::Kill | ToAgent::Release => self.migration.end(),
             ToAgent::Take { pid, members, ends, outputs } => {
-                self.recall_loans()?;
                 self.recalls.have_left(&members);
                 self.relay().split_off(pid, &members, ends, &outputs)?;
             }
@@ -106,12 +104,9 @@ impl Agent {
                 let Relay { channels, mut shim, .. } = self.relay();
                 channels.close_output(id, &mut shim)?;
             }
-            ToAgent::Borrow => self.channels.allow_loans(Lending::Pipes),
-            ToAgent::BorrowWithSockets => self.channels.allow_loans(Lending::PipesAndSockets),
-            ToAgent::Returned { id, credit, bytes } => {
-                let Relay { channels, mut shim, .. } = self.relay();
-                channels.take_back(id, credit, bytes, &mut shim)?;
-            }
+            // An older shim offers to read outputs itself. It does so only if the agent lends them.
+            #[allow(deprecated)]
+            ToAgent::Borrow | ToAgent::BorrowWithSockets | ToAgent::Returned { .. } => {}
             ToAgent::Pending => {
                 self.terminal.watch_for_readers();
                 self.relay().request_terminal_input()?;

@@ -3,10 +3,8 @@
 //! A reader of any message may next look at the guest's files, so their writes reach home first. A reader of output may find a PID in it, so
 //! new processes are reported first.
 
-use std::time::Duration;
-
 use anyhow::Result;
-use mosix_protocol::agent::{FromAgent, ToAgent};
+use mosix_protocol::agent::FromAgent;
 
 use super::Agent;
 use crate::channels::OutputSink;
@@ -33,7 +31,6 @@ pub(crate) struct Uplink<'a> {
     sender: Sender<'a>,
     processes: &'a mut Processes,
     is_running: bool,
-    timeout: Duration,
 }
 
 impl Sink for Uplink<'_> {
@@ -46,10 +43,6 @@ impl OutputSink for Uplink<'_> {
     fn send_output(&mut self, message: FromAgent) -> Result<()> {
         self.processes.report_forks(Look::Output, self.is_running, &mut self.sender)?;
         self.send(message)
-    }
-
-    fn next_returned_loan(&mut self) -> Result<ToAgent> {
-        self.sender.control.wait_for(|order| matches!(order, ToAgent::Returned { .. }), self.timeout)
     }
 }
 
@@ -64,7 +57,7 @@ impl Agent {
     }
 
     pub(crate) fn relay(&mut self) -> Relay<'_, Uplink<'_>> {
-        let (is_running, timeout) = (self.migration.is_running(), Duration::from_millis(self.setup.silence_ms));
+        let is_running = self.migration.is_running();
         let sender = Sender { control: &mut self.control, files: &mut self.files };
         Relay {
             terminal: &mut self.terminal,
@@ -73,12 +66,7 @@ impl Agent {
             datagrams: &mut self.datagrams,
             freezer: &self.freezer,
             is_running,
-            shim: Uplink { sender, processes: &mut self.processes, is_running, timeout },
+            shim: Uplink { sender, processes: &mut self.processes, is_running },
         }
-    }
-
-    pub(crate) fn recall_loans(&mut self) -> Result<()> {
-        let Relay { channels, mut shim, .. } = self.relay();
-        channels.recall_loans(&mut shim)
     }
 }

@@ -41,7 +41,6 @@ impl Agent {
         if let Some(why) = self.migration.dump_obstacle(self.has_root()) {
             return self.send(FromAgent::DumpFailed { why: why.into() });
         }
-        self.recall_loans()?;
         let external = match self.check_sockets().and_then(|()| self.list_external()) {
             Ok(external) => external,
             Err(error) => return self.send(FromAgent::DumpFailed { why: format!("{error:#}") }),

@@ -117,12 +117,6 @@ impl Processes {
         Ok(is_active)
     }
 
-    /// All processes of the guest, if home knows them and none is likely to change soon.
-    pub(crate) fn stable_members(&self) -> Option<Vec<i32>> {
-        let is_stable = self.root_exit.is_none() && !self.census.has_young() && !self.census.has_noticed();
-        is_stable.then(|| self.freezer.members()).filter(|members| members.iter().all(|pid| self.census.knows(*pid)))
-    }
-
     /// Home could not create a stub for `pid`.
     pub(crate) fn mark_without_stub(&mut self, pid: i32) {
         self.census.not_seen(pid);
@@ -217,7 +211,7 @@ mod tests {
         let pid = child.id().cast_signed();
         let ((mut processes, _cgroup), mut sent) = (with_members(&[pid]), Vec::new());
         processes.scan(&mut sent).unwrap();
-        assert_eq!((sent.len(), processes.stable_members()), (0, None));
+        assert_eq!(sent, []);
         processes.signal(0, pid, libc::SIGKILL, None, Reach::Unseen, None);
         processes.scan(&mut sent).unwrap();
         assert!(matches!(&sent[..], [FromAgent::Born(process)] if process.pid == pid), "{sent:?}");

@@ -111,11 +111,6 @@ impl Census {
         }
     }
 
-    /// Home has been told of it.
-    pub(crate) fn knows(&self, pid: i32) -> bool {
-        self.told.contains_key(&pid)
-    }
-
     /// A stub at home gets what is sent to it there.
     pub(crate) fn is_seen(&self, pid: i32) -> bool {
         self.told.get(&pid).is_some_and(|told| !told.unseen)

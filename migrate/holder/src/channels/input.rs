@@ -3,8 +3,6 @@
 //! Data that does not fit goes to the agent, which waits for room. To preserve the order, all later data follows it, until the agent has
 //! requested as much as it was given: it requests more only after it has delivered everything. From the start of a hop, all data goes to
 //! the agent, permanently.
-//!
-//! For output see [`super::loans`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

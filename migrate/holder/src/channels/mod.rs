@@ -1,16 +1,14 @@
 //! A guest's pipes and Unix sockets, and the connections that carry their data ([`links`]).
 //!
-//! Data normally passes through the agent, the guest task and home. [`Channels`] owns the shorter routes: [`input`] and [`loans`] bypass
+//! Data normally passes through the agent, the guest task and home. [`Channels`] owns the shorter routes: [`input`] bypasses
 //! the agent, [`data_path`] bypasses the guest task, and a [`peer_channel`] (opened by [`peer_connection`]) bypasses home.
 
 pub(crate) mod data_path;
 mod input;
 pub(crate) mod links;
-mod loans;
 pub(crate) mod peer_channel;
 pub(crate) mod peer_connection;
 
-use std::path::Path;
 use std::rc::Rc;
 
 use mosix_model::NodeId;
@@ -20,14 +18,12 @@ use tokio::sync::mpsc;
 use self::data_path::Direct;
 use self::input::Inputs;
 use self::links::Links;
-use self::loans::{Lender, Loans};
 use self::peer_channel::{PeerChannelEvent, PeerChannels};
 
 /// The channels of one guest. `E` is the event type of its task.
 pub(crate) struct Channels<E> {
     peers: PeerChannels<E>,
     inputs: Rc<Inputs>,
-    loans: Rc<Loans>,
     /// CRIU's name of each channel.
     keys: Vec<(u16, String)>,
 }
@@ -35,7 +31,7 @@ pub(crate) struct Channels<E> {
 impl<E: From<PeerChannelEvent> + 'static> Channels<E> {
     pub(crate) fn new(node: NodeId, events: mpsc::Sender<E>) -> Self {
         let inputs = Rc::<Inputs>::default();
-        Self { peers: PeerChannels::new(node, inputs.clone(), events), inputs, loans: Rc::default(), keys: Vec::new() }
+        Self { peers: PeerChannels::new(node, inputs.clone(), events), inputs, keys: Vec::new() }
     }
 
     pub(crate) fn keys(&self) -> &[(u16, String)] {
@@ -50,10 +46,6 @@ impl<E: From<PeerChannelEvent> + 'static> Channels<E> {
         &mut self.peers
     }
 
-    pub(crate) fn loans(&self) -> Rc<Loans> {
-        self.loans.clone()
-    }
-
     /// State for data that bypasses the guest task. Output cannot bypass it while a peer channel takes some of it.
     pub(crate) fn direct(&self, links: &Links) -> Direct {
         Direct { home: self.peers.has_no_outputs().then(|| links.home_sender()), inputs: self.inputs.clone() }
@@ -64,12 +56,10 @@ impl<E: From<PeerChannelEvent> + 'static> Channels<E> {
         self.inputs.take(init, ends);
     }
 
-    /// The guest runs in `cgroup`: allows peer channels and loans.
-    pub(crate) fn enable_direct_paths(&mut self, links: &Links, cgroup: &Path) {
-        let Some(orders) = links.agent_sender() else { return };
-        self.peers.allow(orders.clone());
-        if let Some(init) = links.init() {
-            self.loans.allow(Lender { orders, init, list: cgroup.join("cgroup.procs") });
+    /// The guest runs: allows peer channels.
+    pub(crate) fn enable_direct_paths(&mut self, links: &Links) {
+        if let Some(orders) = links.agent_sender() {
+            self.peers.allow(orders);
         }
     }
 
@@ -83,7 +73,6 @@ impl<E: From<PeerChannelEvent> + 'static> Channels<E> {
     /// Drops everything that keeps the agent or the guest's pipes alive. [`PeerChannels::reap`] must follow.
     pub(crate) fn close(&mut self) {
         self.inputs.close_all();
-        self.loans.forget();
         self.peers.forbid();
     }
 
@@ -108,7 +97,6 @@ impl<E: From<PeerChannelEvent> + 'static> Channels<E> {
                 let Some(bytes) = left else { return };
                 ToAgent::Data { id, bytes }
             }
-            ToAgent::Credit { id, bytes } if self.loans.grant(id, bytes) => return,
             ToAgent::EndOfInput { id } | ToAgent::Closed { id } | ToAgent::Connect { id, .. } => {
                 self.inputs.close(id);
                 order

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On, DestinationState, MigrationId};
-use mosix_protocol::agent::{Carried, FromAgent, Setup, Site, Supply, ToAgent, Tree, Trees};
+use mosix_protocol::agent::{Carried, Setup, Site, Supply, ToAgent, Tree, Trees};
 use mosix_protocol::peer::FromHolder;
 use mosix_runtime::agent::{Agent, OwnFiles};
 use mosix_transfer::files;
@@ -234,17 +234,13 @@ impl GuestTask {
         if !setup.served.is_empty() {
             arrival.own_files = mosix_home::own_files(&group.host.home, group.stamp).await;
         }
-        let (events, shortcut, loans) = (self.events.clone(), self.shortcut.clone(), self.channels.loans());
+        let (events, shortcut) = (self.events.clone(), self.shortcut.clone());
         let trees = Trees { folders: std::mem::take(&mut arrival.trees), is_root: group.process.uid == 0 };
         let criu_installs_filter = node.criu.features().is_ok_and(|features| features.filter());
         let site = Some(Site { is_home: group.is_at_home(), criu_installs_filter });
-        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &arrival.own_files, async move |news| match news {
-            Some(FromAgent::Lends(loan)) => loans.begin(loan, &shortcut).await,
-            Some(FromAgent::Recalls) => loans.give_back(),
-            news => {
-                if let Some(event) = from_agent(&shortcut, news) {
-                    let _ = events.send(event).await;
-                }
+        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &arrival.own_files, async move |news| {
+            if let Some(event) = from_agent(&shortcut, news) {
+                let _ = events.send(event).await;
             }
         })?;
         if let Some(files) = files {
@@ -309,7 +305,6 @@ impl GuestTask {
         self.arrival.admission.confirm(memory_bytes, since.elapsed().as_secs_f64());
         self.group.set_running();
         files::discard(self.arrival.body.images_dir());
-        self.links.tell_agent(ToAgent::BorrowWithSockets).await;
         std::mem::take(&mut self.arrival.own_attributes).set(self.group.id());
         self.placeholders.reattach();
         self.step(On::Started).await;
@@ -317,7 +312,7 @@ impl GuestTask {
 
     /// The guest runs here: allows peer channels and network traffic.
     pub(super) fn enable_direct_paths(&mut self) {
-        self.channels.enable_direct_paths(&self.links, self.group.freezer.dir());
+        self.channels.enable_direct_paths(&self.links);
         if let Some(network) = &mut self.network {
             network.begin(self.group.node(), &self.group.home, self.group.stamp);
         }

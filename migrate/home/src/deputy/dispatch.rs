@@ -162,10 +162,10 @@ impl DeputyTask {
             | FromAgent::Step(_)
             | FromAgent::Dumped
             | FromAgent::DumpFailed { .. }
-            | FromAgent::Lends(_)
-            | FromAgent::Recalls
             | FromAgent::Held(_)
             | FromAgent::Sent(_) => tracing::warn!("a message that is meant for the holder's shim only"),
+            #[allow(deprecated)]
+            FromAgent::Lends(_) | FromAgent::Recalls => {}
         }
     }
 }
