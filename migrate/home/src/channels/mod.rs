@@ -1,13 +1,14 @@
 //! Home's ends of a group's pipes, Unix sockets and terminal.
 //!
 //! - [`Channels`] is their state in a deputy task, and [`relay`] passes data between them and the guest;
-//! - [`stdio`] owns the descriptors, with [`output`], [`socket`], [`unix_datagrams`] and [`flow_control`];
+//! - [`stdio`] owns the descriptors, with [`input`], [`writers`] and [`output`], [`terminal`], [`socket`], [`unix_datagrams`] and [`flow_control`];
 //! - [`data_path`] lets data bypass the deputy's event queue;
 //! - [`peer_channel`] and [`peer_setup`] connect two guests directly, without home;
 //! - [`split_channels`] keeps a split-off process connected with the rest of its group.
 
 pub(crate) mod data_path;
 mod flow_control;
+pub(crate) mod input;
 mod output;
 pub(crate) mod peer_channel;
 mod peer_setup;
@@ -16,7 +17,9 @@ mod socket;
 pub(crate) mod split_channels;
 mod state;
 pub(crate) mod stdio;
+mod terminal;
 mod unix_datagrams;
+mod writers;
 
 pub(crate) use state::ChannelEvent;
 pub(crate) use state::Channels;

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::ChannelEvent;
 use super::socket::Socket;
+use super::terminal::Terminal;
 use crate::Event;
 
 /// Maximum backlog of each output, in terms of the guest's credit. The credit limits the backlog, but starts anew at each holder: a guest
@@ -24,9 +25,7 @@ const MAX_BACKLOG_BYTES: usize = 64 * OUTPUT_WINDOW_BYTES;
 pub(super) enum Output {
     /// A pipe, in non-blocking mode.
     Stream(Rc<AsyncFd<File>>),
-    /// The terminal, in non-blocking mode; its settings as known to the guest; and the stub whose process group must be in the foreground
-    /// to change them.
-    Terminal(Rc<AsyncFd<File>>, Rc<Cell<Option<Modes>>>, i32),
+    Terminal(Rc<Terminal>),
     Socket(Rc<Socket>),
 }
 
@@ -226,18 +225,6 @@ pub(super) enum Piece {
     Modes(Modes),
 }
 
-/// Whether the process's group is the foreground process group of its terminal.
-pub(super) fn is_foreground(pid: i32) -> bool {
-    groups(pid).is_some_and(|(own, foreground)| own == foreground)
-}
-
-/// The process's group and the foreground process group of its terminal. Read from /proc, because ioctl(TIOCGPGRP) is limited to the
-/// terminal's own session.
-pub(super) fn groups(pid: i32) -> Option<(i32, i32)> {
-    let stat = mosix_sys::procfs::Stat::read(pid).ok()?;
-    stat.pgid().zip(stat.tpgid())
-}
-
 /// Writes the backlog of an output until the output ends.
 pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<Event>) {
     let output = &outlet.output;
@@ -245,16 +232,13 @@ pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<
         let done = match (output, piece) {
             (Output::Stream(file), Piece::Bytes(bytes)) => write_stream(file, &bytes).await,
             (Output::Socket(socket), Piece::Bytes(bytes)) => socket.write(&bytes).await,
-            (Output::Terminal(file, ..), Piece::Bytes(bytes)) => {
+            (Output::Terminal(terminal), Piece::Bytes(bytes)) => {
                 // The guest's own terminal has already done the output processing.
-                let plain = Modes::of(file.get_ref()).map_or_else(|_| bytes.clone(), |modes| modes.uncook(&bytes));
-                write_stream(file, &plain).await
+                let plain = Modes::of(terminal.file.get_ref()).map_or_else(|_| bytes.clone(), |modes| modes.uncook(&bytes));
+                write_stream(&terminal.file, &plain).await
             }
-            (Output::Terminal(file, known, pid), Piece::Modes(modes)) => {
-                // The foreground job determines the settings. At home the guest would have been stopped (SIGTTOU).
-                if is_foreground(*pid) && modes.set(file.get_ref(), false).is_ok() {
-                    known.set(Some(modes));
-                }
+            (Output::Terminal(terminal), Piece::Modes(modes)) => {
+                terminal.set_modes(modes);
                 Ok(())
             }
             (_, Piece::Modes(_)) => Ok(()),

@@ -23,7 +23,7 @@ impl DeputyTask {
     fn own_ends(&self) -> Vec<End> {
         let has_settled = self.body.is_none() && self.machine.at_rest() && self.holder.is_connected();
         let Some(stdio) = self.channels.stdio().filter(|_| has_settled) else { return Vec::new() };
-        let open = |end: End| End { reads: end.reads && stdio.reads(end.id), writes: end.writes && stdio.writes(end.id), ..end };
+        let open = |end: End| End { reads: end.reads && stdio.reads(end.id), writes: end.writes && stdio.writers.writes(end.id), ..end };
         ends(&self.plan.channels).into_iter().map(open).collect()
     }
 
@@ -107,7 +107,7 @@ impl DeputyTask {
 
     /// The reader can switch when all data that came through home is in home's pipe.
     pub(super) fn follow(&mut self, id: u16) {
-        if self.channels.stdio().is_some_and(|stdio| stdio.is_written(id)) {
+        if self.channels.stdio().is_some_and(|stdio| stdio.writers.is_written(id)) {
             self.channels.peers.follow(id, self.info.borrow().node, &self.events);
         }
     }
@@ -148,7 +148,7 @@ impl DeputyTask {
     /// the reader.
     pub(crate) async fn peer_output_closed(&mut self, id: u16, number: u32, given: u64, parts: Vec<ByteBuf>) {
         if self.channels.peers.returned(id, number, given) {
-            self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.hold(id, parts.len()));
+            self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.hold(id, parts.len()));
         }
         for part in parts {
             self.guest_news(FromAgent::Data { id, bytes: part.into_vec() }).await;
@@ -165,7 +165,7 @@ impl DeputyTask {
     fn resume_output(&mut self, id: u16) {
         let overlap = self.channels.peers.overlap(id);
         if let (Some(overlap), Some(stdio)) = (overlap, self.channels.stdio_mut()) {
-            let bytes = stdio.resume(id, overlap);
+            let bytes = stdio.writers.resume(id, overlap);
             self.written(id, bytes);
         }
     }

@@ -3,7 +3,8 @@
 use mosix_protocol::agent::{ToAgent, message_cost};
 
 use super::ChannelEvent;
-use super::stdio::{Input, Stdio, TERMINAL};
+use super::input::Input;
+use super::stdio::{Stdio, TERMINAL};
 use crate::deputy::DeputyTask;
 
 impl DeputyTask {
@@ -16,7 +17,7 @@ impl DeputyTask {
             }
             ChannelEvent::Written(id, bytes) => self.written(id, bytes),
             ChannelEvent::Broken(id) => {
-                self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.close_output(id));
+                self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.close_output(id));
                 self.splits.output_closed(id);
                 self.tell_guest(ToAgent::Closed { id });
             }
@@ -28,7 +29,7 @@ impl DeputyTask {
     /// Writes output of the guest, or queues it.
     pub(crate) fn write_output(&mut self, id: u16, mut bytes: Vec<u8>) {
         // Write here, not in the backlog's task: later data may bypass the event queue, and must not overtake this data.
-        let credit = self.channels.stdio_mut().map_or(0, |stdio| stdio.write_now(id, &mut bytes));
+        let credit = self.channels.stdio_mut().map_or(0, |stdio| stdio.writers.write_now(id, &mut bytes));
         if credit > 0 {
             self.written(id, credit);
             if bytes.is_empty() {
@@ -37,7 +38,7 @@ impl DeputyTask {
         }
         let cost = message_cost(bytes.len());
         let taken = match self.channels.stdio_mut() {
-            Some(stdio) => stdio.write(id, &bytes),
+            Some(stdio) => stdio.writers.write(id, &bytes),
             None => false,
         };
         if !taken {

@@ -13,9 +13,10 @@ use mosix_runtime::shortcut::Shortcut;
 use tokio::sync::mpsc;
 
 use super::data_path::{DataPath, Direct};
+use super::input::Input;
 use super::peer_channel::{PeerChannels, PeerMessage};
 use super::split_channels::SplitChannel;
-use super::stdio::{FIRST_PLACE, Input, Stdio, TERMINAL};
+use super::stdio::{FIRST_PLACE, Stdio, TERMINAL};
 use crate::Event;
 
 /// Maximum number of channels of a group. Further clients wait.

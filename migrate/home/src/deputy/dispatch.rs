@@ -126,10 +126,10 @@ impl DeputyTask {
         match news {
             FromAgent::Data { id, bytes } => self.write_output(id, bytes),
             FromAgent::Listens { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.listen(id)),
-            FromAgent::WroteAll { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.end_output(id)),
+            FromAgent::WroteAll { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.end_output(id)),
             FromAgent::Eof { id } => self.end_channel(id).await,
             FromAgent::Uncarried { id, what } => self.uncarried(id, &what).await,
-            FromAgent::Modes(modes) => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.set_modes(modes)),
+            FromAgent::Modes(modes) => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.set_modes(modes)),
             FromAgent::InputFlushed => self.channels.stdio().into_iter().for_each(Stdio::flush_input),
             FromAgent::Wants { id, bytes } => {
                 self.files.calls().note(id);
@@ -145,7 +145,7 @@ impl DeputyTask {
                 }
             }
             FromAgent::Emptied { pid, id } => {
-                self.splits.output_received(pid, id, self.channels.stdio().map_or(0, |stdio| stdio.unwritten(id)));
+                self.splits.output_received(pid, id, self.channels.stdio().map_or(0, |stdio| stdio.writers.unwritten(id)));
             }
             FromAgent::Empty => {
                 self.members.set_empty();

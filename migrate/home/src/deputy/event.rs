@@ -15,8 +15,8 @@ use mosix_transfer::send::Sent;
 use tokio::sync::oneshot::Sender;
 
 use crate::channels::ChannelEvent;
+use crate::channels::input::Input;
 use crate::channels::peer_channel::PeerMessage;
-use crate::channels::stdio::Input;
 use crate::files::FileEvent;
 use crate::migration::link::LinkNews;
 use crate::migration::{MigrationEvent, recall};

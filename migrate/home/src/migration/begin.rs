@@ -58,7 +58,7 @@ impl DeputyTask {
             MoveError::failed(why)
         } else if order.target == self.info.borrow().node && !order.is_checkpoint() {
             MoveError::failed(format!("it runs on {} already", self.node.name_of(order.target)))
-        } else if self.channels.stdio().is_some_and(|stdio| stdio.is_behind(order.request.manual)) {
+        } else if self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(order.request.manual)) {
             MoveError::transient("its output waits for a slow reader at home; try again later")
         } else {
             return None;

@@ -128,7 +128,7 @@ impl DeputyTask {
                     let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.migration_id().epoch);
                     self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(reply))).await;
                 }
-                let is_output_waiting = self.channels.stdio().is_some_and(|stdio| stdio.is_behind(false));
+                let is_output_waiting = self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(false));
                 let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_output_waiting }));
             }
             Step::Failed(call, why) => note_failed_recall(&self.node, call.caller.unwrap_or(pid), &call, &why),

@@ -87,8 +87,8 @@ impl DeputyTask {
     /// Whether the exits of members may be reported. That is so when all output is written; or when only pipes without an active reader are left, and
     /// other members live that may have written to them. Output to files and the terminal is always completed first.
     fn may_report_exits(&mut self) -> bool {
-        let Some(stdio) = self.channels.stdio().filter(|stdio| !stdio.all_written()) else { return true };
-        self.members.exits_are_overdue(Instant::now()) && stdio.only_pipes_wait()
+        let Some(stdio) = self.channels.stdio().filter(|stdio| !stdio.writers.all_written()) else { return true };
+        self.members.exits_are_overdue(Instant::now()) && stdio.writers.only_pipes_wait()
     }
 
     /// Closes home's ends of all channels.

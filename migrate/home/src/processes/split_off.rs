@@ -58,7 +58,7 @@ impl DeputyTask {
         // none.
         for channel in &mut plan.channels {
             let file = match channel.kind {
-                ChannelKind::PipeOut { .. } => stdio.copy_of(channel.id),
+                ChannelKind::PipeOut { .. } => stdio.writers.copy_of(channel.id),
                 ChannelKind::Served { write_behind: true, .. } => self.files.served().and_then(|served| served.copy_of(channel.id)),
                 _ => continue,
             };
@@ -137,7 +137,7 @@ impl DeputyTask {
     /// Whether only placeholders are left of the group and no data passes through it, so that it is no longer needed.
     pub(super) fn has_only_placeholders(&self) -> bool {
         let stdio = self.channels.stdio();
-        let writes = |id: u16| stdio.is_some_and(|stdio| stdio.writes(id));
+        let writes = |id: u16| stdio.is_some_and(|stdio| stdio.writers.writes(id));
         self.members.none_is_left()
             && self.machine.at_rest()
             && self.splits.has_idle_placeholders(|id| writes(id) || stdio.is_some_and(|stdio| stdio.reads(id)))

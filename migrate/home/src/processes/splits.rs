@@ -148,7 +148,7 @@ impl Splits {
         plan.channels.iter().for_each(|channel| stdio.set_peer(channel.id, peer));
         for id in &origin.common {
             let (written, others) = oneshot::channel();
-            stdio.follow(*id, others);
+            stdio.writers.follow(*id, others);
             origin.outputs.push((*id, written));
         }
     }
