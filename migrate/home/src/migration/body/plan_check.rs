@@ -1,0 +1,129 @@
+//! Checks at the freeze that a body still matches its plan.
+
+use std::sync::Mutex;
+
+use anyhow::{Result, bail};
+use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_eligibility::facts::{Facts, FactsError, Fingerprint, descendants};
+use mosix_eligibility::judging::{JudgeError, judge_held, judge_process};
+use mosix_protocol::agent::Placed;
+use mosix_protocol::local::MoveError;
+use mosix_runtime::sys::has_ended;
+use mosix_transfer::send::Check;
+
+use super::{Body, lock};
+
+/// Checks that the plan, which was made while the process ran, still holds when the process is frozen. Otherwise the copy would lack files
+/// opened meanwhile.
+///
+/// The check takes milliseconds, and tens of milliseconds with many processes. So it runs just before the freeze, with a fingerprint of the
+/// process taken before it. It is repeated during the blackout only if the fingerprint of any process in the tree has changed. New clients
+/// of a process with sockets would have to wait for the check: there it runs earlier, and again just before the freeze only if the process
+/// has opened something since.
+pub(super) struct StillAsPlanned<'a> {
+    body: &'a Body,
+    seen: Mutex<Vec<(i32, Fingerprint)>>,
+}
+
+/// Fingerprints of a process and all its descendants.
+fn fingerprints(pid: i32) -> Result<Vec<(i32, Fingerprint)>, FactsError> {
+    let living = descendants(pid)?.into_iter().filter(|pid| !has_ended(*pid));
+    living.map(|pid| Ok((pid, Fingerprint::of(pid)?))).collect()
+}
+
+impl<'a> StillAsPlanned<'a> {
+    pub(super) fn new(body: &'a Body) -> Self {
+        Self { body, seen: Mutex::default() }
+    }
+
+    fn compare(&self, judged: Result<(Plan, Facts), JudgeError>) -> Result<()> {
+        let (plan, _) = judged?;
+        if !self.body.plan.fits(&plan) {
+            bail!(MoveError::transient("the process opened or closed a file while it was being frozen; try again"));
+        }
+        *lock(&self.body.found) = plan;
+        Ok(())
+    }
+
+    fn judge(&self, seen: Vec<(i32, Fingerprint)>) -> Result<()> {
+        let stubs = self.body.stubs.known();
+        self.compare(judge_process(self.body.pid, &stubs, &self.body.plan.channels))?;
+        *lock(&self.seen) = seen;
+        Ok(())
+    }
+}
+
+/// Whether the processes have, since the last check, at most closed descriptors that are not channels.
+fn still_holds(channels: &[Channel], judged: &[(i32, Fingerprint)], now: &[(i32, Fingerprint)]) -> bool {
+    let has = |end: &Descriptor| now.iter().any(|(pid, found)| *pid == end.pid && found.has(end.fd));
+    !now.is_empty()
+        && now.len() == judged.len()
+        && now.iter().zip(judged).all(|((pid, now), (before, judged))| pid == before && now.is_within(judged))
+        && channels.iter().flat_map(|channel| &channel.fds).all(has)
+}
+
+impl Check for StillAsPlanned<'_> {
+    fn beforehand(&self) -> Result<()> {
+        if self.body.gate.is_some() { self.judge(fingerprints(self.body.pid).unwrap_or_default()) } else { Ok(()) }
+    }
+
+    fn before(&self) -> Result<()> {
+        // Empty for a tree that is changing right now, which is then checked again.
+        let now = fingerprints(self.body.pid).unwrap_or_default();
+        if still_holds(&self.body.found().channels, &lock(&self.seen), &now) {
+            *lock(&self.seen) = now;
+            return Ok(());
+        }
+        self.judge(now)
+    }
+
+    fn held(&self) -> Result<Vec<Placed>> {
+        let seen = std::mem::take(&mut *lock(&self.seen));
+        if seen.is_empty() || seen != fingerprints(self.body.pid)? {
+            let stubs = self.body.stubs.known();
+            self.compare(judge_held(self.body.pid, &stubs, &self.body.plan.channels))?;
+        }
+        Ok(placed(&self.body.found()))
+    }
+}
+
+/// Descriptors of files that stay at home.
+fn placed(plan: &Plan) -> Vec<Placed> {
+    let served = plan.channels.iter().filter_map(|channel| match channel.kind {
+        ChannelKind::Served { locks, .. } => Some((channel, locks)),
+        _ => None,
+    });
+    let placed = |(channel, locks): (&Channel, bool)| {
+        let file = channel.id;
+        channel.fds.iter().map(move |end| Placed { file, pid: end.pid, fd: end.fd, anew: false, locks }).collect::<Vec<_>>()
+    };
+    served.flat_map(placed).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_check_still_holds_after_a_close_but_not_after_an_open() {
+        let mut shell = Command::new("sh").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (mut input, mut output) = (shell.stdin.take().unwrap(), BufReader::new(shell.stdout.take().unwrap()));
+        let pid = shell.id().cast_signed();
+        let mut after = |command: &str| {
+            writeln!(input, "{command}; echo").unwrap();
+            output.read_line(&mut String::new()).unwrap();
+            fingerprints(pid).unwrap()
+        };
+        let (judged, closed, opened) = (after("exec 5</dev/null"), after("exec 5<&-"), after("exec 6</dev/null"));
+        assert!(still_holds(&[], &judged, &judged) && still_holds(&[], &judged, &closed));
+        assert!(!still_holds(&[], &judged, &opened) && !still_holds(&[], &[], &[]));
+        let fds = vec![Descriptor { pid, fd: 5 }];
+        let channel = [Channel { id: 0, kind: ChannelKind::PipeIn, key: String::new(), external: None, fds }];
+        assert!(still_holds(&channel, &judged, &judged) && !still_holds(&channel, &judged, &closed));
+        drop(input);
+        shell.wait().unwrap();
+    }
+}
