@@ -106,9 +106,7 @@ pub struct Info {
     pub(crate) since: Moment,
     pub(crate) born: Instant,
     pub(crate) work_s: f64,
-    /// Number of requests to home so far, and the file or pipe that most of the recent ones concerned.
-    pub(crate) calls: u64,
-    pub(crate) busiest: Option<String>,
+    pub(crate) calls: CallSummary,
     pub(crate) rss_bytes: u64,
     /// Fairness account as of the last move, with later updates from the holder.
     pub(crate) share: Share,
@@ -119,6 +117,14 @@ pub struct Info {
     pub(crate) moves: u32,
     pub(crate) moving: bool,
     pub(crate) stopped: bool,
+}
+
+/// A guest's requests to home.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CallSummary {
+    pub(crate) total: u64,
+    /// The file or pipe that most of the recent requests concerned.
+    pub(crate) busiest: Option<String>,
 }
 
 impl Info {
@@ -149,8 +155,8 @@ impl Deputy {
             is_stub: info.is_stub,
             since: info.since,
             work_s: info.work_s,
-            calls: info.calls,
-            busiest: info.busiest.clone(),
+            calls: info.calls.total,
+            busiest: info.calls.busiest.clone(),
             rss_bytes: info.rss_bytes,
             needs: info.needs,
             moves: info.moves,
@@ -349,8 +355,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         since: Moment::now(),
         born: Instant::now().checked_sub(Duration::from_millis(facts.age_ms)).unwrap_or_else(Instant::now),
         work_s: 0.0,
-        calls: 0,
-        busiest: None,
+        calls: CallSummary::default(),
         rss_bytes: plan.memory_bytes(),
         share: Share::default(),
         needs: home.node.features,

@@ -99,8 +99,8 @@ impl DeputyTask {
             FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks } => {
                 let mut info = self.info.borrow_mut();
                 info.work_s = work_s;
-                info.calls = self.files.calls().total();
-                info.busiest = self.files.calls().busiest(&self.plan.channels);
+                info.calls.total = self.files.calls().total();
+                info.calls.busiest = self.files.calls().busiest(&self.plan.channels);
                 info.rss_bytes = rss_bytes;
                 info.needs = needs;
                 info.clock_lead.update(clocks);
