@@ -99,8 +99,8 @@ impl DeputyTask {
             FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks } => {
                 let mut info = self.info.borrow_mut();
                 info.work_s = work_s;
-                info.calls = self.files.calls().total();
-                info.busiest = self.files.calls().busiest(&self.plan.channels);
+                info.calls.total = self.files.calls().total();
+                info.calls.busiest = self.files.calls().busiest(&self.plan.channels);
                 info.rss_bytes = rss_bytes;
                 info.needs = needs;
                 info.clock_lead.update(clocks);
@@ -126,10 +126,10 @@ impl DeputyTask {
         match news {
             FromAgent::Data { id, bytes } => self.write_output(id, bytes),
             FromAgent::Listens { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.listen(id)),
-            FromAgent::WroteAll { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.end_output(id)),
+            FromAgent::WroteAll { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.end_output(id)),
             FromAgent::Eof { id } => self.end_channel(id).await,
             FromAgent::Uncarried { id, what } => self.uncarried(id, &what).await,
-            FromAgent::Modes(modes) => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.set_modes(modes)),
+            FromAgent::Modes(modes) => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.set_modes(modes)),
             FromAgent::InputFlushed => self.channels.stdio().into_iter().for_each(Stdio::flush_input),
             FromAgent::Wants { id, bytes } => {
                 self.files.calls().note(id);
@@ -145,7 +145,7 @@ impl DeputyTask {
                 }
             }
             FromAgent::Emptied { pid, id } => {
-                self.splits.output_received(pid, id, self.channels.stdio().map_or(0, |stdio| stdio.unwritten(id)));
+                self.splits.output_received(pid, id, self.channels.stdio().map_or(0, |stdio| stdio.writers.unwritten(id)));
             }
             FromAgent::Empty => {
                 self.members.set_empty();
@@ -162,10 +162,10 @@ impl DeputyTask {
             | FromAgent::Step(_)
             | FromAgent::Dumped
             | FromAgent::DumpFailed { .. }
-            | FromAgent::Lends(_)
-            | FromAgent::Recalls
             | FromAgent::Held(_)
             | FromAgent::Sent(_) => tracing::warn!("a message that is meant for the holder's shim only"),
+            #[allow(deprecated)]
+            FromAgent::Lends(_) | FromAgent::Recalls => {}
         }
     }
 }
