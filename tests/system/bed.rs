@@ -373,7 +373,7 @@ pub(crate) const PASSING: [&str; 5] = [
     "open files changed meanwhile",
     "while it was being frozen",
     "may be about to start a program",
-    "still sending its last words",
+    "is still sending",
 ];
 
 /// Asks the daemon at `socket` for a move; an error is its reason in words.

@@ -17,6 +17,7 @@ mod usage;
 mod victim;
 
 mod balancing;
+mod causes;
 mod checkpoint_faults;
 mod checkpoints;
 mod common;

@@ -13,6 +13,7 @@ use pvm_bench::cluster::ClusterSpec;
 use tempfile::TempDir;
 
 use crate::bed::{self, Bed, eventually};
+use crate::causes::failures_with_lock;
 use crate::checkpoints::{alone, lines};
 use crate::counter::{STATUS, assert_no_gap};
 use crate::job::{End, Job};
@@ -191,6 +192,15 @@ fn lab_a_released_home_serves_files_to_a_current_holder() {
 #[test]
 fn lab_a_current_home_serves_files_to_a_released_holder() {
     move_between("new-files", Current, Released, Folders::Own);
+}
+
+#[test]
+fn lab_transient_failures_are_recognised_across_versions() {
+    for (name, home, other) in [("old-cause", Released, Current), ("new-cause", Current, Released)] {
+        let Some((_programs, bed)) = boot(name, &[home, other, home], Folders::Own) else { return };
+        let failures = failures_with_lock(&bed, "file");
+        assert_eq!(failures.each_ref().map(|(_, is_transient)| *is_transient), [false, true], "{failures:?}");
+    }
 }
 
 #[test]

@@ -14,6 +14,7 @@
 //! * [`control`] is the protocol between `mosixctl` and its own node's daemon, [`rules`] what users want by it, [`events`] what the daemon has recorded,
 //!   [`metrics`] what its counters mean.
 //! * [`view`] is what `mosixctl top` and the daemon's page show, [`recording`] plays what was recorded of it.
+//! * [`older`] recognises the failures that older releases report as text only.
 //! * [`words`] and [`format`] put events and figures in words.
 //!
 //! Everything that arrives is bounded before it is stored and can only yield an error, never a panic.
@@ -29,6 +30,7 @@ pub mod frame;
 pub mod gossip;
 pub mod join;
 pub mod metrics;
+pub mod older;
 pub mod recording;
 pub mod rules;
 pub mod segments;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request};
+use mosix_wire::older;
 
 use crate::format::clean;
 
@@ -23,9 +24,6 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often something is asked for after a passing refusal, and the shortest pause before.
 pub(crate) const MOST_TRIES: u32 = 10;
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
-
-/// In reasons of older daemons that soon do not hold any more.
-const PASSING: &str = "try again";
 
 /// Most `Progress` lines taken in answer to one request.
 const MAX_PROGRESS_LINES: usize = 10_000;
@@ -44,7 +42,7 @@ pub(crate) struct Declined {
 impl Declined {
     /// Whether the failure concerns this process, not the daemon or the name of a node. Older daemons say so only in the text.
     pub(crate) fn concerns(&self, pid: i32) -> bool {
-        self.about_process.unwrap_or_else(|| self.message.contains(&format!("process {pid} ")))
+        self.about_process.unwrap_or_else(|| older::is_about_process(&self.message, pid))
     }
 }
 
@@ -98,7 +96,7 @@ impl Client {
             match self.read_reply(&mut reader)? {
                 Reply::Progress { stage } => progress(&stage),
                 Reply::Error { message, refused, passing, about_process } => {
-                    let passing = passing.unwrap_or_else(|| message.contains(PASSING));
+                    let passing = passing.unwrap_or_else(|| older::is_transient(&message));
                     return Err(Declined { message, refused, passing, about_process }.into());
                 }
                 answer => return Ok(answer),

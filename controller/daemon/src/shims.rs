@@ -92,7 +92,7 @@ pub(crate) struct Shims {
     guests: RefCell<Table<u64, Guest>>,
     migrations: RefCell<BTreeMap<u64, PendingMove>>,
     examinations: RefCell<BTreeMap<u64, Question<Vec<Check>>>>,
-    checkpoints: RefCell<BTreeMap<u64, Question<Result<Checkpoint, String>>>>,
+    checkpoints: RefCell<BTreeMap<u64, Question<Result<Checkpoint, MoveError>>>>,
     session_starts: RefCell<BTreeMap<u64, Question<Option<Rc<Shim>>>>>,
     /// Sessions whose shims are being started, and what tells that one is up, or has failed.
     starting: RefCell<BTreeSet<i32>>,
@@ -107,7 +107,7 @@ impl Migrator for Shims {
         let Migration { pid, target, request, work_s, lag_s, progress } = migration;
         Box::pin(async move {
             let Some(shim) = self.carrier(pid).await else {
-                return Err(MoveError::transient("mosix-shim, which moves processes, is just being started: try again in a moment"));
+                return Err(MoveError::transient("mosix-shim is starting; try again in a moment"));
             };
             let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
             self.migrations.borrow_mut().insert(id, PendingMove { pid, progress, reply, shim: shim.clone() });
@@ -217,14 +217,14 @@ impl Shims {
     ///
     /// # Errors
     /// It was not saved, and runs on.
-    pub(crate) async fn checkpoint(&self, pid: i32, dir: PathBuf, request: Request) -> Result<Checkpoint, String> {
+    pub(crate) async fn checkpoint(&self, pid: i32, dir: PathBuf, request: Request) -> Result<Checkpoint, MoveError> {
         let Some(shim) = self.carrier(pid).await.filter(|shim| self.takes_new(shim)) else {
-            return Err("an older mosix-shim has this process, or a new one is just being started".to_owned());
+            return Err(MoveError::failed("an older mosix-shim has this process, or a new one is just being started"));
         };
         let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
         self.checkpoints.borrow_mut().insert(id, (reply, shim.clone()));
         shim.tell(ToShim::Checkpoint { id, pid, dir, request });
-        answer.await.unwrap_or_else(|_| Err("mosix-shim has ended, and the log says why".to_owned()))
+        answer.await.unwrap_or_else(|_| Err(MoveError::failed("mosix-shim has exited; see its log")))
     }
 
     /// What can be moved here, and how well. Empty if no shim answers.
@@ -325,7 +325,7 @@ impl Shims {
     }
 
     /// Answers [`Self::checkpoint`].
-    pub(crate) fn answer_checkpoint(&self, id: u64, result: Result<Checkpoint, String>) {
+    pub(crate) fn answer_checkpoint(&self, id: u64, result: Result<Checkpoint, MoveError>) {
         if let Some((asked, _)) = self.checkpoints.borrow_mut().remove(&id) {
             let _ = asked.send(result);
         }

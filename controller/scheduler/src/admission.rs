@@ -41,6 +41,13 @@ pub enum Refusal {
     Ledger,
 }
 
+impl From<Refusal> for MoveError {
+    fn from(refusal: Refusal) -> Self {
+        let is_transient = matches!(refusal, Refusal::Policy(mosix_policy::Refusal::Busy { .. }));
+        Self { is_transient, ..Self::new(Cause::Refused, refusal) }
+    }
+}
+
 /// Outcomes of moves, and findings of the shims. Keys are the policy's: the pid of a process, or the number of a guest.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the fields are described with their variants")]

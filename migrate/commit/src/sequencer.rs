@@ -63,6 +63,9 @@ struct Flags {
 }
 
 impl Sequencer {
+    /// Why a checkpoint is cancelled if its destination reports [`Event::Prepared`].
+    pub const CHECKPOINT_RESTORED: &str = "a newer mosix-shim has received the images; try again";
+
     /// Wraps a coordinator for which no dump runs.
     #[must_use]
     pub fn new(coordinator: Coordinator) -> Self {
@@ -157,7 +160,7 @@ impl Sequencer {
         }
         if self.flags.is_checkpoint {
             // Another shim owns the node port, and does not know that the images are for a checkpoint.
-            return self.pass(self.migration_id(), Event::Cancel { why: "a newer mosix-shim took its images: try again".into() });
+            return self.pass(self.migration_id(), Event::Cancel { why: Self::CHECKPOINT_RESTORED.into() });
         }
         // The guest must see home's other processes from its first instruction on.
         if self.flags.is_introducing {

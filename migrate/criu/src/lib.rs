@@ -7,7 +7,7 @@
 //! [`rpc`] holds the messages, `spawn` starts the worker, [`swrk`] speaks the protocol, and this file has the requests. `options` are the switches
 //! of our patches (see `patches/README.md`), [`Features`] says which a program has, [`WaitingRestore`] is a restore that is started before the
 //! images exist, [`images`] reads and writes them, [`kerndat`] keeps the cache of kernel features. Every call takes a deadline; a failed one
-//! carries the reason from CRIU's own log.
+//! carries the reason from CRIU's own [`log`].
 //!
 //! Sources: criu.org/RPC, `images/rpc.proto` and `criu/cr-service.c` of CRIU 4.2.1.
 
@@ -17,6 +17,7 @@ pub mod images;
 pub mod kerndat;
 pub mod lazy;
 mod libraries;
+pub mod log;
 mod options;
 mod ready;
 pub mod rpc;
@@ -37,6 +38,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 pub use features::Features;
+pub use log::misses_file;
 pub use options::{
     DumpOptions, GHOST_LIMIT_BYTES, MAX_TRUSTED_RANGES, RestoreOptions, Skeleton, TrustedRange, copy_smaps, shared_id, write_trusted,
 };
@@ -292,13 +294,7 @@ fn run_check_within(criu: &Criu, mut command: Command, limit: Duration) -> Resul
         return Ok(());
     }
     let text = String::from_utf8_lossy(&output.stderr);
-    Err(CriuError::Refused { what: "check", reason: swrk::first_error(&text) })
-}
-
-/// Whether CRIU's reason for a failed restore is a file that is missing on this machine, or is another one than where the process was dumped.
-#[must_use]
-pub fn misses_file(reason: &str) -> bool {
-    (reason.contains("Can't open file ") && reason.contains("No such file")) || (reason.contains("File ") && reason.contains(" has bad "))
+    Err(CriuError::Refused { what: "check", reason: log::first_error(&text) })
 }
 
 const RESTORE_LOG: &str = "restore.log";
@@ -359,13 +355,6 @@ mod tests {
         assert_eq!(parse_version("Version: 4.1\nGitID: x\n"), Some(Version(4, 1, 0)));
         assert_eq!(parse_version("criu"), None);
         assert!(Version(4, 2, 0) > OLDEST && Version(3, 17, 1) < OLDEST);
-    }
-
-    #[test]
-    fn a_missing_file_is_told_from_other_failures() {
-        assert!(misses_file("restore failed: (criu/files-reg.c:2267): Can't open file tmp/cc1.s: No such file or directory"));
-        assert!(misses_file("(criu/files-reg.c:2175): File tmp/cc1.s has bad size 3 (expect 9)"));
-        assert!(!misses_file("(criu/files-reg.c:2267): Can't open file tmp/cc1.s: Too many open files"));
     }
 
     #[test]

@@ -12,6 +12,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{AddressFamily, MsgFlags, Shutdown, SockFlag, SockType, recvmsg, sendmsg, shutdown, socketpair};
 use prost::Message;
 
+use crate::log::{errors, read_log_tail};
 use crate::rpc;
 use crate::spawn;
 use crate::stop::kill_dumping;
@@ -342,55 +343,9 @@ fn refusal_text(response: &rpc::CriuResp) -> String {
     }
 }
 
-/// Longest part of a log that is looked at.
-const LOG_TAIL_BYTES: usize = 64 << 10;
-
-fn read_log_tail(path: &Path) -> String {
-    let bytes = std::fs::read(path).unwrap_or_default();
-    let start = bytes.len().saturating_sub(LOG_TAIL_BYTES);
-    String::from_utf8_lossy(bytes.get(start..).unwrap_or_default()).into_owned()
-}
-
-/// The first error line of a CRIU log that says something.
-pub(crate) fn first_error(log: &str) -> String {
-    telling(log).next().unwrap_or_default().to_owned()
-}
-
-/// The error lines of a CRIU log that say most: the first, which mostly is the cause, and the last two.
-fn errors(log: &str) -> String {
-    let mut lines: Vec<&str> = telling(log).collect();
-    lines.dedup();
-    if let [first, _, .., before, last] = lines[..] {
-        lines = vec![first, before, last];
-    }
-    lines.join("; ")
-}
-
-/// Error lines without the noise that appears in good runs, too.
-fn telling(log: &str) -> impl Iterator<Item = &str> {
-    const NOISE: [&str; 3] = ["RLIMIT_NOFILE", "Restoring FAILED", "Dumping FAILED"];
-    let texts = log.lines().filter_map(|line| line.split_once("Error ")).map(|(_, text)| text.trim());
-    texts.filter(|text| !NOISE.iter().any(|noise| text.contains(noise)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_log_line_that_matters_is_found() {
-        let log = "(00.001) Error (criu/rlimit.c:1): Can't setup RLIMIT_NOFILE for self: EPERM\n\
-                   (00.002) Warn  (x)\n(00.003) Error (criu/files.c:9): Can't open file opt/prog\n(00.004) Error (cr): Restoring FAILED.\n";
-        assert_eq!(first_error(log), "(criu/files.c:9): Can't open file opt/prog");
-        assert_eq!(first_error(""), "");
-    }
-
-    #[test]
-    fn of_many_errors_the_cause_and_the_end_are_told() {
-        let log = |lines: &[&str]| lines.iter().map(|line| format!("(00.1) Error {line}\n")).collect::<String>();
-        assert_eq!(errors(&log(&["a", "b", "b", "c", "d", "(cr): Restoring FAILED."])), "a; c; d");
-        assert_eq!((errors(&log(&["a", "b"])), errors("")), ("a; b".into(), String::new()));
-    }
 
     #[test]
     fn a_worker_that_dies_at_once_is_an_error() {

@@ -10,6 +10,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
+use mosix_protocol::local::MoveError;
 use rustix::fs::fsync;
 use rustix::process::{Pid, getppid};
 use serde::{Deserialize, Serialize};
@@ -128,7 +129,7 @@ impl Orders {
     /// Asks home to give the locks that these frozen processes have in its trees to their copies. That is possible on a move home only.
     ///
     /// # Errors
-    /// They must not move now; the message names a file and the reason.
+    /// They must not move now: the error wraps a [`MoveError`] that names a file and the reason.
     pub fn hand_over_locks(&mut self, pids: &[i32]) -> io::Result<()> {
         let descriptors = locked_descriptors(pids)?;
         if descriptors.is_empty() {
@@ -136,7 +137,8 @@ impl Orders {
         }
         let Report::Refused(why) = self.order(&Order::HandOver(descriptors))? else { return Ok(()) };
         let path = locked_file(pids).unwrap_or_default();
-        Err(io::Error::other(format!("it has locked {path}, or shares it after its deletion, and that stays at home: {why}")))
+        let context = format!("the process has locked {path}, or shares it after its deletion, and that stays at home");
+        Err(io::Error::other(MoveError::decode(&why).context(context)))
     }
 
     /// Has the guest see all changes that others have made until now. Does not wait: the answer makes this readable, and [`Self::is_refreshed`] takes it.

@@ -375,7 +375,7 @@ fn is_leaving(home: &Home, pid: i32) -> bool {
 fn refuse_moving(home: &Home, pid: i32, tree: impl IntoIterator<Item = i32>) -> Result<()> {
     for member in tree {
         if is_leaving(home, member) {
-            let why = format!("process {pid} stays here: process {member} of its tree is being moved by itself: try again in a moment");
+            let why = format!("process {pid} stays here: process {member} of its tree is being moved separately; try again in a moment");
             bail!(MoveError::transient(why));
         }
     }

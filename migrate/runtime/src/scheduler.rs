@@ -47,7 +47,7 @@ pub(crate) type Answer = Result<Record, (String, Record)>;
 
 /// Why a guest is not admitted.
 pub struct Refusal {
-    /// Reason for users.
+    /// The reason, for [`MoveError::decode`].
     pub why: String,
     /// This node's load record; `None` if no `mosixd` answered.
     pub record: Option<Record>,
@@ -181,7 +181,9 @@ impl Scheduler {
                 Ok((Reservation { scheduler: self.clone(), key, is_open: true }, record))
             }
             Ok(Err((why, record))) => Err(Refusal { why, record: Some(record) }),
-            Err(_) => Err(Refusal { why: "mosixd does not run there at present: try again later".to_owned(), record: None }),
+            Err(_) => {
+                Err(Refusal { why: MoveError::transient("mosixd does not run there at present; try again later").encode(), record: None })
+            }
         }
     }
 

@@ -11,6 +11,7 @@ use mosix_holder::{Event, Host, evict_all};
 use mosix_home::Spent;
 use mosix_protocol::local::{FromShim, Guest, Hello, Process, Receiver, ToShim, send, shim_dir};
 use mosix_sys::procfs::innermost_pid;
+use mosix_transfer::failure::classify;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -158,7 +159,7 @@ fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender
             let (host, needed) = (host.clone(), host.node.needed.clone());
             spawn_local(async move {
                 let _needed = needed;
-                let result = mosix_home::checkpoint::save(&host.home, pid, &dir, request).await.map_err(|error| format!("{error:#}"));
+                let result = mosix_home::checkpoint::save(&host.home, pid, &dir, request).await.map_err(|error| classify(&error).encode());
                 host.node.scheduler.tell(FromShim::Saved { id, result });
             });
         }

@@ -11,7 +11,7 @@ use nix::sys::statvfs::statvfs;
 /// Images of a small process: about twenty files of at least one page each.
 const MIN_IMAGE_BYTES: u64 = 80 << 10;
 /// Remedy in the error message.
-pub const HINT: &str = "set state_dir to a folder on a larger tmpfs";
+pub const HINT: &str = "set state_dir to a directory on a larger tmpfs";
 
 /// Space that the memory of a process needs in the state folder of a target with this memory mode.
 pub fn of_memory(takes: MemoryMode, memory_bytes: u64) -> u64 {
@@ -39,13 +39,11 @@ fn shortage(state_dir: &Path, usable_bytes: u64, memory_bytes: u64) -> Option<St
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     (usable_bytes < needed_bytes).then(|| {
         let (usable, needed) = (mib(usable_bytes), mib(needed_bytes));
-        format!("{} has room for {usable:.1} MiB, and this move needs {needed:.1} MiB there: make room, or {HINT}", state_dir.display())
+        format!(
+            "{} has room for {usable:.1} MiB, and this move needs {needed:.1} MiB there; free some space, or {HINT}",
+            state_dir.display()
+        )
     })
-}
-
-/// Whether a move failed for lack of space. A smaller process may still fit.
-pub(crate) fn is_out_of_space(why: &str) -> bool {
-    why.contains(HINT)
 }
 
 #[cfg(test)]
@@ -62,7 +60,6 @@ mod tests {
             why.starts_with("/run/mosix has room for 90.0 MiB, and this move needs 300.1 MiB there") && why.contains("state_dir"),
             "{why}"
         );
-        assert!(is_out_of_space(&format!("node2: {why}")) && !is_out_of_space("No space left on device"));
         assert!(short(0, 0).is_some());
     }
 

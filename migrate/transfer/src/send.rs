@@ -460,7 +460,10 @@ impl<'scope> Stages<'scope, '_> {
         let mut followed: Vec<i32> = copying.source.members().map(|(_, own_pid)| own_pid).collect();
         followed.sort_unstable();
         let dumped = processes_in(self.dir)?;
-        ensure!(followed == dumped, MoveError::transient(format!("processes {followed:?} were followed and {dumped:?} dumped: try again")));
+        ensure!(
+            followed == dumped,
+            MoveError::transient(format!("the process tree changed during the dump, from PIDs {followed:?} to {dumped:?}; try again"))
+        );
         copying.source.after_dump(&mut copying.outlet)?;
         copying.source.end(&mut copying.outlet)?;
         self.record.page_bytes = copying.outlet.counters().wire_bytes;

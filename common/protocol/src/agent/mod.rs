@@ -287,7 +287,7 @@ pub enum FromAgent {
     Filled,
     /// Could not restore, or aborted; nothing is left.
     Failed {
-        /// Why, in words.
+        /// An [encoded](crate::local::MoveError::encode) error.
         why: String,
         /// No instruction of it has run, although it was told to.
         never_ran: bool,
@@ -372,7 +372,7 @@ pub enum FromAgent {
     Dumped,
     /// No dump; the guest runs on.
     DumpFailed {
-        /// Why.
+        /// An [encoded](crate::local::MoveError::encode) error.
         why: String,
     },
     /// The shim may read this output, until it returns it or the agent recalls it. The answer is [`ToAgent::Returned`].

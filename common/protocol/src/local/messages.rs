@@ -101,7 +101,7 @@ pub enum ToShim {
     Refused {
         /// Of the question.
         id: u64,
-        /// Reason.
+        /// An [encoded](MoveError::encode) error.
         why: String,
         /// This node's fresh record.
         record: Record,
@@ -186,7 +186,7 @@ pub enum FromShim {
     Saved {
         /// Of the request.
         id: u64,
-        /// What was saved, or why not.
+        /// What was saved, or an [encoded](MoveError::encode) error.
         result: Result<Checkpoint, String>,
     },
     /// May a guest come?

@@ -127,7 +127,7 @@ pub enum ToHolder {
         key: Option<u64>,
         /// The wanted target.
         target: u32,
-        /// Reason.
+        /// An [encoded](crate::local::MoveError::encode) error.
         why: String,
         /// Refused by the target's policy.
         refused: bool,
@@ -196,7 +196,7 @@ pub enum FromHolder {
     },
     /// The target does not accept the group at present.
     Refused {
-        /// Reason.
+        /// An [encoded](crate::local::MoveError::encode) error.
         why: String,
         /// The target's current record.
         record: Record,
@@ -207,12 +207,12 @@ pub enum FromHolder {
     Done,
     /// The copy could not be made.
     Failed {
-        /// Reason.
+        /// An [encoded](crate::local::MoveError::encode) error.
         why: String,
     },
     /// The copy was dropped after the commit, before it ran.
     NeverRan {
-        /// Reason.
+        /// An [encoded](crate::local::MoveError::encode) error.
         why: String,
     },
     /// The group is unknown here.
@@ -236,7 +236,7 @@ pub enum FromHolder {
     Late(ToAgent),
     /// The guest could not be dumped and continues here.
     DumpFailed {
-        /// Reason.
+        /// An [encoded](crate::local::MoveError::encode) error.
         why: String,
     },
     /// The guest continues after a cancelled hop.

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use mosix_criu::CriuError;
 use mosix_criu::images::written;
-use mosix_criu::{CriuError, misses_file};
+use mosix_criu::log::{misses_file, names_file};
 use mosix_wire::checkpoint::{Checkpoint, Manifest, SavedFile, written_by_others};
 use mosix_wire::words::files;
 use nix::unistd::{Uid, setfsuid};
@@ -18,9 +19,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Names the output files that do not exist here, if CRIU has failed for want of a file.
 pub(super) fn explain(saved: &Checkpoint, error: CriuError) -> anyhow::Error {
     let text = error.to_string();
-    let is_named = |file: &SavedFile| text.contains(file.path.to_string_lossy().trim_start_matches('/'));
     let missing: Vec<&SavedFile> = saved.files.iter().filter(|file| !file.path.exists()).collect();
-    if !misses_file(&text) || !missing.iter().any(|file| is_named(file)) {
+    if !misses_file(&text) || !missing.iter().any(|file| names_file(&text, &file.path)) {
         return error.into();
     }
     anyhow!(

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 pub(crate) use copies::take;
 use folder::Bounds;
 use jobs::{Job, Kept, left_for};
@@ -281,7 +281,7 @@ async fn save(own: &Rc<Checkpoints>, uid: u32, plan: &Plan) -> Result<(Last, Res
         folder::make_room(&dir, bounds, needed)
     });
     let number = number.await??;
-    let saved = own.shims.checkpoint(plan.pid, plan.dir.join(number.to_string()), request).await.map_err(|why| anyhow!(why))?;
+    let saved = own.shims.checkpoint(plan.pid, plan.dir.join(number.to_string()), request).await?;
     let dir = plan.dir.clone();
     spawn_blocking(move || folder::remove_old(&dir, bounds, 0)).await??;
     let copied = match &plan.copy_to {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_policy::Balancing;
-use mosix_protocol::local::{Cause, MoveError, is_passing};
+use mosix_protocol::local::{Cause, MoveError};
 use mosix_scheduler::birth::birthplace;
 use mosix_scheduler::{Migrator as _, Recorder as _, explain, moves, writes};
 use mosix_wire::checkpoint::Plan;
@@ -206,11 +206,10 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
             }
             daemon.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
             let saved = daemon.shims.checkpoint(pid, dir, moves::copy(&daemon.scheduler, pid)).await;
-            // Shims give this reason as text.
-            let not_saved = |why: String| Reply::Error {
-                message: format!("process {pid} was not saved and runs on: {why}"),
+            let not_saved = |error: MoveError| Reply::Error {
+                message: format!("process {pid} was not saved and runs on: {error}"),
                 refused: false,
-                passing: Some(is_passing(&why)),
+                passing: Some(error.is_transient),
                 about_process: Some(true),
             };
             Ok(saved.map_or_else(not_saved, Reply::Saved))

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use mosix_protocol::local::{FromShim, ToShim};
+use mosix_protocol::local::{FromShim, MoveError, ToShim};
 use mosix_scheduler::{Admission, Feedback};
 
 use crate::daemon::Daemon;
@@ -57,7 +57,7 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
         FromShim::Moved { id, moved } => shims.answer_migration(id, Ok(*moved)),
         FromShim::Stayed { id, error } => shims.answer_migration(id, Err(error)),
         FromShim::Examined { id, checks } => shims.answer_examination(id, checks),
-        FromShim::Saved { id, result } => shims.answer_checkpoint(id, result),
+        FromShim::Saved { id, result } => shims.answer_checkpoint(id, result.map_err(|why| MoveError::decode(&why))),
 
         // Of guests that want to come. A repeated request replaces the earlier one, whose guard must be dropped first.
         FromShim::Admit { id, request, what, lease_s } => {
@@ -70,7 +70,7 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
                     shim.expected.borrow_mut().insert(key, reservation);
                     ToShim::Admitted { id, record }
                 }
-                Err(why) => ToShim::Refused { id, why: why.to_string(), record },
+                Err(refusal) => ToShim::Refused { id, why: MoveError::from(refusal).encode(), record },
             });
         }
         FromShim::Expected { request, lease_s } => {

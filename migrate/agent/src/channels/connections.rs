@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::facts::connections;
 use mosix_protocol::agent::{FromAgent, Socket};
+use mosix_protocol::local::MoveError;
 
 use super::channel::Channel;
 use super::{Channels, OutputSink};
@@ -53,7 +54,7 @@ impl Channels {
         let found = connections(&inodes).context("cannot see its sockets")?;
         // CRIU would wait for them for ever.
         if found.values().flat_map(|socket| &socket.waiting).any(|waiting| !unpaired.contains(waiting)) {
-            bail!("one of its own processes waits to be accepted by it: try again in a moment");
+            bail!(MoveError::transient("a Unix connection within the group is not accepted yet; try again in a moment"));
         }
         // A socket that was bound and then connected is no listener.
         listeners.retain(|listener| found.get(&listener.inode).is_none_or(|socket| socket.partner.is_none()));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use mosix_criu::freezer::Freezer;
 use mosix_protocol::agent::{CHUNK_BYTES, FromAgent, Modes, Setup, TtySpec, Window};
+use mosix_protocol::local::MoveError;
 use nix::pty::PtyMaster;
 use nix::sys::signal::killpg;
 use nix::unistd::Pid;
@@ -54,9 +55,9 @@ impl TerminalChannel {
         let Some(pty) = &self.pty else { return Ok(Vec::new()) };
         let keys = || pty.keys(setup.sid == setup.pid);
         match pty::general_ones(&freezer.members(), Some(pty.spec.number)) {
-            (true, true) => bail!(
-                "its processes have /dev/tty open on several terminals, which CRIU cannot tell apart: try again when they have closed it"
-            ),
+            (true, true) => bail!(MoveError::transient(
+                "the group has /dev/tty open on several terminals, which CRIU cannot distinguish; try again when it is closed"
+            )),
             (false, true) => Ok(keys()?.into_iter().filter(|key| !key.starts_with("tty[500:")).collect()),
             _ => keys(),
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use mosix_protocol::agent::FromAgent;
+use mosix_protocol::local::MoveError;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
@@ -135,11 +136,11 @@ impl Agent {
             Some(ParentNews::Memory(answer)) => RestoreEvent::MemoryAnswer(answer),
             Some(ParentNews::Prepared) => RestoreEvent::Restored,
             Some(ParentNews::Running) => RestoreEvent::Resumed,
-            Some(ParentNews::Failed { why, never_ran }) => RestoreEvent::Failed { why, never_ran },
+            Some(ParentNews::Failed { why, never_ran }) => RestoreEvent::Failed { error: MoveError::decode(&why), never_ran },
             Some(ParentNews::Status { status, cpu_ms }) => return self.root_status(status, cpu_ms),
             Some(ParentNews::Signal(signal)) => return self.send(FromAgent::Sent(signal)),
             None if matches!(self.migration.phase(), Phase::Waiting | Phase::Restoring) => {
-                RestoreEvent::Failed { why: "the restoring process ended unexpectedly".into(), never_ran: false }
+                RestoreEvent::Failed { error: MoveError::failed("the restoring process ended unexpectedly"), never_ran: false }
             }
             None => return Ok(()),
         };

@@ -9,6 +9,7 @@ use mosix_criu::images::processes_in;
 use mosix_criu::{Criu, DumpOptions, DumpRequest, GHOST_LIMIT_BYTES, Skeleton};
 use mosix_files::trees::locked_file;
 use mosix_protocol::agent::{Setup, SkeletonSpec};
+use mosix_transfer::failure::{FirstError, classify};
 
 use crate::processes::cgroups::join_cgroups;
 use crate::processes::descendants;
@@ -24,7 +25,7 @@ pub(crate) fn dump(
     external: &[String],
     images_dir: &str,
     skeleton: Option<&SkeletonSpec>,
-    beside: &mut dyn FnMut(Moment) -> Result<(), String>,
+    beside: &mut dyn FnMut(Moment) -> Result<()>,
 ) -> Result<Held> {
     let common = DumpOptions {
         // A slow move home is better than a call that fails.
@@ -41,17 +42,16 @@ pub(crate) fn dump(
     }
     let aside: Vec<PathBuf> = setup.dump_cgroups.iter().map(PathBuf::from).collect();
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
+    let mut veto = FirstError::default();
     let beside: &mut dyn FnMut(Moment) -> Result<(), String> = &mut |moment| {
-        if matches!(moment, Moment::Held { .. }) {
-            recall::release(images_dir).map_err(|error| format!("{error:#}"))?;
-        }
-        beside(moment)
+        let released = if matches!(moment, Moment::Held { .. }) { recall::release(images_dir) } else { Ok(()) };
+        released.and_then(|()| beside(moment)).map_err(|error| veto.keep(classify(&error)))
     };
     let result = dump_and_hold(&Criu::at(&setup.criu), &request, &options, freezer, &aside, deadline, beside);
     if result.is_err() {
         join_cgroups(setup, &freezer.members())?;
     }
-    Ok(result?)
+    result.map_err(|error| veto.take(classify(&error.into())).into())
 }
 
 fn without_memory<'a>(spec: &'a SkeletonSpec, common: DumpOptions<'a>) -> DumpOptions<'a> {

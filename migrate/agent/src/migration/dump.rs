@@ -8,7 +8,9 @@ use anyhow::{Result, anyhow, bail};
 use mosix_criu::freezer::Moment;
 use mosix_criu::images::renamed::give_names;
 use mosix_protocol::agent::{Carried, DumpStep, FromAgent, MAX_MESSAGE_BYTES, SkeletonSpec, ToAgent};
+use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::highest_thread;
+use mosix_transfer::failure::classify;
 
 use super::criu_dump;
 use crate::files::refresh_queue::may_reveal_change;
@@ -38,30 +40,29 @@ impl Agent {
     /// 5. **Hold.** The guest stays frozen until the shim releases it, or orders [`Self::thaw`].
     pub(crate) fn dump(&mut self, images_dir: &str, skeleton: Option<&SkeletonSpec>) -> Result<()> {
         // 1. Check
-        if let Some(why) = self.migration.dump_obstacle(self.has_root()) {
-            return self.send(FromAgent::DumpFailed { why: why.into() });
+        if let Some(error) = self.migration.dump_obstacle(self.has_root()) {
+            return self.send(FromAgent::DumpFailed { why: error.encode() });
         }
         self.recall_loans()?;
         let external = match self.check_sockets().and_then(|()| self.list_external()) {
             Ok(external) => external,
-            Err(error) => return self.send(FromAgent::DumpFailed { why: format!("{error:#}") }),
+            Err(error) => return self.send(FromAgent::DumpFailed { why: classify(&error).encode() }),
         };
         let (setup, freezer) = (self.setup.clone(), self.freezer.clone());
         let result = criu_dump::dump(&setup, &freezer, &external.keys, images_dir, skeleton, &mut |moment| {
-            let result = match moment {
+            match moment {
                 // 2. Announce
                 Moment::Before => self.confirm(DumpStep::Before),
                 // 3. Stop
                 Moment::Stopped => self.store_stopped_state(Path::new(images_dir)),
                 // 4. Collect
                 Moment::Held { since } => self.collect(images_dir, &external, since).or_else(|error| self.files.resume().and(Err(error))),
-            };
-            result.map_err(|error| format!("{error:#}"))
+            }
         });
         // 5. Hold
         if let Err(error) = result {
             self.terminal.put_back_unread()?;
-            return self.send(FromAgent::DumpFailed { why: format!("{error:#}") });
+            return self.send(FromAgent::DumpFailed { why: classify(&error).encode() });
         }
         self.migration.hold();
         self.send(FromAgent::Dumped)
@@ -128,7 +129,7 @@ impl Agent {
         // The destination assumes that home knows all processes.
         self.report_forks(Look::Everything)?;
         if !self.relay().drain_frozen()? {
-            bail!("its output waits for a slow reader at home; try again later");
+            bail!(MoveError::transient("the output of the process waits for a slow reader at home; try again later"));
         }
         // The destination does not know the exited ones.
         self.report_descendant_exits(&self.processes.exited())?;
@@ -136,7 +137,7 @@ impl Agent {
         let callers = self.channels.renew_unaccepted(&mut self.listeners, &pids)?;
         let unread = self.relay().unread(&pids, leads)?;
         if unread.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > MAX_UNREAD_BYTES {
-            bail!("it has too much input that it has not read; try again later");
+            bail!(MoveError::transient("the process has too much unread input; try again later"));
         }
         let sockets = self.relayed_sockets().collect();
         self.files.store_all()?;

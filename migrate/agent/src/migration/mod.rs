@@ -20,6 +20,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use mosix_criu::images::limits::Limits;
 use mosix_protocol::agent::{Placed, Setup, Supply, ToAgent};
+use mosix_protocol::local::MoveError;
+use mosix_transfer::failure::FirstError;
 
 use crate::processes::ancestors::reserve_numbers;
 use lazy_memory::LazyMemory;
@@ -57,6 +59,8 @@ pub(crate) struct Migration {
     lazy_memory: Option<LazyMemory>,
     /// Timeouts of the guest's blocked calls, for the next dump.
     timeouts: Option<Limits>,
+    /// Why init has vetoed the restore. CRIU returns only the text.
+    veto: FirstError,
 }
 
 impl Migration {
@@ -137,11 +141,11 @@ impl Migration {
     }
 
     /// The reason why a dump cannot begin, if any.
-    fn dump_obstacle(&self, has_root: bool) -> Option<&'static str> {
+    fn dump_obstacle(&self, has_root: bool) -> Option<MoveError> {
         if !self.is_running() || !has_root {
-            return Some("the process with which it began has ended: what that left behind stays where it is");
+            return Some(MoveError::failed("the first process of the group has exited; the remaining processes stay where they are"));
         }
-        self.lacks_memory().then_some("its memory has not come in yet: try again in a moment")
+        self.lacks_memory().then(|| MoveError::transient("the memory of the process has not arrived completely; try again in a moment"))
     }
 
     fn hold(&mut self) {
@@ -175,12 +179,12 @@ mod tests {
         let mut migration = Migration::default();
         assert!(migration.dump_obstacle(true).is_some());
         migration.begin_running();
-        assert_eq!(migration.dump_obstacle(true), None);
+        assert!(migration.dump_obstacle(true).is_none());
         assert!(migration.dump_obstacle(false).is_some());
         migration.hold();
         assert!(migration.dump_obstacle(true).is_some());
         migration.thaw();
-        assert_eq!(migration.dump_obstacle(true), None);
+        assert!(migration.dump_obstacle(true).is_none());
     }
 
     #[test]

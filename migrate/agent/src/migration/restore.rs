@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use mosix_criu::images::{numbers_in, sockets, written};
 use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Supply};
+use mosix_protocol::local::MoveError;
+use mosix_transfer::failure::classify;
 
 use crate::init::Agent;
 use crate::processes::{ParentOrder, ancestors, cgroups};
@@ -21,7 +23,7 @@ pub(crate) enum RestoreEvent {
     Resumed,
     MemoryComplete,
     Abort,
-    Failed { why: String, never_ran: bool },
+    Failed { error: MoveError, never_ran: bool },
 }
 
 impl Agent {
@@ -54,7 +56,7 @@ impl Agent {
             // 4. Prepare
             RestoreEvent::Restored => match self.prepare_to_run() {
                 Ok(()) => self.send(FromAgent::Prepared),
-                Err(error) => self.parent.send(&ParentOrder::Veto(format!("{error:#}"))),
+                Err(error) => self.parent.send(&ParentOrder::Veto(self.migration.veto.keep(classify(&error)))),
             },
             // 5. Commit
             RestoreEvent::Commit => self.parent.commit(),
@@ -70,7 +72,8 @@ impl Agent {
             }
             // After a veto CRIU kills the processes, and the parent reports the failure.
             RestoreEvent::Abort => self.parent.send(&ParentOrder::Veto("home gave the move up".into())),
-            RestoreEvent::Failed { why, never_ran } => {
+            RestoreEvent::Failed { error, never_ran } => {
+                let why = self.migration.veto.take(error).encode();
                 self.send(FromAgent::Failed { why, never_ran })?;
                 self.migration.end();
                 Ok(())
@@ -97,7 +100,7 @@ impl Agent {
         self.relay().restore_unread(piped)?;
         match self.adapt_images(&carried.sockets, &carried.callers).and_then(|()| self.migration.serve_lazy_memory(&self.setup)) {
             Ok(lazy) => self.parent.send(&ParentOrder::Restore { lazy }),
-            Err(error) => self.restore(RestoreEvent::Failed { why: format!("{error:#}"), never_ran: false }),
+            Err(error) => self.restore(RestoreEvent::Failed { error: classify(&error), never_ran: false }),
         }
     }
 

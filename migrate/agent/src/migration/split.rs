@@ -6,10 +6,11 @@
 
 use std::os::unix::net::UnixStream;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow, bail};
 use mosix_criu::freezer::{Freezer, Moment};
 use mosix_protocol::agent::{Carried, DumpStep, FromAgent, PartSpec, Placed, ProtocolError, ServedSpec, Setup, SkeletonSpec, ToAgent};
 use mosix_sys::procfs::{highest_thread, numbers};
+use mosix_transfer::failure::classify;
 use nix::sched::setns;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
@@ -55,7 +56,8 @@ fn work(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
         match control.hear() {
             Ok(ToAgent::Dump { images_dir, skeleton }) => {
                 let result = dump(&mut control, setup, spec, &freezer, &relocated(&images_dir), skeleton.map(relocated_skeleton).as_ref());
-                control.tell(&result.map_or_else(|error| FromAgent::DumpFailed { why: format!("{error:#}") }, |()| FromAgent::Dumped))?;
+                control
+                    .tell(&result.map_or_else(|error| FromAgent::DumpFailed { why: classify(&error).encode() }, |()| FromAgent::Dumped))?;
             }
             Ok(ToAgent::Kill) => return Ok(()),
             // What is for the process goes to the guest's own agent.
@@ -79,17 +81,16 @@ fn dump(
             Moment::Before => DumpStep::Before,
             Moment::Stopped => DumpStep::Stopped { waits: false },
             Moment::Held { since } => {
-                criu_dump::all_are_dumped(freezer, images_dir)
-                    .and_then(|()| criu_dump::has_no_locks(freezer))
-                    .map_err(|error| format!("{error:#}"))?;
+                criu_dump::all_are_dumped(freezer, images_dir)?;
+                criu_dump::has_no_locks(freezer)?;
                 let pids = freezer.members();
-                let served = served(&pids, &setup.served).map_err(|error| format!("its open files: {error:#}"))?;
+                let served = served(&pids, &setup.served).context("cannot list the open files of the process")?;
                 let carried = Carried { max_tid: highest_thread(&pids), served, sockets: spec.sockets.clone(), ..Carried::default() };
                 DumpStep::Held { carried, frozen_us: u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX) }
             }
         };
         let goes_on = matches!(step, DumpStep::Stopped { .. });
-        control.tell(&FromAgent::Step(step)).map_err(|error| format!("{error:#}"))?;
+        control.tell(&FromAgent::Step(step))?;
         if goes_on { Ok(()) } else { wait_for_word(control, moment) }
     };
     criu_dump::dump(setup, freezer, &spec.external, images_dir, skeleton, &mut beside).map(drop)
@@ -117,15 +118,15 @@ fn name_of(info: &str) -> Option<String> {
     Some(format!("file[{:x}:{:x}]", field("mnt_id:")?, field("ino:")?))
 }
 
-fn wait_for_word(control: &mut Control, moment: Moment) -> std::result::Result<(), String> {
+fn wait_for_word(control: &mut Control, moment: Moment) -> Result<()> {
     loop {
-        let order = control.hear().map_err(|error| format!("mosix-shim has gone: {error}"));
+        let order = control.hear().context("mosix-shim has gone");
         if order.is_err() && matches!(moment, Moment::Held { .. }) {
             criu_dump::end_held();
         }
         match order? {
-            ToAgent::GoOn { veto } => return veto.map_or(Ok(()), Err),
-            ToAgent::Kill | ToAgent::Abort => return Err("the process is to end".into()),
+            ToAgent::GoOn { veto } => return veto.map_or(Ok(()), |why| Err(anyhow!(why))),
+            ToAgent::Kill | ToAgent::Abort => bail!("the process is to end"),
             _ => {}
         }
     }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow};
 use mosix_criu::freezer::{Freezer, WAITING_ROOM};
 use mosix_criu::{Criu, CriuError, Region, Reply, RestoreOptions, RestoreRequest, Stage, WaitingRestore};
 use mosix_protocol::agent::{MemoryOrder, SentSignal, Setup, Supply};
+use mosix_transfer::failure::classify;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::SigSet;
@@ -42,6 +43,7 @@ pub(crate) enum ParentNews {
     Running,
     /// Nothing is left of it.
     Failed {
+        /// An encoded `MoveError`.
         why: String,
         /// That is certain.
         never_ran: bool,
@@ -110,7 +112,7 @@ pub(crate) fn run(setup: &Setup, link: Link, ends: Ends, group: Option<i32>) -> 
         Err(error) => {
             // CRIU kills what it has made, and then says that it failed. Of one that just ended something may have escaped.
             let is_killed = matches!(error.downcast_ref(), Some(CriuError::Refused { .. } | CriuError::Vetoed(_)));
-            return link.send(&ParentNews::Failed { why: format!("{error:#}"), never_ran: is_killed && !resumes });
+            return link.send(&ParentNews::Failed { why: classify(&error).encode(), never_ran: is_killed && !resumes });
         }
     }
     drop(ends.pipes);

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mosix_protocol::local::MoveError;
 use mosix_sys::{Threads, procfs, sys, visit};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::net::sockopt::{set_socket_send_buffer_size_force, socket_acceptconn, socket_reuseport};
@@ -122,7 +123,7 @@ impl Backlog {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             bytes => postcard::from_bytes(&bytes?)?,
         };
-        let sender = self.sender.as_ref().context("it is on its way home: try again")?;
+        let sender = self.sender.as_ref().context(MoveError::transient("the process is being recalled; try again"))?;
         for one in accepted.into_iter().take(MAX_CONNECTIONS) {
             let (socket, mut space) = (sys::fd_of(one.pid, one.fd)?, [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
             let (sockets, mut control) = ([socket.as_fd()], SendAncillaryBuffer::new(&mut space));

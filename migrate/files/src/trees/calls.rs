@@ -289,7 +289,10 @@ impl Calls {
             }
             Call::HandOver(descriptors) => {
                 let with_files = descriptors.into_iter().map(|one| self.handle(one.handle).map(|file| (one, file)));
-                Ok(self.held.plan_handover(with_files.collect::<Result<_>>()?).map_or_else(Value::Refused, |()| Value::Nothing))
+                Ok(self
+                    .held
+                    .plan_handover(with_files.collect::<Result<_>>()?)
+                    .map_or_else(|error| Value::Refused(error.encode()), |()| Value::Nothing))
             }
             Call::Check(after) | Call::Await(after) => Ok(Value::News(self.news(after))),
             Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) => Err(Errno::NOSYS),

@@ -21,6 +21,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use mosix_protocol::local::MoveError;
 use rustix::fs::OFlags;
 
 use super::guards::{Claimant, Excludes};
@@ -86,8 +87,8 @@ impl Held {
     }
 
     /// Decides how the frozen guest's locks change their owner. The error says why they cannot.
-    pub(super) fn plan_handover(&self, descriptors: Vec<(LockedDescriptor, Arc<File>)>) -> Result<(), String> {
-        let plan = lock(&self.homecoming).upgrade().ok_or(ONLY_HOME)?;
+    pub(super) fn plan_handover(&self, descriptors: Vec<(LockedDescriptor, Arc<File>)>) -> Result<(), MoveError> {
+        let plan = lock(&self.homecoming).upgrade().ok_or_else(|| MoveError::failed(ONLY_HOME))?;
         let planned: Result<Vec<_>, _> = descriptors.into_iter().map(|(one, file)| self.plan_one(&plan, one, file)).collect();
         let result = planned.map(|mut planned| {
             // Descriptors of one description must stay such.
@@ -103,15 +104,15 @@ impl Held {
         result
     }
 
-    fn plan_one(&self, plan: &Plan, descriptor: LockedDescriptor, file: Arc<File>) -> Result<Planned, String> {
+    fn plan_one(&self, plan: &Plan, descriptor: LockedDescriptor, file: Arc<File>) -> Result<Planned, MoveError> {
         let LockedDescriptor { pid, fd, mut locks, .. } = descriptor;
-        let access = rustix::fs::fcntl_getfl(&*file).map_err(|error| error.to_string())? & OFlags::ACCMODE;
+        let access = rustix::fs::fcntl_getfl(&*file).map_err(MoveError::failed)? & OFlags::ACCMODE;
         // The process has taken the others by another descriptor.
         locks.retain(|lock| !is_of_process(lock) || access != if is_exclusive(lock) { OFlags::RDONLY } else { OFlags::WRONLY });
         let refusal = if locks.iter().any(is_exclusive) { self.claim(&file, plan.claimant, Excludes::All).err() } else { None };
         match refusal {
             Some(why) if locks.iter().any(|lock| is_exclusive(lock) && is_of_process(lock)) => {
-                let refused = |why| format!("a write lock cannot change its owner while {why}: try again");
+                let refused = |why| MoveError::transient(format!("a write lock cannot change its owner while {why}; try again"));
                 if self.lock_refusals.load(Ordering::Relaxed) < MAX_LOCK_REFUSALS {
                     self.lock_refusals.fetch_add(1, Ordering::Relaxed);
                     return Err(refused(why));

@@ -7,6 +7,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use mosix_protocol::local::MoveError;
 use mosix_sys::procfs;
 use serde::{Deserialize, Serialize};
 
@@ -64,14 +65,16 @@ pub(crate) fn locked_descriptors(pids: &[i32]) -> io::Result<Vec<Descriptor>> {
 }
 
 impl Guest {
-    /// Asks home to give the locks of these descriptors to the guest's copy. The error says why it cannot.
+    /// Asks home to give the locks of these descriptors to the guest's copy. The error is for [`MoveError::decode`].
     pub(crate) fn hand_over_then(self: &Arc<Self>, descriptors: &[Descriptor], then: impl FnOnce(Result<(), String>) + Send + 'static) {
         if !self.home_can(GUARDS) {
             return then(Err(ONLY_HOME.into()));
         }
         let all: Option<Vec<LockedDescriptor>> = descriptors.iter().map(|descriptor| self.with_locks(*descriptor)).collect();
         let fits = |all: &Vec<LockedDescriptor>| all.iter().map(|one| one.locks.len() + 1).sum::<usize>() <= MAX_HANDED_LOCKS;
-        let Some(all) = all.filter(fits) else { return then(Err("it has too many locks to take along: try again".into())) };
+        let Some(all) = all.filter(fits) else {
+            return then(Err(MoveError::transient("the process has too many locks to migrate; try again").encode()));
+        };
         self.call(NOBODY, Call::HandOver(all), |_, _, result| {
             then(if result == Ok(Value::Nothing) { Ok(()) } else { Err(refusal(result)) })
         });

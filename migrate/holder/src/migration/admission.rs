@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mosix_model::Record;
+use mosix_protocol::local::{Cause, MoveError};
 use mosix_runtime::Node;
 use mosix_runtime::scheduler::{Refusal, Reservation, closed_record};
 use mosix_transfer::room;
@@ -23,13 +24,14 @@ pub(super) struct Admission {
 
 impl Admission {
     /// Reserves room for the group, or returns the reason for the refusal.
-    pub(super) async fn reserve(&mut self, group: &GuestGroup, takes: MemoryMode) -> Result<(), String> {
+    pub(super) async fn reserve(&mut self, group: &GuestGroup, takes: MemoryMode) -> Result<(), MoveError> {
         let node = group.node();
         let name = node.identity.name();
         if node.closing.get() && !group.is_at_home() {
-            return Err(format!("{name}: the node takes no guests at present"));
+            return Err(MoveError::new(Cause::Refused, "the node takes no guests at present").context(name));
         }
-        room::expect(&node.config.state_dir, room::of_memory(takes, group.request.memory_bytes)).map_err(|why| format!("{name}: {why}"))?;
+        room::expect(&node.config.state_dir, room::of_memory(takes, group.request.memory_bytes))
+            .map_err(|why| MoveError::new(Cause::NoRoom, why).context(name))?;
         let lease = node.config.move_timeout() + node.config.copy_timeout() + LEASE_SLACK;
         let what = format!("{} (process {} of {})", group.process.comm, group.process.pid, group.home);
         match node.scheduler.admit(&group.request, what, lease).await {
@@ -40,7 +42,7 @@ impl Admission {
             }
             Err(Refusal { why, record }) => {
                 self.record = record;
-                Err(format!("{name}: {why}"))
+                Err(MoveError::decode(&why).context(name))
             }
         }
     }

@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use anyhow::Result;
 use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On, DestinationState, MigrationId};
 use mosix_protocol::agent::{Carried, FromAgent, Setup, Site, Supply, ToAgent, Tree, Trees};
+use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::FromHolder;
 use mosix_runtime::agent::{Agent, OwnFiles};
+use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
 use mosix_wire::tls::Stream;
 
@@ -43,7 +45,7 @@ pub enum ArrivalEvent {
     /// All memory has arrived.
     Filled,
     /// The agent cannot restore or start the copy.
-    Failed { why: String, never_ran: bool },
+    Failed { error: MoveError, never_ran: bool },
     /// Home cancels the move.
     Abort { why: String },
     /// The time limit of this state has expired.
@@ -64,6 +66,8 @@ pub(crate) struct Arrival {
     own_attributes: OwnAttributes,
     /// Home has cancelled the move, and will not ask what became of the copy.
     is_aborted: bool,
+    /// Why the move has failed. The state machine keeps only the text.
+    error: FirstError,
 }
 
 impl Arrival {
@@ -77,6 +81,7 @@ impl Arrival {
             returning: None,
             own_attributes: OwnAttributes::default(),
             is_aborted: false,
+            error: FirstError::default(),
         }
     }
 
@@ -88,6 +93,11 @@ impl Arrival {
     /// Whether home may still ask about a complete copy that was dropped before it ran.
     pub(super) fn must_remember_copy(&self) -> bool {
         self.machine.state() == DestinationState::Dropped && !self.is_aborted
+    }
+
+    /// Encodes the failure for which the state machine has the text `why`.
+    fn encode(&mut self, why: String) -> String {
+        self.error.take(MoveError::failed(why)).encode()
     }
 
     pub(super) fn cancel_return(&mut self) {
@@ -122,7 +132,7 @@ impl GuestTask {
             // 2. Transfer
             ArrivalEvent::BodyStream(stream) => {
                 if let Err(error) = self.arrival.body.receive(*stream, &self.group, self.events.clone()) {
-                    self.step(On::RestoreFailed { why: format!("the body cannot be taken: {error:#}") }).await;
+                    self.restore_failed(classify(&error).context("cannot receive the process")).await;
                 }
             }
             ArrivalEvent::Body(BodyEvent::Memory(order, answer)) => {
@@ -144,7 +154,7 @@ impl GuestTask {
                 self.hop_if_complete().await;
             }
             // Failures
-            ArrivalEvent::Failed { why, never_ran } => self.fail(&why, never_ran).await,
+            ArrivalEvent::Failed { error, never_ran } => self.fail(error, never_ran).await,
             ArrivalEvent::Abort { why } => {
                 tracing::info!(group = self.group.id(), "home gave the move up: {why}");
                 self.arrival.is_aborted = true;
@@ -199,13 +209,13 @@ impl GuestTask {
                 self.links.tell_home(message).await;
             }
             Do::SendRefused { why } => {
-                let record = self.arrival.admission.record(self.group.node());
+                let (why, record) = (self.arrival.encode(why), self.arrival.admission.record(self.group.node()));
                 self.links.tell_home(FromHolder::Refused { why, record }).await;
             }
             Do::SendPrepared => self.links.tell_home(FromHolder::Prepared).await,
             Do::SendDone => self.links.tell_home(FromHolder::Done).await,
-            Do::SendFailed { why } => self.links.tell_home(FromHolder::Failed { why }).await,
-            Do::SendNeverRan { why } => self.links.tell_home(FromHolder::NeverRan { why }).await,
+            Do::SendFailed { why } => self.links.tell_home(FromHolder::Failed { why: self.arrival.encode(why) }).await,
+            Do::SendNeverRan { why } => self.links.tell_home(FromHolder::NeverRan { why: self.arrival.encode(why) }).await,
             Do::SendUnknown => self.links.tell_home(FromHolder::Unknown).await,
             Do::SendAbortAcked => self.links.tell_home(FromHolder::AbortAcked).await,
         }
@@ -213,12 +223,12 @@ impl GuestTask {
 
     /// Reserves room or refuses, then prepares what the copy needs.
     async fn admit(&mut self) {
-        if let Err(why) = self.arrival.admission.reserve(&self.group, self.arrival.body.memory_mode()).await {
+        if let Err(error) = self.arrival.admission.reserve(&self.group, self.arrival.body.memory_mode()).await {
+            let why = self.arrival.error.keep(error);
             return Box::pin(self.step(On::Denied { why })).await;
         }
         if let Err(error) = self.start_agent().await {
-            let why = format!("{} could not make it ready: {error:#}", self.group.node().identity.name());
-            Box::pin(self.step(On::RestoreFailed { why })).await;
+            Box::pin(self.restore_failed(classify(&error).context("cannot prepare for the process"))).await;
         }
     }
 
@@ -273,14 +283,14 @@ impl GuestTask {
         self.step(On::Admitted).await;
     }
 
-    async fn restore(&mut self, received: Result<Carried, String>) {
+    async fn restore(&mut self, received: Result<Carried, MoveError>) {
         drop(self.arrival.body.take_thread());
         match received {
             Ok(carried) => {
                 self.placeholders.register_detached(&carried.placeholders);
                 self.links.tell_agent(ToAgent::Restore { carried }).await;
             }
-            Err(why) => self.step(On::RestoreFailed { why }).await,
+            Err(error) => self.restore_failed(error).await,
         }
     }
 
@@ -290,7 +300,10 @@ impl GuestTask {
         group.info.borrow_mut().needs.record_programs();
         arrival.own_attributes = OwnAttributes::restore_others(group, arrival.body.images_dir().to_owned()).await;
         let held = arrival.returning.as_mut().map_or(Ok(()), |returning| returning.hold_for_locks(&group.freezer));
-        self.step(held.map_or_else(|error| On::RestoreFailed { why: format!("{error:#}") }, |()| On::Restored)).await;
+        match held {
+            Ok(()) => self.step(On::Restored).await,
+            Err(error) => self.restore_failed(classify(&error)).await,
+        }
     }
 
     /// Does what was impossible while CRIU was attached.
@@ -341,8 +354,16 @@ impl GuestTask {
         Ok(())
     }
 
-    async fn fail(&mut self, why: &str, never_ran: bool) {
-        let why = self.arrival.body.with_restore_log(self.group.node().identity.name(), why);
+    /// A step of this shim has failed before the commit.
+    async fn restore_failed(&mut self, error: MoveError) {
+        let why = self.arrival.error.keep(error.context(self.group.node().identity.name()));
+        self.step(On::RestoreFailed { why }).await;
+    }
+
+    /// The agent has failed.
+    async fn fail(&mut self, error: MoveError, never_ran: bool) {
+        let why = self.arrival.body.with_restore_log(self.group.node().identity.name(), &error.why);
+        let why = self.arrival.error.keep(MoveError { why, ..error });
         // Some of CRIU's steps can fail even after the commit.
         let is_start = never_ran && self.arrival.machine.state() == DestinationState::Starting;
         self.step(if is_start { On::StartFailed { why } } else { On::RestoreFailed { why } }).await;
@@ -375,7 +396,7 @@ impl GuestTask {
                 self.links.tell_home(FromHolder::Unknown).await;
                 self.is_over = true;
             }
-            _ => self.fail("the agent of the copy was killed", false).await,
+            _ => self.fail(MoveError::failed("the agent of the copy was killed"), false).await,
         }
     }
 }

@@ -8,7 +8,9 @@ use std::sync::mpsc::{Receiver, SyncSender};
 use anyhow::{Result, bail};
 use mosix_home::checkpoint;
 use mosix_protocol::agent::{Carried, MemoryOrder, Supply};
+use mosix_protocol::local::MoveError;
 use mosix_runtime::sys::memory_bytes;
+use mosix_transfer::failure::classify;
 use mosix_transfer::page_target::{PageTarget, Windows, make_stores};
 use mosix_transfer::receive::receive;
 use mosix_transfer::{Precopy, in_thread, room};
@@ -31,7 +33,7 @@ pub enum BodyEvent {
     /// Request to the waiting CRIU.
     Memory(MemoryOrder, Answer),
     /// The body has been received, or its transfer has failed.
-    Received(Result<Carried, String>),
+    Received(Result<Carried, MoveError>),
 }
 
 /// The destination's end of a transfer.
@@ -125,7 +127,7 @@ impl Body {
         E: From<BodyEvent> + Send + 'static,
     {
         if self.thread.is_some() {
-            bail!("it came a second time");
+            bail!("the source has connected a second time");
         }
         let (config, dir, clocks) = (&group.node().config, self.images_dir.clone(), group.clocks);
         // Images may contain a second copy of the memory, so free memory is their limit.
@@ -163,7 +165,7 @@ impl Body {
         });
         tokio::task::spawn_local(async move {
             let result = receiving.await.map_err(anyhow::Error::from).and_then(|result| result);
-            let _ = events.send(BodyEvent::Received(result.map_err(|error| format!("{error:#}"))).into()).await;
+            let _ = events.send(BodyEvent::Received(result.map_err(|error| classify(&error))).into()).await;
         });
         Ok(())
     }

@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_criu::{DumpOptions, Skeleton};
 use mosix_protocol::agent::{DumpStep, FromAgent, SkeletonSpec, ToAgent};
+use mosix_protocol::local::MoveError;
+use mosix_transfer::failure::{FirstError, from_text};
 use mosix_transfer::send::{DumpStage, Dumper};
 use tokio::sync::mpsc;
 
 use super::hop::HopEvent;
 
-/// Lets the sending thread continue, or tells it why the hop is cancelled.
+/// Lets the sending thread continue, or names a transient obstacle that cancels the hop.
 pub(crate) type Go = SyncSender<Result<(), String>>;
 
 /// Whether CRIU waits for `GoOn` after this report.
@@ -37,16 +39,17 @@ impl<E: From<HopEvent>> Dumper for AgentDumper<E> {
     fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
         let skeleton = skeleton(options);
         self.order(ToAgent::Dump { images_dir: text(&self.images_dir), skeleton })?;
-        let mut veto = None;
+        let (mut veto, mut error) = (None, FirstError::default());
+        let mut ask = |event: fn(Go) -> HopEvent| self.ask(event).map_err(|obstacle| error.keep(obstacle));
         loop {
             match self.reports.recv_timeout(self.deadline).context("the guest's agent does not answer")? {
                 FromAgent::Step(DumpStep::Before) => {
                     let agreed =
-                        on_stage(DumpStage::Ready).and_then(|()| self.ask(HopEvent::CriuReady)).and_then(|()| on_stage(DumpStage::Quiet));
+                        on_stage(DumpStage::Ready).and_then(|()| ask(HopEvent::CriuReady)).and_then(|()| on_stage(DumpStage::Quiet));
                     self.order(ToAgent::GoOn { veto: agreed.err() })?;
                 }
                 FromAgent::Step(DumpStep::Stopped { waits: true }) => {
-                    let agreed = on_stage(DumpStage::Stopped).and_then(|()| self.ask(HopEvent::Stopped));
+                    let agreed = on_stage(DumpStage::Stopped).and_then(|()| ask(HopEvent::Stopped));
                     self.order(ToAgent::GoOn { veto: agreed.err() })?;
                 }
                 // CRIU does not wait here, so a veto is reported at the next step.
@@ -59,7 +62,7 @@ impl<E: From<HopEvent>> Dumper for AgentDumper<E> {
                     self.order(ToAgent::GoOn { veto })?;
                 }
                 FromAgent::Dumped => return Ok(()),
-                FromAgent::DumpFailed { why } => bail!("{why}"),
+                FromAgent::DumpFailed { why } => bail!(error.take(from_text(why))),
                 _ => {}
             }
         }
@@ -68,11 +71,11 @@ impl<E: From<HopEvent>> Dumper for AgentDumper<E> {
 
 impl<E: From<HopEvent>> AgentDumper<E> {
     /// Reports the progress to the guest task and waits for its permission to continue.
-    fn ask(&self, event: impl FnOnce(Go) -> HopEvent) -> Result<(), String> {
-        let ended = || "the guest has just ended".to_owned();
+    fn ask(&self, event: impl FnOnce(Go) -> HopEvent) -> Result<(), MoveError> {
+        let ended = || MoveError::failed("the guest has just ended");
         let (go, answer) = sync_channel(1);
         self.events.blocking_send(event(go).into()).map_err(|_| ended())?;
-        answer.recv_timeout(self.deadline).map_err(|_| ended())?
+        answer.recv_timeout(self.deadline).map_err(|_| ended())?.map_err(MoveError::transient)
     }
 
     fn order(&self, order: ToAgent) -> Result<()> {

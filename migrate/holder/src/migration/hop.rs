@@ -17,8 +17,10 @@
 //! A guest without sockets needs only `Freezing`.
 
 use mosix_protocol::agent::{FromAgent, ToAgent};
+use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::FromHolder;
 use mosix_runtime::deferred_drop::drop_later;
+use mosix_transfer::failure::classify;
 use mosix_transfer::send::Sent;
 use mosix_transfer::span;
 use tracing::Instrument;
@@ -51,7 +53,7 @@ pub enum HopEvent {
     /// The guest is frozen and has been sent to the destination.
     Sent(Box<Sent>),
     /// CRIU has detached; or the dump has failed, and the guest continues.
-    ThreadExited(Box<Result<Option<mosix_pages::Source>, String>>),
+    ThreadExited(Box<Result<Option<mosix_pages::Source>, MoveError>>),
     /// The guest runs at the destination.
     Release,
     /// Home cancels the hop.
@@ -106,7 +108,7 @@ impl GuestTask {
                     self.links.tell_home(FromHolder::Dumped { frozen_us, downtime }).await;
                 }
                 Action::ResetAttributes => self.group.attributes.stay(),
-                Action::SendDumpFailed { why } => self.links.tell_home(FromHolder::DumpFailed { why }).await,
+                Action::SendDumpFailed(error) => self.links.tell_home(FromHolder::DumpFailed { why: error.encode() }).await,
                 Action::Disconnect => self.hop.iter().for_each(Hop::disconnect),
                 Action::Thaw => self.thaw().await,
                 Action::Deliver(order) => self.links.tell_agent(order).await,
@@ -144,7 +146,7 @@ impl GuestTask {
                 // This input causes no action.
                 self.hop_state.on(Input::Started);
             }
-            Err(error) => self.links.tell_home(FromHolder::DumpFailed { why: format!("{error:#}") }).await,
+            Err(error) => self.links.tell_home(FromHolder::DumpFailed { why: classify(&error).encode() }).await,
         }
     }
 
@@ -203,7 +205,7 @@ impl GuestTask {
         });
     }
 
-    async fn thread_exited(&mut self, result: Result<Option<mosix_pages::Source>, String>) {
+    async fn thread_exited(&mut self, result: Result<Option<mosix_pages::Source>, MoveError>) {
         let Some(hop) = &mut self.hop else { return result.map_or((), drop_later) };
         let result = result.map(|tracker| hop.keep_tracker(tracker));
         let result = result.inspect_err(|why| tracing::debug!(group = self.group.id(), "{why}"));

@@ -12,6 +12,7 @@ use std::time::Instant;
 use mosix_commit::MigrationId;
 use mosix_model::Features;
 use mosix_protocol::agent::ToAgent;
+use mosix_protocol::local::MoveError;
 use mosix_wire::control::{Downtime, MemoryMode};
 
 /// Maximum number of queued orders, not counting input, which is limited by what the guest's agent has asked for.
@@ -53,7 +54,7 @@ pub(super) enum Input {
     /// Sending thread: the guest is frozen, and the destination has its body.
     Sent(Dump),
     /// Sending thread: has exited, and CRIU has detached.
-    ThreadExited(Result<(), String>),
+    ThreadExited(Result<(), MoveError>),
     /// Home: cancels the hop.
     Thaw,
     /// Home: the guest runs at the destination.
@@ -74,7 +75,7 @@ pub(super) enum Action {
     /// Undo the changes to the guest's attributes that the dump needed.
     ResetAttributes,
     /// Send `DumpFailed` to home.
-    SendDumpFailed { why: String },
+    SendDumpFailed(MoveError),
     /// Close the sending thread's connection, so that the thread exits.
     Disconnect,
     /// Resume the guest on this node.
@@ -201,14 +202,14 @@ impl HopState {
         Vec::new()
     }
 
-    fn thread_exited(&mut self, result: Result<(), String>) -> Vec<Action> {
+    fn thread_exited(&mut self, result: Result<(), MoveError>) -> Vec<Action> {
         let Some(hop) = &mut self.current else { return Vec::new() };
         let is_cancelled = std::mem::replace(&mut hop.thread, Thread::Exited) == Thread::Cancelled;
         let mut actions = Vec::new();
-        if let Some(why) = result.err().filter(|_| !hop.has_sent_body()) {
+        if let Some(error) = result.err().filter(|_| !hop.has_sent_body()) {
             actions.push(Action::ResetAttributes);
             if !is_cancelled {
-                actions.push(Action::SendDumpFailed { why });
+                actions.push(Action::SendDumpFailed(error));
             }
         }
         if is_cancelled {

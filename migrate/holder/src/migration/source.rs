@@ -12,11 +12,12 @@ use mosix_criu::freezer::Freezer;
 use mosix_files::trees::shared_deleted_file;
 use mosix_model::Features;
 use mosix_protocol::agent::{FromAgent, Placed};
-use mosix_protocol::local::Took;
+use mosix_protocol::local::{Cause, MoveError, Took};
 use mosix_runtime::deferred_drop::drop_later;
 use mosix_runtime::same_files::{expect, files_of};
 use mosix_runtime::scheduler::Departure;
 use mosix_runtime::sys::resident_bytes;
+use mosix_transfer::failure::classify;
 use mosix_transfer::send::{Check, Parcel, send};
 use mosix_transfer::{files, in_thread, open, span, spill};
 use mosix_wire::blocking::{BlockingStream, Breaker};
@@ -73,7 +74,8 @@ impl Hop {
         let pages = node.pages_for(takes);
         let in_images = if pages.is_none() { group.freezer.members().into_iter().filter_map(resident_bytes).sum() } else { 0 };
         let usual = node.images_dir("hop", stamp.group, stamp.epoch);
-        let dir = spill::choose(usual, &node.config.state_dir, &node.config.name, in_images).map_err(anyhow::Error::msg)?;
+        let dir =
+            spill::choose(usual, &node.config.state_dir, &node.config.name, in_images).map_err(|why| MoveError::new(Cause::NoRoom, why))?;
         // Nothing below can fail, so the directory is always removed at the end.
         files::make_dir(&dir)?;
         let parcel = Parcel { link, dir: dir.clone(), pid, pages, attributes: group.attributes.clone() };
@@ -108,7 +110,7 @@ impl Hop {
             };
             // Removed here, because files were created until now and the guest task may already have ended.
             files::discard(&dir);
-            let _ = events.send(HopEvent::ThreadExited(Box::new(result.map_err(|error| format!("{error:#}")))).into()).await;
+            let _ = events.send(HopEvent::ThreadExited(Box::new(result.map_err(|error| classify(&error)))).into()).await;
         };
         tokio::task::spawn_local(sending.in_current_span());
         Ok(hop)
@@ -187,7 +189,9 @@ impl Check for HopCheck {
     fn before(&self) -> Result<()> {
         let now = self.needs.now();
         if !self.asked.covers(now) || self.needs.has_new_libraries(self.asked) {
-            bail!("it has started a program or loaded a library, which may use more of this CPU than the target was asked for: try again");
+            bail!(MoveError::transient(
+                "the process has started a program or loaded a library, which may use CPU features that the destination lacks; try again"
+            ));
         }
         if let Some((name, pid)) = self.at_home.as_ref().and_then(|freezer| shared_deleted_file(&freezer.members())) {
             bail!("it shares the deleted file {name} with PID {pid}: it can move when one of them has closed that");

@@ -147,9 +147,9 @@ async fn wait_until_settled(identity: Shared<Identity>, pids: Vec<i32>, limit: D
             }
             if started.elapsed() > limit {
                 return Err(if unaccepted > 0 {
-                    "it does not accept the connections that wait for it, and those cannot be carried: try again later".to_owned()
+                    "the process has not accepted its pending connections, which cannot migrate; try again later".to_owned()
                 } else {
-                    "a connection that it has closed is still sending its last words, which would be cut off: try again".to_owned()
+                    "a connection that the process has closed is still sending data; try again".to_owned()
                 });
             }
             thread::sleep(POLL_INTERVAL);

@@ -12,6 +12,7 @@ use mosix_criu::images::signals::{Signals, signals};
 use mosix_eligibility::facts::descendants;
 use mosix_model::{Features, Request};
 use mosix_protocol::agent::{ChannelSpec, ClockOffsets, PartSpec};
+use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Process;
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
@@ -253,7 +254,7 @@ impl MembershipCheck {
         let mut now = descendants(*root)?;
         now.retain(|pid| !has_ended(*pid));
         if now.iter().collect::<BTreeSet<_>>() != self.pids.iter().collect() {
-            bail!("it has just started or ended a process: try again");
+            bail!(MoveError::transient("a descendant of the process has just started or exited; try again"));
         }
         *self.signals.lock().unwrap_or_else(PoisonError::into_inner) = signals(&self.images_dir)?;
         Ok(())

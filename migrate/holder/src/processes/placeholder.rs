@@ -309,7 +309,7 @@ impl<E: From<PlaceholderEvent> + 'static> Placeholders<E> {
                     lock(&self.detached).insert(pid);
                 }
                 gone @ Ok(Err(StubError::Gone { .. })) => self.killed_if_gone(pid, gone, links).await,
-                other => return Err(format!("what stands for process {pid} cannot go along: {other:?}")),
+                other => return Err(format!("cannot detach from the placeholder of PID {pid}: {other:?}; try again")),
             }
         }
         Ok(())

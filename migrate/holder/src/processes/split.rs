@@ -29,11 +29,12 @@ use mosix_files::protocol::WRITE_BEHIND;
 use mosix_model::Request;
 use mosix_protocol::agent::{Direction, PartSpec, ServedSpec};
 use mosix_protocol::clock::Clocks;
-use mosix_protocol::local::FromShim;
+use mosix_protocol::local::{FromShim, MoveError};
 use mosix_protocol::peer::{Crossing, FromHolder, Offer, Part, PartOrder, Process};
 use mosix_runtime::sys;
 use mosix_runtime::sys::has_ended;
 use mosix_sys::procfs::{self, innermost_pid};
+use mosix_transfer::failure::classify;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -44,7 +45,7 @@ use super::placeholder::PlaceholderEvent;
 use crate::Host;
 use crate::task::{self, Event};
 
-const GONE: &str = "those with whom it runs have just moved, or have ended: try again in a moment";
+const GONE: &str = "the group of the process has just moved or exited; try again in a moment";
 /// Channel number of the terminal.
 const TERMINAL: u16 = mosix_home::TERMINAL;
 
@@ -55,7 +56,7 @@ pub(crate) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order
         let guest = guests.get(&order.whole.group).filter(|guest| guest.stamp == order.whole && guest.info.borrow().home == home);
         guest.map(|guest| guest.events.clone())
     };
-    let Some(whole) = whole else { return fail(&mut stream, GONE).await };
+    let Some(whole) = whole else { return fail(&mut stream, MoveError::transient(GONE)).await };
     let result = match find(host, &whole, &order).await {
         Ok((part, origin)) => {
             let offer = offer(host, &order, &part, origin.whole());
@@ -65,21 +66,21 @@ pub(crate) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order
             }
             told.map_err(anyhow::Error::from)
         }
-        Err(error) => fail(&mut stream, &format!("{error:#}")).await,
+        Err(error) => fail(&mut stream, classify(&error)).await,
     };
     // A hop of the whole guest may have waited for this.
     let _ = whole.send(PlaceholderEvent::SplitEnded.into()).await;
     result
 }
 
-async fn fail(stream: &mut Stream, why: &str) -> Result<()> {
-    Ok(frame::write_frame(stream, &FromHolder::Failed { why: why.to_owned() }).await?)
+async fn fail(stream: &mut Stream, error: MoveError) -> Result<()> {
+    Ok(frame::write_frame(stream, &FromHolder::Failed { why: error.encode() }).await?)
 }
 
 async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder) -> Result<(Part, Origin)> {
     let (reply, answer) = oneshot::channel();
     let _ = whole.send(Event::Whole(reply)).await;
-    let whole = answer.await.context(GONE)?;
+    let whole = answer.await.map_err(|_| MoveError::transient(GONE))?;
     let outer = whole.freezer.members().into_iter().find(|pid| innermost_pid(*pid) == Some(order.pid)).context("it has just ended")?;
     let init = whole.init;
     let known = Known::of(&whole);
@@ -97,12 +98,12 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder) -> Re
         Err(SplitError::SharedDescriptor(_)) => host.node.scheduler.tell(FromShim::Bound { pid: outer, program: None }),
         _ => {}
     }
-    let (plan, keys, crossing, mut members) = judged?;
+    let (plan, keys, crossing, mut members) = judged.map_err(SplitError::into_inner)?;
     let pids: Vec<i32> = plan.members().map(|member| member.pid).collect();
     let there = whole.freezer.read_members()?;
     // A process outside the guest's cgroup is frozen for its own move and must not be thawed by this one.
     if pids.iter().any(|pid| !there.contains(pid) && !has_ended(*pid)) {
-        bail!("one of its processes is just leaving by itself: try again in a moment");
+        bail!(MoveError::transient("a descendant of the process is being moved separately; try again in a moment"));
     }
     let inode = |key: &str| key.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u32>().ok();
     let sockets: Vec<(u16, u32)> = crossing.iter().filter_map(|crossing| Some((crossing.id, inode(&crossing.key)?))).collect();
@@ -132,6 +133,17 @@ enum SplitError {
     SharedInput,
     #[error(transparent)]
     Other(#[from] anyhow::Error),
+}
+
+impl SplitError {
+    /// Unwraps the transparent variants, which would hide the type of the error from [`classify`].
+    fn into_inner(self) -> anyhow::Error {
+        match self {
+            Self::Judge(error) => error.into(),
+            Self::Other(error) => error,
+            own => own.into(),
+        }
+    }
 }
 
 /// Channels with CRIU's names.

@@ -10,7 +10,7 @@ use mosix_protocol::clock::Reading;
 use mosix_protocol::peer::{FromHolder, ToHolder};
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_stub::StubEvent;
-use mosix_transfer::failure::failure;
+use mosix_transfer::failure::{failure, from_text};
 use mosix_transfer::send::Sent;
 use mosix_wire::tls::Stream;
 use tokio::sync::oneshot;
@@ -98,7 +98,7 @@ mosix_runtime::enum_with_released_variants! {
     }
     released {
         BodyStream(stream: Box<Stream>) => Self::Arrival(ArrivalEvent::BodyStream(stream)),
-        Body(result: Result<Carried, String>) => Self::from(BodyEvent::Received(result)),
+        Body(result: Result<Carried, String>) => Self::from(BodyEvent::Received(result.map_err(from_text))),
         Memory(order: MemoryOrder, reply: SyncSender<Result<u64, String>>) => Self::from(BodyEvent::Memory(order, reply)),
         Timeout(state: DestinationState) => Self::Arrival(ArrivalEvent::Timeout(state)),
         HopFreezes(go: Go) => Self::Hop(HopEvent::CriuReady(go)),
@@ -106,7 +106,7 @@ mosix_runtime::enum_with_released_variants! {
         HopStopped(go: Go) => Self::Hop(HopEvent::Stopped(go)),
         HopDrained(go: Go, result: Result<(), String>) => Self::Hop(HopEvent::Drained(go, result)),
         HopSent(sent: Box<Sent>) => Self::Hop(HopEvent::Sent(sent)),
-        HopDumped(result: Box<Result<Option<mosix_pages::Source>, String>>) => Self::Hop(HopEvent::ThreadExited(result)),
+        HopDumped(result: Box<Result<Option<mosix_pages::Source>, String>>) => Self::Hop(HopEvent::ThreadExited(Box::new(result.map_err(from_text)))),
         Placeholder(left: Left) => Self::from(PlaceholderEvent::Created(left)),
         SplitEnded => Self::from(PlaceholderEvent::SplitEnded),
         IsWatched { pid: i32, outer: i32, signal_queue: Arc<SignalQueue> } => Self::from(PlaceholderEvent::Reattached { pid, outer, signal_queue }),
@@ -245,7 +245,7 @@ impl GuestTask {
             FromAgent::Prepared => self.on_arrival(ArrivalEvent::Restored).await,
             FromAgent::Running { inputs } => self.on_arrival(ArrivalEvent::Running { inputs }).await,
             FromAgent::Filled => self.on_arrival(ArrivalEvent::Filled).await,
-            FromAgent::Failed { why, never_ran } => self.on_arrival(ArrivalEvent::Failed { why, never_ran }).await,
+            FromAgent::Failed { why, never_ran } => self.on_arrival(ArrivalEvent::Failed { error: from_text(why), never_ran }).await,
             FromAgent::Step(_) | FromAgent::Dumped | FromAgent::DumpFailed { .. } => self.on_hop(HopEvent::Progress(message)).await,
             FromAgent::Exited { pid, .. } => {
                 if pid == self.group.process.pid {

@@ -52,12 +52,16 @@ impl DeputyTask {
                 if let Some(migration) = &mut self.migration {
                     migration.refused(record);
                 }
+                let why = self.note_failure(migration_id, why, true);
                 self.step(migration_id, On::Refused { why }).await;
             }
-            FromHolder::Prepared => self.step(migration_id, On::Prepared).await,
+            FromHolder::Prepared => self.destination_prepared(migration_id).await,
             FromHolder::Done => self.step(migration_id, On::Done).await,
             FromHolder::Failed { why } => self.destination_failed(migration_id, why).await,
-            FromHolder::NeverRan { why } => self.step(migration_id, On::NeverRan { why }).await,
+            FromHolder::NeverRan { why } => {
+                let why = self.note_failure(migration_id, why, false);
+                self.step(migration_id, On::NeverRan { why }).await;
+            }
             FromHolder::Unknown => self.step(migration_id, On::Unknown).await,
             FromHolder::AbortAcked => self.step(migration_id, On::AbortAcked).await,
 
@@ -86,7 +90,10 @@ impl DeputyTask {
                 }
             }
             FromHolder::Dumped { frozen_us, downtime } => self.holder_dumped(frozen_us, downtime).await,
-            FromHolder::DumpFailed { why } => self.step(current, On::DumpFailed { why }).await,
+            FromHolder::DumpFailed { why } => {
+                let why = self.note_failure(current, why, false);
+                self.step(current, On::DumpFailed { why }).await;
+            }
             FromHolder::Thawed => self.step(current, On::Thawed).await,
             FromHolder::Released | FromHolder::Beat => {}
 

@@ -13,7 +13,7 @@ use crate::network::Network;
 use crate::{Event, MoveOrder};
 
 /// Error text for a plan whose descriptors have changed since it was made.
-pub(super) const CHANGED: &str = "its open files changed meanwhile: try again";
+pub(super) const CHANGED: &str = "the process's open files changed meanwhile; try again";
 
 impl DeputyTask {
     pub(super) async fn begin(&mut self, order: MoveOrder) {
@@ -49,17 +49,17 @@ impl DeputyTask {
         } else if self.members.root_ended() {
             MoveError::failed("the process with which its tree began has ended: what it has left behind stays where it is, until it ends")
         } else if self.splits.is_in_progress() {
-            MoveError::transient("one of its processes is being moved by itself: try again in a moment")
+            MoveError::transient("a process of the group is being moved separately; try again in a moment")
         } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {
             MoveError::failed(format!("what it left at home cannot become its deputy yet, which is tried each second: {why}"))
         } else if self.order().is_some() || !self.machine.at_rest() {
-            MoveError::transient("it is being moved already: try again in a moment")
+            MoveError::transient("the process is being moved already; try again in a moment")
         } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint()) {
             MoveError::failed(why)
         } else if order.target == self.info.borrow().node && !order.is_checkpoint() {
             MoveError::failed(format!("it runs on {} already", self.node.name_of(order.target)))
         } else if self.channels.stdio().is_some_and(|stdio| stdio.is_behind(order.request.manual)) {
-            MoveError::transient("its output waits for a slow reader at home; try again later")
+            MoveError::transient("the output of the process waits for a slow reader at home; try again later")
         } else {
             return None;
         })

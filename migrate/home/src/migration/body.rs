@@ -27,6 +27,7 @@ use mosix_runtime::stubs::member;
 use mosix_runtime::sys::has_ended;
 use mosix_stub::Watcher;
 use mosix_sys::procfs::highest_thread;
+use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
 use mosix_transfer::send::{Check, DumpStage, Dumper, Pages, Parcel, Sent, send};
 use mosix_wire::blocking::BlockingStream;
@@ -213,7 +214,7 @@ impl Body {
             for pid in new {
                 let membership = Membership::of(pid);
                 if self.cgroups.all().into_iter().any(|root| membership.is_within(root)) {
-                    bail!(MoveError::transient(format!("process {pid} of its tree is being moved by itself: try again in a moment")));
+                    bail!(MoveError::transient(format!("PID {pid} of the process tree is being moved separately; try again in a moment")));
                 }
                 let membership = membership.touched_by(touched.iter(), &Mounts::read());
                 self.occupy(&membership)?;
@@ -221,7 +222,7 @@ impl Body {
                 freezer.enter(pid).or_else(|error| if pid != self.pid && has_ended(pid) { Ok(()) } else { Err(error) })?;
             }
         }
-        bail!(MoveError::transient("its tree grows faster than it can be frozen: try again"))
+        bail!(MoveError::transient("the process tree grows faster than it can be frozen; try again"))
     }
 
     /// Keeps cgroups from becoming empty when their processes leave them for the freezer.
@@ -366,7 +367,7 @@ impl StillAsPlanned<'_> {
     fn compare(&self, judged: Result<(Plan, Facts), JudgeError>) -> Result<()> {
         let (plan, _) = judged?;
         if !self.body.plan.fits(&plan) {
-            bail!(MoveError::transient("it opened or closed something while it was being frozen: try again"));
+            bail!(MoveError::transient("the process opened or closed a file while it was being frozen; try again"));
         }
         *lock(&self.body.found) = plan;
         Ok(())
@@ -446,16 +447,17 @@ impl Dumper for SourceDumper<'_> {
         external.extend(body.external.iter().cloned());
         let external: Vec<String> = external.into_iter().collect();
         let request = DumpRequest { pid: body.pid, images_dir: self.dir, external: &external, shell_job: body.shell_job };
-        let text = |error: anyhow::Error| format!("{error:#}");
+        let mut veto = FirstError::default();
+        let mut text = |error: anyhow::Error| veto.keep(classify(&error));
         let mut at = |moment| {
             let stage = match moment {
                 Moment::Before => {
                     on_stage(DumpStage::Ready)?;
-                    body.gate.iter().try_for_each(|gate| gate.close(&freezer.members())).map_err(text)?;
+                    body.gate.iter().try_for_each(|gate| gate.close(&freezer.members())).map_err(&mut text)?;
                     DumpStage::Quiet
                 }
                 Moment::Stopped => {
-                    body.gate.iter().try_for_each(|gate| gate.shut(&freezer.members())).map_err(text)?;
+                    body.gate.iter().try_for_each(|gate| gate.shut(&freezer.members())).map_err(&mut text)?;
                     DumpStage::Stopped
                 }
                 Moment::Held { since } => {
@@ -485,7 +487,7 @@ impl Dumper for SourceDumper<'_> {
             Ok(_) => Ok(()),
             Err(error) => {
                 body.put_back();
-                Err(error.into())
+                Err(veto.take(classify(&error.into())).into())
             }
         }
     }

@@ -3,13 +3,15 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mosix_commit::{Event as On, Input, MigrationId, State};
+use mosix_commit::{Event as On, Input, MigrationId, Sequencer, State};
+use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::{FromHolder, Opening};
+use mosix_transfer::failure::failure;
 
 use super::link::LinkNews;
 use super::{Migration, MigrationEvent};
-use crate::Event;
 use crate::deputy::DeputyTask;
+use crate::{Event, MoveOrder};
 
 /// Interval between queries to a target that does not answer.
 const QUERY_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,12 +67,31 @@ impl DeputyTask {
         }
     }
 
+    /// Decodes the reason why another node has failed or `refused` the move, and returns its text for the state machine.
+    pub(crate) fn note_failure(&mut self, migration_id: MigrationId, why: String, refused: bool) -> String {
+        let destination = self.order().map(|order| self.node.name_of(order.target)).unwrap_or_default();
+        let error = failure(&destination, why, refused);
+        match self.migration.as_mut().filter(|migration| migration.id() == migration_id) {
+            Some(migration) => migration.failed(error),
+            None => error.why,
+        }
+    }
+
+    /// The destination holds a complete copy.
+    pub(crate) async fn destination_prepared(&mut self, migration_id: MigrationId) {
+        if let Some(migration) = self.migration.as_mut().filter(|migration| migration.order().is_some_and(MoveOrder::is_checkpoint)) {
+            migration.failed(MoveError::transient(Sequencer::CHECKPOINT_RESTORED));
+        }
+        self.step(migration_id, On::Prepared).await;
+    }
+
     /// The destination has no copy, and will make none.
     pub(crate) async fn destination_failed(&mut self, migration_id: MigrationId, why: String) {
         // After an earlier abort, the source may have resumed before the images of a checkpoint were complete.
         if migration_id == self.machine.migration_id() && matches!(self.machine.state(), State::Accepted | State::Frozen) {
             self.migration.iter_mut().for_each(Migration::destination_failed);
         }
+        let why = self.note_failure(migration_id, why, false);
         self.step(migration_id, On::Failed { why }).await;
     }
 
@@ -165,7 +186,9 @@ impl DeputyTask {
             let outcome = match tokio::time::timeout(node.config.lease().home(), asking).await {
                 Ok(()) => Event::Link(
                     stamp,
-                    LinkNews::Message(FromHolder::NeverRan { why: format!("the link to {target} was lost for a while") }),
+                    LinkNews::Message(FromHolder::NeverRan {
+                        why: MoveError::failed(format!("the link to {target} was lost for a while")).encode(),
+                    }),
                 ),
                 Err(_) => Event::Migration(MigrationEvent::Fenced(stamp)),
             };

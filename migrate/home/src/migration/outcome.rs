@@ -79,8 +79,8 @@ impl DeputyTask {
             self.record_failure(&why);
         }
         let is_gone = (self.body.is_some() || !self.splits.is_splitting()) && has_ended(self.plan.root.pid);
-        if let (Some(destination), Some(migration)) = (self.order().map(|order| self.node.name_of(order.target)), &mut self.migration) {
-            let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(&destination, why) };
+        if let Some(migration) = &mut self.migration {
+            let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(why) };
             migration.stayed(error);
         }
         self.catch_up(false);

@@ -28,7 +28,7 @@ impl DeputyTask {
             messages.send(&ToHolder::WishDone {
                 key: None,
                 target: target.0,
-                why: error.why,
+                why: error.encode(),
                 refused,
                 record: error.record.map(|record| *record),
             });

@@ -10,7 +10,7 @@ use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::ToHolder;
 use mosix_runtime::deferred_drop::drop_later;
 use mosix_runtime::scheduler::Departure;
-use mosix_transfer::failure::failure;
+use mosix_transfer::failure::FirstError;
 use mosix_transfer::send::Sent;
 use mosix_wire::control::{Downtime, MemoryMode};
 use tokio::sync::Notify;
@@ -54,8 +54,8 @@ pub(crate) struct Migration {
     refusal: Option<Record>,
     /// Interrupts the dump of the home body.
     interrupt: Rc<Notify>,
-    /// Why the dump of the home body has failed. The state machine keeps only the text.
-    dump_error: Option<MoveError>,
+    /// Why the move has failed. The state machine keeps only the text.
+    error: FirstError,
     /// Follows the memory of the frozen body; see [`Sent`].
     follower: Option<Source>,
     /// The images of a checkpoint were complete before the move was aborted.
@@ -89,7 +89,7 @@ impl Migration {
             takes: MemoryMode::Images,
             refusal: None,
             interrupt: Rc::default(),
-            dump_error: None,
+            error: FirstError::default(),
             follower: None,
             is_saved: false,
             stub_error: None,
@@ -184,8 +184,13 @@ impl Migration {
                 self.follower = follower;
                 None
             }
-            Err(error) => Some(self.dump_error.insert(error).why.clone()),
+            Err(error) => Some(self.failed(error)),
         }
+    }
+
+    /// Stores a failure, and returns its text for the state machine.
+    pub(super) fn failed(&mut self, error: MoveError) -> String {
+        self.error.keep(error)
     }
 
     /// The copy is complete.
@@ -230,12 +235,9 @@ impl Migration {
         Some(Arrival { order, keys: std::mem::take(&mut self.keys), downtime })
     }
 
-    /// The error for a move to `destination` that was aborted for the reason `why`.
-    pub(super) fn abort_error(&mut self, destination: &str, why: String) -> MoveError {
-        // A dump also fails when the move is aborted for another reason.
-        let dump_error = self.dump_error.take().filter(|error| error.why == why);
-        let error = dump_error.unwrap_or_else(|| failure(destination, why, self.is_refused()));
-        MoveError { record: self.refusal.take().map(Box::new), ..error }
+    /// The error for a move that was aborted for the reason `why`.
+    pub(super) fn abort_error(&mut self, why: String) -> MoveError {
+        MoveError { record: self.refusal.take().map(Box::new), ..self.error.take(MoveError::failed(why)) }
     }
 
     /// Answers the order of an aborted move: with `error`, unless the move has saved a checkpoint.
@@ -292,7 +294,7 @@ mod tests {
         let cause = |why: &str| {
             let mut migration = moving();
             assert_eq!(migration.dumped(Err(MoveError::new(Cause::NoRoom, "full"))).as_deref(), Some("full"));
-            migration.abort_error("b", why.into()).cause
+            migration.abort_error(why.into()).cause
         };
         assert_eq!((cause("full"), cause("cancelled")), (Cause::NoRoom, Cause::Failed));
     }
@@ -301,7 +303,8 @@ mod tests {
     fn a_refusal_carries_the_load_record() {
         let mut migration = moving();
         migration.refused(closed_record(NodeId(2), Features::default()));
-        let error = migration.abort_error("b", "busy".into());
+        let why = migration.failed(MoveError::new(Cause::Refused, "busy"));
+        let error = migration.abort_error(why);
         assert_eq!((error.cause, error.record.map(|record| record.node)), (Cause::Refused, Some(NodeId(2))));
     }
 

@@ -102,7 +102,7 @@ impl Network {
 
 async fn connect(node: &Node) -> Result<UnixStream> {
     let connected = UnixStream::connect(socket(&node.config.state_dir)).await;
-    connected.context(MoveError::transient("the mosix-shim that carries network connections does not run: try again in a moment"))
+    connected.context(MoveError::transient("the mosix-shim that carries network connections does not run; try again in a moment"))
 }
 
 /// Confirms to another node that `holder` has a group of this home, and keeps `stream` open as long as that is true. See [`Holders::vouch`].
@@ -152,7 +152,7 @@ async fn ask(orders: &Orders, order: Order) -> Result<Reply> {
 
 fn done(answer: Result<Reply, oneshot::error::RecvError>) -> Result<Reply> {
     match answer.context("the mosix-shim that carries network connections has ended")? {
-        Reply::Failed { why } => bail!(why),
+        Reply::Failed { why } => bail!(MoveError::decode(&why)),
         reply => Ok(reply),
     }
 }

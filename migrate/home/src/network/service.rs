@@ -8,8 +8,10 @@ use std::time::Duration;
 use anyhow::Result;
 use mosix_commit::MigrationId;
 use mosix_network::IdentitySpec;
+use mosix_protocol::local::MoveError;
 use mosix_protocol::local::{Receiver, send, sessions_dir};
 use mosix_runtime::Node;
+use mosix_transfer::failure::classify;
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
@@ -105,7 +107,7 @@ async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> 
     };
     let mut tunnels = match Tunnels::open(&home.node).await {
         Ok(tunnels) => tunnels,
-        Err(error) => return Ok(send(&mut writer, &Reply::Failed { why: format!("{error:#}") }).await?),
+        Err(error) => return Ok(send(&mut writer, &Reply::Failed { why: classify(&error).encode() }).await?),
     };
     loop {
         let reply = match order {
@@ -133,7 +135,7 @@ async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> 
                 tunnels.finish(needed);
                 return Ok(send(&mut writer, &Reply::Done).await?);
             }
-            Order::Vouch { .. } | Order::Lanes => Reply::Failed { why: "this connection is for one group".to_owned() },
+            Order::Vouch { .. } | Order::Lanes => Reply::Failed { why: MoveError::failed("this connection is for one group").encode() },
         };
         send(&mut writer, &reply).await?;
         order = orders.next().await?;
@@ -149,6 +151,6 @@ pub(super) fn lanes(node: &Node) -> Vec<Link> {
 async fn run_on_gate(gate: PacketGate, act: impl FnOnce(&PacketGate) -> Result<()> + Send + 'static) -> Reply {
     match spawn_blocking(move || act(&gate)).await.map_err(anyhow::Error::from).flatten() {
         Ok(()) => Reply::Done,
-        Err(error) => Reply::Failed { why: format!("{error:#}") },
+        Err(error) => Reply::Failed { why: classify(&error).encode() },
     }
 }

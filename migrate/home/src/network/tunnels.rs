@@ -25,6 +25,7 @@ use anyhow::{Context, Result, bail};
 use mosix_commit::MigrationId;
 use mosix_eligibility::facts::{Flow, InetProtocol, Sockets};
 use mosix_network::{Diversion, Gate, IdentitySpec, Options, Place, Protocol, Steering, Valve};
+use mosix_protocol::local::MoveError;
 use mosix_protocol::local::{Receiver, send};
 use mosix_protocol::peer::Opening;
 use mosix_protocol::streams::open;
@@ -253,7 +254,7 @@ impl PacketGate {
         let started = Instant::now();
         while Sockets::of(pids)?.unsettled > 0 {
             if started.elapsed() > ACCEPT_TIMEOUT {
-                bail!("it does not accept the connections that wait for it, and those cannot be carried: try again later");
+                bail!(MoveError::transient("the process has not accepted its pending connections, which cannot migrate; try again later"));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -265,7 +266,7 @@ impl PacketGate {
         let diversion = self.diversion()?;
         let sockets = Sockets::of(pids)?;
         if sockets.unsettled > 0 {
-            bail!("a client connected to it while it was being frozen: try again");
+            bail!(MoveError::transient("a client connected to the process while it was being frozen; try again"));
         }
         sockets.own.iter().try_for_each(|flow| diversion.add(&steered(flow)))?;
         sockets.beside.iter().try_for_each(|flow| diversion.except(&steered(flow)))?;

@@ -107,7 +107,7 @@ async fn ask(home: &Home, old_group: &OldGroup, stamp: MigrationId, pid: i32) ->
     let (part, stream) = tokio::time::timeout(home.node.config.move_timeout(), asking).await.context("its node does not answer")??;
     let unknown = std::iter::once(&part.root).chain(&part.others).find(|member| !old_group.alive.contains(&member.pid));
     if let Some(member) = unknown {
-        let why = format!("home does not know process {} ({}) of its tree yet: try again in a moment", member.pid, member.comm);
+        let why = format!("home does not know PID {} ({}) of the process tree yet; try again in a moment", member.pid, member.comm);
         bail!(MoveError::transient(why));
     }
     Ok((part, stream))

@@ -43,7 +43,7 @@ impl DeputyTask {
             return Err(MoveError::failed("the process has just ended"));
         }
         if self.is_unsettled() {
-            return Err(MoveError::transient("it is being moved already: try again in a moment"));
+            return Err(MoveError::transient("the process is being moved already; try again in a moment"));
         }
         if self.files.served().is_some_and(|served| served.trees().has_exclusive_mappings()) {
             return Err(MoveError::failed(
@@ -88,13 +88,13 @@ impl DeputyTask {
         let Some(messages) = self.holder.link().map(Link::sender) else { return };
         let (home, events, target) = (self.home.clone(), self.events.clone(), wish.target);
         tokio::task::spawn_local(async move {
-            if let Err(MoveError { why, cause, record, .. }) = split_and_move(&home, events, wish).await {
+            if let Err(error) = split_and_move(&home, events, wish).await {
                 messages.send(&ToHolder::WishDone {
                     key: Some(key),
                     target: target.0,
-                    why,
-                    refused: cause == Cause::Refused,
-                    record: record.map(|record| *record),
+                    why: error.encode(),
+                    refused: error.cause == Cause::Refused,
+                    record: error.record.map(|record| *record),
                 });
             }
         });

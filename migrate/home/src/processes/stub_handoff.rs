@@ -60,12 +60,12 @@ impl DeputyTask {
             self.retry_handoff(HandoffRequest { below, since, reply });
             return;
         }
-        let detached = if is_busy { Err("it is being moved itself".to_owned()) } else { self.detach_stubs(&wanted).await };
+        let detached = if is_busy { Err("that process is being moved".to_owned()) } else { self.detach_stubs(&wanted).await };
         let pids = match detached {
             Ok(pids) => pids,
             Err(why) => {
                 let process = self.plan.root.pid;
-                let why = format!("process {process} of its tree, which is away, does not go along: {why}; try again in a moment");
+                let why = format!("cannot take the stub of the remote descendant {process} along: {why}; try again in a moment");
                 let _ = reply.send(Err(MoveError::transient(why)));
                 return;
             }

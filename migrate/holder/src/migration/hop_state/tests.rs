@@ -95,7 +95,7 @@ impl World {
             event(*sender == Sender::Dumping, &|world| (world.sender, world.seen.body) = (Sender::Detaching, true), Some(sent));
             let exit = |world: &mut Self| world.sender = Sender::Absent;
             event(*sender == Sender::Detaching, &exit, Some(Input::ThreadExited(Ok(()))));
-            event(*sender != Sender::Absent, &exit, Some(Input::ThreadExited(Err("CRIU has failed".into()))));
+            event(*sender != Sender::Absent, &exit, Some(Input::ThreadExited(Err(MoveError::failed("CRIU has failed")))));
         }
         next
     }
