@@ -198,7 +198,7 @@ fn send_with(
 ) -> Result<Option<Source>> {
     let Parcel { link, dir, pid, pages, attributes } = parcel;
     let mut link = BufWriter::with_capacity(BUFFER_BYTES, link);
-    mosix_protocol::agent::send(&mut link, &Form { pages: pages.is_some() })?;
+    mosix_protocol::agent::send(&mut link, &Form { pages: pages.is_some() }).context("cannot begin the transfer")?;
     let Some(pages) = pages else {
         send_images(link, (&dir, pid, &attributes, raised_limits), dumper, check, announce)?;
         return Ok(None);
@@ -236,13 +236,13 @@ fn send_images(
     let mut send = |since: Instant, mut carried: Carried, live_state: &LiveState| -> Result<()> {
         let pids = with_orphans(pid)?;
         remote_flush::flush(&pids)?;
-        attributes.store(&pids, dir)?;
+        attributes.store(&pids, dir).context("cannot store the attributes of the process")?;
         live_state.update_images(dir)?;
         raised_limits.update_images(dir)?;
         let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
-        record.image_bytes = files::send(&mut link, dir)?;
+        record.image_bytes = files::send(&mut link, dir).context("cannot send the images")?;
         carried.served.extend(check.held()?);
-        files::end(&mut link, carried, Vec::new())?;
+        files::end(&mut link, carried, Vec::new()).context("cannot send the images")?;
         record.sent_ms = ms(since);
         announce(Sent { since, record });
         Ok(())
@@ -313,7 +313,7 @@ impl LiveState {
         if !self.oom_scores.is_empty() {
             mosix_criu::images::oom::give_back(dir, oom::FIRST, |pid| self.oom_scores.of(pid))?;
         }
-        Ok(self.restarts.store(dir)?)
+        self.restarts.store(dir).context("cannot store the interrupted system calls")
     }
 }
 
@@ -408,25 +408,29 @@ impl<'scope> Stages<'scope, '_> {
             }
             (DumpStage::Stopped, State::Copying(mut copying)) => {
                 let (pid, attributes, dir) = (self.pid, self.attributes.clone(), self.dir.to_owned());
-                State::Scanning(Builder::new().spawn_scoped(scope, move || {
-                    let pids = with_orphans(pid)?;
-                    remote_flush::flush(&pids)?;
-                    attributes.store(&pids, &dir)?;
-                    copying.source.follow_still(&pids)?;
-                    copying.source.freeze_round(&mut copying.outlet)?;
-                    Ok((copying, Instant::now()))
-                })?)
+                State::Scanning(
+                    Builder::new()
+                        .spawn_scoped(scope, move || {
+                            let pids = with_orphans(pid)?;
+                            remote_flush::flush(&pids)?;
+                            attributes.store(&pids, &dir).context("cannot store the attributes of the process")?;
+                            copying.source.follow_still(&pids)?;
+                            copying.source.freeze_round(&mut copying.outlet)?;
+                            Ok((copying, Instant::now()))
+                        })
+                        .context("cannot start a thread")?,
+                )
             }
             (DumpStage::Held { since, mut carried }, State::Scanning(scanning)) => {
                 self.record.dump_ms = ms(since);
-                let checking = Builder::new().spawn_scoped(scope, || check.held())?;
+                let checking = Builder::new().spawn_scoped(scope, || check.held()).context("cannot start a thread")?;
                 let scanned = scanning.join().map_err(|_| anyhow!("the thread that sends the last pages panicked"))?;
                 let (copying, scanned) = scanned?;
                 self.record.delta_ms = scanned.saturating_duration_since(since).as_secs_f64() * 1000.0;
                 let (mut link, source) = self.finish(copying)?;
                 let placed = checking.join().map_err(|_| anyhow!("the thread that judges the process panicked"))??;
                 carried.served.extend(placed);
-                files::end(&mut link, carried, std::mem::take(&mut self.trusted))?;
+                files::end(&mut link, carried, std::mem::take(&mut self.trusted)).context("cannot send the images")?;
                 self.record.sent_ms = ms(since);
                 announce(Sent { since, record: self.record.clone() });
                 State::Sent(source)
@@ -470,7 +474,7 @@ impl<'scope> Stages<'scope, '_> {
         self.live_state.update_images(self.dir)?;
         self.raised_limits.update_images(self.dir)?;
         let mut link = copying.outlet.into_links().pop().context("the connection has gone")?;
-        self.record.image_bytes = files::send(&mut link, self.dir)?;
+        self.record.image_bytes = files::send(&mut link, self.dir).context("cannot send the images")?;
         Ok((link, copying.source))
     }
 }

@@ -290,7 +290,7 @@ impl GuestTask {
                 self.placeholders.register_detached(&carried.placeholders);
                 self.links.tell_agent(ToAgent::Restore { carried }).await;
             }
-            Err(error) => self.restore_failed(error).await,
+            Err(error) => self.restore_failed(error.context("cannot receive the process")).await,
         }
     }
 
@@ -302,7 +302,7 @@ impl GuestTask {
         let held = arrival.returning.as_mut().map_or(Ok(()), |returning| returning.hold_for_locks(&group.freezer));
         match held {
             Ok(()) => self.step(On::Restored).await,
-            Err(error) => self.restore_failed(classify(&error)).await,
+            Err(error) => self.restore_failed(classify(&error).context("cannot hold the process for its file locks")).await,
         }
     }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use mosix_home::checkpoint;
 use mosix_protocol::agent::{Carried, MemoryOrder, Supply};
 use mosix_protocol::local::MoveError;
@@ -148,7 +148,7 @@ impl Body {
             let _alive = alive;
             if let Some(saved) = checkpoint_dir {
                 // Not recursively: the checkpoint may have been given up.
-                std::fs::DirBuilder::new().mode(0o700).create(&saved)?;
+                std::fs::DirBuilder::new().mode(0o700).create(&saved).with_context(|| format!("cannot create {}", saved.display()))?;
                 let carried = receive(stream, &saved, None, room::usable_bytes(&saved))?;
                 return Err(checkpoint::keep(&saved, &saved, &carried));
             }

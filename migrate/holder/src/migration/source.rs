@@ -68,7 +68,7 @@ impl Hop {
         let node = group.node().clone();
         let stream = open(&node.tls, target, stamp, node.config.connect_timeout()).await?;
         let link = BlockingStream::new(stream, node.config.move_timeout()).context("cannot hand the connection over")?;
-        let breaker = link.breaker()?;
+        let breaker = link.breaker().context("cannot duplicate the connection to the destination")?;
         let pid = group.info.borrow().outer_pid.context("the guest has just ended")?;
         let agent = links.agent_sender().context("the guest has just ended")?;
         let pages = node.pages_for(takes);

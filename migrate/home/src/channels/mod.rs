@@ -1,7 +1,7 @@
 //! Home's ends of a group's pipes, Unix sockets and terminal.
 //!
 //! - [`Channels`] is their state in a deputy task, and [`relay`] passes data between them and the guest;
-//! - [`stdio`] owns the descriptors, with [`output`], [`socket`], [`unix_datagrams`] and [`flow_control`];
+//! - [`stdio`] owns the descriptors, with [`output`], [`socket`], [`unix_datagrams`], [`flow_control`] and [`planned`];
 //! - [`data_path`] lets data bypass the deputy's event queue;
 //! - [`peer_channel`] and [`peer_setup`] connect two guests directly, without home;
 //! - [`split_channels`] keeps a split-off process connected with the rest of its group.
@@ -11,6 +11,7 @@ mod flow_control;
 mod output;
 pub(crate) mod peer_channel;
 mod peer_setup;
+pub(crate) mod planned;
 mod relay;
 mod socket;
 pub(crate) mod split_channels;

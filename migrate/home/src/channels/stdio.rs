@@ -30,6 +30,7 @@ use super::ChannelEvent;
 use super::data_path::{DataPath, Direct};
 use super::flow_control::FlowControl;
 use super::output::{Outlet, Output, Outputs, groups, is_foreground, write_out};
+use super::planned::{changed, checked};
 use super::socket::{Listener, Socket};
 use super::unix_datagrams::others;
 use crate::Event;
@@ -86,7 +87,7 @@ pub enum Input {
 }
 
 impl Stdio {
-    fn new(pid: i32, events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Self {
+    pub(super) fn new(pid: i32, events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Self {
         Self {
             outputs: Rc::default(),
             held: BTreeMap::new(),
@@ -125,6 +126,7 @@ impl Stdio {
         }
         if let Some(tty) = &plan.tty {
             let file = any_of(&tty.fds, |end| reopen(end, OpenOptions::new().read(true).write(true)))?;
+            anyhow::ensure!(std::io::IsTerminal::is_terminal(&file), changed());
             let file = Rc::new(sys::watch(file)?);
             stdio.terminal = Some(file.clone());
             stdio.modes.set(Modes::of(file.get_ref()).ok());
@@ -138,13 +140,14 @@ impl Stdio {
     pub(crate) fn connect(&mut self, channel: &Channel, owner: (i32, u32, u32)) -> Result<()> {
         // The id may have been that of a socket.
         self.kinds.remove(&channel.id);
+        let planned = |socket: Socket| checked(channel, socket.as_fd()).map(drop).map(|()| socket);
         match channel.kind {
             ChannelKind::PipeIn => {
-                let file = sys::watch(any_of(&channel.fds, |end| reopen(end, OpenOptions::new().read(true)))?)?;
+                let file = sys::watch(any_of(&channel.fds, |end| checked(channel, reopen(end, OpenOptions::new().read(true))?))?)?;
                 self.inputs.insert(channel.id, Rc::new(file));
             }
             ChannelKind::PipeOut { .. } => {
-                let file = any_of(&channel.fds, |end| reopen(end, OpenOptions::new().write(true)))?;
+                let file = any_of(&channel.fds, |end| checked(channel, reopen(end, OpenOptions::new().write(true))?))?;
                 enlarge(&file);
                 let file = Rc::new(sys::watch(file)?);
                 self.pipes.insert(channel.id, Rc::downgrade(&file));
@@ -153,9 +156,11 @@ impl Stdio {
             ChannelKind::FileOut => anyhow::bail!("a file cannot be relayed through a pipe"),
             ChannelKind::Served { .. } => {}
             ChannelKind::Socket(socket_type) => {
-                self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take(end, socket_type, owner))?);
+                self.add_socket(channel.id, any_of(&channel.fds, |end| planned(Socket::take(end, socket_type, owner)?))?);
             }
-            ChannelKind::Datagrams => self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take_datagrams(end, owner))?),
+            ChannelKind::Datagrams => {
+                self.add_socket(channel.id, any_of(&channel.fds, |end| planned(Socket::take_datagrams(end, owner)?))?)
+            }
             ChannelKind::Listener(socket_type) => {
                 let listener = any_of(&channel.fds, |end| Listener::take(end, socket_type, owner))?;
                 self.listeners.insert(channel.id, Rc::new(listener));

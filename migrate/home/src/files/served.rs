@@ -34,6 +34,7 @@ use super::home_trees::{Connected, HomeTrees};
 use super::lock_delegations::Delegations;
 use super::lock_turns::{LockedFile, Turns};
 use crate::Event;
+use crate::channels::planned::checked;
 use crate::channels::stdio::{any_of, reopen};
 use crate::processes::MemberEvent;
 
@@ -425,7 +426,7 @@ async fn lock_by_proxy(description: &Description, file: &Shared<File>, pid: i32,
 }
 
 fn take(channel: &Channel) -> Result<Io> {
-    let take = |end: Descriptor| sys::take_descriptor(end.pid, end.fd).context("cannot share a file with the process");
+    let take = |end: Descriptor| checked(channel, sys::take_descriptor(end.pid, end.fd).context("cannot share a file with the process")?);
     Ok(Io::File(Shared::awaited(File::from(any_of(&channel.fds, take)?), CLOSING)))
 }
 
@@ -434,7 +435,7 @@ fn open_stream(channel: &Channel, access: i32) -> Result<Io> {
     let open = |end: Descriptor| {
         // The write end cannot be opened without a reader, so a temporary one is opened.
         let _reader = if reads { None } else { Some(reopen(end, OpenOptions::new().read(true).write(true))?) };
-        reopen(end, OpenOptions::new().read(reads).write(writes))
+        checked(channel, reopen(end, OpenOptions::new().read(reads).write(writes))?)
     };
     Ok(Io::Stream(any_of(&channel.fds, open)?))
 }

@@ -8,12 +8,10 @@ use mosix_transfer::span;
 use tracing::Instrument;
 
 use super::{Migration, MigrationEvent};
+use crate::channels::planned::changed;
 use crate::deputy::DeputyTask;
 use crate::network::Network;
 use crate::{Event, MoveOrder};
-
-/// Error text for a plan whose descriptors have changed since it was made.
-pub(super) const CHANGED: &str = "the process's open files changed meanwhile; try again";
 
 impl DeputyTask {
     pub(super) async fn begin(&mut self, order: MoveOrder) {
@@ -104,7 +102,9 @@ impl DeputyTask {
     /// Opens home's ends of the channels, before anything is frozen.
     async fn prepare(&mut self) -> Result<(), MoveError> {
         if self.channels.stdio().is_none() {
-            let failed = |error: anyhow::Error| if is_closed(&error) { MoveError::transient(CHANGED) } else { classify(&error) };
+            let failed = |error: anyhow::Error| {
+                if is_closed(&error) { changed() } else { classify(&error).context("cannot open the file descriptors of the process") }
+            };
             self.channels.open(&self.plan, &self.node.config.moving.sockets, self.events.clone()).map_err(failed)?;
             self.files.open(&self.plan, &self.node, self.events.clone()).map_err(failed)?;
             self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
@@ -113,9 +113,9 @@ impl DeputyTask {
             && (self.plan.has_network || (self.body.is_some() || self.splits.is_splitting()) && self.node.config.moving.home_network)
         {
             let network = Network::open(&self.node, self.events.clone()).await;
-            self.network = Some(network.map_err(|error| classify(&error))?);
+            self.network = Some(network.map_err(|error| classify(&error).context("cannot prepare the network of the process"))?);
         } else if let Some(network) = &mut self.network {
-            network.refresh_identity().await.map_err(|error| classify(&error))?;
+            network.refresh_identity().await.map_err(|error| classify(&error).context("cannot read the addresses of home"))?;
         }
         Ok(())
     }

@@ -129,7 +129,7 @@ impl Body {
     ) -> Result<Option<Source>> {
         let stream = mosix_transfer::open(&self.tls, &target, stamp, self.connect).await?;
         let link = BlockingStream::new(stream, self.deadline).context("cannot hand the connection over")?;
-        let breaker = link.breaker()?;
+        let breaker = link.breaker().context("cannot duplicate the connection to the destination")?;
         files::make_dir(&dir)?;
         let parcel = Parcel { link, dir: dir.clone(), pid: self.pid, pages, attributes: self.attributes.clone() };
         let body = self.clone();
@@ -200,8 +200,8 @@ impl Body {
         /// Limit of rounds: a tree that forks faster than this is not caught.
         const MAX_ROUNDS: usize = 16;
         // Another shim may be about to move a part of the tree. The second one to take this lock gives up.
-        let turn = std::fs::File::open(&self.cgroups.guests)?;
-        flock(&turn, FlockOperation::LockExclusive)?;
+        let turn = std::fs::File::open(&self.cgroups.guests).and_then(|dir| Ok(flock(&dir, FlockOperation::LockExclusive).map(|()| dir)?));
+        let _turn = turn.with_context(|| format!("cannot lock the cgroup {}", self.cgroups.guests.display()))?;
         // CRIU needs the kernel's own files. `mosixd` mounts no overlays while the lock is held, nor in a freezer.
         self.borrowed().into_iter().for_each(|(stub, _)| mosix_sys::procfs::remove_overlays(stub));
         let touched: Vec<PathBuf> = self.dump_cgroups.iter().cloned().chain([self.freezer_dir.clone()]).collect();

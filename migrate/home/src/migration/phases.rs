@@ -15,9 +15,9 @@ use mosix_wire::control::Downtime;
 use mosix_wire::events::What;
 use tracing::Instrument;
 
-use super::begin::CHANGED;
 use super::link::Link;
 use super::{Migration, MigrationEvent, checkpoint};
+use crate::channels::planned::changed;
 use crate::channels::stdio::Stdio;
 use crate::deputy::DeputyTask;
 use crate::network::Network;
@@ -116,7 +116,7 @@ impl DeputyTask {
                 let image_bytes = if pages.is_none() { plan.memory_bytes() } else { 0 };
                 self.dump_dir(migration_id, order.checkpoint_dir(), image_bytes).map(|dir| (dir, files_of_plan(&plan)))
             }
-            Ok(_) => Err(MoveError::transient(CHANGED)),
+            Ok(_) => Err(changed()),
             Err(error) => Err(classify(&error)),
         };
         let (dir, files) = checked.map_err(|error| self.dump_failed(migration_id, error)).ok()?;
