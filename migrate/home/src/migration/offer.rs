@@ -10,14 +10,14 @@ use mosix_protocol::peer::{Offer, Process, Share};
 use crate::channels::stdio::{Stdio, TERMINAL};
 use crate::deputy::DeputyTask;
 use crate::network::Network;
-use crate::{Info, Spent};
+use crate::{Info, MoveOrder};
 
 impl DeputyTask {
     pub(super) fn offer(&self) -> Option<Offer> {
         let info = self.info.borrow();
-        let request = self.order().map(|order| order.request.clone());
+        let order = self.order()?;
         let stdio = self.channels.stdio();
-        let goes_home = self.order().is_some_and(|order| order.target == self.node.id());
+        let goes_home = order.target == self.node.id();
         let (mut channels, mut served) = (Vec::new(), Vec::new());
         for channel in &self.plan.channels {
             let id = channel.id;
@@ -47,11 +47,11 @@ impl DeputyTask {
                 None => self.channels.terminal_keys(),
             },
         });
-        let work_s = if self.body.is_some() { self.spent().work_s } else { info.work_s };
+        let work_s = if self.body.is_some() { order.spent.work_s } else { info.work_s };
         Some(Offer {
             stamp: self.machine.migration_id(),
             source: self.node.name_of(info.node),
-            request: request?,
+            request: order.request.clone(),
             lease: self.node.config.lease(),
             clocks: Clocks::now().with_lead(info.clock_lead.offsets()),
             process: Process {
@@ -70,7 +70,7 @@ impl DeputyTask {
                 numbers: self.pid_range(),
                 work_s,
                 age_s: info.born.elapsed().as_secs_f64(),
-                share: self.share_after(&info),
+                share: self.share_after(order, &info),
                 network: self.network.as_ref().map(Network::identity),
                 names: if self.network.is_some() { crate::network::names() } else { Vec::new() },
             },
@@ -83,13 +83,9 @@ impl DeputyTask {
         now.unwrap_or(self.plan.root.ppid)
     }
 
-    fn spent(&self) -> Spent {
-        self.order().map(|order| order.spent).unwrap_or_default()
-    }
-
-    /// Lag and move count of the group, including the current move.
-    pub(super) fn share_after(&self, info: &Info) -> Share {
-        let lag_s = if self.body.is_some() { self.spent().lag_s } else { info.share.lag_s };
+    /// Lag and move count of the group, including the move `order`.
+    pub(super) fn share_after(&self, order: &MoveOrder, info: &Info) -> Share {
+        let lag_s = if self.body.is_some() { order.spent.lag_s } else { info.share.lag_s };
         Share { lag_s, restless: self.node.params.restless(info.share.restless, info.since.elapsed().as_secs_f64()) + 1.0 }
     }
 }

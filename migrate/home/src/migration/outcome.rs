@@ -31,7 +31,7 @@ impl DeputyTask {
         let Some(Arrival { order, keys, downtime }) = self.migration.as_mut().and_then(Migration::arrived) else { return };
         let freeze_ms = downtime.freeze_ms;
         let from = {
-            let share = self.share_after(&self.info.borrow());
+            let share = self.share_after(&order, &self.info.borrow());
             let mut info = self.info.borrow_mut();
             info.share = share;
             info.moves += 1;
