@@ -70,7 +70,7 @@ impl BlockingStream {
         self.flush()?;
         match self.read(&mut [0])? {
             0 => Ok(()),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent something after the end")),
+            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent data after the end of the transfer")),
         }
     }
 }

@@ -97,7 +97,7 @@ mod any_path {
 #[non_exhaustive]
 pub enum CheckpointError {
     /// There is none.
-    #[error("{} is no checkpoint: cannot read {FILE} in it: {source}", dir.display())]
+    #[error("{} is not a checkpoint: cannot read {FILE}: {source}", dir.display())]
     Missing {
         /// The folder.
         dir: PathBuf,
@@ -121,7 +121,7 @@ pub enum CheckpointError {
         what: String,
     },
     /// A later version has written it.
-    #[error("the checkpoint in {} is of version {version}, and this program understands {VERSION}", dir.display())]
+    #[error("the checkpoint in {} has format version {version}; this program reads only version {VERSION}", dir.display())]
     Version {
         /// The folder.
         dir: PathBuf,

@@ -32,13 +32,7 @@ const SMALL_FRAME_BYTES: usize = 64;
 const FIRST_ALLOCATION_BYTES: usize = 64 << 10;
 
 fn in_words(error: &io::Error) -> String {
-    let text = error.to_string();
-    // What rustls says of a peer that has ended loses its kind on some ways.
-    if error.kind() == io::ErrorKind::UnexpectedEof || text.contains("close_notify") {
-        "was cut".to_owned()
-    } else {
-        format!("failed: {text}")
-    }
+    if error.kind() == io::ErrorKind::UnexpectedEof { "was cut".to_owned() } else { format!("failed: {error}") }
 }
 
 /// What can go wrong with a frame.
@@ -49,7 +43,7 @@ pub enum FrameError {
     #[error("the connection {}", in_words(.0))]
     Io(io::Error),
     /// The other side closed the stream between two frames: the orderly end.
-    #[error("the other side closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
     /// The other side closed the stream within a frame.
     #[error("the connection ended in the middle of a frame ({have_bytes} of {want_bytes} bytes)")]
@@ -60,7 +54,7 @@ pub enum FrameError {
         want_bytes: usize,
     },
     /// The frame is larger than allowed. On reading, nothing of it was read; on writing, nothing was sent.
-    #[error("a frame of {len_bytes} bytes is larger than the {max_bytes} allowed here")]
+    #[error("a frame of {len_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     Oversize {
         /// Length of the frame.
         len_bytes: usize,
@@ -68,7 +62,7 @@ pub enum FrameError {
         max_bytes: usize,
     },
     /// The frame is not the expected message.
-    #[error("a frame of {len_bytes} bytes does not hold the expected message: {why}")]
+    #[error("a frame of {len_bytes} bytes does not contain the expected message: {why}")]
     Malformed {
         /// Length of the frame.
         len_bytes: usize,
@@ -76,10 +70,10 @@ pub enum FrameError {
         why: String,
     },
     /// The other side does not speak this protocol.
-    #[error("the other side does not speak the MOSIX protocol. Check the address and the port")]
+    #[error("the peer does not use the MOSIX protocol. Check the address and the port")]
     NotMosix,
     /// The other side speaks another version.
-    #[error("the other side speaks version {theirs} of the protocol, this node version {ours}. Install the same version on both")]
+    #[error("the peer uses protocol version {theirs}, and this node version {ours}. Install the same version on both nodes")]
     Version {
         /// Version in its hello.
         theirs: u16,
@@ -88,7 +82,7 @@ pub enum FrameError {
     },
     /// The other side refused us in its hello.
     #[error(
-        "the other side does not know this node as a member. A new member is known everywhere within a minute; one that was taken out can join again: mosixctl join"
+        "the peer does not know this node as a member. All nodes know a new member within a minute; a removed member can join again: mosixctl join"
     )]
     Refused,
 }

@@ -35,25 +35,25 @@ const REPLAY_WINDOW: u64 = 64;
 #[non_exhaustive]
 pub enum GossipError {
     /// It does not fit.
-    #[error("a payload of {len_bytes} bytes is larger than the {MAX_PAYLOAD_BYTES} of a datagram: send fewer records")]
+    #[error("a payload of {len_bytes} bytes exceeds the limit of {MAX_PAYLOAD_BYTES} bytes for a datagram: send fewer records")]
     TooLarge {
         /// Its length.
         len_bytes: usize,
     },
     /// It is shorter than an empty sealed datagram, or longer than the largest.
-    #[error("{len_bytes} bytes cannot be a sealed datagram")]
+    #[error("a gossip datagram has an invalid length of {len_bytes} bytes")]
     Length {
         /// Its length.
         len_bytes: usize,
     },
     /// The sender is not listed.
-    #[error("datagram of node {0}, which is not a member: update members.toml here, or find out who sends it")]
+    #[error("datagram from node {0}, which is not a member: update members.toml on this node, or identify the sender")]
     NotMember(u32),
     /// It was not sealed under this cluster's key, or was altered.
-    #[error("datagram that claims to be of node {0} is forged or damaged, or that node has another gossip.key")]
+    #[error("datagram in the name of node {0} is forged or damaged, or that node has another gossip.key")]
     Forged(u32),
     /// It was seen before, or is too old to tell.
-    #[error("datagram {counter} of node {sender} is a repeat or too old")]
+    #[error("datagram {counter} from node {sender} is a duplicate or too old")]
     Replayed {
         /// Sender.
         sender: u32,
@@ -61,7 +61,7 @@ pub enum GossipError {
         counter: u64,
     },
     /// All counters are used up, or the library refused the key: cannot happen in practice.
-    #[error("cannot seal: {0}")]
+    #[error("cannot encrypt a gossip datagram: {0}")]
     Seal(&'static str),
 }
 

@@ -51,7 +51,7 @@ const MAX_WELCOME_BYTES: usize = 4 << 20;
 #[non_exhaustive]
 pub enum JoinError {
     /// No TCP connection.
-    #[error("nothing answers at {address} by TCP ({why}). Is mosixd running there, and does its firewall let TCP and UDP port {} pass?", .address.port())]
+    #[error("cannot connect to {address}: {why}. Is mosixd running there, and does its firewall allow TCP and UDP port {}?", .address.port())]
     Unreachable {
         /// Where.
         address: SocketAddr,
@@ -60,11 +60,11 @@ pub enum JoinError {
     },
     /// The daemon there closes the connection.
     #[error(
-        "{0} takes no new nodes now: its tokens have ended or are used up, or it does not hold the cluster's authority. Run `mosixctl cluster token` on the node where the cluster was created"
+        "{0} accepts no new nodes: its tokens have expired or are used up, or it does not hold the cluster's authority. Run `mosixctl cluster token` on the node where the cluster was created"
     )]
     Closed(SocketAddr),
     /// Somebody else answers.
-    #[error("{0} is not the authority that the token names, and was not given it. Check the address, and copy the token again")]
+    #[error("{0} is not the authority that the token names, so the token was not sent. Check the address, and copy the token again")]
     WrongAuthority(SocketAddr),
     /// It speaks another version or another protocol, or the connection broke.
     #[error("{address}: {why}")]

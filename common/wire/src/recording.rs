@@ -32,14 +32,14 @@ impl Recording {
     /// Opens a record at its beginning.
     ///
     /// # Errors
-    /// The folder cannot be read, or nothing has been recorded there.
+    /// The folder cannot be read, or the directory contains no recording.
     pub fn open(dir: &Path) -> io::Result<Self> {
         std::fs::read_dir(dir)?;
         let files = segments::files(dir);
         let mut recording =
             Self { files, next_file: 0, changes: VecDeque::new(), time_ms: 0, view: View::default(), events: VecDeque::new() };
         let Some(first_ms) = recording.next_ms() else {
-            return Err(io::Error::new(io::ErrorKind::NotFound, "nothing has been recorded there"));
+            return Err(io::Error::new(io::ErrorKind::NotFound, "the directory contains no recording"));
         };
         recording.go_to(first_ms);
         Ok(recording)

@@ -51,7 +51,7 @@ const MAX_HANDSHAKES: usize = 3;
 #[non_exhaustive]
 pub enum TlsError {
     /// The node's own keys cannot be used.
-    #[error("this node's certificate or key cannot be used: {0}. Copy its bundle again")]
+    #[error("cannot use this node's certificate or key: {0}. Copy the node's bundle again")]
     Setup(String),
     /// The wanted peer is not in the list.
     #[error("{0} is not a member of this cluster. See members.toml for the names")]
@@ -83,7 +83,7 @@ pub enum TlsError {
         r#source: io::Error,
     },
     /// The peer's certificate is good but its name is not listed (a revoked member, or our list is old).
-    #[error("a node with a certificate for {0:?} connected, but that is not a member (any more) in members.toml")]
+    #[error("a node with a certificate for {0:?} connected, but is not a member according to members.toml")]
     Stranger(String),
     /// The hello failed.
     #[error("{peer}: {source}")]
@@ -99,7 +99,7 @@ pub enum TlsError {
 fn handshake_problem(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
-            "broke off the connection, perhaps because it is overloaded or restarts"
+            "closed the connection, perhaps because it is overloaded or restarting"
         }
         _ => "did not prove that it is a member of this cluster",
     }
@@ -259,7 +259,7 @@ impl Tls {
         let from = tcp.peer_addr().map_or_else(|_| "a peer".to_owned(), |a| a.to_string());
         match self.accept_any(tcp, timeout).await? {
             Accepted::Member(stream, peer) => Ok((*stream, peer)),
-            Accepted::Joining(_) => Err(TlsError::Handshake { peer: from, source: io::Error::other("it is not a member yet") }),
+            Accepted::Joining(_) => Err(TlsError::Handshake { peer: from, source: io::Error::other("the node is not a member yet") }),
         }
     }
 

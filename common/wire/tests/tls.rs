@@ -145,7 +145,7 @@ async fn silence_garbage_and_closed_ports_end_in_errors() {
     let client = tls(dir.path(), "n2");
     let reset = async { listener.accept().await.unwrap().0.readable().await };
     let said = tokio::join!(client.connect("n1", LIMIT), reset).0.unwrap_err().to_string();
-    assert!(said.starts_with("n1 broke off the connection"), "{said}");
+    assert!(said.starts_with("n1 closed the connection"), "{said}");
 
     drop(listener);
     assert!(matches!(client.connect("n1", LIMIT).await, Err(TlsError::Unreachable { .. })));

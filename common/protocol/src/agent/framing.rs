@@ -10,7 +10,7 @@ use crate::agent::MAX_MESSAGE_BYTES;
 #[derive(Debug, thiserror::Error)]
 pub enum ProtocolError {
     /// The socket ended or broke.
-    #[error("the connection between mosixd and its agent broke: {0}")]
+    #[error("the connection between mosix-shim and its agent broke: {0}")]
     Io(io::Error),
     /// Longer than [`MAX_MESSAGE_BYTES`].
     #[error("a message of {0} bytes exceeds the limit of {MAX_MESSAGE_BYTES}")]

@@ -97,7 +97,7 @@ impl Manifest {
     pub fn read(dir: &Path) -> Result<Self, CheckpointError> {
         let text = fs::read(Checkpoint::path(dir)).map_err(|source| CheckpointError::Missing { dir: dir.to_owned(), source })?;
         let sum = match fs::read(dir.join(SUM_FILE)) {
-            Ok(sum) if sum != sum_of(&text).as_bytes() => return Err(corrupt(dir, FILE, format!("it does not match {SUM_FILE}"))),
+            Ok(sum) if sum != sum_of(&text).as_bytes() => return Err(corrupt(dir, FILE, format!("the contents do not match {SUM_FILE}"))),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(corrupt(dir, SUM_FILE, error)),
             sum => sum,
         };
@@ -119,12 +119,12 @@ impl Manifest {
         for (name, content) in &manifest.contents {
             let bytes = fs::metadata(dir.join(name)).map_err(|error| corrupt(dir, name, error))?.len();
             if bytes != content.bytes {
-                return Err(corrupt(dir, name, format!("it has {bytes} bytes instead of {}", content.bytes)));
+                return Err(corrupt(dir, name, format!("the file has {bytes} bytes instead of {}", content.bytes)));
             }
         }
         for (name, content) in &manifest.contents {
             if File::open(dir.join(name)).and_then(|file| Content::of(&file)).map_err(|error| corrupt(dir, name, error))? != *content {
-                return Err(corrupt(dir, name, "its checksum is wrong"));
+                return Err(corrupt(dir, name, "the checksum is wrong"));
             }
         }
         // All that is known of a checkpoint without checksums.

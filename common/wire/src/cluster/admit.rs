@@ -42,16 +42,16 @@ pub(crate) struct Welcome {
 #[non_exhaustive]
 pub enum Refusal {
     /// No such token, or a wrong secret.
-    #[error("the token is not known there. Copy it whole, or make a new one there: mosixctl cluster token")]
+    #[error("the token is unknown to that node. Copy the complete token, or create a new one there: mosixctl cluster token")]
     WrongToken,
     /// Its time is over.
-    #[error("the token ended {ago_s} s ago. Make a new one there: mosixctl cluster token")]
+    #[error("the token expired {ago_s} s ago. Create a new one there: mosixctl cluster token")]
     Expired {
         /// Seconds since then.
         ago_s: u64,
     },
     /// All uses are gone.
-    #[error("the token is used up. Make a new one there: mosixctl cluster token --uses N")]
+    #[error("the token is used up. Create a new one there: mosixctl cluster token --uses N")]
     UsedUp,
     /// The clocks differ.
     #[error("this node's clock is {by_s} s {}. Synchronise both by NTP (e.g. systemd-timesyncd), then join again", if *.is_ahead { "ahead" } else { "behind" })]
@@ -62,13 +62,13 @@ pub enum Refusal {
         is_ahead: bool,
     },
     /// Name or address belong to another member, or cannot be a member's.
-    #[error("{0}; see --name and --address. If the member is gone for good, take it out there: mosixctl cluster remove NAME")]
+    #[error("{0}; see --name and --address. If the member no longer exists, remove it there: mosixctl cluster remove NAME")]
     Unfit(String),
     /// Too many failures from this address.
     #[error("too many attempts have failed. Wait a minute, then join again")]
     TooMany,
     /// The authority's own trouble.
-    #[error("that node could not add a member. The log of its mosixd says why")]
+    #[error("that node could not add a member. See the log of its mosixd")]
     Broken,
 }
 
@@ -155,7 +155,10 @@ impl Applicant {
         let ca_path = dir.join(CA_CERT);
         let ca = CertificateDer::from_pem_slice(welcome.ca_pem.as_bytes());
         if !ca.is_ok_and(|ca| fingerprint(&ca) == token.fingerprint) {
-            return Err(ClusterError::Damaged { path: ca_path, why: "it is not the authority that the token names".to_owned() });
+            return Err(ClusterError::Damaged {
+                path: ca_path,
+                why: "the certificate is not that of the authority that the token names".to_owned(),
+            });
         }
         let name = &self.request.name;
         files::write(&ca_path, welcome.ca_pem.as_bytes(), files::PUBLIC)?;

@@ -51,7 +51,7 @@ fn read_bounded(file: File, path: &Path) -> Result<Vec<u8>, ClusterError> {
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(io_error("read", path))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(ClusterError::Damaged { path: path.to_owned(), why: format!("it is larger than {MAX_FILE_BYTES} bytes") });
+        return Err(ClusterError::Damaged { path: path.to_owned(), why: format!("the file is larger than {MAX_FILE_BYTES} bytes") });
     }
     Ok(bytes)
 }

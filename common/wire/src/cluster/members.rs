@@ -137,7 +137,7 @@ impl Members {
         highest.checked_add(1).ok_or_else(|| ClusterError::Duplicate {
             what: "id",
             value: highest.to_string(),
-            owner: "it is the highest possible one".to_owned(),
+            owner: "the highest possible ID".to_owned(),
         })
     }
 }
@@ -171,19 +171,19 @@ impl<'a> IntoIterator for &'a Members {
 pub fn check_name(name: &str) -> Result<(), ClusterError> {
     let bad = |why| Err(ClusterError::BadName { name: name.chars().take(80).collect(), why });
     if name.is_empty() || name.len() > 63 {
-        return bad("its length is wrong");
+        return bad("the name is empty or too long");
     }
     if !name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-') {
-        return bad("it has other characters");
+        return bad("the name contains invalid characters");
     }
     if name.starts_with('-') || name.ends_with('-') {
-        return bad("it starts or ends with -");
+        return bad("the name starts or ends with -");
     }
     if matches!(name, "ca" | "gossip" | "members" | "home") {
-        return bad("the word has another meaning");
+        return bad("the name is reserved");
     }
     if !name.bytes().any(|b| b.is_ascii_lowercase()) || DnsName::try_from(name).is_err() {
-        return bad("it looks like a number");
+        return bad("the name looks like a number");
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ pub(super) struct Stored {
 
 pub(super) fn read(path: &Path) -> Result<Stored, ClusterError> {
     let damaged = |why: String| ClusterError::Damaged { path: path.to_owned(), why };
-    let text = String::from_utf8(files::read(path)?).map_err(|_| damaged("it is not text".to_owned()))?;
+    let text = String::from_utf8(files::read(path)?).map_err(|_| damaged("the file is not UTF-8 text".to_owned()))?;
     let file: MembersFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
     let members = Members::checked(file.member).map_err(damaged)?;
     let signature = HEXLOWER_PERMISSIVE.decode(file.signature.as_bytes()).map_err(|e| damaged(format!("signature: {e}")))?;

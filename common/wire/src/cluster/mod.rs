@@ -63,7 +63,7 @@ pub enum ClusterError {
         source: io::Error,
     },
     /// [`init`] found files of another cluster.
-    #[error("{0} already exists: a cluster lives in this folder. Use another folder, or delete the old cluster first")]
+    #[error("{0} already exists: the directory contains a cluster. Use another directory, or delete the old cluster first")]
     Exists(PathBuf),
     /// The name cannot be a member's.
     #[error("{name:?} cannot be a node's name: {why}. Use 1 to 63 of a-z, 0-9 and -, at least one letter, no - at either end")]
@@ -79,7 +79,7 @@ pub enum ClusterError {
     )]
     BadAddress(String),
     /// Name, id or address is taken.
-    #[error("the {what} {value} is already a member's ({owner}). Choose another one")]
+    #[error("the {what} {value} is already in use ({owner}). Choose another one")]
     Duplicate {
         /// `name`, `id` or `address`.
         what: &'static str,
@@ -90,7 +90,7 @@ pub enum ClusterError {
     },
     /// No such member.
     #[error(
-        "{name} is not a member in {path}, which has: {members}. `mosixctl join` makes this machine a member, or a new bundle from the administrator's machine"
+        "{name} is not a member in {path}, which has: {members}. Run `mosixctl join`, or copy a new bundle from the administrator's machine"
     )]
     NotMember {
         /// The name.
@@ -109,13 +109,13 @@ pub enum ClusterError {
         why: String,
     },
     /// A list of members of another node that the authority has not signed.
-    #[error("a list of members came without the signature of this cluster's authority, and was ignored")]
+    #[error("ignored a member list that is not signed by this cluster's authority")]
     Unsigned,
     /// The folder cannot make members.
     #[error("{0} has no ca.key: only the node where the cluster was created can do this")]
     NoAuthority(PathBuf),
     /// A key file that others can read.
-    #[error("{path} can be read by others (mode {mode:03o}): it may be known to them. Run chmod 600 on it, or make new keys")]
+    #[error("{path} can be read by other users (mode {mode:03o}), who may know the key. Run chmod 600 on it, or create new keys")]
     OpenKey {
         /// File.
         path: PathBuf,
@@ -123,7 +123,7 @@ pub enum ClusterError {
         mode: u32,
     },
     /// The certificate could not be made.
-    #[error("cannot make a certificate for {name}: {why}")]
+    #[error("cannot create a certificate for {name}: {why}")]
     Issue {
         /// For whom.
         name: String,
@@ -314,7 +314,7 @@ pub fn load(dir: &Path, name: &str) -> Result<Identity, ClusterError> {
     let gossip_path = dir.join(GOSSIP_KEY);
     let gossip = files::read_secret(&gossip_path)?;
     let gossip = <[u8; 32]>::try_from(gossip.as_slice())
-        .map_err(|_| ClusterError::Damaged { path: gossip_path, why: format!("it should hold 32 bytes but holds {}", gossip.len()) })?;
+        .map_err(|_| ClusterError::Damaged { path: gossip_path, why: format!("the file has {} bytes instead of 32", gossip.len()) })?;
     let key_path = dir.join(format!("{name}.key"));
     let key = PrivateKeyDer::from_pem_slice(&files::read_secret(&key_path)?)
         .map_err(|e| ClusterError::Damaged { path: key_path, why: e.to_string() })?;

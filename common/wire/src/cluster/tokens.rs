@@ -56,7 +56,7 @@ impl fmt::Display for Token {
 
 /// The text is no token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is no whole token: copy all of what `mosixctl cluster token` printed, from {PREFIX} on")]
+#[error("the token is incomplete: copy the whole token that `mosixctl cluster token` printed, starting with {PREFIX}")]
 pub struct BadToken;
 
 impl FromStr for Token {

@@ -212,7 +212,7 @@ impl Line {
         }
         self.rescue();
         if self.rescued.len() >= MAX_RESCUED_BYTES {
-            self.end("the connection broke too often while nobody read from it");
+            self.end("the connection broke too often while its data was not being read");
         }
         self.received
     }
@@ -236,7 +236,7 @@ impl Line {
             return;
         }
         if !self.journal.rewind(received) {
-            return self.end("bytes were lost between the nodes: a proxy has acknowledged them before the connection broke");
+            return self.end("bytes were lost between the nodes: a proxy acknowledged them before the connection broke");
         }
         // The old connection is reset, so that the kernel stops sending on it.
         let _ = set_socket_linger(&self.socket, Some(Duration::ZERO));

@@ -228,7 +228,7 @@ mod tests {
         let error = receive(&header, &mut &b"123"[..]).await.unwrap_err();
         assert!(format!("{error:#}").contains("2 bytes are missing"), "{error:#}");
         let error = receive(&header, &mut &b"12345"[..]).await.unwrap_err();
-        assert!(error.to_string().contains("is no checkpoint"), "{error}");
+        assert!(error.to_string().contains("is not a checkpoint"), "{error}");
         assert!(numbers(&header.dir).is_empty());
     }
 }
