@@ -26,6 +26,7 @@ use super::data_path::{DataPath, Direct};
 use super::flow_control::FlowControl;
 use super::input::{Input, Source, forward_input, read_pipe, read_socket};
 use super::output::Output;
+use super::planned::{changed, checked};
 use super::socket::{Listener, Socket};
 use super::terminal::Terminal;
 use super::unix_datagrams::others;
@@ -84,6 +85,7 @@ impl Stdio {
         }
         if let Some(tty) = &plan.tty {
             let file = any_of(&tty.fds, |end| reopen(end, OpenOptions::new().read(true).write(true)))?;
+            anyhow::ensure!(std::io::IsTerminal::is_terminal(&file), changed());
             let terminal = Rc::new(Terminal::new(file, plan.root.pid)?);
             stdio.writers.add(TERMINAL, Output::Terminal(terminal.clone()));
             stdio.inputs.insert(TERMINAL, terminal.file.clone());
@@ -96,22 +98,25 @@ impl Stdio {
     pub(crate) fn connect(&mut self, channel: &Channel, owner: (i32, u32, u32)) -> Result<()> {
         // The id may have been that of a socket.
         self.kinds.remove(&channel.id);
+        let planned = |socket: Socket| checked(channel, socket.as_fd()).map(drop).map(|()| socket);
         match channel.kind {
             ChannelKind::PipeIn => {
-                let file = sys::watch(any_of(&channel.fds, |end| reopen(end, OpenOptions::new().read(true)))?)?;
+                let file = sys::watch(any_of(&channel.fds, |end| checked(channel, reopen(end, OpenOptions::new().read(true))?))?)?;
                 self.inputs.insert(channel.id, Rc::new(file));
             }
             ChannelKind::PipeOut { .. } => {
-                let file = any_of(&channel.fds, |end| reopen(end, OpenOptions::new().write(true)))?;
+                let file = any_of(&channel.fds, |end| checked(channel, reopen(end, OpenOptions::new().write(true))?))?;
                 enlarge(&file);
                 self.writers.add_pipe(channel.id, sys::watch(file)?);
             }
             ChannelKind::FileOut => anyhow::bail!("a file cannot be relayed through a pipe"),
             ChannelKind::Served { .. } => {}
             ChannelKind::Socket(socket_type) => {
-                self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take(end, socket_type, owner))?);
+                self.add_socket(channel.id, any_of(&channel.fds, |end| planned(Socket::take(end, socket_type, owner)?))?);
             }
-            ChannelKind::Datagrams => self.add_socket(channel.id, any_of(&channel.fds, |end| Socket::take_datagrams(end, owner))?),
+            ChannelKind::Datagrams => {
+                self.add_socket(channel.id, any_of(&channel.fds, |end| planned(Socket::take_datagrams(end, owner)?))?)
+            }
             ChannelKind::Listener(socket_type) => {
                 let listener = any_of(&channel.fds, |end| Listener::take(end, socket_type, owner))?;
                 self.listeners.insert(channel.id, Rc::new(listener));

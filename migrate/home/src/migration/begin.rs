@@ -8,12 +8,10 @@ use mosix_transfer::span;
 use tracing::Instrument;
 
 use super::{Migration, MigrationEvent};
+use crate::channels::planned::changed;
 use crate::deputy::DeputyTask;
 use crate::network::Network;
 use crate::{Event, MoveOrder};
-
-/// Error text for a plan whose descriptors have changed since it was made.
-pub(super) const CHANGED: &str = "its open files changed meanwhile: try again";
 
 impl DeputyTask {
     pub(super) async fn begin(&mut self, mut order: MoveOrder) {
@@ -53,17 +51,17 @@ impl DeputyTask {
         } else if self.members.root_ended() {
             MoveError::failed("the process with which its tree began has ended: what it has left behind stays where it is, until it ends")
         } else if self.splits.is_in_progress() {
-            MoveError::transient("one of its processes is being moved by itself: try again in a moment")
+            MoveError::transient("a process of the group is being moved separately; try again in a moment")
         } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {
             MoveError::failed(format!("what it left at home cannot become its deputy yet, which is tried each second: {why}"))
         } else if self.order().is_some() || !self.machine.at_rest() {
-            MoveError::transient("it is being moved already: try again in a moment")
+            MoveError::transient("the process is being moved already; try again in a moment")
         } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint()) {
             MoveError::failed(why)
         } else if order.target == self.info.borrow().node && !order.is_checkpoint() {
             MoveError::failed(format!("it runs on {} already", self.node.name_of(order.target)))
         } else if self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(order.request.manual)) {
-            MoveError::transient("its output waits for a slow reader at home; try again later")
+            MoveError::transient("the output of the process waits for a slow reader at home; try again later")
         } else {
             return None;
         })
@@ -108,7 +106,9 @@ impl DeputyTask {
     /// Opens home's ends of the channels, before anything is frozen.
     async fn prepare(&mut self) -> Result<(), MoveError> {
         if self.channels.stdio().is_none() {
-            let failed = |error: anyhow::Error| if is_closed(&error) { MoveError::transient(CHANGED) } else { classify(&error) };
+            let failed = |error: anyhow::Error| {
+                if is_closed(&error) { changed() } else { classify(&error).context("cannot open the file descriptors of the process") }
+            };
             self.channels.open(&self.plan, &self.node.config.moving.sockets, self.events.clone()).map_err(failed)?;
             self.files.open(&self.plan, &self.node, self.events.clone()).map_err(failed)?;
             self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
@@ -117,9 +117,9 @@ impl DeputyTask {
             && (self.plan.has_network || (self.body.is_some() || self.splits.is_splitting()) && self.node.config.moving.home_network)
         {
             let network = Network::open(&self.node, self.events.clone()).await;
-            self.network = Some(network.map_err(|error| classify(&error))?);
+            self.network = Some(network.map_err(|error| classify(&error).context("cannot prepare the network of the process"))?);
         } else if let Some(network) = &mut self.network {
-            network.refresh_identity().await.map_err(|error| classify(&error))?;
+            network.refresh_identity().await.map_err(|error| classify(&error).context("cannot read the addresses of home"))?;
         }
         Ok(())
     }

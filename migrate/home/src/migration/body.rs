@@ -25,6 +25,7 @@ use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
 use mosix_stub::Watcher;
 use mosix_sys::procfs::highest_thread;
+use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
 use mosix_transfer::send::{DumpStage, Dumper, Pages, Parcel, Sent, send};
 use mosix_wire::blocking::BlockingStream;
@@ -105,7 +106,7 @@ impl Body {
     ) -> Result<Option<Source>> {
         let stream = mosix_transfer::open(&self.tls, &target, stamp, self.connect).await?;
         let link = BlockingStream::new(stream, self.deadline).context("cannot hand the connection over")?;
-        let breaker = link.breaker()?;
+        let breaker = link.breaker().context("cannot duplicate the connection to the destination")?;
         files::make_dir(&dir)?;
         let parcel = Parcel { link, dir: dir.clone(), pid: self.pid, pages, attributes: self.attributes.clone() };
         let body = self.clone();
@@ -222,16 +223,17 @@ impl Dumper for SourceDumper<'_> {
         external.extend(body.external.iter().cloned());
         let external: Vec<String> = external.into_iter().collect();
         let request = DumpRequest { pid: body.pid, images_dir: self.dir, external: &external, shell_job: body.shell_job };
-        let text = |error: anyhow::Error| format!("{error:#}");
+        let mut veto = FirstError::default();
+        let mut text = |error: anyhow::Error| veto.keep(classify(&error));
         let mut at = |moment| {
             let stage = match moment {
                 Moment::Before => {
                     on_stage(DumpStage::Ready)?;
-                    body.gate.iter().try_for_each(|gate| gate.close(&freezer.members())).map_err(text)?;
+                    body.gate.iter().try_for_each(|gate| gate.close(&freezer.members())).map_err(&mut text)?;
                     DumpStage::Quiet
                 }
                 Moment::Stopped => {
-                    body.gate.iter().try_for_each(|gate| gate.shut(&freezer.members())).map_err(text)?;
+                    body.gate.iter().try_for_each(|gate| gate.shut(&freezer.members())).map_err(&mut text)?;
                     DumpStage::Stopped
                 }
                 Moment::Held { since } => {
@@ -261,7 +263,7 @@ impl Dumper for SourceDumper<'_> {
             Ok(_) => Ok(()),
             Err(error) => {
                 body.put_back();
-                Err(error.into())
+                Err(veto.take(classify(&error.into())).into())
             }
         }
     }

@@ -31,7 +31,7 @@ impl DeputyTask {
         let Some(Arrival { order, keys, downtime }) = self.migration.as_mut().and_then(Migration::arrived) else { return };
         let freeze_ms = downtime.freeze_ms;
         let from = {
-            let share = self.share_after(&self.info.borrow());
+            let share = self.share_after(&order, &self.info.borrow());
             let mut info = self.info.borrow_mut();
             info.share = share;
             info.moves += 1;
@@ -79,8 +79,8 @@ impl DeputyTask {
             self.record_failure(&why);
         }
         let is_gone = (self.body.is_some() || !self.splits.is_splitting()) && has_ended(self.plan.root.pid);
-        if let (Some(destination), Some(migration)) = (self.order().map(|order| self.node.name_of(order.target)), &mut self.migration) {
-            let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(&destination, why) };
+        if let Some(migration) = &mut self.migration {
+            let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(why) };
             migration.stayed(error);
         }
         self.catch_up(false);
