@@ -36,6 +36,7 @@ mod holdings;
 mod home_names;
 mod home_trees;
 mod hostile;
+mod identity;
 mod images;
 mod keepers;
 mod leaves;

@@ -8,9 +8,11 @@
 //!    moves only the table changes; at home it is empty.
 //!
 //! Forked children inherit this, and execve(2) ends it. A program that is started away sees the numbers of that node, and then [keeps](alias) these.
-//! Programs that make these system calls directly see the numbers of the node that they run on.
+//! The guest's supervisor holds the calls that a program makes without glibc ([`direct`]).
 
 mod alias;
+pub mod direct;
+pub(crate) mod generic;
 mod thunk;
 
 use std::collections::BTreeMap;
@@ -25,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cpu_time::{Libraries, is_filtered};
 use alias::Alias;
-pub(crate) use thunk::{CALL_WINDOW_BYTES, Call, FUNCTIONS};
+pub(crate) use thunk::{CALL_WINDOW_BYTES, Call, FUNCTIONS, Sites};
 use thunk::{Places, table};
 
 /// In the image directory: JSON, a [`Carried`] for each process, by its PID at home.
@@ -41,28 +43,42 @@ struct Carried {
     alias: Option<Alias>,
 }
 
-/// The processes of a group whose `stat` calls can be corrected, by their PIDs at home.
+/// The `stat` calls of a group.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct StatCalls(BTreeMap<i32, Carried>);
+pub(crate) struct StatCalls {
+    /// The processes whose calls can be corrected, by their PIDs at home.
+    corrected: BTreeMap<i32, Carried>,
+    direct: direct::Code,
+}
 
 impl StatCalls {
     /// Examines running processes. A process whose seccomp filter might forbid the thunk's getxattr(2) is not patched.
     pub(crate) fn among(processes: &[i32], libraries: &mut Libraries, may_patch: bool) -> Self {
         // The processes of a group have one mount namespace.
         let devices = processes.iter().map(|pid| devices_of(*pid)).find(|devices| !devices.is_empty()).unwrap_or_default();
+        let mut direct = direct::Code::default();
         let examine = |&pid: &i32| {
-            let (calls, paddings) = libraries.stat_calls_of(pid)?;
-            let places = paddings.into_iter().find_map(|padding| Places::new(calls.clone(), padding))?;
+            let (sites, paddings) = libraries.stat_calls_of(pid).unzip();
+            let places =
+                sites.as_ref().zip(paddings).and_then(|(sites, all)| all.into_iter().find_map(|padding| Places::new(sites, padding)));
+            let Some(places) = places else {
+                direct.add_process(pid);
+                return None;
+            };
+            if let Some(call) = sites?.generic.filter(|_| places.generic.is_none()) {
+                direct.add(call..call + generic::INSTRUCTIONS.len() as u64);
+            }
             let mut area = vec![0; thunk::AREA_BYTES];
             File::open(format!("/proc/{pid}/mem")).and_then(|memory| memory.read_exact_at(&mut area, places.area)).ok()?;
             let alias = Alias::of(thunk::devices_in(&area).as_deref(), &devices);
             Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias }))
         };
-        Self(processes.iter().filter_map(examine).collect())
+        Self { corrected: processes.iter().filter_map(examine).collect(), direct }
     }
 
     pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
-        if self.0.is_empty() { Ok(()) } else { fs::write(dir.join(FILE), serde_json::to_vec(&self.0)?) }
+        self.direct.store(dir)?;
+        if self.corrected.is_empty() { Ok(()) } else { fs::write(dir.join(FILE), serde_json::to_vec(&self.corrected)?) }
     }
 }
 
@@ -114,7 +130,18 @@ fn patch(pid: i32, Carried { places, may_patch, .. }: &Carried, devices: &[(u64,
         }
     }
     memory.write_all_at(&[code, table(old_table, devices)].concat(), places.area)?;
-    missing.into_iter().try_for_each(|(address, jump)| memory.write_all_at(jump, address))
+    missing.into_iter().try_for_each(|(address, jump)| memory.write_all_at(jump, address))?;
+
+    let Some(call) = places.generic else { return Ok(()) };
+    let ((stub, jump), start) = (generic::patch(call, places.area).ok_or_else(unexpected)?, generic::stub_behind(places.area).start);
+    let (found, old_stub) = (read(call, generic::INSTRUCTIONS.len())?, read(start, generic::STUB_BYTES)?);
+    if found == generic::INSTRUCTIONS && old_stub.iter().all(|byte| *byte == 0) {
+        memory.write_all_at(&stub, start).and_then(|()| memory.write_all_at(&jump, call))
+    } else if found.starts_with(&jump) && old_stub == stub {
+        Ok(())
+    } else {
+        Err(unexpected())
+    }
 }
 
 #[cfg(test)]
@@ -133,6 +160,10 @@ for line in sys.stdin:
     assert libc.statx(-100, b"/nowhere", 0, 0x7ff, found) == -1 and ctypes.get_errno() == errno.ENOENT
     assert libc.statx(-100, b"/proc", 0, 0x7ff, found) == 0
     by_statx = os.makedev(found[34], found[35])
+    assert libc.syscall(332, -100, b"/nowhere", 0, 0x7ff, found) == -1 and libc.syscall(39) == os.getpid()
+    assert libc.syscall(332, -100, b"/proc", 0, 0x7ff, found) == 0 and os.makedev(found[34], found[35]) == by_statx
+    assert libc.syscall(262, -100, b"/proc", found, 0) == 0 and found[0] == by_statx
+    assert libc.syscall(6, b"/proc", found) == 0 and found[0] == by_statx
     assert libc.__xstat(1, b"/proc", found) == 0
     print(os.stat("/proc").st_dev, os.fstat(os.open("/proc", 0)).st_dev, by_statx, found[0], os.lstat("/").st_dev, flush=True)
 "#;
@@ -154,7 +185,7 @@ for line in sys.stdin:
         };
         let [proc, root] = ["/proc", "/"].map(|path| fs::metadata(path).unwrap().dev());
         assert_eq!(ask(), [proc, proc, proc, proc, root]);
-        let Some((_, carried)) = StatCalls::among(&[pid], &mut Libraries::default(), true).0.pop_first() else {
+        let Some((_, carried)) = StatCalls::among(&[pid], &mut Libraries::default(), true).corrected.pop_first() else {
             child.kill().and_then(|()| child.wait()).unwrap();
             return println!("skipped: needs root to read the mapped C library");
         };

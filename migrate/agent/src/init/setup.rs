@@ -32,9 +32,10 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     setsid()?;
     prepare_namespaces(&setup)?;
     let sigchld = watch_children()?;
+    let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
     // Before any path in home's directories is looked up.
     let (files, file_ends) = Files::start(&mut setup, trees, home)?;
-    let (recalls, filter_socket) = Recalls::start(&setup, surroundings)?;
+    let (recalls, filter_socket) = Recalls::start(&setup, surroundings, is_root_served)?;
     let terminal = TerminalChannel::open(setup.tty.clone())?;
     let (datagrams, mut guest_ends) = Datagrams::open(&take(&mut setup.datagrams))?;
     let channels = Channels::open(take(&mut setup.channels), &mut guest_ends)?;

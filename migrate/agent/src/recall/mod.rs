@@ -14,6 +14,7 @@
 mod abstract_names;
 pub(crate) mod anchors;
 mod backlog;
+mod direct_stat;
 mod examine;
 mod listening;
 mod notifier;
@@ -28,6 +29,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_attributes::file_identity::direct;
 use mosix_criu::images::supervised;
 use mosix_eligibility::calls::filter;
 use mosix_protocol::agent::{HeldCall, Setup, Site};
@@ -64,11 +66,13 @@ pub(crate) struct Recalls {
     /// The process for which it was asked.
     caller: Option<i32>,
     backlog: Backlog,
+    /// The guest's filter, while it waits for the images.
+    program: Option<supervisor::Program>,
 }
 
 impl Recalls {
     /// Starts the supervisor if the guest needs one. The caller must have one thread. Also returns the socket by which the filter is installed.
-    pub(crate) fn start(setup: &Setup, surroundings: Surroundings) -> Result<(Self, Replacements)> {
+    pub(crate) fn start(setup: &Setup, surroundings: Surroundings, is_root_served: bool) -> Result<(Self, Replacements)> {
         let is_home = surroundings.is_home();
         let Some(site) = surroundings.site.filter(|_| !is_home || setup.network.is_some()) else {
             return Ok((Self { is_home, ..Self::default() }, Vec::new()));
@@ -78,9 +82,17 @@ impl Recalls {
         }
         let bell = register::create().context("cannot create the register of held calls")?;
         let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
-        let socket =
-            supervisor::start(setup, site, surroundings.network, waiting).context("cannot start the supervisor of system calls")?;
-        Ok((Self { is_home, bell: Some(bell), backlog, ..Self::default() }, vec![socket]))
+        let (socket, program) = supervisor::start(setup, site, surroundings.network, waiting, is_root_served)
+            .context("cannot start the supervisor of system calls")?;
+        // A CRIU that must inherit the filter starts before the images arrive.
+        let program = if site.criu_installs_filter { Some(program) } else { program.send(&[]).map(|()| None)? };
+        Ok((Self { is_home, bell: Some(bell), backlog, program, ..Self::default() }, vec![socket]))
+    }
+
+    /// The images are complete: gives CRIU the guest's filter.
+    pub(crate) fn pass_filter(&mut self, images_dir: &Path) -> Result<()> {
+        let code = direct::code_in(images_dir).context("cannot read the addresses of direct stat calls")?;
+        self.program.take().map_or(Ok(()), |program| program.send(&code))
     }
 
     pub(crate) fn is_home(&self) -> bool {

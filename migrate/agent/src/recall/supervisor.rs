@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc;
@@ -24,7 +25,7 @@ use super::backlog::Waiting;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{abstract_names, examine};
+use super::{abstract_names, direct_stat, examine};
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
@@ -34,16 +35,43 @@ const FOR_PARENT: &str = "mosix-inherited-filter";
 /// `BPF_MAXINSNS` instructions.
 const MAX_PROGRAM_BYTES: usize = 4096 * 8;
 
+/// The filter's program before it is put into the socket.
+pub(super) struct Program {
+    socket: OwnedFd,
+    site: Site,
+    /// Files have other device numbers than at home.
+    is_root_served: bool,
+}
+
+impl Program {
+    /// `code` is that of the guest whose `stat` calls no patch corrects.
+    pub(super) fn send(self, code: &[Range<u64>]) -> Result<()> {
+        let program = match (self.site.is_home, self.is_root_served) {
+            (true, _) => filter::at_home(),
+            (false, true) => filter::away_with_stat_calls(code),
+            (false, false) => filter::away(),
+        };
+        send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
+        Ok(())
+    }
+}
+
 /// Forks the supervisor, and returns the other end of its socket with CRIU's key for it.
-pub(super) fn start(setup: &Setup, site: Site, network: File, waiting: Waiting) -> Result<(String, OwnedFd)> {
+pub(super) fn start(
+    setup: &Setup,
+    site: Site,
+    network: File,
+    waiting: Waiting,
+    is_root_served: bool,
+) -> Result<((String, OwnedFd), Program)> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    send(&ours, &if site.is_home { filter::at_home() } else { filter::away() }, SendFlags::empty())?;
     reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
     if let Fork::Child = sys::fork()? {
         let served = serve(setup, site, &ours, &network, waiting);
         std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }
-    Ok(((if site.criu_installs_filter { FOR_CRIU } else { FOR_PARENT }).to_owned(), theirs))
+    let key = if site.criu_installs_filter { FOR_CRIU } else { FOR_PARENT };
+    Ok(((key.to_owned(), theirs), Program { socket: ours, site, is_root_served }))
 }
 
 /// For the process that is about to start CRIU: installs the filter if CRIU cannot.
@@ -139,6 +167,9 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         eprintln!("mosix-agent: system call {} of a 32-bit program fails: it needs the guest's home, and cannot move", call.number);
         return notifier.fail(call, libc::ENOSYS);
     }
+    if direct_stat::is_one(call) {
+        return direct_stat::answer(notifier, call).into_iter().for_each(|held| recall(notifier, call, held, libc::EIO));
+    }
     let [first, second, third, _, fifth, _] = call.arguments;
     let (tid, name) = (call.tid, calls::name(call.number));
     let object = match calls::decide(call.number, &call.arguments, has_network) {
@@ -158,7 +189,11 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     if object.starts_with("/dev/shm/sem.") {
         held.stay = Stay::IfRepeated;
     }
-    register::hold(tid, held, errno, |ending| match ending {
+    recall(notifier, call, held, errno);
+}
+
+fn recall(notifier: &Notifier, call: &Held, held: HeldCall, errno: i32) {
+    register::hold(call.tid, held, errno, |ending| match ending {
         Ending::Interrupted => notifier.fail(call, ERESTARTNOINTR),
         Ending::Failed(errno) => notifier.fail(call, errno),
     });

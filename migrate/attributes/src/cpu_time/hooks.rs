@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 use super::table::{ACCOUNT_BYTES, Table};
 use super::thunks;
 use super::usage::Usage;
-use crate::file_identity::{self, CALL_WINDOW_BYTES, Call};
+use crate::file_identity::{self, CALL_WINDOW_BYTES, Call, Sites, generic};
 
 /// The hooked functions. Others, such as `clock`, call these.
 pub(super) const FUNCTIONS: [&str; 3] = ["clock_gettime", "getrusage", "times"];
 
-const LIBC: &str = "/libc.so.6";
+pub(crate) const LIBC: &str = "/libc.so.6";
 const LOADER: &str = "/ld-linux-x86-64.so.2";
 /// Larger files by these names are not read.
 const MAX_LIBRARY_BYTES: u64 = 64 << 20;
@@ -121,6 +121,7 @@ struct Library {
     /// Only the C library has them.
     functions: Option<[Function; 3]>,
     stat_calls: BTreeSet<Call>,
+    generic_call: Option<u64>,
 }
 
 impl Library {
@@ -136,7 +137,7 @@ impl Library {
         let end = start.checked_add(code.p_memsz(LittleEndian)).filter(|end| *end <= MAX_LIBRARY_BYTES)?;
         let symbols = library.dynamic_symbols().filter(|symbol| (start..end).contains(&symbol.address()));
         let mut found = [const { None }; FUNCTIONS.len()];
-        let mut stat_calls = BTreeSet::new();
+        let (mut stat_calls, mut generic_call) = (BTreeSet::new(), None);
         // Reading names one by one would take a system call for each.
         let names = library.section_by_name(".dynstr").and_then(|section| object::ObjectSection::data(&section).ok())?;
         for symbol in symbols {
@@ -145,13 +146,14 @@ impl Library {
             if let Some(index) = FUNCTIONS.iter().position(is_named) {
                 let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, PROLOGUE_BYTES).ok()?;
                 found[index] = Function::at(index, symbol.address(), bytes);
-            } else if file_identity::FUNCTIONS.iter().any(is_named) {
+            } else if file_identity::FUNCTIONS.iter().chain([&generic::FUNCTION]).any(is_named) {
                 let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, symbol.size().min(CALL_WINDOW_BYTES)).ok()?;
                 stat_calls.extend(Call::find(symbol.address(), bytes));
+                generic_call = generic_call.or_else(|| generic::find(symbol.address(), bytes));
             }
         }
         let functions = found.into_iter().collect::<Option<Vec<_>>>().and_then(|all| all.try_into().ok());
-        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), functions, stat_calls })
+        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), functions, stat_calls, generic_call })
     }
 }
 
@@ -166,10 +168,11 @@ impl Libraries {
     }
 
     /// The system calls of the `stat` family in its C library, and the padding that the thunks of CPU clocks leave free.
-    pub(crate) fn stat_calls_of(&mut self, pid: i32) -> Option<(Vec<Call>, Vec<Range<u64>>)> {
+    pub(crate) fn stat_calls_of(&mut self, pid: i32) -> Option<(Sites, Vec<Range<u64>>)> {
         let maps = text(pid, "maps").ok()?;
         let libc = self.mapped(pid, &maps, LIBC)?;
         let calls = libc.1.stat_calls.iter().map(|call| call.loaded_at(libc.0)).collect();
+        let sites = Sites { calls, generic: libc.1.generic_call.map(|offset| libc.0 + offset) };
         let clocks = self.hooks_in(pid, &maps);
         let free = |(base, library): (u64, Library)| {
             let start = base + library.padding.start;
@@ -177,7 +180,7 @@ impl Libraries {
                 clocks.as_ref().filter(|hooks| hooks.area == start).map_or(0, |hooks| thunks::BYTES + Table::bytes(hooks.accounts()));
             start + taken as u64..base + library.padding.end
         };
-        Some((calls, [Some(libc), self.mapped(pid, &maps, LOADER)].into_iter().flatten().map(free).collect()))
+        Some((sites, [Some(libc), self.mapped(pid, &maps, LOADER)].into_iter().flatten().map(free).collect()))
     }
 
     fn hooks_in(&mut self, pid: i32, maps: &str) -> Option<Hooks> {

@@ -16,6 +16,7 @@ use std::ops::Range;
 use mosix_files::trees::identity::{FILE_ATTRIBUTE, MAX_DIRECT_DEVICES, PLAIN_BLOCK_BYTES, as_in_statx};
 use serde::{Deserialize, Serialize};
 
+use super::generic;
 use crate::cpu_time::jump;
 
 /// The functions of glibc that may make such a call themselves. The others call these.
@@ -65,38 +66,56 @@ impl Call {
     }
 }
 
+/// The calls in the C library of one process.
+pub(crate) struct Sites {
+    pub(crate) calls: Vec<Call>,
+    /// That of syscall(3).
+    pub(crate) generic: Option<u64>,
+}
+
 /// The places in one process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Places {
     pub(super) area: u64,
     pub(super) calls: Vec<Call>,
+    /// The call of syscall(3), if there is room for its stub.
+    #[serde(default)]
+    pub(super) generic: Option<u64>,
 }
 
 impl Places {
     /// `None`: there is no call, or the padding is too small or out of reach.
-    pub(super) fn new(calls: Vec<Call>, padding: Range<u64>) -> Option<Self> {
-        let places = Self { area: padding.start.next_multiple_of(16), calls };
+    pub(super) fn new(sites: &Sites, padding: Range<u64>) -> Option<Self> {
+        let area = padding.start.next_multiple_of(16);
+        let generic = sites.generic.filter(|_| generic::stub_behind(area).end <= padding.end);
+        let places = Self { area, calls: sites.calls.clone(), generic };
         (!places.calls.is_empty() && places.area + AREA_BYTES as u64 <= padding.end && places.patch().is_some()).then_some(places)
     }
 
     /// The stubs with the thunk, and a jump for each call.
     pub(super) fn patch(&self) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
         let (mut code, mut jumps) = (Vec::new(), Vec::new());
-        let thunk = self.area.checked_add(STUBS_BYTES as u64)?;
         for call in self.calls.iter().take(FUNCTIONS.len()) {
             let here = |code: &Vec<u8>| self.area + code.len() as u64;
             jumps.push(jump(call.address, here(&code))?);
-            code.extend([MOV_EAX].into_iter().chain(call.number.to_le_bytes()).chain(BELOW_RED_ZONE));
-            // A call differs from a jump in its first byte.
-            code.extend([CALL].into_iter().chain(jump(here(&code), thunk)?.into_iter().skip(1)));
-            code.extend(BACK_FROM_RED_ZONE);
-            code.extend(jump(here(&code), call.address.checked_add(call.instructions().len() as u64)?)?);
+            code.extend([MOV_EAX].into_iter().chain(call.number.to_le_bytes()));
+            code.extend(call_thunk(here(&code), self.area, call.address.checked_add(call.instructions().len() as u64)?)?);
             code.resize(jumps.len() * STUB_BYTES, 0);
         }
         code.resize(STUBS_BYTES, 0);
         code.extend(THUNK);
         Some((code, jumps))
     }
+}
+
+/// Code for the address `start` that calls the thunk of `area`, and continues at `next`.
+pub(super) fn call_thunk(start: u64, area: u64, next: u64) -> Option<Vec<u8>> {
+    let mut code = BELOW_RED_ZONE.to_vec();
+    // A call differs from a jump in its first byte.
+    code.extend([CALL].into_iter().chain(jump(start + code.len() as u64, area.checked_add(STUBS_BYTES as u64)?)?.into_iter().skip(1)));
+    code.extend(BACK_FROM_RED_ZONE);
+    code.extend(jump(start + code.len() as u64, next)?);
+    Some(code)
 }
 
 /// The table that follows `old`, for pairs of a device number here and at home. The first is that of the served file system.
@@ -250,8 +269,10 @@ mod tests {
         let call = Call::find(0x1000, &[0x41, 0x89, 0xca, MOV_EAX, 6, 1, 0, 0, 0x0f, 0x05]).unwrap();
         assert_eq!(call, Call { address: 0x1003, number: 262 });
         assert_eq!(Call::find(0, &[MOV_EAX, 7, 0, 0, 0, 0x0f, 0x05]), None);
-        assert!(Places::new(vec![call], 0x2000..0x3000).is_some());
-        assert!(Places::new(vec![call], 0x2f00..0x3000).is_none(), "no room");
-        assert!(Places::new(vec![call], 1 << 40..1 << 41).is_none(), "out of reach");
+        let sites = Sites { calls: vec![call], generic: Some(0x1100) };
+        assert_eq!(Places::new(&sites, 0x2000..0x3000).unwrap().generic, Some(0x1100));
+        assert_eq!(Places::new(&sites, 0x2000..0x2000 + AREA_BYTES as u64).unwrap().generic, None);
+        assert!(Places::new(&sites, 0x2f00..0x3000).is_none(), "no room");
+        assert!(Places::new(&sites, 1 << 40..1 << 41).is_none(), "out of reach");
     }
 }

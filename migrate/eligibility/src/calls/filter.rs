@@ -2,7 +2,11 @@
 //!
 //! The kernel skips a filter for calls that it always allows, so only the few calls with a condition pay for running it.
 
+mod direct_stat;
+
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
+
+pub use direct_stat::{STAT_CALLS, away_with_stat_calls};
 
 /// `AUDIT_ARCH_X86_64`.
 pub const NATIVE_ARCH: u32 = 0xc000_003e;

@@ -1,0 +1,95 @@
+//! Holds the calls of the `stat` family that do not come from glibc. Nothing corrects their device and inode numbers
+//! (`mosix_attributes::file_identity`).
+
+use std::ops::Range;
+
+use super::{ALLOW, ARCH, HOLD, IF_EQUAL, Instruction, LOAD, NATIVE_ARCH, NUMBER, away, encode, within};
+
+/// The calls that return device and inode numbers.
+pub const STAT_CALLS: [i64; 5] = [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
+
+/// Offsets of the halves of `instruction_pointer` in `struct seccomp_data`.
+const ADDRESS_LOW: u32 = 8;
+const ADDRESS_HIGH: u32 = 12;
+const SKIP: u16 = 0x05;
+
+/// Upper halves of the addresses at which the kernel loads programs and no libraries: those linked for a fixed address, and position-independent
+/// ones with a loader (`ELF_ET_DYN_BASE` and up to 32 random bits of the page number). These ranges also cover programs that are started later.
+const PROGRAMS: [(u32, u32); 2] = [(0, 0), (0x5555, 0x6555)];
+/// Maximum number of further ranges. With more, all these calls are held.
+const MAX_RANGES: usize = 256;
+
+/// [`away`], which also holds the calls of [`STAT_CALLS`] that a program makes itself, or that come from `code`.
+#[must_use]
+pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
+    let mut body = vec![Instruction(LOAD, 0, 0, ADDRESS_HIGH)];
+    body.extend(PROGRAMS.into_iter().flat_map(|range| within(range, HOLD)));
+    let pieces: Vec<_> = code.iter().flat_map(pieces).take(MAX_RANGES + 1).collect();
+    for (high, low) in &pieces {
+        body.extend([Instruction(LOAD, 0, 0, ADDRESS_HIGH), Instruction(IF_EQUAL, 0, 4, *high), Instruction(LOAD, 0, 0, ADDRESS_LOW)]);
+        body.extend(within(*low, HOLD));
+    }
+    body.push(if pieces.len() > MAX_RANGES { HOLD } else { ALLOW });
+    let body = encode(body);
+
+    let count = STAT_CALLS.len() as u8;
+    let mut head = vec![Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 0, count + 1, NATIVE_ARCH), Instruction(LOAD, 0, 0, NUMBER)];
+    // Over the remaining comparisons, the skip, and the signature with which `encode` ends the head.
+    head.extend((0..count).zip(STAT_CALLS).map(|(index, number)| Instruction(IF_EQUAL, count - index + 1, 0, number as u32)));
+    head.push(Instruction(SKIP, 0, 0, 1 + (body.len() / size_of::<libc::sock_filter>()) as u32));
+    [encode(head), body, away()].concat()
+}
+
+/// A range, cut where the upper half of its addresses changes: that half, with the first and last lower one. Its end is included, because the
+/// kernel reports the address behind the instruction.
+fn pieces(range: &Range<u64>) -> impl Iterator<Item = (u32, (u32, u32))> {
+    let halves = |address: u64| ((address >> 32) as u32, address as u32);
+    let ((first, start), (last, end)) = (halves(range.start), halves(range.end));
+    let others = (first..=last).filter(|high| !PROGRAMS.iter().any(|(from, to)| (from..=to).contains(&high)));
+    others.map(move |high| (high, (if high == first { start } else { 0 }, if high == last { end } else { u32::MAX })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{ARGUMENTS, IF_ABOVE, IF_AT_LEAST, RETURN, is_ours};
+    use super::*;
+
+    /// Interprets a program as the kernel does, for a call without arguments.
+    fn is_held(program: &[u8], number: i64, address: u64) -> bool {
+        let data = [number as u32, NATIVE_ARCH, address as u32, (address >> 32) as u32];
+        let (mut next, mut value) = (0, 0);
+        loop {
+            let [low, high, yes, no, constant @ ..]: [u8; 8] = program[next * 8..][..8].try_into().unwrap();
+            let constant = u32::from_ne_bytes(constant);
+            let skip = |holds| usize::from(if holds { yes } else { no });
+            next += 1;
+            match u16::from_ne_bytes([low, high]) {
+                LOAD if constant < ARGUMENTS => value = data[constant as usize / 4],
+                SKIP => next += constant as usize,
+                IF_EQUAL => next += skip(value == constant),
+                IF_ABOVE => next += skip(value > constant),
+                IF_AT_LEAST => next += skip(value >= constant),
+                RETURN if [ALLOW.3, HOLD.3].contains(&constant) => return constant == HOLD.3,
+                code => panic!("instruction {code:#x} with {constant:#x}"),
+            }
+        }
+    }
+
+    #[test]
+    fn stat_calls_are_held_by_their_addresses() {
+        let program = away_with_stat_calls(&[0x40_0000..0x50_0000, 0x7f00_ffff_0000..0x7f01_0000_1000]);
+        let held = [0x40_1000, 0x90_0000, 0x5555_5555_5000, 0x64ff_0000_0000, 0x7f00_ffff_0002, 0x7f01_0000_1000];
+        for address in held.into_iter().chain([0x1555_0000_0000, 0x7f00_fffe_0000, 0x7f01_0000_1002, 0x7f02_0000_0000]) {
+            assert_eq!(STAT_CALLS.map(|number| is_held(&program, number, address)), [held.contains(&address); 5], "{address:#x}");
+            assert_eq!([libc::SYS_read, libc::SYS_shmget].map(|number| is_held(&program, number, address)), [false, true]);
+        }
+        assert!(is_ours(&program));
+    }
+
+    #[test]
+    fn with_too_many_ranges_all_stat_calls_are_held() {
+        let code: Vec<_> = (0..2000).map(|index| 0x7f00_0000_0000 + (index << 16)..0x7f00_0000_1000 + (index << 16)).collect();
+        let program = away_with_stat_calls(&code);
+        assert!(program.len() / 8 <= libc::BPF_MAXINSNS as usize && is_held(&program, libc::SYS_statx, 0x7fff_0000_0000));
+    }
+}

@@ -1,0 +1,89 @@
+//! Files have the same device and inode numbers before and after a move, however a program asks for them.
+
+use std::fs;
+use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
+use std::process::Command;
+
+use mosix_lab::Child;
+
+use crate::bed::{Bed, eventually};
+use crate::members::ctl;
+
+/// `identity.c`.
+struct Asker<'a> {
+    bed: &'a Bed,
+    child: Child,
+    orders: PipeWriter,
+    answers: BufReader<PipeReader>,
+    at_home: String,
+}
+
+impl<'a> Asker<'a> {
+    /// Starts it at home. Its files are on the device of home's root directory, and on another one.
+    fn start(bed: &'a Bed, linking: &str) -> Self {
+        let [source, program, disk] = ["identity.c", &format!("identity{linking}"), "disk"].map(|name| bed.file(name));
+        fs::write(&source, include_str!("identity.c")).unwrap();
+        assert!(Command::new("cc").arg(&source).args([linking, "-o"]).arg(&program).status().unwrap().success());
+        let script =
+            r#"mkdir -p "$2" && { mountpoint -q "$2" || mount -t tmpfs tmpfs "$2"; } && : >"$2/file" && exec "$1" / "$1" "$2" "$2/file""#;
+        let ((stdin, orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+        let child = bed.start(bed.script(&format!("identity{linking}"), script, &[&program, &disk]).stdin(stdin).stdout(stdout));
+        let mut asker = Self { bed, child, orders, answers: BufReader::new(answers), at_home: String::new() };
+        asker.at_home = asker.ask("stat");
+        assert!(asker.at_home.split_whitespace().count() == 4, "{}", asker.at_home);
+        asker
+    }
+
+    fn ask(&mut self, way: &str) -> String {
+        writeln!(self.orders, "{way}").unwrap();
+        let mut answer = String::new();
+        self.answers.read_line(&mut answer).unwrap();
+        answer
+    }
+
+    fn go_to(&self, node: &str) {
+        self.bed.must_move(self.child.pid(), node);
+    }
+
+    /// Expects home's numbers, and the process on `node` afterwards.
+    fn expect(&mut self, ways: &[&str], node: &str) {
+        let (bed, pid) = (self.bed, self.child.pid());
+        for way in ways {
+            assert_eq!(self.ask(way), self.at_home, "{way}");
+            eventually(way, || if bed.place_of(pid) == node && !bed.is_moving(pid) { Ok(()) } else { Err(bed.place_of(pid)) });
+        }
+    }
+}
+
+#[test]
+fn lab_a_static_program_sees_the_device_and_inode_numbers_of_home() {
+    let Some(bed) = Bed::boot("static-stat", 3, false) else { return };
+    for linking in ["-static", "-static-pie"] {
+        let mut asker = Asker::start(&bed, linking);
+        for node in ["node2", "node3"] {
+            asker.go_to(node);
+            asker.expect(&["fstat", "direct_fstat", "statx_of_fd"], node);
+        }
+        asker.expect(&["stat", "direct_lstat", "statx"], "node1");
+        let explained = ctl(&bed, 0, &["explain", "--details", &asker.child.pid().to_string()]).unwrap();
+        assert!(explained.contains("a direct newfstatat(2) of /"), "{explained}");
+
+        asker.go_to("node2");
+        // A program that is started away, and one whose held calls a signal could interrupt.
+        let (order, node) = if linking == "-static" { ("exec", "node2") } else { ("catch", "node1") };
+        writeln!(asker.orders, "{order}").unwrap();
+        asker.expect(&["fstat"], node);
+        asker.expect(&["statx"], "node1");
+    }
+}
+
+#[test]
+fn lab_a_program_that_bypasses_the_stat_functions_of_glibc_sees_the_numbers_of_home() {
+    let Some(bed) = Bed::boot("direct-stat", 3, false) else { return };
+    let mut asker = Asker::start(&bed, "-pie");
+    for node in ["node2", "node3"] {
+        asker.go_to(node);
+        asker.expect(&["stat", "fstat", "statx", "statx_of_fd", "direct_fstat"], node);
+    }
+    asker.expect(&["direct_lstat", "statx"], "node1");
+}
