@@ -518,6 +518,9 @@ fn left_alone() {
     assert_eq!(reasons(&Facts { age_ms: 10, ..plain() }), 1);
     assert_eq!(reasons(&Facts { nice: -1, ..plain() }), 1);
     assert_eq!(reasons(&Facts { realtime: true, ..plain() }), 1);
+    let mut filtered = plain();
+    filtered.threads[0].seccomp_mode = 2;
+    assert_eq!(reasons(&filtered), 1);
     assert_eq!(reasons(&Facts { sid: 100, ..plain() }), 1);
     assert_eq!(automatic(&plain(), &rules, 4).len(), 1, "bound to 2 of 4 CPUs");
     let foreground = with(vec![device(0, "/dev/pts/3", TTY.major, TTY.minor)]);
