@@ -32,6 +32,7 @@ mod execs;
 mod faults;
 mod floods;
 mod forks;
+mod hidden_state;
 mod holdings;
 mod home_names;
 mod home_trees;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cpu_time::{self, CpuClocks, Libraries};
 use crate::file_identity::{self, StatCalls};
-use crate::inside::Inside;
+use crate::inside::{self, Inside};
 use crate::oom::OwnScores;
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
@@ -117,6 +117,12 @@ impl Group {
     #[must_use]
     pub fn oom_scores(&self) -> OwnScores {
         self.lock().oom_scores.clone()
+    }
+
+    /// [Asks](inside::ask) the processes. A guest at home is asked about Landlock, too: only there can it restrict itself.
+    #[must_use]
+    pub fn ask(&self, processes: &[i32]) -> BTreeMap<i32, Inside> {
+        inside::ask_with(processes, self.is_home)
     }
 
     /// Takes note of what the processes have told: when they are stopped nobody can ask them.

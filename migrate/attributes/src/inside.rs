@@ -4,7 +4,9 @@
 //! asked who are under some restriction already (`no_new_privs`, which Landlock wants of ordinary users, or a seccomp filter), or whose user has keys, or who are Wine.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::process::{Child, Command, Stdio};
 
 use libc::c_long;
@@ -13,6 +15,7 @@ use mosix_sys::procfs::{self, innermost_pid, text};
 use mosix_sys::sys::read_memory;
 use mosix_sys::{Stopped, Threads, VisitError, visit};
 use rustix::process::{getegid, geteuid};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::{Deserialize, Serialize};
 
 use crate::own::LIMIT;
@@ -34,7 +37,7 @@ const KCMP_FILES: u64 = 2;
 pub struct Inside {
     /// Flags of `PR_SET_MDWE`: whether it may make memory executable that was writable.
     pub exec_gain: u32,
-    /// It has restricted itself with Landlock, whose rules the kernel does not tell. Not found out about processes in other PID namespaces.
+    /// It has restricted itself with Landlock, whose rules the kernel does not tell. Not found out in containers, or away from home.
     pub landlocked: bool,
     /// It handles system calls itself (`PR_SET_SYSCALL_USER_DISPATCH`).
     pub dispatches_calls: bool,
@@ -45,6 +48,12 @@ pub struct Inside {
 /// Asks those processes that may have something to tell, each for some 100 us. Those that cannot be asked, because they end or are traced, are left out.
 #[must_use]
 pub fn ask(processes: &[i32]) -> BTreeMap<i32, Inside> {
+    ask_with(processes, false)
+}
+
+/// `may_enter`: their twins may be started in their PID namespace, where the processes can reach this node's files through them. All processes
+/// must then have the same one.
+pub(crate) fn ask_with(processes: &[i32], may_enter: bool) -> BTreeMap<i32, Inside> {
     let mut twins = Twins::default();
     let mut ask = |pid: i32| {
         let identity = Identity::of(pid)?;
@@ -52,7 +61,7 @@ pub fn ask(processes: &[i32]) -> BTreeMap<i32, Inside> {
         if !identity.is_restricted && !has_keys {
             return None;
         }
-        ask_one(pid, twins.of(pid, &identity), has_keys).ok()
+        ask_one(pid, twins.of(pid, &identity, may_enter), has_keys).ok()
     };
     processes.iter().filter_map(|pid| Some((*pid, ask(*pid)?))).collect()
 }
@@ -60,8 +69,8 @@ pub fn ask(processes: &[i32]) -> BTreeMap<i32, Inside> {
 fn ask_one(pid: i32, twin: Option<i32>, has_keys: bool) -> Result<Inside, VisitError> {
     visit(pid, Threads::One, LIMIT, |stopped| {
         let exec_gain = stopped.call(libc::SYS_prctl, &[PR_GET_MDWE, 0, 0, 0, 0])?.map_or(0, |flags| flags as u32);
-        let landlocked = match twin {
-            Some(twin) => is_refused(&stopped.call(libc::SYS_kcmp, &[pid as u64, twin as u64, KCMP_FILES, 0, 0])?),
+        let landlocked = match innermost_pid(pid).zip(twin.and_then(innermost_pid)) {
+            Some((own, twin)) => is_refused(&stopped.call(libc::SYS_kcmp, &[own as u64, twin as u64, KCMP_FILES, 0, 0])?),
             None => false,
         };
         let keys =
@@ -112,11 +121,13 @@ struct Twins {
 
 impl Twins {
     /// One for this process, if only Landlock can keep the two apart.
-    fn of(&mut self, pid: i32, identity: &Identity) -> Option<i32> {
-        if innermost_pid(pid) != Some(pid) {
+    fn of(&mut self, pid: i32, identity: &Identity, may_enter: bool) -> Option<i32> {
+        let is_nested = innermost_pid(pid) != Some(pid);
+        if is_nested && !may_enter {
             return None;
         }
-        let start = || command("/bin/true", identity).spawn().ok();
+        let spawn = || command("/bin/true", identity).spawn().ok();
+        let start = || if is_nested { in_pid_namespace_of(pid, spawn) } else { spawn() };
         let twin = self.ended.entry([identity.user, identity.group]).or_insert_with(start).as_ref()?.id() as i32;
         // Who has more capabilities is out of reach, too.
         (Identity::of(twin)?.permitted & !identity.permitted == 0).then_some(twin)
@@ -135,6 +146,13 @@ impl Twins {
         };
         *self.keys.entry(identity.user).or_insert_with(look)
     }
+}
+
+/// Runs `spawn` on a thread of its own, whose children are in the PID namespace of a process.
+fn in_pid_namespace_of(pid: i32, spawn: impl FnOnce() -> Option<Child> + Send) -> Option<Child> {
+    let namespace = File::open(format!("/proc/{pid}/ns/pid")).ok()?;
+    let enter = || move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ProcessID)).ok().and_then(|()| spawn());
+    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, enter).ok()?.join().ok()?)
 }
 
 fn command(program: &str, identity: &Identity) -> Command {

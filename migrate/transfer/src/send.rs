@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use crate::members::with_orphans;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_attributes::carried::Group;
-use mosix_attributes::inside;
 use mosix_attributes::oom::{self, OwnScores};
 use mosix_config::Moving;
 use mosix_criu::images::processes_in;
@@ -280,7 +279,7 @@ fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)
     let live_state =
         LiveState { limited: CpuLimited::among(&pids)?, restarts: Restarts::among(&pids), oom_scores: attributes.oom_scores() };
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
-    let inside = inside::ask(&pids);
+    let inside = attributes.ask(&pids);
     if let Some(why) = inside.values().flat_map(restraints).next() {
         bail!("{why}");
     }

@@ -36,6 +36,9 @@ fn descriptor(pid: i32, fd: i32, relayed: &BTreeSet<u64>, has_network: bool) -> 
     let link = format!("/proc/{pid}/fd/{fd}");
     let (name, found) = (fs::read_link(&link).ok()?.display().to_string(), fs::metadata(&link).ok()?);
     let kind = found.file_type();
+    if name == "anon_inode:[eventfd]" && procfs::fdinfo(pid, fd).is_ok_and(|info| procfs::field(&info, "eventfd-semaphore") == Some("1")) {
+        return Some("an eventfd semaphore".to_owned());
+    }
     if let Some(object) = name.strip_prefix("anon_inode:") {
         return (!CARRIED.contains(&object)).then(|| format!("the kernel object {object}"));
     }

@@ -184,7 +184,7 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     let class = calls::find(call.number).map(|row| row.class);
     // Programs have a way around a call that the kernel lacks; other errors they report.
     let errno = if matches!(class, Some(Class::RecallIf(_))) { libc::EIO } else { libc::ENOSYS };
-    let mut held = HeldCall::new(&name, &object, class == Some(Class::RecallForGood));
+    let mut held = HeldCall::new(&name, &object, calls::is_for_good(call.number, &call.arguments));
     // A pool that is made by fork(2) removes the names of its semaphores at once, and can then move as a whole.
     if object.starts_with("/dev/shm/sem.") {
         held.stay = Stay::IfRepeated;

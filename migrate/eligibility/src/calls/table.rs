@@ -38,6 +38,8 @@ pub const TABLE: &[Call] = table! {
     when(Test::Is(1, &[libc::F_SETLEASE as u32, libc::F_NOTIFY as u32]), Decision::Recall) => { fcntl = 72 }
     when(Test::HasBit(0, NEW_NAMESPACES), Decision::Recall) => { clone = 56 }
     when(Test::HasBit(0, NEW_NAMESPACES | NEW_CLOCKS), Decision::Recall) => { unshare = 272 }
+    // CRIU makes a plain eventfd of a semaphore.
+    when(Test::HasBit(1, libc::EFD_SEMAPHORE as u32), Decision::Recall) => { eventfd2 = 290 }
     // The guest's filter would show, and excludes the strict mode and a second listener.
     when(Test::Is(0, &[libc::PR_GET_SECCOMP as u32, libc::PR_SET_SECCOMP as u32, PR_SET_SYSCALL_USER_DISPATCH]), Decision::Recall) => { prctl = 157 }
     when(Test::Is(0, &[libc::SECCOMP_SET_MODE_STRICT, libc::SECCOMP_SET_MODE_FILTER]), Decision::Recall) => { seccomp = 317 }
@@ -70,7 +72,7 @@ pub const TABLE: &[Call] = table! {
 
     // File descriptors, and kernel objects that move with the guest.
     Local => {
-        dup = 32, dup2 = 33, dup3 = 292, pipe = 22, pipe2 = 293, socketpair = 53, eventfd = 284, eventfd2 = 290, poll = 7,
+        dup = 32, dup2 = 33, dup3 = 292, pipe = 22, pipe2 = 293, socketpair = 53, eventfd = 284, poll = 7,
         ppoll = 271, select = 23, pselect6 = 270, epoll_create = 213, epoll_create1 = 291, epoll_ctl = 233, epoll_wait = 232,
         epoll_pwait = 281, epoll_pwait2 = 441, io_setup = 206, io_destroy = 207, io_getevents = 208, io_pgetevents = 333,
         io_cancel = 210, umask = 95, getrandom = 318,
