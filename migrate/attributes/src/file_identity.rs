@@ -11,6 +11,7 @@
 //! Programs that make these system calls directly see the numbers of the node that they run on.
 
 mod alias;
+mod served;
 mod thunk;
 
 use std::collections::BTreeMap;
@@ -39,6 +40,9 @@ struct Carried {
     /// `None`: the process knows home's numbers.
     #[serde(default)]
     alias: Option<Alias>,
+    /// The devices that the process sees for its regular files, by descriptor.
+    #[serde(default)]
+    open: BTreeMap<i32, u64>,
 }
 
 /// The processes of a group whose `stat` calls can be corrected, by their PIDs at home.
@@ -55,8 +59,9 @@ impl StatCalls {
             let places = paddings.into_iter().find_map(|padding| Places::new(calls.clone(), padding))?;
             let mut area = vec![0; thunk::AREA_BYTES];
             File::open(format!("/proc/{pid}/mem")).and_then(|memory| memory.read_exact_at(&mut area, places.area)).ok()?;
-            let alias = Alias::of(thunk::devices_in(&area).as_deref(), &devices);
-            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias }))
+            let table = thunk::devices_in(&area);
+            let (alias, open) = (Alias::of(table.as_deref(), &devices), served::seen_by(pid, table.as_deref().unwrap_or_default()));
+            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias, open }))
         };
         Self(processes.iter().filter_map(examine).collect())
     }
@@ -81,7 +86,7 @@ pub fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
         let carried = all.get(&number)?;
         let devices = devices.get_or_insert_with(|| devices_of(*pid));
         let aliased = carried.alias.as_ref().map(|alias| alias.table(devices, || alias::devices_used_by(*pid)));
-        let error = patch(*pid, carried, aliased.as_ref().unwrap_or(devices)).err()?;
+        let error = patch(*pid, carried, &served::with_served(*pid, &carried.open, aliased.unwrap_or_else(|| devices.clone()))).err()?;
         Some(format!("device numbers of files change for process {number}: {error}"))
     };
     processes.iter().filter_map(&mut failure).collect()

@@ -1,6 +1,7 @@
 //! The open files of the guest, as the server knows them.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use mosix_sys::procfs::{self, fdinfo, number, open_flags};
@@ -180,6 +181,12 @@ const NAME: &str = "mosix-home-file-";
 /// Name of a file in the file system.
 pub(crate) fn name_of(node: u16) -> String {
     format!("{NAME}{node}")
+}
+
+/// Whether a descriptor or mapping with this path in `/proc` is of a file that home serves outside its trees.
+#[must_use]
+pub fn is_served_file(path: &Path) -> bool {
+    path.strip_prefix("/").ok().and_then(Path::to_str).and_then(node_of).is_some()
 }
 
 /// The file of a name.

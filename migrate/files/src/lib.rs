@@ -61,6 +61,7 @@ mod write_behind;
 pub use delegation::OpenGate;
 pub use execute::{execute, is_same_file};
 pub use fence::{Fence, Fenced};
+pub use handles::is_served_file;
 pub use mount::{Mount, TREES};
 pub use originals::{Originals, is_local};
 pub use protocol::{Answer, Ask, Placed, What};

@@ -1,0 +1,41 @@
+//! The device number of files that home serves one by one, such as locked files and shared logs. They are on a FUSE mount of their own, at home
+//! as well. The source records what a process sees for its descriptors, and the destination gives that mount the same number.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use mosix_files::is_served_file;
+use mosix_sys::procfs;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+/// No file has this device. It stands in the place of home's trees, which a table must begin with.
+const NO_TREES: (u64, u64) = (u64::MAX - 1, u64::MAX - 1);
+
+/// The device of a regular file. No file server is asked.
+fn device_of(link: &str) -> Option<u64> {
+    let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+    (u32::from(found.stx_mode) & libc::S_IFMT == libc::S_IFREG).then(|| libc::makedev(found.stx_dev_major, found.stx_dev_minor))
+}
+
+/// The devices that a process with this table sees for its regular files, by descriptor.
+pub(super) fn seen_by(pid: i32, table: &[(u64, u64)]) -> BTreeMap<i32, u64> {
+    let shown = |device: u64| table.iter().find(|(own, _)| *own == device).map_or(device, |(_, shown)| *shown);
+    let fds = procfs::fds(pid).unwrap_or_default().into_iter();
+    fds.filter_map(|fd| Some((fd, shown(device_of(&format!("/proc/{pid}/fd/{fd}"))?)))).collect()
+}
+
+/// Adds the served files of a restored process to its table. They have one number: that of a file which the process can read, if there is one.
+pub(super) fn with_served(pid: i32, seen: &BTreeMap<i32, u64>, mut table: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
+    let links = seen.iter().map(|(fd, shown)| (format!("/proc/{pid}/fd/{fd}"), *shown));
+    let served = links.filter(|(link, _)| fs::read_link(link).is_ok_and(|path| is_served_file(&path)));
+    // The mode of the link shows how the file is open.
+    let chosen = served.max_by_key(|(link, _)| fs::symlink_metadata(link).is_ok_and(|link| link.mode() & libc::S_IRUSR != 0));
+    if let Some(pair) = chosen.and_then(|(link, shown)| Some((device_of(&link)?, shown))) {
+        if table.is_empty() {
+            table.push(NO_TREES);
+        }
+        table.insert(1, pair);
+    }
+    table
+}
