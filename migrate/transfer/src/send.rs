@@ -237,6 +237,7 @@ fn send_images(
         let pids = with_orphans(pid)?;
         remote_flush::flush(&pids)?;
         attributes.store(&pids, dir)?;
+        mosix_files::trees::nameless::record_deleted(&pids, dir)?;
         live_state.update_images(dir)?;
         raised_limits.update_images(dir)?;
         let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
@@ -412,6 +413,7 @@ impl<'scope> Stages<'scope, '_> {
                     let pids = with_orphans(pid)?;
                     remote_flush::flush(&pids)?;
                     attributes.store(&pids, &dir)?;
+                    mosix_files::trees::nameless::record_deleted(&pids, &dir)?;
                     copying.source.follow_still(&pids)?;
                     copying.source.freeze_round(&mut copying.outlet)?;
                     Ok((copying, Instant::now()))

@@ -11,8 +11,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_criu::images::external;
+use mosix_criu::images::{external, renamed, unnamed};
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
+use mosix_files::trees::{Misnamed, nameless};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
 use mosix_protocol::agent::{ServedSpec, Setup, Trees};
 use nix::errno::Errno;
@@ -113,10 +114,18 @@ impl Files {
         self.server.as_ref().map(AsFd::as_fd)
     }
 
-    /// Creates the unlinked files that the images refer to.
-    pub(crate) fn create_unnamed(&mut self, images_dir: &Path) -> Result<()> {
-        self.unnamed = mosix_criu::images::unnamed::make_all(images_dir, 1)?;
-        Ok(())
+    /// Opens or creates the files without a name that the images refer to.
+    pub(crate) fn open_unnamed(&mut self, images_dir: &Path) -> Result<()> {
+        let (recorded, trees) = (nameless::recorded(images_dir).context("cannot read the list of deleted files")?, self.trees_device);
+        let original = |inode, path: &[u8]| recorded.iter().find(|file| file.inode == inode && file.path == path)?.open(trees).ok();
+        self.unnamed = unnamed::open_or_make_all(images_dir, 1, original)?;
+        let mut paths = BTreeMap::new();
+        for (file, key) in recorded.iter().filter_map(|file| Some((file, file.key.clone()?))) {
+            let opened = file.open(trees).with_context(|| format!("cannot open the former {}", String::from_utf8_lossy(&file.path)))?;
+            paths.insert(key, format!("/proc/1/fd/{}", opened.as_raw_fd()).into());
+            self.unnamed.push(opened);
+        }
+        Ok(renamed::give_names(images_dir, &paths)?)
     }
 
     pub(crate) fn close_unnamed(&mut self) {
@@ -155,9 +164,9 @@ impl Files {
         Ok(self.trees_device.map_or(Ok(()), |device| mosix_files::trees::claim_mappings_of(pids, device))?)
     }
 
-    /// See [`mosix_files::trees::renamed_files`].
-    pub(crate) fn renamed(&self, pids: impl FnOnce() -> Vec<i32>) -> BTreeMap<String, std::path::PathBuf> {
-        self.trees_device.map(|device| mosix_files::trees::renamed_files(&pids(), device)).unwrap_or_default()
+    /// See [`mosix_files::trees::misnamed_files`].
+    pub(crate) fn misnamed(&self, pids: impl FnOnce() -> Vec<i32>) -> Misnamed {
+        self.trees_device.map(|device| mosix_files::trees::misnamed_files(&pids(), device)).unwrap_or_default()
     }
 
     /// See [`Orders::hand_over_locks`].

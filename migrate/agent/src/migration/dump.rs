@@ -1,12 +1,12 @@
 //! The phases of a dump: from a running guest to frozen processes and complete images.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
 use mosix_criu::freezer::Moment;
 use mosix_criu::images::renamed::give_names;
+use mosix_files::trees::{Misnamed, nameless};
 use mosix_protocol::agent::{Carried, DumpStep, FromAgent, MAX_MESSAGE_BYTES, SkeletonSpec, ToAgent};
 use mosix_sys::procfs::highest_thread;
 
@@ -24,8 +24,7 @@ const MAX_UNREAD_BYTES: usize = MAX_MESSAGE_BYTES - (256 << 10);
 /// The objects that CRIU must not dump.
 struct External {
     keys: Vec<String>,
-    /// Current paths of open files that were renamed, by key.
-    renamed: BTreeMap<String, PathBuf>,
+    misnamed: Misnamed,
 }
 
 impl Agent {
@@ -99,11 +98,11 @@ impl Agent {
 
     fn list_external(&self) -> Result<External> {
         let mut keys = self.files.external();
-        let renamed = self.files.renamed(|| self.freezer.members());
-        keys.extend(renamed.keys().cloned());
+        let misnamed = self.files.misnamed(|| self.freezer.members());
+        keys.extend(misnamed.renamed.keys().chain(misnamed.unlinked.iter().flat_map(|file| &file.key)).cloned());
         keys.extend(self.channels.sockets().chain(self.datagrams.sockets()).map(|(_, inode)| format!("unix[{inode}]")));
         keys.extend(self.terminal.external(&self.setup, &self.freezer)?);
-        Ok(External { keys, renamed })
+        Ok(External { keys, misnamed })
     }
 
     fn store_stopped_state(&mut self, images_dir: &Path) -> Result<()> {
@@ -115,7 +114,8 @@ impl Agent {
     }
 
     fn collect(&mut self, images_dir: &str, external: &External, frozen_since: Instant) -> Result<()> {
-        give_names(Path::new(images_dir), &external.renamed).map_err(|error| anyhow!("{error}"))?;
+        give_names(Path::new(images_dir), &external.misnamed.renamed).map_err(|error| anyhow!("{error}"))?;
+        nameless::record_unlinked(&external.misnamed.unlinked, Path::new(images_dir))?;
         criu_dump::all_are_dumped(&self.freezer, images_dir)?;
         self.check_anchors()?;
         self.files.hand_over_locks(|| self.freezer.members())?;

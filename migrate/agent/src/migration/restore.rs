@@ -106,13 +106,13 @@ impl Agent {
         let images: &Path = &PathBuf::from(&self.setup.images_dir);
         self.reserve_pids(numbers_in(images)?);
         self.files.prepare(images)?;
+        self.files.open_unnamed(images)?;
         written::accept_growth(images)?;
         let replaced = sockets::replace(images, relayed)?;
         self.datagrams.settle(&replaced)?;
         self.listeners.settle(&replaced)?;
         self.channels.settle(&replaced)?;
         self.relay().restore_unaccepted(unaccepted)?;
-        self.files.create_unnamed(images)?;
         self.terminal.prepare(&self.setup)
     }
 

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::ImageError;
 use super::external::{REG, fields};
 use super::file::{Builder, Image, Kind};
+use super::messages::RegFile;
 
 /// Fields of `reg_file_entry`.
+const FLAGS: u32 = 2;
 const NAME: u32 = 6;
 const IS_EXTERNAL: u32 = 9;
 
@@ -51,6 +54,11 @@ fn named(file: &[u8], paths: &BTreeMap<String, PathBuf>) -> Option<Vec<u8>> {
     let mut new: Vec<u8> =
         fields.iter().filter(|field| ![NAME, IS_EXTERNAL].contains(&field.tag)).flat_map(|field| field.whole).copied().collect();
     append(NAME, path.as_os_str().as_bytes(), &mut new);
+    // The path may be a link of `/proc`. Of two values of a field the last one counts.
+    if path.starts_with("/proc") {
+        encode_key(FLAGS, WireType::Varint, &mut new);
+        encode_varint((RegFile::decode(file).ok()?.flags & !libc::O_NOFOLLOW.cast_unsigned()).into(), &mut new);
+    }
     Some(new)
 }
 

@@ -34,6 +34,8 @@ pub struct Unnamed {
     number: u32,
     /// Where it was made, and will be named.
     folder: PathBuf,
+    /// By which it was open.
+    path: Vec<u8>,
 }
 
 /// That a file of `files.img` is opened by another one.
@@ -76,6 +78,8 @@ struct Head {
     gid: u32,
     #[prost(uint32, required, tag = "3")]
     mode: u32,
+    #[prost(uint64, optional, tag = "5")]
+    inode: Option<u64>,
     #[prost(message, optional, tag = "8")]
     modified: Option<Time>,
     #[prost(bool, optional, tag = "9")]
@@ -135,10 +139,22 @@ pub fn ids(dir: &Path) -> Result<Vec<u32>, ImageError> {
 /// # Errors
 /// An image cannot be read or written.
 pub fn make_all(dir: &Path, owner: u32) -> Result<Vec<File>, ImageError> {
+    open_or_make_all(dir, owner, |_, _| None)
+}
+
+/// The same, but a file is not created if `original` finds it by its inode number and its former path.
+///
+/// # Errors
+/// An image cannot be read or written.
+pub fn open_or_make_all(dir: &Path, owner: u32, original: impl Fn(u64, &[u8]) -> Option<File>) -> Result<Vec<File>, ImageError> {
     let (mut files, mut provided) = (Vec::new(), Vec::new());
-    for unnamed in [find(dir)?, find_deleted(dir)?].concat() {
+    let creatable = [find(dir)?, find_deleted(dir)?].concat();
+    let is_regular = |file: &RegFile| file.mode.is_none_or(|mode| mode & libc::S_IFMT == libc::S_IFREG);
+    for unnamed in find_by(dir, |file| is_regular(file).then(PathBuf::new))? {
+        let make = || creatable.iter().find(|other| other.number == unnamed.number)?.make(dir).ok();
+        let original = unnamed.image(dir).ok().and_then(|(head, _)| original(head.inode?, &unnamed.path));
         // If that is impossible CRIU makes the file, which then gets no name.
-        if let Ok(file) = unnamed.make(dir) {
+        if let Some(file) = original.or_else(make) {
             provided.push((unnamed, format!("/proc/{owner}/fd/{}", file.as_raw_fd()).into()));
             files.push(file);
         }
@@ -153,15 +169,15 @@ fn find_by(dir: &Path, folder: impl Fn(&RegFile) -> Option<PathBuf>) -> Result<V
     if remaps.is_empty() {
         return Ok(Vec::new());
     }
-    let mut found: BTreeMap<u32, PathBuf> = BTreeMap::new();
+    let mut found: BTreeMap<u32, Unnamed> = BTreeMap::new();
     let mut image = Image::open(&dir.join("files.img"), Kind::Files)?;
     while let Some(FileRecord { id, file, .. }) = image.record()? {
         let number = remaps.iter().find(|remap| remap.file == id && remap.kind == Some(GHOST)).map(|remap| remap.by);
         let (Some(number), Some(file)) = (number, file) else { continue };
         let file = RegFile::decode(file.as_slice()).map_err(|error| image.malformed(error.to_string()))?;
-        found.extend(folder(&file).map(|folder| (number, folder)));
+        found.extend(folder(&file).map(|folder| (number, Unnamed { number, folder, path: file.name })));
     }
-    Ok(found.into_iter().map(|(number, folder)| Unnamed { number, folder }).collect())
+    Ok(found.into_values().collect())
 }
 
 fn remaps(dir: &Path) -> Result<Vec<Remap>, ImageError> {
@@ -189,18 +205,23 @@ fn folder_of(name: &[u8]) -> Option<PathBuf> {
 }
 
 impl Unnamed {
-    /// Makes it from the images in `dir`, as it was.
-    ///
-    /// # Errors
-    /// Its folder is missing, or on a file system that has no such files; or the image is malformed.
-    pub fn make(&self, dir: &Path) -> io::Result<File> {
+    /// The head of its image in `dir`, and the rest.
+    fn image(&self, dir: &Path) -> io::Result<(Head, File)> {
         let mut image = File::open(dir.join(format!("ghost-file-{:x}.img", self.number)))?;
         for magic in Kind::GhostFile.magics() {
             if word(&mut image)? != Some(*magic) {
                 return Err(io::Error::other("this is no image of a file"));
             }
         }
-        let head: Head = record(&mut image)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok((record(&mut image)?.ok_or(io::ErrorKind::UnexpectedEof)?, image))
+    }
+
+    /// Makes it from the images in `dir`, as it was.
+    ///
+    /// # Errors
+    /// Its folder is missing, or on a file system that has no such files; or the image is malformed.
+    pub fn make(&self, dir: &Path) -> io::Result<File> {
+        let (head, mut image) = self.image(dir)?;
         let mut file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).mode(0o600).open(&self.folder)?;
         if head.in_pieces == Some(true) {
             file.set_len(head.bytes.ok_or(io::ErrorKind::InvalidData)?)?;
@@ -300,7 +321,7 @@ mod tests {
         let remap = |file, by| Remap { file, by, kind: Some(GHOST) };
         write(&dir.path().join("remap-fpath.img"), Kind::RemapPath, &[remap(1, 8), remap(2, 8), remap(3, 9), remap(4, 10)]);
         let found = find(dir.path()).unwrap();
-        assert_eq!(found, [Unnamed { number: 8, folder: "/tmp".into() }]);
+        assert!(matches!(&found[..], [Unnamed { number: 8, folder, .. }] if folder == Path::new("/tmp")), "{found:?}");
         provide(dir.path(), &[(found[0].clone(), "/proc/1/fd/7".into())]).unwrap();
         assert_eq!(remaps(dir.path()).unwrap(), [remap(3, 9), remap(4, 10)]);
         let mut image = Image::open(&dir.path().join("files.img"), Kind::Files).unwrap();
@@ -318,11 +339,11 @@ mod tests {
         let owner = std::fs::metadata(dir.path()).unwrap();
         let head = |in_pieces: Option<bool>| {
             let modified = Some(Time { seconds: 1000, microseconds: 5 });
-            Head { uid: owner.uid(), gid: owner.gid(), mode: 0o100640, modified, in_pieces, bytes: in_pieces.map(|_| 20_000) }
+            Head { uid: owner.uid(), gid: owner.gid(), mode: 0o100640, inode: None, modified, in_pieces, bytes: in_pieces.map(|_| 20_000) }
         };
         let make = |number: u32, parts: &[Vec<u8>]| {
             std::fs::write(dir.path().join(format!("ghost-file-{number:x}.img")), parts.concat()).unwrap();
-            Unnamed { number, folder: dir.path().into() }.make(dir.path())
+            Unnamed { number, folder: dir.path().into(), path: Vec::new() }.make(dir.path())
         };
         let begin = |head: Head| {
             let mut image = Builder::new(Kind::GhostFile);

@@ -9,7 +9,8 @@ use fuser::{Errno, ReplyEmpty, ReplyXattr};
 use super::answers::{answer, sized, some};
 use super::guest::Guest;
 use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
-use super::protocol::{Call, FINDS_PATHS, User, Value};
+use super::nameless::REFERENCE;
+use super::protocol::{Call, FINDS_PATHS, REOPENS, User, Value};
 
 /// Exists on files on which the guest has a lock.
 pub(super) const LOCKED: &str = "trusted.mosix.locked";
@@ -35,6 +36,10 @@ pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size:
     if name == PATH_AT_HOME {
         let file = some!(if guest.home_can(FINDS_PATHS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
         return guest.call(user, Call::Path(file), move |_, _, result| sized(reply, size, result));
+    }
+    if name == REFERENCE {
+        let file = some!(if guest.home_can(REOPENS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
+        return guest.call(user, Call::Refer(file), move |_, _, result| sized(reply, size, result));
     }
     // The kernel asks for capabilities with each program.
     if !is_served(name.as_bytes()) {

@@ -27,8 +27,8 @@ use super::kept::Kept;
 use super::mappings::is_mapped_under_lock;
 use super::openers::{Opener, id_of, openers};
 use super::protocol::{
-    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Step,
-    User, Value,
+    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Reference,
+    Step, User, Value,
 };
 use super::rights::{Rights, assume, assume_root};
 use super::syscalls::{
@@ -192,6 +192,10 @@ impl Calls {
                 rustix::fs::readlinkat(self.find(&file)?, "", Vec::new()).map(|target| Value::Bytes(target.into_bytes()))
             }
             Call::Path(file) => rustix::fs::readlink(link(&self.find(&file)?), Vec::new()).map(|path| Value::Bytes(path.into_bytes())),
+            Call::Refer(file) => {
+                Reference::of(self.find(&file)?.as_fd()).and_then(|found| found.to_bytes()).map(Value::Bytes).map_err(|_| Errno::NODATA)
+            }
+            Call::Reopen { folder, reference, handle } => self.reopen(user, &folder, &reference, handle),
             Call::Access { file, mask } => {
                 nothing(rustix::fs::accessat(CWD, link(&self.find(&file)?), Access::from_bits_truncate(mask), AtFlags::EACCESS))
             }
@@ -512,6 +516,24 @@ impl Calls {
             result => result?,
         };
         self.opened(file, handle)
+    }
+
+    /// A reference bypasses the permissions of directories, so it is no way to other users' files.
+    fn reopen(&self, user: User, folder: &Place, reference: &Reference, handle: u64) -> Result<Value> {
+        let folder = self.find(folder)?;
+        let path = assume_root().and_then(|()| reference.open(folder.as_fd())).map_err(|_| Errno::NOENT)?;
+        let found = look_at(&path)?;
+        let is_owned = self.rights.identity(user).owns(found.stx_uid);
+        let is_held = [libc::O_RDONLY, libc::O_WRONLY].into_iter().any(|access| self.held.allows(reference.id, access));
+        if !FileType::from_raw_mode(found.stx_mode.into()).is_file() || !is_owned && !is_held {
+            return Err(Errno::ACCESS);
+        }
+        if is_owned && found.stx_nlink == 0 {
+            self.held.add_made(inode(&found));
+        }
+        // The handle counts as a file that the group has open, so it must give no further access.
+        let reads = is_owned || self.held.allows(reference.id, libc::O_RDONLY);
+        self.opened(openat(CWD, link(&path), opening(if reads { libc::O_RDONLY } else { libc::O_WRONLY }), Mode::empty())?, (handle, false))
     }
 
     fn opened(&self, file: OwnedFd, (handle, is_new): (u64, bool)) -> Result<Value> {

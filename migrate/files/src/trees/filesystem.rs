@@ -25,8 +25,9 @@ use super::behind::Answer;
 use super::guest::{Guest, user_of};
 use super::listing::{self, Item, read_plus, read_then};
 use super::mount_points;
-use super::names::{Known, ROOT, Shown};
-use super::protocol::{Attributes, Call, Changes, New, Value};
+use super::nameless::NEXT_TMPFILE;
+use super::names::{Known, NO_NAME, ROOT, Shown};
+use super::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, Value};
 use crate::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
 use crate::home::lock;
 use crate::protocol::CHUNK_BYTES;
@@ -275,6 +276,11 @@ impl Filesystem for TreeSystem {
         if name == mount_points::ATTRIBUTE && request.pid() == 1 {
             return answer(reply, self.0.mount_points.declare(node.0, value).map(|()| Value::Nothing));
         }
+        if name == NEXT_TMPFILE && request.pid() == 1 {
+            let reference = some!(Reference::from_bytes(value).ok().filter(|_| self.0.home_can(REOPENS)).ok_or(Errno::EINVAL), reply);
+            *lock(&self.0.next_tmpfile) = Some(reference);
+            return reply.ok();
+        }
         attributes::set(&self.0, user_of(request), node.0, name, Some((value, flags)), reply);
     }
 
@@ -372,11 +378,15 @@ impl Filesystem for TreeSystem {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (folder, handle) = (some!(self.0.place(parent.0, None), reply), self.0.new_handle());
-        let (call, user) = (Call::Unnamed { folder, flags, mode, umask, handle }, user_of(request));
-        // No name has a slash: it is never found by this one.
-        self.0
-            .call(user, call, move |guest, moment, result| created(guest, (parent.0, b"/"), (handle, user, flags), moment, result, reply));
+        let reference = lock(&self.0.next_tmpfile).take_if(|_| request.pid() == 1);
+        let (folder, handle, user) = (some!(self.0.place(parent.0, None), reply), self.0.new_handle(), user_of(request));
+        let (call, flags) = match reference {
+            Some(reference) => (Call::Reopen { folder, reference, handle }, libc::O_RDONLY),
+            None => (Call::Unnamed { folder, flags, mode, umask, handle }, flags),
+        };
+        self.0.call(user, call, move |guest, moment, result| {
+            created(guest, (parent.0, NO_NAME), (handle, user, flags), moment, result, reply)
+        });
     }
 
     fn read(

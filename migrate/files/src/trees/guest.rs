@@ -15,7 +15,7 @@ use super::behind::Behind;
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
-use super::protocol::{Call, Entry, News, Outcome, Place, User, Value};
+use super::protocol::{Call, Entry, News, Outcome, Place, Reference, User, Value};
 use super::special::OnSpecialFile;
 use crate::home::lock;
 use crate::kernel::Kernel;
@@ -56,6 +56,8 @@ pub(crate) struct Guest {
     pub(super) abilities: AtomicU64,
     /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
     pub(super) asks_again: AtomicBool,
+    /// See [`NEXT_TMPFILE`](super::nameless::NEXT_TMPFILE).
+    pub(super) next_tmpfile: Mutex<Option<Reference>>,
     pub(crate) on_special_file: OnceLock<OnSpecialFile>,
     /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
     pub(crate) kernel: OnceLock<Kernel>,
@@ -105,6 +107,7 @@ impl Guest {
             abilities,
             asks_again,
             learning,
+            next_tmpfile: Mutex::default(),
             on_special_file: OnceLock::new(),
             kernel: OnceLock::new(),
         }

@@ -161,7 +161,7 @@ impl Homecoming {
         // First, since replacing a descriptor releases the process's locks on the file.
         for one in planned.iter_mut() {
             let visitor = visitor(one.pid)?;
-            // CRIU restores a deleted file as a new one.
+            // A deleted file may have been restored as a copy.
             one.is_passed |= id_of(visitor.descriptor(one.fd)?)? != id_of(&*one.file)?;
             if one.is_passed {
                 visitor.replace(one.fd, one.file.clone())?;

@@ -16,6 +16,8 @@ use super::special::SpecialKind;
 
 /// The folder with all trees.
 pub(super) const ROOT: u64 = 1;
+/// Stands for the name of a file that is open without one. No name has a slash.
+pub(super) const NO_NAME: &[u8] = b"/";
 /// Numbers for inodes whose own number another one has.
 const FIRST_SPARE: u64 = 1 << 63;
 /// Names of a folder whose order is remembered.
@@ -217,7 +219,9 @@ impl Names {
         let known = self.nodes.entry(node).or_default();
         (known.inode, known.parent, known.name) = (attributes.inode, folder, name.to_vec());
         self.refresh(node, moment, attributes);
-        self.link(folder, name, moment, Link::Node(node));
+        if name != NO_NAME {
+            self.link(folder, name, moment, Link::Node(node));
+        }
         self.show(node, attributes)
     }
 

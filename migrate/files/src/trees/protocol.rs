@@ -136,8 +136,11 @@ pub const GUARDS: u64 = 5;
 /// The same if it also knows [`Call::Path`].
 pub const FINDS_PATHS: u64 = 6;
 
+/// The same if it also knows [`Call::Refer`] and [`Call::Reopen`].
+pub const REOPENS: u64 = 7;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = FINDS_PATHS;
+pub const ABILITIES: u64 = REOPENS;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;
@@ -383,6 +386,28 @@ pub enum Call {
     HandOver(Vec<LockedDescriptor>),
     /// The present path of a file, as `/proc` shows it: [`Value::Bytes`].
     Path(Place),
+    /// The [`Reference`] to a file, encoded: [`Value::Bytes`].
+    Refer(Place),
+    /// Opens a file that belongs to the user, or that the group has open: [`Value::Opened`].
+    Reopen {
+        /// A directory of the same mount.
+        folder: Place,
+        /// The file.
+        reference: Reference,
+        /// Its number from now on.
+        handle: u64,
+    },
+}
+
+/// How the kernel that has a file finds it without a name, as long as it is open.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reference {
+    pub(super) boot_id: String,
+    /// Device and inode number.
+    pub(super) id: (u64, u64),
+    /// `struct file_handle`.
+    #[serde(with = "serde_bytes")]
+    pub(super) handle: Vec<u8>,
 }
 
 /// A descriptor of a file on which the guest has locks.

@@ -3,17 +3,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::attributes::PATH_AT_HOME;
+use super::nameless::Nameless;
 
-/// The present paths of such files among the descriptors, mappings and working directories of these processes, by CRIU's names of them
-/// (`file[MNT:INODE]`). `device` is that of the served trees. Deleted files are left out.
+/// The files in home's trees whose old names do not lead to them any more. Deleted files are left out.
+#[derive(Debug, Default)]
+pub struct Misnamed {
+    /// Present paths, by CRIU's names of the files (`file[MNT:INODE]`).
+    pub renamed: BTreeMap<String, PathBuf>,
+    /// Those whose names were deleted while they have others, which are unknown.
+    pub unlinked: Vec<Nameless>,
+}
+
+/// Only the [renamed](Misnamed::renamed) ones of [`misnamed_files`].
 pub fn renamed_files(pids: &[i32], device: u64) -> BTreeMap<String, PathBuf> {
-    let (mut seen, mut renamed) = (BTreeSet::new(), BTreeMap::new());
+    misnamed_files(pids, device).renamed
+}
+
+/// Searches the descriptors, mappings and working directories of these processes. `device` is that of the served trees.
+pub fn misnamed_files(pids: &[i32], device: u64) -> Misnamed {
+    let (mut seen, mut misnamed) = (BTreeSet::new(), Misnamed::default());
     for link in pids.iter().flat_map(|pid| links(*pid, device)) {
         // No other file system is asked anything.
         let Some((mount, file)) = identity(Path::new(&link), AtFlags::STATX_DONT_SYNC).filter(|(_, file)| file.0 == device) else {
@@ -27,11 +42,14 @@ pub fn renamed_files(pids: &[i32], device: u64) -> BTreeMap<String, PathBuf> {
         let mut path = [0; libc::PATH_MAX as usize];
         let Ok(length) = rustix::fs::getxattr(&link, PATH_AT_HOME, &mut path[..]) else { continue };
         let path = Path::new(OsStr::from_bytes(&path[..length]));
+        let key = format!("file[{mount:x}:{:x}]", file.1);
         if leads_there(path) {
-            renamed.insert(format!("file[{mount:x}:{:x}]", file.1), path.to_owned());
+            misnamed.renamed.insert(key, path.to_owned());
+        } else if std::fs::metadata(&link).is_ok_and(|found| found.is_file() && found.nlink() > 0) {
+            misnamed.unlinked.extend(Nameless::at(&link, Some(key)));
         }
     }
-    renamed
+    misnamed
 }
 
 fn links(pid: i32, device: u64) -> Vec<String> {

@@ -19,6 +19,13 @@ pub(super) struct Identity {
     groups: Vec<u32>,
 }
 
+impl Identity {
+    /// Whether it may change the permissions of a file with this owner.
+    pub(super) fn owns(&self, owner: u32) -> bool {
+        self.uid == 0 || self.uid == owner
+    }
+}
+
 /// The users and groups that a process may act as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Credentials {

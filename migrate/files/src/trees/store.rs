@@ -169,7 +169,14 @@ impl Guest {
         let at = |place: &Place| Some(names.number_of(&place.inode));
         let of = |handle: u64| lock(&self.files).get(&handle).map(|file| file.node);
         let file = match call {
-            Call::Root(_) | Call::Unnamed { .. } | Call::Close(_) | Call::Space(_) | Call::Check(_) | Call::Await(_) => return 0,
+            Call::Root(_)
+            | Call::Unnamed { .. }
+            | Call::Refer(_)
+            | Call::Reopen { .. }
+            | Call::Close(_)
+            | Call::Space(_)
+            | Call::Check(_)
+            | Call::Await(_) => return 0,
             Call::Store { .. } | Call::StoreAll(_) | Call::Claim { .. } => return 0,
             // Whoever sees this sees all that the guest did before.
             Call::Make { .. }

@@ -160,6 +160,9 @@ pub fn keep(dir: &Path, staged: &Path, carried: &Carried) -> anyhow::Error {
     if !carried.placeholders.is_empty() {
         return anyhow!("some of its children run elsewhere");
     }
+    if let Err(error) = mosix_files::trees::nameless::forget(dir) {
+        return anyhow!("its images cannot be kept: {error}");
+    }
     // CRIU does not record the size of a file that is only appended to.
     let sized = written::with_sizes(dir, dir, |file| file.size.or_else(|| Some(size_now(file)?.max(file.pos))));
     match sized.map_err(anyhow::Error::from).and_then(|()| Ok(fs::rename(dir, staged)?)) {
