@@ -1,6 +1,6 @@
 //! System calls that no safe wrapper offers: `kcmp`, fanotify, leases, the kernel's name of a file, and a second way to a FUSE device.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -157,6 +157,24 @@ pub(crate) fn unwatch(group: BorrowedFd<'_>, object: BorrowedFd<'_>, is_folder: 
     change_mark(group, object, libc::FAN_MARK_REMOVE, if is_folder { FOLDER_EVENTS } else { FILE_EVENTS })
 }
 
+/// No more of a file's contents; see [`watch_links`] for what remains.
+pub(crate) fn unwatch_contents(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> io::Result<()> {
+    change_mark(group, file, libc::FAN_MARK_REMOVE, FILE_EVENTS & !libc::FAN_ATTRIB)
+}
+
+/// The group is told when the link count or another attribute of `name` in `directory` changes, and when the file is gone. An empty name means
+/// the descriptor's own file.
+pub(crate) fn watch_links(group: BorrowedFd<'_>, directory: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    const EVENTS: u64 = libc::FAN_ATTRIB | libc::FAN_DELETE_SELF;
+    if name.is_empty() {
+        return change_mark(group, directory, libc::FAN_MARK_ADD, EVENTS);
+    }
+    let how = libc::FAN_MARK_ADD | libc::FAN_MARK_DONT_FOLLOW;
+    // SAFETY: the name ends with a zero and lives through the call.
+    let result = unsafe { libc::fanotify_mark(group.as_raw_fd(), how, EVENTS, directory.as_raw_fd(), name.as_ptr()) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 const CHANGE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB | libc::FAN_CLOSE_WRITE;
 const FILE_EVENTS: u64 = CHANGE_EVENTS | libc::FAN_OPEN;
 const FOLDER_EVENTS: u64 = CHANGE_EVENTS
@@ -181,13 +199,18 @@ const MAX_HANDLE_BYTES: usize = 128;
 
 /// The `struct file_handle` by which fanotify names a file.
 pub(crate) fn handle(file: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
+    handle_at(file, c"")
+}
+
+/// The same for a name in a directory; an empty name means the descriptor's own file.
+pub(crate) fn handle_at(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<Vec<u8>> {
     let mut handle = vec![0u8; HANDLE_HEAD + MAX_HANDLE_BYTES];
     handle[..4].copy_from_slice(&(MAX_HANDLE_BYTES as u32).to_ne_bytes());
     let mut mount: libc::c_int = 0;
-    // SAFETY: the path is empty and ends with a zero; the handle has the room that it says, and the mount's number is an integer. Both live through the call.
+    // SAFETY: the name ends with a zero; the handle has the room that it says, and the mount's number is an integer. All live through the call.
     let result = unsafe {
         let (handle, mount) = (handle.as_mut_ptr(), &raw mut mount);
-        libc::syscall(libc::SYS_name_to_handle_at, file.as_raw_fd(), c"".as_ptr(), handle, mount, libc::AT_EMPTY_PATH)
+        libc::syscall(libc::SYS_name_to_handle_at, directory.as_raw_fd(), name.as_ptr(), handle, mount, libc::AT_EMPTY_PATH)
     };
     if result < 0 {
         return Err(io::Error::last_os_error());

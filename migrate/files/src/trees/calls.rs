@@ -368,13 +368,13 @@ impl Calls {
         Ok(attributes)
     }
 
-    /// A folder is watched before it is looked at.
+    /// The object is watched before it is looked at.
     fn attributes(&self, fd: impl AsFd) -> Result<Attributes> {
-        let found = attributes(&look_at(&fd)?, 0);
-        if !found.is_folder() {
-            return Ok(found);
-        }
-        let watch = self.watch.folder(fd.as_fd());
+        let watch = if attributes(&look_at(&fd)?, 0).is_folder() {
+            self.watch.folder(fd.as_fd())
+        } else {
+            self.watch.system(fd.as_fd()).map_or(0, |system| self.watch.links(system, fd.as_fd(), c""))
+        };
         Ok(attributes(&look_at(&fd)?, watch))
     }
 
@@ -394,15 +394,19 @@ impl Calls {
         }
         let mut buffer = [MaybeUninit::uninit(); 32 << 10];
         let mut entries = RawDir::new(&folder, &mut buffer);
-        let mut bytes = 0;
+        let (mut bytes, system) = (0, self.watch.system(folder.as_fd()));
         while let Some(entry) = entries.next() {
             let entry = entry?;
             let name = entry.file_name().to_bytes();
             if [b".".as_slice(), b".."].contains(&name) {
                 continue;
             }
+            // Folders are watched when the guest looks into them: each watch costs those who write there.
+            let watch =
+                system.filter(|_| !entry.file_type().is_dir()).map(|system| self.watch.links(system, folder.as_fd(), entry.file_name()));
             let attributes = match self.look_in(&folder, name) {
-                Ok(attributes) => attributes,
+                Ok(attributes) if attributes.is_folder() => attributes,
+                Ok(attributes) => Attributes { watch: watch.unwrap_or(0), ..attributes },
                 // It has just been removed.
                 Err(Errno::NOENT) => continue,
                 Err(_) => Attributes {
@@ -424,7 +428,6 @@ impl Calls {
     fn look_in(&self, folder: &OwnedFd, name: &[u8]) -> Result<Attributes> {
         // An automounted folder is not mounted because somebody looks at all of them.
         let found = statx(folder, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT, StatxFlags::BASIC_STATS | StatxFlags::BTIME)?;
-        // Folders are watched when the guest looks into them: each watch costs those who write there.
         Ok(attributes(&found, 0))
     }
 

@@ -11,7 +11,7 @@ mod changes;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::protocol::{Attributes, Inode, Named, Place};
+use super::protocol::{Attributes, Inode, Named, Place, UNWATCHED};
 use super::special::SpecialKind;
 
 /// The folder with all trees.
@@ -208,7 +208,7 @@ impl Names {
         let Some(node) = self.nodes.get(&number) else { return false };
         match node.current() {
             Some(attributes) if attributes.is_folder() => node.watch != 0,
-            Some(attributes) => attributes.links == 1 && self.is_linked(number),
+            Some(attributes) => attributes.links == 1 && attributes.watch != UNWATCHED && self.is_linked(number),
             None => false,
         }
     }
@@ -256,7 +256,7 @@ impl Names {
         let node = self.nodes.get_mut(&number)?;
         let is_current = node.is_as_of(moment, unknown);
         // That of a folder may have ended since.
-        if attributes.watch != 0 && attributes.watch != node.watch && (is_current || !attributes.is_folder()) {
+        if ![0, UNWATCHED, node.watch].contains(&attributes.watch) && (is_current || !attributes.is_folder()) {
             self.watched.remove(&node.watch);
             (node.watch, node.is_left) = (attributes.watch, false);
             self.watched.insert(attributes.watch, number);

@@ -521,9 +521,12 @@ pub struct Attributes {
     pub block_size: u32,
     /// Seconds and nanoseconds of the last access, change of contents, change.
     pub times: [(i64, u32); 3],
-    /// Of a folder or an open file: the number by which [`News`] tell of its changes; 0 if they do not.
+    /// The number by which [`News`] tell of its changes; 0 if they do not, or only by its name. See also [`UNWATCHED`].
     pub watch: u32,
 }
+
+/// The [`Attributes::watch`] of a file that can get another name without a report. Its attributes must not be cached.
+pub const UNWATCHED: u32 = u32::MAX;
 
 impl Attributes {
     /// It is a folder.

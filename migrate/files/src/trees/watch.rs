@@ -6,10 +6,13 @@
 //! A file keeps its mark after it is closed ([`retained`](super::retained)): only that reports changes by a name in another folder. A store through a mapping
 //! raises no event: an open file is [polled](super::mapped_stores) while somebody could store, and the guest forgets a closed one when somebody opens it.
 //!
+//! link(2) raises no event in the directory of the file's old name. So each file whose attributes the guest may cache has a mark, too ([`Watch::links`]).
+//!
 //! Only what the guest knows is marked, since each event costs those who cause it some us. A folder in which others change much after the guest has looked at it
 //! loses its mark: then the guest knows nothing of it until it looks again. If it soon does, both work there, and it keeps the mark for longer.
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::CStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,7 +24,7 @@ use rustix::fs::{Mode, OFlags};
 use super::events::{Event, reported};
 use super::mapped_stores::{Search, Stores};
 use super::openers::FileId;
-use super::protocol::{Change, Inode, MAX_LISTING_BYTES, News};
+use super::protocol::{Change, Inode, MAX_LISTING_BYTES, News, UNWATCHED};
 use super::retained::Retained;
 use super::syscalls::{inode, link, look_at};
 use crate::home::lock;
@@ -30,6 +33,8 @@ use crate::sys;
 
 /// Folders and open files of one guest that are watched. Others are not cached.
 const MAX_OBJECTS: usize = 32_768;
+/// Maximum number of files whose link counts are watched for one guest. The attributes of others are not cached.
+const MAX_LINKED: usize = 1 << 17;
 /// Changes that are kept for a guest that has not asked. If there are more, anything may have changed.
 const MAX_CHANGES: usize = 4096;
 /// Changes in a folder since the guest looked at it, after which it is not watched any more.
@@ -61,6 +66,8 @@ struct Known {
     objects: HashMap<Vec<u8>, Object>,
     /// Closed files that are still watched, with their keys.
     retained: Retained<(Vec<u8>, Arc<OwnedFd>)>,
+    /// The numbers of the files whose link counts are watched, by their keys. A file keeps its number when it is opened.
+    linked: HashMap<Vec<u8>, u32>,
     /// Last number given to an object.
     last: u32,
     /// Names have gone since [`Watch::has_lost_names`].
@@ -124,6 +131,28 @@ impl Watch {
         number
     }
 
+    /// The ID of the object's file system, if changes there are reported.
+    pub(super) fn system(&self, object: BorrowedFd<'_>) -> Option<[u8; 8]> {
+        system_of(object).ok().filter(|_| self.events.is_some() && is_local(object))
+    }
+
+    /// Watches the link count of `name` in `directory`, or of the descriptor's own file if the name is empty. Its attributes must not have been read
+    /// yet. Returns the value for [`Attributes::watch`](super::protocol::Attributes::watch).
+    pub(super) fn links(&self, system: [u8; 8], directory: BorrowedFd<'_>, name: &CStr) -> u32 {
+        let (Some(events), Ok(handle)) = (&self.events, sys::handle_at(directory, name)) else { return UNWATCHED };
+        let (key, mut known) = ([&system[..], &handle].concat(), lock(&self.known));
+        if let Some(number) = known.linked.get(&key) {
+            return *number;
+        }
+        let open = known.objects.get(&key).map(|object| object.number);
+        if known.linked.len() >= MAX_LINKED || sys::watch_links(events.as_fd(), directory, name).is_err() {
+            return if open.is_some() { 0 } else { UNWATCHED };
+        }
+        let number = open.unwrap_or_else(|| known.next_number());
+        known.linked.insert(key, number);
+        number
+    }
+
     /// Returns the object's number and key.
     fn mark(&self, object: BorrowedFd<'_>, is_folder: bool) -> Option<(u32, Vec<u8>)> {
         // Of other file systems the kernel reports only what is done by this node.
@@ -142,8 +171,7 @@ impl Watch {
             return None;
         }
         sys::watch(events.as_fd(), object, is_folder).ok()?;
-        known.last += 1;
-        let number = known.last;
+        let number = known.linked.get(&handle).copied().unwrap_or_else(|| known.next_number());
         let left = known.left.remove(&handle).filter(|left| left.at.elapsed() < RETURN);
         let max_unseen = left.map_or(MAX_UNSEEN, |left| left.max_unseen.saturating_mul(2).min(MOST_UNSEEN));
         known
@@ -195,7 +223,8 @@ impl Watch {
         let number = known.objects.get(key).filter(|object| object.opens == 0)?.number;
         known.objects.remove(key);
         // An error means that the mark has gone with the file.
-        let _ = sys::unwatch(self.events.as_ref()?.as_fd(), file, false);
+        let events = self.events.as_ref()?.as_fd();
+        let _ = if known.linked.contains_key(key) { sys::unwatch_contents(events, file) } else { sys::unwatch(events, file, false) };
         Some(number)
     }
 
@@ -306,7 +335,12 @@ impl Watch {
         while reads < MAX_READS
             && let Ok(count @ 1..) = rustix::io::read(events, &mut buffer)
         {
-            for event in reported(&buffer[..count]).filter(|event| !self.own.contains(&event.thread)) {
+            for event in reported(&buffer[..count]) {
+                let is_own = self.own.contains(&event.thread);
+                known.note_links(&event, is_own);
+                if is_own {
+                    continue;
+                }
                 known.note(&event);
                 for inode in known.note_writers(&event) {
                     known.retained.take(&inode).into_iter().for_each(|file| self.retire(known, inode, file));
@@ -335,6 +369,23 @@ fn system_of(object: BorrowedFd<'_>) -> io::Result<[u8; 8]> {
 }
 
 impl Known {
+    fn next_number(&mut self) -> u32 {
+        self.last += 1;
+        self.last
+    }
+
+    fn note_links(&mut self, event: &Event<'_>, is_own: bool) {
+        for (key, _) in event.objects.iter().filter(|(_, name)| name.is_empty()) {
+            let Some(number) = self.linked.get(*key).copied() else { continue };
+            if event.mask & libc::FAN_ATTRIB != 0 && !is_own {
+                self.log.add(number, b"", false, false);
+            }
+            if event.mask & libc::FAN_DELETE_SELF != 0 {
+                self.linked.remove(*key);
+            }
+        }
+    }
+
     /// The kernel reports a change of the link count as one of attributes.
     fn may_be_deleted(&self, event: &Event<'_>) -> Vec<Inode> {
         if event.mask & libc::FAN_Q_OVERFLOW != 0 {
