@@ -131,9 +131,6 @@ impl Orders {
     /// They must not move now; the message names a file and the reason.
     pub fn hand_over_locks(&mut self, pids: &[i32]) -> io::Result<()> {
         let descriptors = locked_descriptors(pids)?;
-        if descriptors.is_empty() {
-            return Ok(());
-        }
         let Report::Refused(why) = self.order(&Order::HandOver(descriptors))? else { return Ok(()) };
         let path = locked_file(pids).unwrap_or_default();
         Err(io::Error::other(format!("it has locked {path}, or shares it after its deletion, and that stays at home: {why}")))

@@ -275,6 +275,7 @@ fn dump(dumper: &mut dyn Dumper, options: &DumpOptions<'_>, mut on_stage: impl F
 /// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
 fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)> {
     let pids = with_orphans(pid)?;
+    mosix_files::check_mapped_locks(&pids)?;
     prepare_partial_calls(&pids);
     remote_flush::flush(&pids)?;
     attributes.examine(&pids);

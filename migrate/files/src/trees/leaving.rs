@@ -15,6 +15,8 @@ use super::guest::{Guest, NOBODY};
 use super::mappings::{is_open_elsewhere, refusal};
 use super::protocol::{Call, GUARDS, LockedDescriptor, MAX_HANDED_LOCKS, ONLY_HOME, Value};
 use crate::home::lock;
+use crate::lock_ranges::Ranges;
+use crate::mapped_locks::{ONLY_MAPPED, mapped_files};
 use crate::protocol::{Lock, Owner};
 use crate::sys;
 
@@ -28,10 +30,13 @@ pub(crate) struct Descriptor {
 
 /// The processes and numbers of all such descriptors.
 fn locked(pids: &[i32]) -> impl Iterator<Item = (i32, i32)> {
-    // The kernel says of a handle on a process that each attribute is there, and empty.
-    let is_locked = |(pid, fd): &(i32, i32)| rustix::fs::getxattr(link(*pid, *fd), LOCKED, &mut [0u8; 1]).is_ok_and(|length| length > 0);
     let all = pids.iter().flat_map(|pid| procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| (*pid, fd)));
-    all.filter(move |descriptor| is_locked(descriptor) || is_deleted_and_shared(&link(descriptor.0, descriptor.1)))
+    all.filter(|(pid, fd)| has_lock(&link(*pid, *fd)) || is_deleted_and_shared(&link(*pid, *fd)))
+}
+
+fn has_lock(link: &str) -> bool {
+    // The kernel says of a handle on a process that each attribute is there, and empty.
+    rustix::fs::getxattr(link, LOCKED, &mut [0u8; 1]).is_ok_and(|length| length > 0)
 }
 
 fn is_deleted_and_shared(link: &str) -> bool {
@@ -45,7 +50,8 @@ fn link(pid: i32, fd: i32) -> String {
 /// A file of a served tree on which one of these processes has a lock, or which is deleted and shared, in words. The lock would end if they moved on: home has
 /// it for this node.
 pub fn locked_file(pids: &[i32]) -> Option<String> {
-    let file = locked(pids).map(|(pid, fd)| link(pid, fd)).next()?;
+    let mapped = || pids.iter().flat_map(|pid| mapped_files(*pid)).map(|(_, link)| link).find(|link| has_lock(link));
+    let file = locked(pids).map(|(pid, fd)| link(pid, fd)).next().or_else(mapped)?;
     Some(std::fs::read_link(&file).map_or(file, |path| path.display().to_string()))
 }
 
@@ -66,6 +72,12 @@ pub(crate) fn locked_descriptors(pids: &[i32]) -> io::Result<Vec<Descriptor>> {
 impl Guest {
     /// Asks home to give the locks of these descriptors to the guest's copy. The error says why it cannot.
     pub(crate) fn hand_over_then(self: &Arc<Self>, descriptors: &[Descriptor], then: impl FnOnce(Result<(), String>) + Send + 'static) {
+        if self.has_lock_without(descriptors) {
+            return then(Err(ONLY_MAPPED.into()));
+        }
+        if descriptors.is_empty() {
+            return then(Ok(()));
+        }
         if !self.home_can(GUARDS) {
             return then(Err(ONLY_HOME.into()));
         }
@@ -75,6 +87,15 @@ impl Guest {
         self.call(NOBODY, Call::HandOver(all), |_, _, result| {
             then(if result == Ok(Value::Nothing) { Ok(()) } else { Err(refusal(result)) })
         });
+    }
+
+    /// Whether a description has a lock, but none of these descriptors.
+    fn has_lock_without(&self, descriptors: &[Descriptor]) -> bool {
+        let is_missing = |handle: u64| descriptors.iter().all(|descriptor| descriptor.handle != handle);
+        let is_held = |ranges: &Option<Ranges>| !ranges.as_ref().is_some_and(Ranges::is_empty);
+        lock(&self.locks)
+            .iter()
+            .any(|((_, handle, owner), ranges)| !matches!(owner, Owner::Process(_)) && is_held(ranges) && is_missing(*handle))
     }
 
     /// `None`: they are not all known.
