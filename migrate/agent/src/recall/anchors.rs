@@ -83,7 +83,10 @@ fn mapping(pid: i32, entry: procfs::MapEntry<'_>) -> Option<String> {
     let file = entry.link(pid);
     let has_name = || fs::metadata(&file).is_ok_and(|found| found.nlink() > 0);
     let is_on_server = || entry.is_writable() && Keeper::of(Path::new(&file)) == Some(Keeper::FileServer);
-    (name.starts_with("/SYSV") || (name.starts_with("/dev/shm/") || is_on_server()) && has_name()).then(|| format!("{name} mapped"))
+    // Elsewhere nothing would keep the mapping and home's file coherent.
+    let is_served = mosix_files::is_served_file(Path::new(name));
+    (is_served || name.starts_with("/SYSV") || (name.starts_with("/dev/shm/") || is_on_server()) && has_name())
+        .then(|| format!("{name} mapped"))
 }
 
 #[cfg(test)]
