@@ -24,6 +24,9 @@ const NEW_NAMESPACES: u32 = (libc::CLONE_NEWNS
 const NEW_CLOCKS: u32 = 0x80;
 const PR_SET_SYSCALL_USER_DISPATCH: u32 = 59;
 const SHARED: u32 = libc::MAP_SHARED as u32;
+/// The requests of chattr(1) and lsattr(1), which home's trees do not serve: `FS_IOC_GETFLAGS`, `FS_IOC_SETFLAGS`, `FS_IOC_FSGETXATTR`,
+/// `FS_IOC_FSSETXATTR`, `FS_IOC_GETVERSION` and `FS_IOC_SETVERSION`.
+const INODE_FLAGS: &[u32] = &[0x8008_6601, 0x4008_6602, 0x801c_581f, 0x401c_5820, 0x8008_7601, 0x4008_7602];
 
 /// All calls. To classify a new one, add it to the group whose comment describes it.
 pub const TABLE: &[Call] = table! {
@@ -36,6 +39,7 @@ pub const TABLE: &[Call] = table! {
     // FUSE and NFS keep the locks of directories in the local kernel.
     when(Test::HasBit(1, (libc::LOCK_SH | libc::LOCK_EX) as u32), Decision::Lock) => { flock = 73 }
     when(Test::Is(1, &[libc::F_SETLEASE as u32, libc::F_NOTIFY as u32]), Decision::Recall) => { fcntl = 72 }
+    when(Test::Is(1, INODE_FLAGS), Decision::Recall) => { ioctl = 16 }
     when(Test::HasBit(0, NEW_NAMESPACES), Decision::Recall) => { clone = 56 }
     when(Test::HasBit(0, NEW_NAMESPACES | NEW_CLOCKS), Decision::Recall) => { unshare = 272 }
     // The guest's filter would show, and excludes the strict mode and a second listener.
@@ -101,7 +105,7 @@ pub const TABLE: &[Call] = table! {
     Served => {
         read = 0, write = 1, readv = 19, writev = 20, pread64 = 17, pwrite64 = 18, preadv = 295, pwritev = 296, preadv2 = 327,
         pwritev2 = 328, lseek = 8, sendfile = 40, splice = 275, tee = 276, vmsplice = 278, copy_file_range = 326, io_submit = 209,
-        ioctl = 16, open = 2, openat = 257, openat2 = 437, creat = 85, close = 3, close_range = 436, stat = 4, fstat = 5, lstat = 6,
+        open = 2, openat = 257, openat2 = 437, creat = 85, close = 3, close_range = 436, stat = 4, fstat = 5, lstat = 6,
         newfstatat = 262, statx = 332, statfs = 137, fstatfs = 138, access = 21, faccessat = 269, faccessat2 = 439, truncate = 76,
         ftruncate = 77, fallocate = 285, fsync = 74, fdatasync = 75, sync_file_range = 277, fadvise64 = 221, readahead = 187,
         cachestat = 451, getdents = 78, getdents64 = 217, getcwd = 79, chdir = 80, fchdir = 81, chroot = 161, rename = 82,
