@@ -29,6 +29,7 @@ mod closing;
 mod deleted;
 mod events;
 mod filesystem;
+mod groups;
 mod guards;
 mod guest;
 mod home;

@@ -10,7 +10,7 @@ use fuser::{
     ReplyXattr, Request, TimeOrNow,
 };
 
-use super::guest::{Guest, OpenFile, user_of};
+use super::guest::{Guest, OpenFile};
 use super::mount_points::is_mount_point;
 use super::names::{Known, Moment, Shown};
 use super::protocol::{Attributes, Call, Time, User, Value};
@@ -121,7 +121,7 @@ pub(super) fn remove(guest: &Arc<Guest>, request: &Request, parent: INodeNo, nam
     let entry = some!(guest.entry(parent.0, name.as_bytes()), reply);
     let name = entry.name.clone();
     let nodes = lock(&guest.names).named(parent.0, &name).into_iter().chain([parent.0]).collect();
-    guest.change(user_of(request), nodes, Call::Remove { entry, is_folder }, move |guest, moment, result| {
+    guest.change(guest.user(request), nodes, Call::Remove { entry, is_folder }, move |guest, moment, result| {
         if result.is_ok() {
             lock(&guest.names).remove(parent.0, &name, moment);
         }

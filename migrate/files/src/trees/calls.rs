@@ -21,6 +21,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, Result};
 
+use super::groups::Groups;
 use super::guards::{Claimant, Excludes};
 use super::home::Held;
 use super::kept::Kept;
@@ -30,7 +31,7 @@ use super::protocol::{
     ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Reference,
     Step, User, Value,
 };
-use super::rights::{Rights, assume, assume_root};
+use super::rights::{Identity, Rights, assume, assume_root};
 use super::syscalls::{
     at, attributes, contents, flags_of, inode, link, look_at, name_of, open_with, opening, read, space, time, with_umask, write, write_all,
 };
@@ -55,6 +56,7 @@ const NAMED_BYTES: usize = 100;
 pub(super) struct Calls {
     roots: Vec<(PathBuf, OwnedFd)>,
     rights: Rights,
+    groups: Groups,
     held: Arc<Held>,
     /// Of this connection among the group's.
     number: u64,
@@ -92,7 +94,7 @@ impl Calls {
         let (kept, handles, lockers) = Default::default();
         let number = held.numbers.fetch_add(1, Ordering::Relaxed);
         held.guards.set_threads(number, Some(own.clone()));
-        Self { roots, rights, held, number, watch: Watch::new(own), kept, handles, lockers }
+        Self { roots, rights, groups: Groups::default(), held, number, watch: Watch::new(own), kept, handles, lockers }
     }
 
     pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
@@ -128,15 +130,19 @@ impl Calls {
         self.watch.polls()
     }
 
+    fn identity(&self, user: User) -> Identity {
+        self.rights.identity(user, self.groups.of(user))
+    }
+
     /// Changes attributes of a file that is served outside the trees.
     pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
-        assume(&self.rights.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
         self.set(&Found::Open(Arc::new(file)), changes).map(|_| Done::Nothing).map_err(Errno::raw_os_error)
     }
 
     /// Makes a call on the calling thread, which belongs to this guest.
     pub(super) fn make(&self, user: User, call: Call) -> std::result::Result<Done, i32> {
-        assume(&self.rights.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
         match call {
             // Whoever waits for a lock looks at these as at those of other files.
             Call::Lock { handle, lock } => self.lock(handle, lock, What::Lock),
@@ -196,6 +202,10 @@ impl Calls {
                 Reference::of(self.find(&file)?.as_fd()).and_then(|found| found.to_bytes()).map(Value::Bytes).map_err(|_| Errno::NODATA)
             }
             Call::Reopen { folder, reference, handle } => self.reopen(user, &folder, &reference, handle),
+            Call::Groups(groups) => {
+                self.groups.set(user, groups);
+                Ok(Value::Nothing)
+            }
             Call::Access { file, mask } => {
                 nothing(rustix::fs::accessat(CWD, link(&self.find(&file)?), Access::from_bits_truncate(mask), AtFlags::EACCESS))
             }
@@ -526,7 +536,7 @@ impl Calls {
         let folder = self.find(folder)?;
         let path = assume_root().and_then(|()| reference.open(folder.as_fd())).map_err(|_| Errno::NOENT)?;
         let found = look_at(&path)?;
-        let is_owned = self.rights.identity(user).owns(found.stx_uid);
+        let is_owned = self.identity(user).owns(found.stx_uid);
         let is_held = [libc::O_RDONLY, libc::O_WRONLY].into_iter().any(|access| self.held.allows(reference.id, access));
         if !FileType::from_raw_mode(found.stx_mode.into()).is_file() || !is_owned && !is_held {
             return Err(Errno::ACCESS);

@@ -22,7 +22,7 @@ use super::answers::{
 };
 use super::attributes;
 use super::behind::Answer;
-use super::guest::{Guest, user_of};
+use super::guest::Guest;
 use super::listing::{self, Item, read_plus, read_then};
 use super::mount_points;
 use super::nameless::NEXT_TMPFILE;
@@ -61,12 +61,12 @@ pub(crate) struct TreeSystem(pub(crate) Arc<Guest>);
 impl TreeSystem {
     /// Makes a call whose success has no result.
     fn just(&self, request: &Request, call: Call, reply: ReplyEmpty) {
-        self.0.call(user_of(request), call, |_, _, result| answer(reply, result));
+        self.0.call(self.0.user(request), call, |_, _, result| answer(reply, result));
     }
 
     /// Whether the user may do this (R_OK, W_OK, X_OK) with a file.
     fn check(&self, request: &Request, node: u64, mask: u32, then: impl FnOnce(Result<Value, Errno>) + Send + 'static) {
-        let (user, shown) = (user_of(request), lock(&self.0.names).shown(node));
+        let (user, shown) = (self.0.user(request), lock(&self.0.names).shown(node));
         // An access list does not concern the owner. Of others home knows more.
         let is_owners = |shown: Shown| shown.attributes.uid == user.uid && shown.attributes.mode >> 6 & mask == mask;
         if node == ROOT || mask == 0 || shown.is_some_and(is_owners) {
@@ -82,7 +82,7 @@ impl TreeSystem {
     fn make(&self, request: &Request, parent: INodeNo, name: &OsStr, new: New, umask: u32, reply: ReplyEntry) {
         let entry = some!(self.0.entry(parent.0, name.as_bytes()), reply);
         let name = entry.name.clone();
-        self.0.change(user_of(request), vec![parent.0], Call::Make { entry, new, umask }, move |guest, moment, result| {
+        self.0.change(self.0.user(request), vec![parent.0], Call::Make { entry, new, umask }, move |guest, moment, result| {
             made(guest, (parent.0, &name), moment, result, reply);
         });
     }
@@ -101,7 +101,7 @@ impl Filesystem for TreeSystem {
     // --- names -----------------------------------------------------------------------------------------------------------
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (user, tid, name) = (user_of(request), request.pid(), name.as_bytes().to_vec());
+        let (user, tid, name) = (self.0.user(request), request.pid(), name.as_bytes().to_vec());
         if parent.0 == ROOT {
             // The agent asks for the trees by their numbers, and mounts them where they belong.
             let number = std::str::from_utf8(&name).ok().and_then(|name| name.parse::<usize>().ok());
@@ -131,7 +131,7 @@ impl Filesystem for TreeSystem {
 
     fn readlink(&self, request: &Request, node: INodeNo, reply: ReplyData) {
         let file = some!(self.0.place(node.0, None), reply);
-        self.0.call(user_of(request), Call::ReadLink(file), |_, _, result| data(reply, result));
+        self.0.call(self.0.user(request), Call::ReadLink(file), |_, _, result| data(reply, result));
     }
 
     fn mknod(
@@ -160,7 +160,7 @@ impl Filesystem for TreeSystem {
         let file = some!(self.0.place(node.0, None), reply);
         let entry = some!(self.0.entry(parent.0, name.as_bytes()), reply);
         let name = entry.name.clone();
-        self.0.change(user_of(request), vec![node.0, parent.0], Call::Link { file, entry }, move |guest, moment, result| {
+        self.0.change(self.0.user(request), vec![node.0, parent.0], Call::Link { file, entry }, move |guest, moment, result| {
             made(guest, (parent.0, &name), moment, result, reply);
         });
     }
@@ -192,7 +192,7 @@ impl Filesystem for TreeSystem {
         let nodes = [Some(parent.0), names.named(parent.0, &old), Some(new_parent.0), names.named(new_parent.0, &new)];
         drop(names);
         let nodes = nodes.into_iter().flatten().collect();
-        self.0.change(user_of(request), nodes, Call::Rename { from, to, flags: flags.bits() }, move |guest, moment, result| {
+        self.0.change(self.0.user(request), nodes, Call::Rename { from, to, flags: flags.bits() }, move |guest, moment, result| {
             if result.is_ok() {
                 lock(&guest.names).rename((parent.0, &old), (new_parent.0, &new), moment, exchanges);
             }
@@ -212,11 +212,13 @@ impl Filesystem for TreeSystem {
             return reply.attr(&ttl(&self.0, shown.keeps_attributes), &attr(node.0, &shown.attributes));
         }
         let file = some!(self.0.place(node.0, handle.map(|handle| handle.0)), reply);
-        self.0.call(user_of(request), Call::Stat(file), move |guest, moment, result| attributes_are(guest, node.0, moment, result, reply));
+        self.0.call(self.0.user(request), Call::Stat(file), move |guest, moment, result| {
+            attributes_are(guest, node.0, moment, result, reply)
+        });
     }
 
     fn statx(&self, request: &Request, node: INodeNo, handle: Option<FileHandle>, _flags: u32, _mask: StatxMask, reply: ReplyStatx) {
-        self.0.statx(user_of(request), node.0, handle.map(|handle| handle.0), reply);
+        self.0.statx(self.0.user(request), node.0, handle.map(|handle| handle.0), reply);
     }
 
     fn setattr(
@@ -239,7 +241,7 @@ impl Filesystem for TreeSystem {
         reply: ReplyAttr,
     ) {
         let changes = Changes { mode, uid, gid, size, accessed: accessed.map(time), modified: modified.map(time) };
-        let (guest, user) = (self.0.clone(), user_of(request));
+        let (guest, user) = (self.0.clone(), self.0.user(request));
         let set = move |allowed: Result<Value, Errno>| {
             some!(allowed, reply);
             if let Some(attributes) = guest.set_behind(node.0, user, &changes) {
@@ -265,11 +267,11 @@ impl Filesystem for TreeSystem {
     }
 
     fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        attributes::get(&self.0, user_of(request), node.0, name, size, reply);
+        attributes::get(&self.0, self.0.user(request), node.0, name, size, reply);
     }
 
     fn listxattr(&self, request: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
-        attributes::list(&self.0, user_of(request), node.0, size, reply);
+        attributes::list(&self.0, self.0.user(request), node.0, size, reply);
     }
 
     fn setxattr(&self, request: &Request, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
@@ -281,16 +283,16 @@ impl Filesystem for TreeSystem {
             *lock(&self.0.next_tmpfile) = Some(reference);
             return reply.ok();
         }
-        attributes::set(&self.0, user_of(request), node.0, name, Some((value, flags)), reply);
+        attributes::set(&self.0, self.0.user(request), node.0, name, Some((value, flags)), reply);
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        attributes::set(&self.0, user_of(request), node.0, name, None, reply);
+        attributes::set(&self.0, self.0.user(request), node.0, name, None, reply);
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
         let file = some!(self.0.place(node.0, None), reply);
-        self.0.call(user_of(request), Call::Space(file), |_, _, result| match result {
+        self.0.call(self.0.user(request), Call::Space(file), |_, _, result| match result {
             Ok(Value::Space(space)) => {
                 let ((all, free, usable), (inodes, unused)) = (space.blocks, space.inodes);
                 let size = |bytes: u64| u32::try_from(bytes).unwrap_or(4096);
@@ -306,7 +308,7 @@ impl Filesystem for TreeSystem {
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let (file, handle) = (some!(self.0.place(node.0, None), reply), self.0.new_handle());
         let changed = if flags.0 & libc::O_TRUNC != 0 { vec![node.0] } else { Vec::new() };
-        let user = user_of(request);
+        let user = self.0.user(request);
         let names = lock(&self.0.names);
         let (reads, is_new) = (flags.0 & !IGNORED == libc::O_RDONLY, names.is_new(node.0));
         let is_known = reads && self.0.trusts(user) && names.reopens(node.0, user.uid);
@@ -361,7 +363,7 @@ impl Filesystem for TreeSystem {
         let name = entry.name.clone();
         // It may be there already.
         let nodes = lock(&self.0.names).named(parent.0, &name).into_iter().chain([parent.0]).collect();
-        let (call, user) = (Call::Create { entry, flags, mode, umask, handle }, user_of(request));
+        let (call, user) = (Call::Create { entry, flags, mode, umask, handle }, self.0.user(request));
         self.0.change(user, nodes, call, move |guest, moment, result| {
             created(guest, (parent.0, &name), (handle, user, flags), moment, result, reply)
         });
@@ -379,7 +381,7 @@ impl Filesystem for TreeSystem {
         reply: ReplyCreate,
     ) {
         let reference = lock(&self.0.next_tmpfile).take_if(|_| request.pid() == 1);
-        let (folder, handle, user) = (some!(self.0.place(parent.0, None), reply), self.0.new_handle(), user_of(request));
+        let (folder, handle, user) = (some!(self.0.place(parent.0, None), reply), self.0.new_handle(), self.0.user(request));
         let (call, flags) = match reference {
             Some(reference) => (Call::Reopen { folder, reference, handle }, libc::O_RDONLY),
             None => (Call::Unnamed { folder, flags, mode, umask, handle }, flags),
@@ -407,7 +409,7 @@ impl Filesystem for TreeSystem {
         if let Some(bytes) = self.0.take_contents((node.0, handle.0), offset, size) {
             return reply.data(&bytes);
         }
-        let (guest, user) = (self.0.clone(), user_of(request));
+        let (guest, user) = (self.0.clone(), self.0.user(request));
         self.0.when_open(handle.0, move || {
             guest.call(user, Call::Read { handle: handle.0, offset, bytes: size }, |_, _, result| data(reply, result));
         });
@@ -442,7 +444,7 @@ impl Filesystem for TreeSystem {
         let offset = (is_mapped || flags.0 & libc::O_APPEND == 0).then_some(offset);
         let call = Call::Write { handle: handle.0, offset, bytes: bytes.to_vec() };
         let mode = lock(&self.0.names).shown(node.0).map(|shown| shown.attributes.mode);
-        self.0.change(user_of(request), vec![node.0], call, move |guest, moment, result| match result {
+        self.0.change(self.0.user(request), vec![node.0], call, move |guest, moment, result| match result {
             Ok(Value::Written { count, attributes }) => {
                 let is_cached = lock(&guest.files).get(&handle.0).is_some_and(|file| file.is_cached);
                 if mode.is_some_and(|mode| mode != attributes.mode) {
@@ -459,7 +461,7 @@ impl Filesystem for TreeSystem {
     }
 
     fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
-        let (guest, user, tid) = (self.0.clone(), user_of(request), request.pid());
+        let (guest, user, tid) = (self.0.clone(), self.0.user(request), request.pid());
         // Its locks may end with this, and may guard any file.
         if self.0.has_lock(node.0) {
             self.0.shared.outputs.finish_all();
@@ -488,7 +490,7 @@ impl Filesystem for TreeSystem {
         let file = self.0.remove(handle.0);
         lock(&self.0.names).close(node.0, handle.0, file.is_some_and(|file| file.is_cached));
         reply.ok();
-        let (guest, user) = (self.0.clone(), user_of(request));
+        let (guest, user) = (self.0.clone(), self.0.user(request));
         self.0.when_open(handle.0, move || guest.close(user, handle.0));
     }
 
@@ -498,7 +500,7 @@ impl Filesystem for TreeSystem {
             return reply.ok();
         }
         let file = some!(self.0.place(node.0, Some(handle.0)), reply);
-        self.0.call(user_of(request), Call::Sync { file, data_only }, move |guest, _, result| {
+        self.0.call(self.0.user(request), Call::Sync { file, data_only }, move |guest, _, result| {
             let error = lock(&guest.behind).take_error(handle.0);
             answer(reply, error.map_or(result, |error| Err(Errno::from_i32(error))));
         });
@@ -506,7 +508,7 @@ impl Filesystem for TreeSystem {
 
     fn lseek(&self, request: &Request, _node: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         let call = Call::Find { handle: handle.0, offset: offset.max(0).cast_unsigned(), hole: whence == libc::SEEK_HOLE };
-        let (guest, user) = (self.0.clone(), user_of(request));
+        let (guest, user) = (self.0.clone(), self.0.user(request));
         self.0.when_open(handle.0, move || {
             guest.call(user, call, |_, _, result| match result {
                 Ok(Value::Offset(offset)) => reply.offset(offset.cast_signed()),
@@ -517,7 +519,7 @@ impl Filesystem for TreeSystem {
 
     fn fallocate(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
         let call = Call::Allocate { handle: handle.0, mode: mode.cast_unsigned(), offset, bytes: length };
-        self.0.change(user_of(request), vec![node.0], call, |_, _, result| answer(reply, result));
+        self.0.change(self.0.user(request), vec![node.0], call, |_, _, result| answer(reply, result));
     }
 
     fn copy_file_range(
@@ -536,7 +538,7 @@ impl Filesystem for TreeSystem {
         /// Others of the guest's calls wait for a thread, and its answer has 32 bits.
         const MOST: u64 = 64 << 20;
         let call = Call::Copy { from: (from_handle.0, from_offset), to: (to_handle.0, to_offset), bytes: length.min(MOST) };
-        let (guest, user) = (self.0.clone(), user_of(request));
+        let (guest, user) = (self.0.clone(), self.0.user(request));
         self.0.when_open(from_handle.0, move || {
             guest.change(user, vec![to.0], call, |_, _, result| match result {
                 Ok(Value::Count(count)) => reply.written(u32::try_from(count).unwrap_or(0)),
@@ -558,7 +560,7 @@ impl Filesystem for TreeSystem {
         reply: ReplyLock,
     ) {
         let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
-        self.0.test_lock_then(user_of(request), (node.0, handle.0), lock, move |result| tell_holder(reply, (start, end), result));
+        self.0.test_lock_then(self.0.user(request), (node.0, handle.0), lock, move |result| tell_holder(reply, (start, end), result));
     }
 
     fn setlk(
@@ -578,7 +580,7 @@ impl Filesystem for TreeSystem {
         let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
         let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
         self.0.shared.outputs.finish_all();
-        self.0.lock_then((user_of(request), process), (node.0, handle.0), lock, patience, |result| match result {
+        self.0.lock_then((self.0.user(request), process), (node.0, handle.0), lock, patience, |result| match result {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
         });
@@ -611,7 +613,7 @@ impl Filesystem for TreeSystem {
     }
 
     fn readdir(&self, request: &Request, _node: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        read_then(&self.0, user_of(request), handle.0, offset, move |guest, result| {
+        read_then(&self.0, self.0.user(request), handle.0, offset, move |guest, result| {
             for Item { named, dots } in some!(result, reply) {
                 let node = dots.unwrap_or_else(|| lock(&guest.names).number_of(&named.attributes.inode));
                 if reply.add(INodeNo(node), named.next, kind(named.attributes.mode), OsStr::from_bytes(&named.name)) {
@@ -623,7 +625,7 @@ impl Filesystem for TreeSystem {
     }
 
     fn readdirplus(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
-        read_plus(&self.0, user_of(request), (node.0, handle.0), offset, reply);
+        read_plus(&self.0, self.0.user(request), (node.0, handle.0), offset, reply);
     }
 
     fn releasedir(&self, _request: &Request, _node: INodeNo, handle: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {

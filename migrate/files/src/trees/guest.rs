@@ -12,6 +12,7 @@ use fuser::{Errno, Request};
 use nix::sys::eventfd::EventFd;
 
 use super::behind::Behind;
+use super::groups::Groups;
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
@@ -35,6 +36,8 @@ pub(crate) struct Guest {
     pub(super) direct_devices: Mutex<BTreeMap<u64, u64>>,
     /// Processes that are root's may become others, who know less: the kernel must ask each time.
     is_root: bool,
+    /// What home has been told.
+    pub(super) groups: Groups,
     pub(super) names: Mutex<Names>,
     pub(super) files: Mutex<HashMap<u64, OpenFile>>,
     pub(super) listings: Mutex<HashMap<u64, Reading>>,
@@ -94,6 +97,7 @@ impl Guest {
             mount_points: MountPoints::default(),
             direct_devices: Mutex::default(),
             is_root,
+            groups: Groups::default(),
             names,
             files,
             listings,

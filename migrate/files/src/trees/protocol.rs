@@ -136,7 +136,7 @@ pub const GUARDS: u64 = 5;
 /// The same if it also knows [`Call::Path`].
 pub const FINDS_PATHS: u64 = 6;
 
-/// The same if it also knows [`Call::Refer`] and [`Call::Reopen`].
+/// The same if it also knows [`Call::Refer`], [`Call::Reopen`] and [`Call::Groups`].
 pub const REOPENS: u64 = 7;
 
 /// The answer of this version.
@@ -397,6 +397,8 @@ pub enum Call {
         /// Its number from now on.
         handle: u64,
     },
+    /// Supplementary groups for the user's later calls. They count only if a process of root has become that user.
+    Groups(Vec<u32>),
 }
 
 /// How the kernel that has a file finds it without a name, as long as it is open.

@@ -52,13 +52,13 @@ impl Rights {
         if all.is_empty() { Err(io::Error::from_raw_os_error(libc::ESRCH)) } else { Ok(Self(all)) }
     }
 
-    /// As whom to act for this user.
-    pub(super) fn identity(&self, user: User) -> Identity {
+    /// As whom to act for this user, who claims these supplementary groups.
+    pub(super) fn identity(&self, user: User, groups: Vec<u32>) -> Identity {
         let has = |ids: &[u32], id: u32| ids.contains(&id);
         let known = self.0.iter().find(|known| has(&known.uids, user.uid));
         if known.is_none() && self.0.iter().any(|known| has(&known.uids, 0)) {
             // Root may become anybody.
-            return Identity { uid: user.uid, gid: user.gid, groups: Vec::new() };
+            return Identity { uid: user.uid, gid: user.gid, groups };
         }
         let Some(own) = known.or(self.0.first()) else { return Identity { uid: NOBODY, gid: NOBODY, groups: Vec::new() } };
         let (uid, is_root) = if known.is_some() { (user.uid, user.uid == 0) } else { (first(&own.uids), false) };
@@ -129,17 +129,17 @@ mod tests {
     fn nobody_gets_more_than_at_home() {
         let anna = rights([1000; 4], [100; 4], "100 27");
         let as_anna = |gid| Identity { uid: 1000, gid, groups: vec![100, 27] };
-        assert_eq!(anna.identity(User { uid: 1000, gid: 100 }), as_anna(100));
-        assert_eq!(anna.identity(User { uid: 1000, gid: 27 }), as_anna(27), "newgrp(1)");
-        assert_eq!(anna.identity(User { uid: 1000, gid: 0 }), as_anna(100));
-        assert_eq!(anna.identity(User { uid: 0, gid: 0 }), as_anna(100), "CRIU, or sudo(8)");
-        assert_eq!(anna.identity(User { uid: 1001, gid: 27 }), as_anna(100));
+        assert_eq!(anna.identity(User { uid: 1000, gid: 100 }, Vec::new()), as_anna(100));
+        assert_eq!(anna.identity(User { uid: 1000, gid: 27 }, Vec::new()), as_anna(27), "newgrp(1)");
+        assert_eq!(anna.identity(User { uid: 1000, gid: 0 }, Vec::new()), as_anna(100));
+        assert_eq!(anna.identity(User { uid: 0, gid: 0 }, Vec::new()), as_anna(100), "CRIU, or sudo(8)");
+        assert_eq!(anna.identity(User { uid: 1001, gid: 27 }, Vec::new()), as_anna(100));
     }
 
     #[test]
     fn root_may_be_anybody() {
         let root = rights([0; 4], [0; 4], "0");
-        assert_eq!(root.identity(User { uid: 0, gid: 5 }), Identity { uid: 0, gid: 5, groups: vec![0] });
-        assert_eq!(root.identity(User { uid: 7, gid: 8 }), Identity { uid: 7, gid: 8, groups: vec![] });
+        assert_eq!(root.identity(User { uid: 0, gid: 5 }, Vec::new()), Identity { uid: 0, gid: 5, groups: vec![0] });
+        assert_eq!(root.identity(User { uid: 7, gid: 8 }, Vec::new()), Identity { uid: 7, gid: 8, groups: vec![] });
     }
 }
