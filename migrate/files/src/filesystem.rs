@@ -15,7 +15,7 @@ use fuser::{
 };
 
 use crate::call::Call;
-use crate::delegation::{Description, Key, LockCall, Route};
+use crate::delegation::{Key, LockCall};
 use crate::handles::{Bound, node_of};
 use crate::home::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Lock, NO_FILE, Place, Stat, What};
@@ -287,14 +287,7 @@ impl Filesystem for FileSystem {
             Ok(file) => file,
             Err(error) => return reply.error(error),
         };
-        let (home, call) = (self.0.home.clone(), LockCall::Test(Description::Served(file), lock));
-        self.0.delegations.route(Key::Served(self.0.node_of(file)), call, move |route| match route {
-            Route::Local => tell_holder(reply, (start, end), Ok(Done::Holder(None))),
-            Route::Home(ticket) => home.ask_then(file, &What::TestLock(lock), move |result| {
-                drop(ticket);
-                tell_holder(reply, (start, end), result);
-            }),
-        });
+        self.0.test_lock_then(file, lock, move |result| tell_holder(reply, (start, end), result));
     }
 
     fn setlk(

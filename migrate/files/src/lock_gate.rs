@@ -22,6 +22,8 @@ struct Gate {
 }
 
 static GATE: OnceLock<Gate> = OnceLock::new();
+/// The stubs of the handovers that are under way.
+static EXCEPTED: Mutex<Vec<i32>> = Mutex::new(Vec::new());
 
 /// Makes this process use the gate at `path`, which is created if necessary.
 ///
@@ -47,6 +49,19 @@ pub fn pass<T>(call: impl FnOnce() -> T) -> T {
     if *passing == 0 {
         let _ = file.unlock();
     }
+    result
+}
+
+/// The same for a call of this stub.
+pub fn pass_for<T>(stub: i32, call: impl FnOnce() -> T) -> T {
+    if lock(&EXCEPTED).contains(&stub) { call() } else { pass(call) }
+}
+
+/// Runs a handover during which this stub releases its locks. Its process must be stopped.
+pub(crate) fn close_except<T>(stub: i32, handover: impl FnOnce() -> T) -> T {
+    lock(&EXCEPTED).push(stub);
+    let result = close(handover);
+    lock(&EXCEPTED).retain(|other| *other != stub);
     result
 }
 

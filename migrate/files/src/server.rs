@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::delegation::wait_for;
 use crate::fence::Fenced;
 use crate::filesystem::{FileSystem, MET};
-use crate::handles::{Bound, Copy, Handle, Holder};
-use crate::home::{Home, Own, lock};
+use crate::handles::{Bound, Copy, Holder};
+use crate::home::{Home, Own};
 use crate::kernel::Kernel;
 use crate::protocol::{Placed, receive, send};
 use crate::shared::Shared;
@@ -352,18 +352,12 @@ fn config() -> Config {
 }
 
 fn list(shared: &Shared) -> Vec<Placed> {
-    let handles = shared.handles.all();
-    for handle in &handles {
-        shared.catch_up(handle);
+    for handle in shared.handles.all() {
+        shared.catch_up(&handle);
     }
-    let is_it = |holder: Holder, handle: &Arc<Handle>| {
-        let bound = lock(&handle.bound);
-        let bound = bound.as_ref().filter(|bound| bound.copy.is_some_and(|copy| holder.has(copy)));
-        bound.map(|bound| bound.file)
-    };
     let placed = |holder: Holder| {
         let Holder { node, pid, fd, .. } = holder;
-        let known = handles.iter().find_map(|handle| is_it(holder, handle));
+        let known = shared.description_of(holder);
         Placed { file: known.unwrap_or(node), pid, fd, anew: known.is_none(), locks: shared.may_lock(node, pid) }
     };
     shared.holders().into_iter().map(placed).collect()

@@ -137,6 +137,12 @@ impl Shared {
             .map_or_else(Vec::new, |copy| holders(copy.mount(), &copies, |inode| self.shown(INodeNo(inode)).map(|file| file.node)))
     }
 
+    /// The description of a descriptor. `None`: the guest has opened it anew.
+    pub(crate) fn description_of(&self, holder: Holder) -> Option<u16> {
+        let is_it = |bound: &&Bound| bound.copy.is_some_and(|copy| holder.has(copy));
+        self.handles.all().iter().find_map(|handle| lock(&handle.bound).as_ref().filter(is_it).map(|bound| bound.file))
+    }
+
     /// While it does not run, whatever becomes of its files is no matter of home's: it may have gone on elsewhere, and its body here be killed.
     pub(crate) fn run(self: &Arc<Self>, runs: bool) {
         self.runs.store(runs, Ordering::SeqCst);
@@ -276,6 +282,18 @@ impl Shared {
         } else {
             ask();
         }
+    }
+
+    /// Finds out who has a lock that conflicts with this one.
+    pub(crate) fn test_lock_then(&self, file: u16, lock: Lock, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
+        let (home, call) = (self.home.clone(), LockCall::Test(Description::Served(file), lock));
+        self.delegations.route(Key::Served(self.node_of(file)), call, move |route| match route {
+            Route::Local => then(Ok(Done::Holder(None))),
+            Route::Home(ticket) => home.ask_then(file, &What::TestLock(lock), move |result| {
+                drop(ticket);
+                then(result);
+            }),
+        });
     }
 
     /// Thread `tid` of `process` has unlocked a whole file, and waits for `answer`. At home it may get the real file now.

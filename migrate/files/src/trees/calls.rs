@@ -306,7 +306,9 @@ impl Calls {
                 Ok(self.held.plan_handover(with_files.collect::<Result<_>>()?).map_or_else(Value::Refused, |()| Value::Nothing))
             }
             Call::Check(after) | Call::Await(after) => Ok(Value::News(self.news(after))),
-            Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) => Err(Errno::NOSYS),
+            Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) | Call::IsServed(_) => {
+                Err(Errno::NOSYS)
+            }
         }
     }
 

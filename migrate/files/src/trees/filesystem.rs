@@ -28,9 +28,10 @@ use super::mount_points;
 use super::nameless::NEXT_TMPFILE;
 use super::names::{Known, NO_NAME, ROOT, Shown};
 use super::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, Value};
+use crate::delegation::wait_for;
 use crate::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
 use crate::home::lock;
-use crate::protocol::CHUNK_BYTES;
+use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::shared::Patience;
 use crate::sys::GET_HANDLE;
 
@@ -560,7 +561,11 @@ impl Filesystem for TreeSystem {
         reply: ReplyLock,
     ) {
         let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
-        self.0.test_lock_then(self.0.user(request), (node.0, handle.0), lock, move |result| tell_holder(reply, (start, end), result));
+        let tell = move |result| tell_holder(reply, (start, end), result);
+        match self.0.served_for(node.0, &Lock { kind: libc::F_UNLCK as i16, ..lock }) {
+            Some(file) => self.0.shared.test_lock_then(file, lock, tell),
+            None => self.0.test_lock_then(self.0.user(request), (node.0, handle.0), lock, tell),
+        }
     }
 
     fn setlk(
@@ -580,6 +585,17 @@ impl Filesystem for TreeSystem {
         let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
         let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
         self.0.shared.outputs.finish_all();
+        if let Some(file) = self.0.served_for(node.0, &lock) {
+            let shared = &self.0.shared;
+            shared.flush_writes();
+            shared.locks(file, process);
+            if kind != libc::F_UNLCK {
+                let tell = |result: Result<_, i32>| answer(reply, result.map(|_| Value::Nothing).map_err(Errno::from_i32));
+                return shared.lock_then(file, process, lock, patience, tell);
+            }
+            // Locks that the served description does not permit are in the tree.
+            wait_for(|done| shared.lock_then(file, process, lock, None, move |_| done()));
+        }
         self.0.lock_then((self.0.user(request), process), (node.0, handle.0), lock, patience, |result| match result {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),

@@ -307,7 +307,7 @@ fn keep_gate(state: &Mutex<State>, group: &Fanotify, dropped: &PipeReader) {
     }
 }
 
-fn answer(group: &Fanotify, event: &FanotifyEvent, response: Response) {
+pub(super) fn answer(group: &Fanotify, event: &FanotifyEvent, response: Response) {
     // An error means that the opener was killed.
     let _ = event.fd().map(|fd| group.write_response(FanotifyResponse::new(fd, response)));
 }

@@ -21,6 +21,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use mosix_sys::sys::pidfd_open;
 use rustix::fs::OFlags;
 
 use super::guards::{Claimant, Excludes};
@@ -28,6 +29,7 @@ use super::home::Held;
 use super::openers::id_of;
 use super::protocol::{LockedDescriptor, ONLY_HOME};
 use super::rivals::Rivals;
+use super::second_open::{self, ServedFile};
 use super::visitor::Visitor;
 use crate::execute;
 use crate::home::lock;
@@ -42,6 +44,9 @@ const MAX_LOCK_REFUSALS: u32 = 3;
 pub struct Homecoming {
     held: Arc<Held>,
     plan: Arc<Plan>,
+    agent: i32,
+    /// See [`second_open`].
+    served: Vec<ServedFile>,
 }
 
 #[derive(Debug)]
@@ -50,6 +55,8 @@ pub(super) struct Plan {
     descriptors: Mutex<Vec<Planned>>,
     /// `Some`: a write lock is contended.
     rivals: Mutex<Option<Rivals>>,
+    /// The served files that the copy also has open by their names.
+    open_twice: Mutex<Vec<ServedFile>>,
 }
 
 #[derive(Debug)]
@@ -80,9 +87,9 @@ impl Held {
     pub fn expect(self: &Arc<Self>, agent: i32) -> io::Result<Homecoming> {
         self.guards.set_agent(agent)?;
         let claimant = Claimant::Homecoming(self.numbers.fetch_add(1, Ordering::Relaxed));
-        let plan = Arc::new(Plan { claimant, descriptors: Mutex::default(), rivals: Mutex::default() });
+        let plan = Arc::new(Plan { claimant, descriptors: Mutex::default(), rivals: Mutex::default(), open_twice: Mutex::default() });
         *lock(&self.homecoming) = Arc::downgrade(&plan);
-        Ok(Homecoming { held: self.clone(), plan })
+        Ok(Homecoming { held: self.clone(), plan, agent, served: Vec::new() })
     }
 
     /// Decides how the frozen guest's locks change their owner. The error says why they cannot.
@@ -125,10 +132,24 @@ impl Held {
 }
 
 impl Homecoming {
+    /// The copy gets the real descriptions of these files if it opens them again.
+    #[must_use]
+    pub fn with_served(mut self, files: Vec<ServedFile>) -> Self {
+        self.served = files;
+        self
+    }
+
     /// The copy is complete. Returns the processes that must not run before [`Self::take_over`], by their PIDs in the guest's namespace.
     pub fn restored(&self) -> Vec<i32> {
         self.held.guards.set_restored();
         let mut pids: Vec<i32> = lock(&self.plan.descriptors).iter().map(|planned| planned.pid).collect();
+        if !self.served.is_empty() {
+            // Without fanotify the files stay served.
+            let _ = pidfd_open(self.agent).and_then(|agent| second_open::watch(&self.held, agent, self.served.clone()));
+            let open_twice: Vec<ServedFile> = self.served.iter().filter(|file| file.is_open_twice(&self.held)).copied().collect();
+            pids.extend(open_twice.iter().map(ServedFile::pid));
+            *lock(&self.plan.open_twice) = open_twice;
+        }
         pids.sort_unstable();
         pids.dedup();
         pids
@@ -144,6 +165,7 @@ impl Homecoming {
         let mut visitors = Vec::new();
         let stopped = frozen.iter().try_for_each(|(inner, outer)| Visitor::stop(*outer).map(|visitor| visitors.push((*inner, visitor))));
         let result = stopped.and_then(|()| thaw()).and_then(|()| self.move_locks(&mut planned, &visitors));
+        let result = result.and_then(|()| self.replace_served(frozen, &visitors));
         if result.is_err() {
             frozen.iter().for_each(|(_, outer)| drop(mosix_sys::sys::kill(*outer, libc::SIGKILL)));
         }
@@ -151,6 +173,14 @@ impl Homecoming {
         drop(planned);
         self.held.lock_refusals.store(0, Ordering::Relaxed);
         result
+    }
+
+    fn replace_served(&self, frozen: &[(i32, i32)], visitors: &[(i32, Visitor)]) -> io::Result<()> {
+        let open_twice = std::mem::take(&mut *lock(&self.plan.open_twice));
+        for ((inner, outer), (_, visitor)) in frozen.iter().zip(visitors) {
+            open_twice.iter().filter(|file| file.pid() == *inner).try_for_each(|file| file.replace(&self.held, *outer, visitor))?;
+        }
+        Ok(())
     }
 
     fn move_locks(&self, planned: &mut [Planned], visitors: &[(i32, Visitor)]) -> io::Result<()> {

@@ -136,7 +136,7 @@ pub const GUARDS: u64 = 5;
 /// The same if it also knows [`Call::Path`].
 pub const FINDS_PATHS: u64 = 6;
 
-/// The same if it also knows [`Call::Refer`], [`Call::Reopen`] and [`Call::Groups`].
+/// The same if it also knows [`Call::Refer`], [`Call::Reopen`], [`Call::Groups`] and [`Call::IsServed`].
 pub const REOPENS: u64 = 7;
 
 /// The answer of this version.
@@ -399,6 +399,8 @@ pub enum Call {
     },
     /// Supplementary groups for the user's later calls. They count only if a process of root has become that user.
     Groups(Vec<u32>),
+    /// [`Done::Nothing`](crate::protocol::Done::Nothing) if the served description that the [`Ask`](crate::Ask) names is of this inode.
+    IsServed(Inode),
 }
 
 /// How the kernel that has a file finds it without a name, as long as it is open.

@@ -177,7 +177,7 @@ impl Guest {
             | Call::Space(_)
             | Call::Check(_)
             | Call::Await(_) => return 0,
-            Call::Store { .. } | Call::StoreAll(_) | Call::Claim { .. } | Call::Groups(_) => return 0,
+            Call::Store { .. } | Call::StoreAll(_) | Call::Claim { .. } | Call::Groups(_) | Call::IsServed(_) => return 0,
             // Whoever sees this sees all that the guest did before.
             Call::Make { .. }
             | Call::Create { .. }

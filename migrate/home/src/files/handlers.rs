@@ -19,7 +19,7 @@ impl DeputyTask {
             }
             FileEvent::Homecoming(agent, reply) => {
                 if let Some(served) = self.files.served() {
-                    served.trees().expect(agent, reply);
+                    served.trees().expect(agent, served.private_files(), reply);
                 }
             }
             FileEvent::Unwritten(id, why) => self.output_is_lost(id, &why),

@@ -9,12 +9,13 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mosix_eligibility::eligible::Plan;
+use mosix_eligibility::eligible::{Descriptor, Plan};
 use mosix_files::protocol::Done;
 use mosix_files::trees::protocol::{Call, Changes, User};
-use mosix_files::trees::{Held, Homecoming, Rights, Trees, has_news};
+use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news};
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::agent::paths::{Class, class_of};
+use mosix_runtime::deferred_drop::Shared;
 use mosix_runtime::sys;
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 
@@ -93,11 +94,13 @@ impl HomeTrees {
     }
 
     /// The agent with this PID is about to restore the group at home. Without a reply the group's locks keep it away.
-    pub(super) fn expect(&self, agent: i32, reply: oneshot::Sender<Homecoming>) {
+    pub(super) fn expect(&self, agent: i32, served: Vec<(u16, Descriptor, Shared<File>)>, reply: oneshot::Sender<Homecoming>) {
         let group = self.group.clone();
         tokio::task::spawn_local(async move {
+            let examine = move || served.iter().map(|(id, end, file)| ServedFile::new(*id, (end.pid, end.fd), file)).collect();
+            let served = blocking(examine).await.unwrap_or_default();
             if let Ok(Ok(homecoming)) = group.held().await.map(|held| held.expect(agent)) {
-                let _ = reply.send(homecoming);
+                let _ = reply.send(homecoming.with_served(served));
             }
         });
     }

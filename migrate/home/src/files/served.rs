@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -148,6 +149,19 @@ impl Served {
         &self.trees
     }
 
+    /// The cached files that have one description, in one process.
+    pub(crate) fn private_files(&self) -> Vec<(u16, Descriptor, Shared<File>)> {
+        let files = self.files.borrow();
+        let regular = || files.iter().filter_map(|(id, one)| if let Io::File(file) = &one.io { Some((*id, one, file)) } else { None });
+        let private = |(id, description, file): (u16, &Rc<Description>, &Shared<File>)| {
+            let ends = description.ends.borrow();
+            let end = ends.first().filter(|first| description.cached && ends.iter().all(|end| end.pid == first.pid))?;
+            let is_only = regular().filter(|(_, _, other)| is_same_file(file, other)).count() == 1;
+            is_only.then(|| (id, *end, file.clone()))
+        };
+        regular().filter_map(private).collect()
+    }
+
     /// Whether a served file has its name in one of home's trees.
     pub(crate) fn is_in_tree(&self, id: u16) -> bool {
         let path = self.copy_of(id).and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
@@ -221,6 +235,11 @@ impl Served {
                     trees.answer(user, Call::Check(after)).await
                 }
                 Call::SetServed(changes) => trees.set_served(user, self.copy_of(file).ok_or(libc::EPERM)?.into(), changes).await,
+                Call::IsServed(inode) => {
+                    let found = File::from(self.copy_of(file).ok_or(libc::EBADF)?);
+                    let is_it = move || found.metadata().is_ok_and(|found| (found.dev(), found.ino()) == (inode.device, inode.number));
+                    if tokio::task::spawn_blocking(is_it).await.unwrap_or(false) { Ok(Done::Nothing) } else { Err(libc::ENOENT) }
+                }
                 call => trees.answer(user, call).await,
             },
             What::Poll if file == NO_FILE => Ok(Done::Nothing),
@@ -358,7 +377,7 @@ impl Served {
         loop {
             let watcher = self.watcher.clone();
             let call = move || {
-                mosix_files::lock_gate::pass(|| {
+                mosix_files::lock_gate::pass_for(pid, || {
                     if test {
                         watcher.test_lock(pid, fd, record)
                     } else {
