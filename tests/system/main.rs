@@ -30,6 +30,7 @@ mod disks;
 mod endings;
 mod execs;
 mod faults;
+mod file_semantics;
 mod floods;
 mod forks;
 mod holdings;

@@ -24,13 +24,13 @@ def is_free(take):
 "#;
 
 /// A Python program on the first node.
-struct Program {
-    child: Child,
+pub(crate) struct Program {
+    pub(crate) child: Child,
     output: PathBuf,
 }
 
 impl Program {
-    fn start(bed: &Bed, name: &str, code: &str) -> Self {
+    pub(crate) fn start(bed: &Bed, name: &str, code: &str) -> Self {
         let output = bed.file(name);
         let (file, argv) = (File::create(&output).unwrap(), ["/usr/bin/python3".into(), "-c".into(), format!("{PRELUDE}{code}").into()]);
         Self { child: bed.start(bed.program(name, argv.into()).stdout(file.try_clone().unwrap()).stderr(file)), output }
@@ -40,11 +40,11 @@ impl Program {
         fs::read_to_string(&self.output).unwrap()
     }
 
-    fn reaches(&self, step: &str) {
+    pub(crate) fn reaches(&self, step: &str) {
         eventually(step, || if self.said().lines().any(|line| line == step) { Ok(()) } else { Err(self.said()) });
     }
 
-    fn succeeds(mut self) {
+    pub(crate) fn succeeds(mut self) {
         assert!(bed::status(&mut self.child).success(), "{}", self.said());
     }
 }

@@ -1,0 +1,107 @@
+//! Rarely used properties of files are those of home: locks without a descriptor, inode flags, groups, and files without a name.
+
+use std::fs;
+
+use crate::bed::Bed;
+use crate::home_trees::separate;
+use crate::way_home::Program;
+
+const MAPPER: &str = r#"
+import ctypes
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+def hold(name, flags):
+    os.ftruncate(fd := opened(name + ".lock"), 8)
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    address = libc.mmap(None, 8, mmap.PROT_READ, flags, fd, 0)
+    os.close(fd)
+    step(name)
+    libc.munmap(ctypes.c_void_p(address), 8)
+hold("home", mmap.MAP_PRIVATE)
+fcntl.flock(served := opened("served"), fcntl.LOCK_EX)
+os.ftruncate(served, 8)
+step("unmapped")
+hold("away", mmap.MAP_PRIVATE)
+table = mmap.mmap(served, 0)
+step("shared")
+"#;
+
+#[test]
+fn lab_a_process_stays_while_a_move_would_break_its_mapping() {
+    let Some(bed) = Bed::boot("mappedlock", 3, false) else { return };
+    let job = separate(&bed);
+    let mapper = Program::start(&bed, "mapper", MAPPER);
+    let pid = mapper.child.pid();
+    let stays_at = |step: &str, reason: &str| {
+        mapper.reaches(step);
+        let why = bed.migrate(pid, "node3").unwrap_err();
+        assert!(why.contains(reason), "{why}");
+        fs::write(job.join(step), "").unwrap();
+    };
+    stays_at("home", "only a mapping holds the lock");
+    mapper.reaches("unmapped");
+    bed.must_move(pid, "node2");
+    fs::write(job.join("unmapped"), "").unwrap();
+    stays_at("away", "only a mapping holds the lock");
+    mapper.reaches("shared");
+    crate::bed::eventually("its recall has ended", || if bed.is_moving(pid) { Err("moving".into()) } else { Ok(()) });
+    stays_at("shared", "mapped, which belongs to its home");
+    mapper.succeeds();
+}
+
+const USER: &str = r#"
+GETFLAGS = 0x80086601
+def flags():
+    try: return fcntl.ioctl(data, GETFLAGS, bytes(8))
+    except OSError as error: return error.errno
+data = opened("data")
+os.mkdir("team"), os.chown("team", 0, 4711), os.chmod("team", 0o770)
+before = flags()
+step("away")
+os.setgroups([4711]), os.seteuid(1000)
+os.close(opened("team/result"))
+os.seteuid(0)
+assert flags() == before, (flags(), before)
+"#;
+
+#[test]
+fn lab_a_guest_has_its_groups_and_sees_inode_flags() {
+    let Some(bed) = Bed::boot("groups", 3, false) else { return };
+    let job = separate(&bed);
+    let user = Program::start(&bed, "user", USER);
+    user.reaches("away");
+    bed.must_move(user.child.pid(), "node2");
+    fs::write(job.join("away"), "").unwrap();
+    user.succeeds();
+}
+
+const TEMPORARY: &str = r#"
+os.chdir("own"), os.setuid(1000)
+unnamed, deleted = os.open(".", os.O_TMPFILE | os.O_RDWR), opened("deleted")
+os.unlink("deleted"), os.ftruncate(deleted, 4), os.fchmod(deleted, 0o400), os.chdir("..")
+table = mmap.mmap(deleted, 0)
+identities = lambda: [os.fstat(fd)[1:3] for fd in (unnamed, deleted)]
+before = identities()
+for place, name in enumerate("abcd"):
+    step(name)
+    assert identities() == before, (identities(), before)
+    os.write(unnamed, name.encode())
+    table[place] = ord(name)
+assert table[:] == os.pread(deleted, 9, 0) == b"abcd", table[:]
+os.link(f"/proc/self/fd/{unnamed}", "own/result", src_dir_fd=unnamed)
+"#;
+
+#[test]
+fn lab_private_files_without_a_name_are_not_copied() {
+    let Some(bed) = Bed::boot("private", 3, false) else { return };
+    let job = separate(&bed);
+    fs::create_dir(job.join("own")).and_then(|()| std::os::unix::fs::chown(job.join("own"), Some(1000), None)).unwrap();
+    let program = Program::start(&bed, "temporary", TEMPORARY);
+    for (step, node) in [("a", "node2"), ("b", "node3"), ("c", "node1"), ("d", "node2")] {
+        program.reaches(step);
+        bed.must_move(program.child.pid(), node);
+        fs::write(job.join(step), "").unwrap();
+    }
+    program.succeeds();
+    assert_eq!(fs::read_to_string(job.join("own/result")).unwrap(), "abcd");
+}
