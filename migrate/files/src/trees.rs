@@ -58,6 +58,7 @@ mod store;
 mod syscalls;
 mod visitor;
 mod watch;
+mod writers;
 
 pub(crate) use answers::time;
 pub use deleted::shared_deleted_file;

@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 use rustix::fs::OFlags;
 
 use super::openers::{FileId, id_of};
+use super::writers;
 use crate::sys;
 
 /// The interval between two tests for writers doubles from the first value to the second.
 const TEST_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
-/// No lease is tried for this long after another process has written: its next `open` with `O_NONBLOCK` could meet the lease, and fail.
+/// No lease is tried for this long after another process has written: it is likely to open the file again, and would be delayed.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// What home knows about those who could map one file.
@@ -99,7 +100,7 @@ impl Stores {
     fn try_lease(&mut self, now: Instant) {
         let reader = self.readers.iter().filter_map(Weak::upgrade).find(|reader| access(reader) == Some(OFlags::RDONLY));
         let is_quiet = self.written.is_none_or(|written| now >= written + QUIET);
-        if is_quiet && reader.is_some_and(|reader| sys::try_read_lease(reader.as_fd()).is_ok()) {
+        if is_quiet && reader.is_some_and(|reader| writers::has_none(reader.as_fd())) {
             self.clear();
         }
     }

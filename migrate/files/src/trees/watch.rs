@@ -112,6 +112,8 @@ struct Object {
 impl Watch {
     /// `own`: thread IDs.
     pub(super) fn new(own: Vec<i32>) -> Self {
+        // Without it, files are polled until a search has found no writer.
+        let _ = super::writers::prepare();
         Self { events: sys::fanotify_with_names().ok(), own, known: Mutex::default() }
     }
 
