@@ -13,6 +13,7 @@
 mod alias;
 pub mod direct;
 pub(crate) mod generic;
+mod served;
 mod thunk;
 
 use std::collections::BTreeMap;
@@ -41,6 +42,9 @@ struct Carried {
     /// `None`: the process knows home's numbers.
     #[serde(default)]
     alias: Option<Alias>,
+    /// The devices that the process sees for its regular files, by descriptor.
+    #[serde(default)]
+    open: BTreeMap<i32, u64>,
 }
 
 /// The `stat` calls of a group.
@@ -70,8 +74,9 @@ impl StatCalls {
             }
             let mut area = vec![0; thunk::AREA_BYTES];
             File::open(format!("/proc/{pid}/mem")).and_then(|memory| memory.read_exact_at(&mut area, places.area)).ok()?;
-            let alias = Alias::of(thunk::devices_in(&area).as_deref(), &devices);
-            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias }))
+            let table = thunk::devices_in(&area);
+            let (alias, open) = (Alias::of(table.as_deref(), &devices), served::seen_by(pid, table.as_deref().unwrap_or_default()));
+            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias, open }))
         };
         Self { corrected: processes.iter().filter_map(examine).collect(), direct }
     }
@@ -97,7 +102,7 @@ pub fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
         let carried = all.get(&number)?;
         let devices = devices.get_or_insert_with(|| devices_of(*pid));
         let aliased = carried.alias.as_ref().map(|alias| alias.table(devices, || alias::devices_used_by(*pid)));
-        let error = patch(*pid, carried, aliased.as_ref().unwrap_or(devices)).err()?;
+        let error = patch(*pid, carried, &served::with_served(*pid, &carried.open, aliased.unwrap_or_else(|| devices.clone()))).err()?;
         Some(format!("device numbers of files change for process {number}: {error}"))
     };
     processes.iter().filter_map(&mut failure).collect()

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::delegation::wait_for;
 use crate::fence::Fenced;
 use crate::filesystem::{FileSystem, MET};
-use crate::handles::{Bound, Copy, Handle, Holder};
-use crate::home::{Home, Own, lock};
+use crate::handles::{Bound, Copy, Holder};
+use crate::home::{Home, Own};
 use crate::kernel::Kernel;
 use crate::protocol::{Placed, receive, send};
 use crate::shared::Shared;
@@ -132,9 +132,6 @@ impl Orders {
     /// They must not move now: the error wraps a [`MoveError`] that names a file and the reason.
     pub fn hand_over_locks(&mut self, pids: &[i32]) -> io::Result<()> {
         let descriptors = locked_descriptors(pids)?;
-        if descriptors.is_empty() {
-            return Ok(());
-        }
         let Report::Refused(why) = self.order(&Order::HandOver(descriptors))? else { return Ok(()) };
         let path = locked_file(pids).unwrap_or_default();
         let context = format!("the process has locked {path}, or shares it after its deletion, and that stays at home");
@@ -357,18 +354,12 @@ fn config() -> Config {
 }
 
 fn list(shared: &Shared) -> Vec<Placed> {
-    let handles = shared.handles.all();
-    for handle in &handles {
-        shared.catch_up(handle);
+    for handle in shared.handles.all() {
+        shared.catch_up(&handle);
     }
-    let is_it = |holder: Holder, handle: &Arc<Handle>| {
-        let bound = lock(&handle.bound);
-        let bound = bound.as_ref().filter(|bound| bound.copy.is_some_and(|copy| holder.has(copy)));
-        bound.map(|bound| bound.file)
-    };
     let placed = |holder: Holder| {
         let Holder { node, pid, fd, .. } = holder;
-        let known = handles.iter().find_map(|handle| is_it(holder, handle));
+        let known = shared.description_of(holder);
         Placed { file: known.unwrap_or(node), pid, fd, anew: known.is_none(), locks: shared.may_lock(node, pid) }
     };
     shared.holders().into_iter().map(placed).collect()

@@ -237,6 +237,7 @@ fn send_images(
         let pids = with_orphans(pid)?;
         remote_flush::flush(&pids)?;
         attributes.store(&pids, dir).context("cannot store the attributes of the process")?;
+        mosix_files::trees::nameless::record_deleted(&pids, dir)?;
         live_state.update_images(dir)?;
         raised_limits.update_images(dir)?;
         let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
@@ -283,6 +284,7 @@ fn dump(dumper: &mut dyn Dumper, options: &DumpOptions<'_>, mut on_stage: impl F
 /// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
 fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)> {
     let pids = with_orphans(pid)?;
+    mosix_files::check_mapped_locks(&pids)?;
     prepare_partial_calls(&pids);
     remote_flush::flush(&pids)?;
     attributes.examine(&pids);
@@ -423,6 +425,7 @@ impl<'scope> Stages<'scope, '_> {
                             let pids = with_orphans(pid)?;
                             remote_flush::flush(&pids)?;
                             attributes.store(&pids, &dir).context("cannot store the attributes of the process")?;
+                            mosix_files::trees::nameless::record_deleted(&pids, &dir)?;
                             copying.source.follow_still(&pids)?;
                             copying.source.freeze_round(&mut copying.outlet)?;
                             Ok((copying, Instant::now()))

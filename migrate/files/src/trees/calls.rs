@@ -21,16 +21,17 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, Result};
 
+use super::groups::Groups;
 use super::guards::{Claimant, Excludes};
 use super::home::Held;
 use super::kept::Kept;
 use super::mappings::is_mapped_under_lock;
 use super::openers::{Opener, id_of, openers};
 use super::protocol::{
-    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Step,
-    User, Value,
+    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Reference,
+    Step, User, Value,
 };
-use super::rights::{Rights, assume, assume_root};
+use super::rights::{Identity, Rights, assume, assume_root};
 use super::syscalls::{
     at, attributes, contents, flags_of, inode, link, look_at, name_of, open_with, opening, read, space, time, with_umask, write, write_all,
 };
@@ -55,6 +56,7 @@ const NAMED_BYTES: usize = 100;
 pub(super) struct Calls {
     roots: Vec<(PathBuf, OwnedFd)>,
     rights: Rights,
+    groups: Groups,
     held: Arc<Held>,
     /// Of this connection among the group's.
     number: u64,
@@ -92,7 +94,7 @@ impl Calls {
         let (kept, handles, lockers) = Default::default();
         let number = held.numbers.fetch_add(1, Ordering::Relaxed);
         held.guards.set_threads(number, Some(own.clone()));
-        Self { roots, rights, held, number, watch: Watch::new(own), kept, handles, lockers }
+        Self { roots, rights, groups: Groups::default(), held, number, watch: Watch::new(own), kept, handles, lockers }
     }
 
     pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
@@ -128,15 +130,19 @@ impl Calls {
         self.watch.polls()
     }
 
+    fn identity(&self, user: User) -> Identity {
+        self.rights.identity(user, self.groups.of(user))
+    }
+
     /// Changes attributes of a file that is served outside the trees.
     pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
-        assume(&self.rights.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
         self.set(&Found::Open(Arc::new(file)), changes).map(|_| Done::Nothing).map_err(Errno::raw_os_error)
     }
 
     /// Makes a call on the calling thread, which belongs to this guest.
     pub(super) fn make(&self, user: User, call: Call) -> std::result::Result<Done, i32> {
-        assume(&self.rights.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
         match call {
             // Whoever waits for a lock looks at these as at those of other files.
             Call::Lock { handle, lock } => self.lock(handle, lock, What::Lock),
@@ -192,6 +198,14 @@ impl Calls {
                 rustix::fs::readlinkat(self.find(&file)?, "", Vec::new()).map(|target| Value::Bytes(target.into_bytes()))
             }
             Call::Path(file) => rustix::fs::readlink(link(&self.find(&file)?), Vec::new()).map(|path| Value::Bytes(path.into_bytes())),
+            Call::Refer(file) => {
+                Reference::of(self.find(&file)?.as_fd()).and_then(|found| found.to_bytes()).map(Value::Bytes).map_err(|_| Errno::NODATA)
+            }
+            Call::Reopen { folder, reference, handle } => self.reopen(user, &folder, &reference, handle),
+            Call::Groups(groups) => {
+                self.groups.set(user, groups);
+                Ok(Value::Nothing)
+            }
             Call::Access { file, mask } => {
                 nothing(rustix::fs::accessat(CWD, link(&self.find(&file)?), Access::from_bits_truncate(mask), AtFlags::EACCESS))
             }
@@ -295,7 +309,9 @@ impl Calls {
                     .map_or_else(|error| Value::Refused(error.encode()), |()| Value::Nothing))
             }
             Call::Check(after) | Call::Await(after) => Ok(Value::News(self.news(after))),
-            Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) => Err(Errno::NOSYS),
+            Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) | Call::IsServed(_) => {
+                Err(Errno::NOSYS)
+            }
         }
     }
 
@@ -367,13 +383,13 @@ impl Calls {
         Ok(attributes)
     }
 
-    /// A folder is watched before it is looked at.
+    /// The object is watched before it is looked at.
     fn attributes(&self, fd: impl AsFd) -> Result<Attributes> {
-        let found = attributes(&look_at(&fd)?, 0);
-        if !found.is_folder() {
-            return Ok(found);
-        }
-        let watch = self.watch.folder(fd.as_fd());
+        let watch = if attributes(&look_at(&fd)?, 0).is_folder() {
+            self.watch.folder(fd.as_fd())
+        } else {
+            self.watch.system(fd.as_fd()).map_or(0, |system| self.watch.links(system, fd.as_fd(), c""))
+        };
         Ok(attributes(&look_at(&fd)?, watch))
     }
 
@@ -393,15 +409,19 @@ impl Calls {
         }
         let mut buffer = [MaybeUninit::uninit(); 32 << 10];
         let mut entries = RawDir::new(&folder, &mut buffer);
-        let mut bytes = 0;
+        let (mut bytes, system) = (0, self.watch.system(folder.as_fd()));
         while let Some(entry) = entries.next() {
             let entry = entry?;
             let name = entry.file_name().to_bytes();
             if [b".".as_slice(), b".."].contains(&name) {
                 continue;
             }
+            // Folders are watched when the guest looks into them: each watch costs those who write there.
+            let watch =
+                system.filter(|_| !entry.file_type().is_dir()).map(|system| self.watch.links(system, folder.as_fd(), entry.file_name()));
             let attributes = match self.look_in(&folder, name) {
-                Ok(attributes) => attributes,
+                Ok(attributes) if attributes.is_folder() => attributes,
+                Ok(attributes) => Attributes { watch: watch.unwrap_or(0), ..attributes },
                 // It has just been removed.
                 Err(Errno::NOENT) => continue,
                 Err(_) => Attributes {
@@ -423,7 +443,6 @@ impl Calls {
     fn look_in(&self, folder: &OwnedFd, name: &[u8]) -> Result<Attributes> {
         // An automounted folder is not mounted because somebody looks at all of them.
         let found = statx(folder, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT, StatxFlags::BASIC_STATS | StatxFlags::BTIME)?;
-        // Folders are watched when the guest looks into them: each watch costs those who write there.
         Ok(attributes(&found, 0))
     }
 
@@ -515,6 +534,24 @@ impl Calls {
             result => result?,
         };
         self.opened(file, handle)
+    }
+
+    /// A reference bypasses the permissions of directories, so it is no way to other users' files.
+    fn reopen(&self, user: User, folder: &Place, reference: &Reference, handle: u64) -> Result<Value> {
+        let folder = self.find(folder)?;
+        let path = assume_root().and_then(|()| reference.open(folder.as_fd())).map_err(|_| Errno::NOENT)?;
+        let found = look_at(&path)?;
+        let is_owned = self.identity(user).owns(found.stx_uid);
+        let is_held = [libc::O_RDONLY, libc::O_WRONLY].into_iter().any(|access| self.held.allows(reference.id, access));
+        if !FileType::from_raw_mode(found.stx_mode.into()).is_file() || !is_owned && !is_held {
+            return Err(Errno::ACCESS);
+        }
+        if is_owned && found.stx_nlink == 0 {
+            self.held.add_made(inode(&found));
+        }
+        // The handle counts as a file that the group has open, so it must give no further access.
+        let reads = is_owned || self.held.allows(reference.id, libc::O_RDONLY);
+        self.opened(openat(CWD, link(&path), opening(if reads { libc::O_RDONLY } else { libc::O_WRONLY }), Mode::empty())?, (handle, false))
     }
 
     fn opened(&self, file: OwnedFd, (handle, is_new): (u64, bool)) -> Result<Value> {

@@ -12,10 +12,11 @@ use fuser::{Errno, Request};
 use nix::sys::eventfd::EventFd;
 
 use super::behind::Behind;
+use super::groups::Groups;
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
-use super::protocol::{Call, Entry, News, Outcome, Place, User, Value};
+use super::protocol::{Call, Entry, News, Outcome, Place, Reference, User, Value};
 use super::special::OnSpecialFile;
 use crate::home::lock;
 use crate::kernel::Kernel;
@@ -35,6 +36,8 @@ pub(crate) struct Guest {
     pub(super) direct_devices: Mutex<BTreeMap<u64, u64>>,
     /// Processes that are root's may become others, who know less: the kernel must ask each time.
     is_root: bool,
+    /// What home has been told.
+    pub(super) groups: Groups,
     pub(super) names: Mutex<Names>,
     pub(super) files: Mutex<HashMap<u64, OpenFile>>,
     pub(super) listings: Mutex<HashMap<u64, Reading>>,
@@ -56,6 +59,8 @@ pub(crate) struct Guest {
     pub(super) abilities: AtomicU64,
     /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
     pub(super) asks_again: AtomicBool,
+    /// See [`NEXT_TMPFILE`](super::nameless::NEXT_TMPFILE).
+    pub(super) next_tmpfile: Mutex<Option<Reference>>,
     pub(crate) on_special_file: OnceLock<OnSpecialFile>,
     /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
     pub(crate) kernel: OnceLock<Kernel>,
@@ -92,6 +97,7 @@ impl Guest {
             mount_points: MountPoints::default(),
             direct_devices: Mutex::default(),
             is_root,
+            groups: Groups::default(),
             names,
             files,
             listings,
@@ -105,6 +111,7 @@ impl Guest {
             abilities,
             asks_again,
             learning,
+            next_tmpfile: Mutex::default(),
             on_special_file: OnceLock::new(),
             kernel: OnceLock::new(),
         }

@@ -11,11 +11,13 @@ mod changes;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::protocol::{Attributes, Inode, Named, Place};
+use super::protocol::{Attributes, Inode, Named, Place, UNWATCHED};
 use super::special::SpecialKind;
 
 /// The folder with all trees.
 pub(super) const ROOT: u64 = 1;
+/// Stands for the name of a file that is open without one. No name has a slash.
+pub(super) const NO_NAME: &[u8] = b"/";
 /// Numbers for inodes whose own number another one has.
 const FIRST_SPARE: u64 = 1 << 63;
 /// Names of a folder whose order is remembered.
@@ -206,7 +208,7 @@ impl Names {
         let Some(node) = self.nodes.get(&number) else { return false };
         match node.current() {
             Some(attributes) if attributes.is_folder() => node.watch != 0,
-            Some(attributes) => attributes.links == 1 && self.is_linked(number),
+            Some(attributes) => attributes.links == 1 && attributes.watch != UNWATCHED && self.is_linked(number),
             None => false,
         }
     }
@@ -217,7 +219,9 @@ impl Names {
         let known = self.nodes.entry(node).or_default();
         (known.inode, known.parent, known.name) = (attributes.inode, folder, name.to_vec());
         self.refresh(node, moment, attributes);
-        self.link(folder, name, moment, Link::Node(node));
+        if name != NO_NAME {
+            self.link(folder, name, moment, Link::Node(node));
+        }
         self.show(node, attributes)
     }
 
@@ -252,7 +256,7 @@ impl Names {
         let node = self.nodes.get_mut(&number)?;
         let is_current = node.is_as_of(moment, unknown);
         // That of a folder may have ended since.
-        if attributes.watch != 0 && attributes.watch != node.watch && (is_current || !attributes.is_folder()) {
+        if ![0, UNWATCHED, node.watch].contains(&attributes.watch) && (is_current || !attributes.is_folder()) {
             self.watched.remove(&node.watch);
             (node.watch, node.is_left) = (attributes.watch, false);
             self.watched.insert(attributes.watch, number);
