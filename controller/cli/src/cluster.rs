@@ -202,7 +202,10 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
             }
             let member = cluster::remove(&dir, name)?;
             output.print(&member, || {
-                format!("{name} was removed. If no daemon uses {}, copy a new bundle to one other node, which passes the change on\n", dir.display())
+                format!(
+                    "{name} was removed. If no daemon uses {}, copy a new bundle to one other node, which passes the change on\n",
+                    dir.display()
+                )
             })
         }
         Command::Bundle { dir, name, out } => {

@@ -58,7 +58,7 @@ mod tests {
         let (null, key) = (File::open("/dev/null").unwrap(), format!("pipe:[{}]", pipe.metadata().unwrap().ino()));
         let connect = |files: &[&File]| {
             let events = tokio::sync::mpsc::channel(1).0;
-            let mut stdio = Stdio::new(1, events.clone(), Shortcut::new(events));
+            let mut stdio = Stdio::new(events.clone(), Shortcut::new(events));
             stdio
                 .connect(&channel(key.clone(), files), (1, 0, 0))
                 .map_err(|error| classify(&error))

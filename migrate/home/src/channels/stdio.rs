@@ -57,11 +57,8 @@ pub(crate) struct Stdio {
 }
 
 impl Stdio {
-    /// Opens all channels, while the descriptors of the process are still available.
-    ///
-    /// The guest's datagrams to the socket paths `places` are also delivered at home.
-    pub(crate) fn open(plan: &Plan, places: &[PathBuf], events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Result<Self> {
-        let mut stdio = Self {
+    pub(super) fn new(events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Self {
+        Self {
             writers: Writers::new(events.clone()),
             inputs: BTreeMap::new(),
             sockets: BTreeMap::new(),
@@ -73,7 +70,14 @@ impl Stdio {
             events,
             shortcut,
             watchers: BTreeMap::new(),
-        };
+        }
+    }
+
+    /// Opens all channels, while the descriptors of the process are still available.
+    ///
+    /// The guest's datagrams to the socket paths `places` are also delivered at home.
+    pub(crate) fn open(plan: &Plan, places: &[PathBuf], events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Result<Self> {
+        let mut stdio = Self::new(events, shortcut);
         let owner = (plan.root.pid, plan.root.uid, plan.root.gid);
         plan.channels.iter().try_for_each(|channel| stdio.connect(channel, owner))?;
         for (id, place) in (FIRST_PLACE..TERMINAL).zip(places) {

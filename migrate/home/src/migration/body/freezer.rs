@@ -11,7 +11,7 @@ use mosix_criu::freezer::Freezer;
 use mosix_eligibility::facts::descendants;
 use mosix_protocol::local::MoveError;
 use mosix_runtime::Node;
-use mosix_runtime::cgroups::{Membership, Mounts, Occupant, remove_when_empty};
+use mosix_runtime::cgroups::{Membership, Mounts, Occupant, remove_in_background};
 use mosix_runtime::sys::has_ended;
 use rustix::fs::{FlockOperation, flock};
 
@@ -69,8 +69,8 @@ impl BodyFreezer {
         /// Limit of rounds: a tree that forks faster than this is not caught.
         const MAX_ROUNDS: usize = 16;
         // Another shim may be about to move a part of the tree. The second one to take this lock gives up.
-        let turn = std::fs::File::open(&self.roots.guests)?;
-        flock(&turn, FlockOperation::LockExclusive)?;
+        let turn = std::fs::File::open(&self.roots.guests).and_then(|dir| Ok(flock(&dir, FlockOperation::LockExclusive).map(|()| dir)?));
+        let _turn = turn.with_context(|| format!("cannot lock the cgroup {}", self.roots.guests.display()))?;
         // CRIU needs the kernel's own files. `mosixd` mounts no overlays while the lock is held, nor in a freezer.
         stubs.iter().copied().for_each(mosix_sys::procfs::remove_overlays);
         let touched: Vec<PathBuf> = self.dump_cgroups.iter().cloned().chain([self.dir.clone()]).collect();
@@ -143,10 +143,8 @@ impl BodyFreezer {
     /// Removes the freezer, if it still exists, once it is empty: killed processes take a while to exit.
     pub(super) fn remove(&self) {
         if self.dir.exists() {
-            let freezer = Freezer::known(&self.dir);
-            // Nobody waits for this: the next deputy of this process has another group number. If no thread can be started, the directory
-            // stays until the next start.
-            let _thread = std::thread::Builder::new().spawn(move || remove_when_empty(&freezer));
+            // Nobody waits for this: the next deputy of this process has another group number.
+            remove_in_background(vec![Freezer::known(&self.dir)]);
         }
     }
 }
