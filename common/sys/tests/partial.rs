@@ -145,6 +145,17 @@ fn a_signal_handler_still_gets_the_short_count() {
 }
 
 #[test]
+fn a_program_that_has_replaced_its_code_gets_a_page() {
+    // As after unpacking: the last page of the code becomes anonymous memory with the same bytes. 9 is mmap(2), and 25 mremap(2).
+    let unpack = r#"open(my $stat, "<", "/proc/self/stat"); my $page = ((split " ", <$stat>)[26] - 1) & ~4095;
+        my $copy = syscall(9, 0, 4096, 7, 0x22, -1, 0); pipe(my $from, my $to);
+        syscall(1, fileno($to), $page, 4096); syscall(0, fileno($from), $copy, 4096); syscall(25, $copy, 4096, 4096, 3, $page) == $page"#;
+    let (reader, writer) = std::io::pipe().unwrap();
+    let child = start(&format!("{unpack} && syscall(20, 0, $vector, 4) == $bytes"), writer);
+    expect_all_from(child, libc::SYS_writev, reader);
+}
+
+#[test]
 fn a_program_without_padding_gets_a_page() {
     // One segment holds the headers and the code: write(0, stack - 1 MiB, 1 MiB), then exit with 0 if all was written.
     let code: &[u8] = &[

@@ -1,7 +1,7 @@
 //! Where the [code](super::code) is in a process.
 //!
 //! It goes into the padding behind the program's own code, which is executable and never unloaded. Writing there needs no system call of the
-//! process, so it can be done while another tracer holds it. A program with too little padding gets a page at a fixed address beforehand.
+//! process, so it can be done while another tracer holds it. A program without usable padding gets a page at a fixed address beforehand.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -26,14 +26,14 @@ pub(super) fn is_at(tid: i32, address: u64) -> bool {
 /// Whether [`install`] will find a place, or the process has no memory any more.
 pub(super) fn has_room(tid: i32) -> bool {
     let segments = Segments::of(tid);
-    segments.is_none_or(|segments| segments.padding().is_some() && !is_loader(tid)) || is_at(tid, OWN_PAGE + OFFSET)
+    segments.is_none_or(|segments| segments.padding().is_some_and(|address| is_usable(tid, address))) || is_at(tid, OWN_PAGE + OFFSET)
 }
 
 /// Writes the code unless it is there, and returns its address.
 pub(super) fn install(tid: i32) -> Option<u64> {
     let padding = Segments::of(tid)?.padding();
     let known = [padding, Some(OWN_PAGE + OFFSET)].into_iter().flatten().find(|address| is_at(tid, *address));
-    known.or_else(|| padding.filter(|address| !is_loader(tid) && is_program_text(tid, *address) && write(tid, *address)))
+    known.or_else(|| padding.filter(|address| is_usable(tid, *address) && write(tid, *address)))
 }
 
 /// Makes a stopped process map the page for the code.
@@ -50,6 +50,10 @@ pub(super) fn map_page(injector: &mut Injector) -> Result<(), Failure> {
 
 fn write(tid: i32, address: u64) -> bool {
     File::options().write(true).open(format!("/proc/{tid}/mem")).and_then(|memory| memory.write_all_at(&CODE, address)).is_ok()
+}
+
+fn is_usable(tid: i32, padding: u64) -> bool {
+    !is_loader(tid) && is_program_text(tid, padding)
 }
 
 /// The padding of the dynamic loader is used for the CPU clocks.
