@@ -37,6 +37,7 @@ mod home_names;
 mod home_trees;
 mod hostile;
 mod images;
+mod in_progress;
 mod keepers;
 mod leaves;
 mod members;

@@ -42,6 +42,10 @@ struct Call {
 }
 
 impl Call {
+    fn read(tid: i32) -> Option<Self> {
+        Self::parse(&text(tid, &format!("task/{tid}/syscall")).ok()?)
+    }
+
     /// From `/proc/PID/syscall`.
     fn parse(line: &str) -> Option<Self> {
         let (number, rest) = line.split_once(' ')?;
@@ -57,6 +61,12 @@ impl Call {
         let is_short = now.cs == CS_64 && now.rcx == now.rip && rule(call.number, call.arguments)?.is_short(now.rax);
         is_short.then_some(call)
     }
+}
+
+/// Number and arguments of the call in which a thread sleeps or was stopped. `None` while it runs.
+#[must_use]
+pub fn current_call(tid: i32) -> Option<(i64, [u64; 6])> {
+    Call::read(tid).map(|call| (call.number, call.arguments))
 }
 
 /// How a stopped thread does the rest of its call, if the call turns out to be partly done.
@@ -82,7 +92,7 @@ impl Rest {
     /// Prepares a thread that another tracer has stopped; its process may get the code. `None` if a stop does not shorten its call.
     #[must_use]
     pub fn prepare(tid: i32) -> Option<Self> {
-        Self::of(tid, Call::parse(&text(tid, &format!("task/{tid}/syscall")).ok()?)?)
+        Self::of(tid, Call::read(tid)?)
     }
 
     fn of(tid: i32, call: Call) -> Option<Self> {

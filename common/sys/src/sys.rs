@@ -287,6 +287,14 @@ pub fn fd_of(pid: pid_t, fd: c_int) -> io::Result<OwnedFd> {
     Ok(pidfd_getfd(pidfd_open(pid)?, fd, PidfdGetfdFlags::empty())?)
 }
 
+/// `SO_RCVLOWAT` of a socket.
+pub fn receive_low_water_mark(socket: &OwnedFd) -> io::Result<c_int> {
+    let (fd, mut bytes, mut length) = (std::os::fd::AsRawFd::as_raw_fd(socket), 0, size_of::<c_int>() as libc::socklen_t);
+    // SAFETY: the kernel writes at most `length` bytes to `bytes`, which has that size.
+    let result = unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_RCVLOWAT, (&raw mut bytes).cast(), &raw mut length) };
+    if result == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Reads foreign memory; returns how many bytes could be read.
 pub fn read_memory(pid: pid_t, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
     let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };

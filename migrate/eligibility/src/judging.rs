@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::eligible::{Channel, ChannelKind, Plan, Refusal, Verdict, judge_again};
 use crate::facts::{self, Facts, FactsError, Group, Own};
+use crate::in_progress::{passed_descriptor, unfinished_call};
 
 /// Why a process cannot be moved.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +57,7 @@ pub fn leave_out_stubs(group: &mut Group, stubs: &BTreeSet<i32>) {
 /// # Errors
 /// The process has to stay, or has ended.
 pub fn judge_process(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result<(Plan, Facts), JudgeError> {
-    judge_by(pid, &Own::collect(&[])?, stubs, before, |_| ())
+    judge_by(pid, &Own::collect(&[])?, stubs, before, |group| obstacle(group))
 }
 
 /// The same before a move. Has the processes also tell what nobody else can find out ([`Group::ask`]).
@@ -64,7 +65,18 @@ pub fn judge_process(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Res
 /// # Errors
 /// As [`judge_process`].
 pub fn judge_closely(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result<(Plan, Facts), JudgeError> {
-    judge_by(pid, &Own::collect(&[])?, stubs, before, Group::ask)
+    judge_by(pid, &Own::collect(&[])?, stubs, before, |group| {
+        let found = obstacle(group);
+        // Asking stops the processes.
+        if found.is_none() {
+            group.ask();
+        }
+        found
+    })
+}
+
+fn obstacle(group: &Group) -> Option<String> {
+    unfinished_call(group.members().map(|member| member.pid)).or_else(|| passed_descriptor(group))
 }
 
 /// The same for a group that is held, and therefore traced, by our CRIU.
@@ -77,6 +89,7 @@ pub fn judge_held(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result
             member.state = if member.state == 't' { 'S' } else { member.state };
             member.threads.iter_mut().for_each(|thread| thread.tracer_pid = 0);
         }
+        passed_descriptor(group)
     })
 }
 
@@ -85,7 +98,11 @@ pub fn judge_held(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result
 /// # Errors
 /// As [`judge_process`].
 pub fn judge_guest(pid: i32, init: i32) -> Result<Plan, JudgeError> {
-    judge_by(pid, &Own::beside(init, &[])?, &BTreeSet::new(), &[], append_by_path).map(|(plan, _)| plan)
+    let prepare = |group: &mut Group| {
+        append_by_path(group);
+        passed_descriptor(group)
+    };
+    judge_by(pid, &Own::beside(init, &[])?, &BTreeSet::new(), &[], prepare).map(|(plan, _)| plan)
 }
 
 /// Home does not have the open files of a guest. Files opened for appending can be reopened by path, even if other processes share the open
@@ -97,7 +114,15 @@ fn append_by_path(group: &mut Group) {
 
 /// The processes of a running group are read one after the other. A connection between two of them that is made or closed meanwhile has only
 /// one end in the facts, and seems to lead outside. So new connections of a group that listens count only if two looks in a row find them.
-fn judge_by(pid: i32, own: &Own, stubs: &BTreeSet<i32>, before: &[Channel], but: impl Fn(&mut Group)) -> Result<(Plan, Facts), JudgeError> {
+///
+/// `but` may change the facts, and return a passing reason to stay.
+fn judge_by(
+    pid: i32,
+    own: &Own,
+    stubs: &BTreeSet<i32>,
+    before: &[Channel],
+    but: impl Fn(&mut Group) -> Option<String>,
+) -> Result<(Plan, Facts), JudgeError> {
     confirmed(|| judge_once(pid, own, stubs, before, &but), |(plan, _)| new_connections(&plan.channels, before))
 }
 
@@ -128,14 +153,19 @@ fn judge_once(
     own: &Own,
     stubs: &BTreeSet<i32>,
     before: &[Channel],
-    but: impl FnOnce(&mut Group),
+    but: impl FnOnce(&mut Group) -> Option<String>,
 ) -> Result<(Plan, Facts), JudgeError> {
     let mut group = facts::collect_group(pid)?;
     leave_out_stubs(&mut group, stubs);
     forget_our_own(&mut group, stubs);
-    but(&mut group);
+    let obstacle = but(&mut group);
     match judge_again(&group, own, before) {
-        Verdict::Movable(plan) => Ok((plan, group.root)),
+        Verdict::Movable(plan) => match obstacle {
+            None => Ok((plan, group.root)),
+            Some(reasons) => {
+                Err(JudgeError::Stays { pid, program: group.root.comm, reasons, is_bound: false, is_brief: false, is_transient: true })
+            }
+        },
         Verdict::Stays(refusals) => {
             let reasons: Vec<String> = refusals.iter().map(ToString::to_string).collect();
             let is_bound = refusals.iter().all(Refusal::is_for_the_parent);

@@ -9,6 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use mosix_commit::MigrationId;
 use mosix_criu::freezer::Freezer;
+use mosix_eligibility::in_progress::unfinished_call;
 use mosix_files::trees::shared_deleted_file;
 use mosix_model::Features;
 use mosix_protocol::agent::{FromAgent, Placed};
@@ -65,6 +66,9 @@ impl Hop {
     ) -> Result<Self> {
         let HopOrder { stamp, ref target, takes, needs: asked } = *order;
         let node = group.node().clone();
+        // The way home stays open: a recall or an eviction cannot wait for a call that may never return.
+        let leaves = (*target != group.home).then(|| group.freezer.clone());
+        check_calls(leaves.as_ref())?;
         let stream = open(&node.tls, target, stamp, node.config.connect_timeout()).await?;
         let link = BlockingStream::new(stream, node.config.move_timeout()).context("cannot hand the connection over")?;
         let breaker = link.breaker()?;
@@ -85,6 +89,7 @@ impl Hop {
             asked,
             part: origin.map(|origin| origin.membership_check(dir.clone())),
             at_home: group.is_at_home().then(|| group.freezer.clone()),
+            leaves,
         };
         let begun = requests.take_group_time().unwrap_or_else(Instant::now);
         let departure = node.scheduler.depart(group.id(), pid, None, group.info.borrow().memory_bytes);
@@ -176,12 +181,19 @@ struct HopCheck {
     part: Option<MembershipCheck>,
     /// The guest's cgroup, if this node is its home.
     at_home: Option<Freezer>,
+    /// The guest's cgroup, unless the destination is its home.
+    leaves: Option<Freezer>,
+}
+
+/// Comes before each step that stops the guest.
+fn check_calls(guest: Option<&Freezer>) -> Result<()> {
+    guest.and_then(|guest| unfinished_call(guest.members())).map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
 }
 
 impl Check for HopCheck {
     fn beforehand(&self) -> Result<()> {
         self.needs.inspect_libraries(self.asked);
-        Ok(())
+        check_calls(self.leaves.as_ref())
     }
 
     fn before(&self) -> Result<()> {
@@ -192,7 +204,7 @@ impl Check for HopCheck {
         if let Some((name, pid)) = self.at_home.as_ref().and_then(|freezer| shared_deleted_file(&freezer.members())) {
             bail!("it shares the deleted file {name} with PID {pid}: it can move when one of them has closed that");
         }
-        Ok(())
+        check_calls(self.leaves.as_ref())
     }
 
     fn held(&self) -> Result<Vec<Placed>> {

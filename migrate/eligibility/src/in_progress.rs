@@ -1,0 +1,106 @@
+//! Operations in progress that a move would damage. The process can move when they have ended.
+//!
+//! * A stop ends some blocking calls with a part of their count, and [`mosix_sys::partial`] cannot complete all of them.
+//! * A relayed Unix connection cannot pass file descriptors.
+//!
+//! The kernel shows a call only while its thread sleeps in it, so a call that begins after the check is missed.
+
+use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
+
+use libc::c_int;
+use mosix_sys::partial::current_call;
+use mosix_sys::{procfs, sys};
+use nix::sys::socket::{SockType, getsockopt, sockopt};
+use nix::sys::termios::{LocalFlags, SpecialCharacterIndices, tcgetattr};
+
+use crate::calls;
+use crate::facts::{Fd, Group};
+
+/// The reason why these processes must not be stopped now, if any.
+#[must_use]
+pub fn unfinished_call(pids: impl IntoIterator<Item = i32>) -> Option<String> {
+    pids.into_iter().find_map(|pid| {
+        let (number, _) = calls_of(pid).find(|(number, arguments)| is_shortened(pid, *number, *arguments))?;
+        let (pid, call) = (procfs::innermost_pid(pid).unwrap_or(pid), calls::name(number as u32));
+        Some(format!("process {pid} waits in {call}, which a move would end early: try again when the call has returned"))
+    })
+}
+
+/// The reason why the group must stay with its peers now, if any.
+pub(crate) fn passed_descriptor(group: &Group) -> Option<String> {
+    let sockets = || group.members().flat_map(|member| member.fds.iter().filter(|fd| fd.unix.is_some()).map(|fd| (member.pid, fd)));
+    let inside: BTreeSet<u64> = sockets().map(|(_, fd)| fd.inode).collect();
+    let (pid, fd) = sockets().find(|(pid, fd)| {
+        let peer = fd.unix.as_ref().and_then(|unix| unix.peer).filter(|peer| !inside.contains(peer));
+        peer.is_some_and(|peer| passes_descriptors(*pid, fd, peer))
+    })?;
+    let (pid, fd) = (procfs::innermost_pid(pid).unwrap_or(pid), fd.fd);
+    Some(format!("fd {fd} of process {pid} is a Unix connection that passes file descriptors, which cannot cross nodes"))
+}
+
+/// Whether descriptors are queued at this end, or either end waits for some.
+fn passes_descriptors(pid: i32, fd: &Fd, peer: u64) -> bool {
+    let queued = procfs::fdinfo(pid, fd.fd).ok().and_then(|info| procfs::number::<u32>(&info, "scm_fds"));
+    // The kernel names only the process that has made the other end, which usually still has it.
+    let peer_pid = || getsockopt(&sys::fd_of(pid, fd.fd).ok()?, sockopt::PeerCredentials).ok().map(|credentials| credentials.pid());
+    queued.is_some_and(|count| count > 0)
+        || awaits_descriptors(pid, fd.inode)
+        || peer_pid().is_some_and(|pid| awaits_descriptors(pid, peer))
+}
+
+fn awaits_descriptors(pid: i32, socket: u64) -> bool {
+    calls_of(pid).any(|(number, [fd, header, ..])| {
+        number == libc::SYS_recvmsg && procfs::inode_of(pid, fd as c_int) == Some(socket) && has_control_buffer(pid, header)
+    })
+}
+
+fn calls_of(pid: i32) -> impl Iterator<Item = (i64, [u64; 6])> {
+    procfs::threads(pid).unwrap_or_default().into_iter().filter_map(current_call)
+}
+
+/// Whether a stop may shorten the call for good.
+fn is_shortened(pid: i32, number: i64, [fd, second, third, fourth, ..]: [u64; 6]) -> bool {
+    let (fd, has) = (fd as c_int, |flags: u64, any: c_int| flags as c_int & any != 0);
+    match number {
+        libc::SYS_sendmmsg | libc::SYS_copy_file_range => true,
+        libc::SYS_recvmmsg => third as u32 > 1 && !has(fourth, libc::MSG_WAITFORONE),
+        libc::SYS_sendto => has(fourth, libc::MSG_ZEROCOPY),
+        libc::SYS_sendmsg => has(third, libc::MSG_ZEROCOPY),
+        libc::SYS_recvmsg if has(third, libc::MSG_WAITALL) => has_control_buffer(pid, second) && stream_socket(pid, fd).is_some(),
+        libc::SYS_recvfrom if has(fourth, libc::MSG_WAITALL) => false,
+        libc::SYS_recvmsg | libc::SYS_recvfrom => has_low_water_mark(pid, fd),
+        libc::SYS_read | libc::SYS_readv => has_low_water_mark(pid, fd) || has_minimum(pid, fd),
+        _ => false,
+    }
+}
+
+fn has_control_buffer(pid: i32, header: u64) -> bool {
+    let mut length = [0; 8];
+    let address = header.saturating_add(std::mem::offset_of!(libc::msghdr, msg_controllen) as u64);
+    sys::read_memory(pid, address, &mut length).is_ok() && length != [0; 8]
+}
+
+/// `SO_RCVLOWAT`.
+fn has_low_water_mark(pid: i32, fd: c_int) -> bool {
+    stream_socket(pid, fd).is_some_and(|socket| sys::receive_low_water_mark(&socket).is_ok_and(|bytes| bytes > 1))
+}
+
+/// `VMIN` of termios(3).
+fn has_minimum(pid: i32, fd: c_int) -> bool {
+    let is_terminal = |name: &str| name.starts_with("/dev/tty") || name.starts_with("/dev/pts/") && !name.ends_with("ptmx");
+    let modes = duplicate_if(pid, fd, is_terminal).and_then(|terminal| tcgetattr(terminal).ok());
+    modes.is_some_and(|modes| {
+        !modes.local_flags.contains(LocalFlags::ICANON) && modes.control_chars[SpecialCharacterIndices::VMIN as usize] > 1
+    })
+}
+
+fn stream_socket(pid: i32, fd: c_int) -> Option<OwnedFd> {
+    duplicate_if(pid, fd, |name| name.starts_with("socket:")).filter(|socket| getsockopt(socket, sockopt::SockType) == Ok(SockType::Stream))
+}
+
+/// Only some kinds are duplicated, because closing a file may wait for its server.
+fn duplicate_if(pid: i32, fd: c_int, is_wanted: impl Fn(&str) -> bool) -> Option<OwnedFd> {
+    let link = std::fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?;
+    link.to_str().filter(|name| is_wanted(name)).and_then(|_| sys::fd_of(pid, fd).ok())
+}
