@@ -39,6 +39,7 @@ mod hostile;
 mod images;
 mod in_progress;
 mod keepers;
+mod kills;
 mod leaves;
 mod members;
 mod missing;

@@ -58,6 +58,17 @@ class Home:
     def unix_abstract():
         serve("unix_abstract", socket.AF_UNIX, ABSTRACT)
 
+    def datagram():
+        receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        receiver.bind(ABSTRACT + "-datagrams")
+
+        def record():
+            with open("received.new", "wb") as file:
+                file.write(receiver.recv(100))
+            os.rename("received.new", "received")
+
+        threading.Thread(target=record, daemon=True).start()
+
     def loopback():
         with open("port", "w") as file:
             file.write(str(serve("loopback", socket.AF_INET, ("127.0.0.1", 0))[1]))
@@ -102,6 +113,27 @@ class Guest:
 
     def unix_abstract():
         return hear(socket.AF_UNIX, ABSTRACT)
+
+    def datagram():
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.sendto(b"datagram", ABSTRACT + "-datagrams")
+        while not os.path.exists("received"):
+            time.sleep(0.01)
+        with open("received") as file:
+            return file.read()
+
+    def clone3():
+        CLONE3, CLONE_NEWUTS = 435, 0x04000000
+        arguments = struct.pack("8Q", CLONE_NEWUTS, 0, 0, 0, signal.SIGCHLD, 0, 0, 0)
+        own = os.readlink("/proc/self/ns/uts")
+        if (child := checked(libc.syscall(CLONE3, arguments, len(arguments)))) == 0:
+            os._exit(os.readlink("/proc/self/ns/uts") == own)
+        return "clone3" if os.waitpid(child, 0)[1] == 0 else "the child has no namespace of its own"
+
+    def new_thread():
+        thread = threading.Thread(target=lambda: None)
+        thread.start(), thread.join()
+        return "new_thread"
 
     def loopback():
         with open("port") as file:

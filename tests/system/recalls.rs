@@ -62,9 +62,22 @@ fn lab_calls_that_need_home_run_there() {
 }
 
 #[test]
+fn lab_new_namespaces_and_datagrams_to_unknown_sockets_need_home() {
+    let Some(bed) = Bed::boot("unknown", 3, false) else { return };
+    let mut sides = start(&bed);
+    for case in ["clone3", "datagram"] {
+        assert_recalled(&bed, &mut sides, case);
+    }
+    let guest = &mut sides.1;
+    bed.must_move(guest.child.pid(), "node2");
+    assert_eq!((guest.run("new_thread"), bed.place_of(guest.child.pid())), ("new_thread".into(), "node2".into()));
+}
+
+#[test]
 fn lab_a_guest_with_the_addresses_of_home_reaches_its_abstract_sockets() {
     let Some(bed) = Bed::boot_for_sockets("abstract", 3, &["moving.home_network=true"]) else { return };
     let mut sides = start(&bed);
+    assert_recalled(&bed, &mut sides, "datagram");
     assert_recalled(&bed, &mut sides, "unix_abstract");
     let (home, guest) = &mut sides;
     bed.must_move(guest.child.pid(), "node3");

@@ -41,6 +41,7 @@ use mosix_runtime::watched::Watched;
 use mosix_transfer::failure::classify;
 use mosix_wire::control::Moved;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
+pub use processes::kills::serve as serve_kills;
 use processes::pid_ranges::Ranges;
 use processes::process_list::Processes;
 pub use processes::settings;

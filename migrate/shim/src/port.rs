@@ -231,6 +231,7 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             frame::write_frame(&mut stream, &result).await?;
             Ok(stream.shutdown().await?)
         }
+        Opening::Kills { group } => mosix_home::serve_kills(&host.home, group, peer.id, stream).await,
         Opening::Body { stamp } => mosix_holder::receive_body(host, stamp, &peer, stream).await,
         Opening::Tunnel { stamp } => mosix_holder::connect_tunnel(host, stamp, &peer, stream).await,
         opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {

@@ -34,6 +34,7 @@
 
 mod framing;
 mod held_call;
+pub mod kill;
 mod kin;
 pub mod letter;
 mod lines;
@@ -219,6 +220,10 @@ pub enum ToAgent {
         /// Its process group. Its session is that of the first process.
         pgid: i32,
     },
+    /// The shim answers [`FromAgent::Kill`].
+    ServesKill,
+    /// The answer to that.
+    Killed(kill::KillResult),
 }
 
 impl ToAgent {
@@ -256,6 +261,8 @@ impl ToAgent {
             | Self::SetupWithTrees(..)
             | Self::Site(_)
             | Self::Stays
+            | Self::ServesKill
+            | Self::Killed(_)
             | Self::Borrow
             | Self::BorrowWithSockets
             | Self::Returned { .. } => false,
@@ -383,4 +390,6 @@ pub enum FromAgent {
     Sent(SentSignal),
     /// The guest waits in a call that only its home can run. The answer is a hop, or [`ToAgent::Stays`].
     Held(HeldCall),
+    /// The guest waits in a kill(2) that home must make. Only sent after [`ToAgent::ServesKill`], and one at a time.
+    Kill(kill::Kill),
 }

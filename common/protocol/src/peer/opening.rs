@@ -125,6 +125,11 @@ pub enum Opening {
         /// Its files, with the sender's version of those that are mapped.
         files: Vec<(NamedFile, Option<FileVersion>)>,
     },
+    /// To home: a kill stream.
+    Kills {
+        /// The guest's group.
+        group: u64,
+    },
 }
 
 /// Identifies a file and its state on all nodes that have it from the same file system.

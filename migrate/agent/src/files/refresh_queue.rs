@@ -89,6 +89,8 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::Site(_)
         | ToAgent::Stays
         | ToAgent::Beat
+        | ToAgent::ServesKill
+        | ToAgent::Killed(_)
         | ToAgent::Borrow
         | ToAgent::BorrowWithSockets
         | ToAgent::Returned { .. } => false,

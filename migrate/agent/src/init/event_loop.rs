@@ -13,6 +13,7 @@ use super::uplink::Sender;
 use crate::migration::Phase;
 use crate::migration::restore::RestoreEvent;
 use crate::processes::{Look, ParentNews};
+use crate::recall::kills::Requests;
 
 /// The components for which poll(2) has reported events.
 struct Ready {
@@ -24,6 +25,7 @@ struct Ready {
     files: bool,
     proxies: bool,
     recalls: bool,
+    kills: bool,
     /// Indices of channels.
     channels: Vec<usize>,
 }
@@ -73,6 +75,10 @@ impl Agent {
         if ready.control {
             self.receive_order()?;
         }
+        // Comes last: it reads from the control socket, and the signal follows the output that precedes it.
+        if ready.kills && self.migration.is_running() {
+            self.serve_kill()?;
+        }
         Ok(())
     }
 
@@ -83,7 +89,7 @@ impl Agent {
         }
         let is_running = self.migration.is_running();
         let mut fds = Vec::new();
-        let [control, children, parent, terminal, files, proxies, memory, recalls] = [
+        let [control, children, parent, terminal, files, proxies, memory, recalls, kills] = [
             Some(self.control.as_fd()),
             Some(self.sigchld.as_fd()),
             self.parent.interest(),
@@ -92,6 +98,7 @@ impl Agent {
             self.proxies.reports(),
             self.migration.interest().filter(|_| is_running),
             self.recalls.bell().filter(|_| is_running),
+            self.recalls.kills().map(Requests::as_fd).filter(|_| is_running),
         ]
         .map(|fd| Some(add(&mut fds, fd?, PollFlags::POLLIN)));
         let mut channels = Vec::new();
@@ -115,6 +122,7 @@ impl Agent {
             files: is_ready(files),
             proxies: is_ready(proxies),
             recalls: is_ready(recalls),
+            kills: is_ready(kills),
             channels: channels.into_iter().filter_map(|(index, slot)| is_ready(Some(slot)).then_some(index)).collect(),
         })
     }

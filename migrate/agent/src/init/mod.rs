@@ -1,10 +1,11 @@
 //! PID 1 of the guest's namespaces. [`Agent`] connects the components; none of them knows it.
 //!
 //! [`setup`] creates them, [`event_loop`] polls them, and [`orders`] passes the shim's orders to them. [`uplink`] keeps their messages to the
-//! shim in order, and [`exits`] decides when an exit may be reported.
+//! shim in order, [`exits`] decides when an exit may be reported, and [`kills`] asks home to send signals.
 
 mod event_loop;
 mod exits;
+mod kills;
 mod orders;
 mod setup;
 mod uplink;

@@ -120,8 +120,13 @@ impl Agent {
 
             // Processes
             ToAgent::Signal { pid, signo, value, reach } if phase == Phase::Running => {
+                // The guest's SIGSTOP to its process group may have stopped the parent process, which must report its continuation.
+                if signo == libc::SIGCONT && self.setup.ppid > 1 && self.parent.is_connected() {
+                    let _ = mosix_sys::sys::kill(self.setup.ppid, signo);
+                }
                 self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
             }
+            ToAgent::ServesKill => self.recalls.is_kill_served = true,
             ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
             ToAgent::Root { pid, pgid } => {
                 if self.setup.pid == 0 && self.processes.promote_orphan(pid, pgid, self.setup.sid) {
@@ -138,6 +143,7 @@ impl Agent {
             other @ (ToAgent::Setup(_)
             | ToAgent::SetupWithTrees(..)
             | ToAgent::Site(_)
+            | ToAgent::Killed(_)
             | ToAgent::Memory(_)
             | ToAgent::Restore { .. }
             | ToAgent::Commit

@@ -153,6 +153,9 @@ impl Agent {
             while guest_runs && self.setup.network.is_some() && recall::is_wanted() && !self.control.has_order_within(ACCEPT_INTERVAL) {
                 self.recalls.accept_backlog(&self.freezer.members());
             }
+            if guest_runs {
+                self.serve_kills_until_order()?;
+            }
             match self.control.hear() {
                 Err(_) if is_held => criu_dump::end_held(),
                 Err(error) => bail!("mosix-shim has gone: {error}"),

@@ -105,6 +105,7 @@ impl Agent {
     fn adapt_images(&mut self, relayed: &[(u16, u32)], unaccepted: &[(u16, u16)]) -> Result<()> {
         let images: &Path = &PathBuf::from(&self.setup.images_dir);
         self.reserve_pids(numbers_in(images)?);
+        self.recalls.prepare(&self.setup)?;
         self.files.prepare(images)?;
         written::accept_growth(images)?;
         let replaced = sockets::replace(images, relayed)?;

@@ -3,7 +3,7 @@
 //!
 //! A proxy has the other's user, so that the kernel allows the guest the same, and its name, arguments and program. It does nothing but to pass on the signals that it gets
 //! ([`super::minimal_process`]). SIGKILL and SIGSTOP are not passed on: nobody learns who has sent them, and somebody who ends all processes of a user on this node does not mean those
-//! elsewhere. Such a proxy comes back.
+//! elsewhere. Such a proxy comes back. The guest's own reach home as held calls ([`crate::recall::kills`]).
 //!
 //! What a proxy reports is taken on trust, so the guest may not look into one (`PR_SET_DUMPABLE` is 0 for who has changed its user).
 
@@ -81,6 +81,11 @@ impl Proxies {
     /// Where they report signals.
     pub(crate) fn reports(&self) -> Option<BorrowedFd<'_>> {
         self.tools.as_ref().map(|tools| tools.reports.as_fd())
+    }
+
+    /// Whether this PID is that of a proxy.
+    pub(crate) fn has(&self, pid: i32) -> bool {
+        self.shown.contains_key(&pid)
     }
 
     /// Follows the processes that have exited and started at home.

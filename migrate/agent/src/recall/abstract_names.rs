@@ -1,6 +1,6 @@
 //! Abstract Unix sockets of a guest that is at home in a network namespace of its own.
 //!
-//! An abstract name belongs to the namespace in which the socket was created. So before a socket is connected or bound to one, it is replaced by
+//! An abstract name belongs to the namespace in which the socket was created. So before a socket is connected or bound to one, or sends there, it is replaced by
 //! an equal socket of the node's namespace, in which the supervisor runs.
 
 use std::os::fd::AsFd;
@@ -14,10 +14,15 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, getpeername, getso
 use super::examine::{self, Name};
 use super::notifier::{Held, Notifier};
 
-/// Answers connect(2) or bind(2).
+/// Answers connect(2), bind(2) or sendto(2).
 pub(super) fn answer(notifier: &Notifier, call: &Held) {
-    let [fd, address, length, ..] = call.arguments;
+    let sends = i64::from(call.number) == libc::SYS_sendto;
+    let (fd, address, length) = match call.arguments {
+        [fd, .., address, length] if sends => (fd, address, length),
+        [fd, address, length, ..] => (fd, address, length),
+    };
     if let Some(name @ Name::Abstract(_)) = examine::socket_name(call.tid, address, length)
+        && (!sends || examine::datagram(call.tid, address, length, true).is_some())
         && let Err(error) = replace(notifier, call, fd as i32)
     {
         eprintln!("mosix-agent: cannot reach the socket {name} of this node: {error:#}");

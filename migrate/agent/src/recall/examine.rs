@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use mosix_eligibility::calls::CLONE3_RECALLS;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_sys::{procfs, sys};
 use nix::sys::statfs::{self, FsType};
@@ -89,6 +90,13 @@ pub(super) fn lock(tid: i32, fd: i32) -> Option<String> {
     (!fs::metadata(&link).ok()?.is_file() || is_own_copy()).then(|| path.display().to_string())
 }
 
+/// clone3(2). The flags are the first field of its arguments.
+pub(super) fn clone(tid: i32, arguments: u64) -> Option<String> {
+    let mut flags = [0; 8];
+    sys::read_memory(tid, arguments, &mut flags).ok()?;
+    (u64::from_ne_bytes(flags) & CLONE3_RECALLS != 0).then(String::new)
+}
+
 /// The address of a Unix socket.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Name {
@@ -117,7 +125,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// The Unix socket that an argument of connect(2) or bind(2) names.
+/// The Unix socket that an argument of connect(2), bind(2) or sendto(2) names.
 pub(super) fn socket_name(tid: i32, address: u64, length: u64) -> Option<Name> {
     let mut bytes = vec![0; (length as u32 as usize).min(size_of::<libc::sockaddr_un>())];
     let count = sys::read_memory(tid, address, &mut bytes).ok()?;
@@ -138,6 +146,22 @@ pub(super) fn connection(tid: i32, address: u64, length: u64) -> Option<String> 
         Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
     };
     (!may_run).then(|| name.to_string())
+}
+
+/// sendto(2). A guest that `has_network` has a namespace of its own, where each abstract name is that of a relay.
+pub(super) fn datagram(tid: i32, address: u64, length: u64, has_network: bool) -> Option<String> {
+    match socket_name(tid, address, length)? {
+        Name::Abstract(name) if has_network && is_bound(tid, &name) => None,
+        _ => connection(tid, address, length),
+    }
+}
+
+/// Whether a socket in the thread's network namespace has this abstract name.
+fn is_bound(tid: i32, name: &[u8]) -> bool {
+    // The table shows each null byte as `@`.
+    let shown = name.iter().map(|byte| if *byte == 0 { b'@' } else { *byte });
+    let end: Vec<u8> = b" @".iter().copied().chain(shown).chain(*b"\n").collect();
+    fs::read(format!("/proc/{tid}/net/unix")).is_ok_and(|table| table.windows(end.len()).any(|window| window == end))
 }
 
 #[cfg(test)]

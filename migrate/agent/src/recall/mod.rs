@@ -9,12 +9,14 @@
 //! ```
 //!
 //! [`supervisor`] gets the calls that the seccomp filter holds (`mosix_eligibility::calls`), [`special`] those that open a FIFO or device in a served
-//! directory. A guest that is at home has no such filter; [`anchors`] keeps it there while it holds something that only home has.
+//! directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). A guest that is at home is never recalled;
+//! [`anchors`] keeps it there while it holds something that only home has.
 
 mod abstract_names;
 pub(crate) mod anchors;
 mod backlog;
 mod examine;
+pub(crate) mod kills;
 mod listening;
 mod notifier;
 mod register;
@@ -28,7 +30,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_criu::images::supervised;
+use mosix_criu::images::{processes_in, supervised};
 use mosix_eligibility::calls::filter;
 use mosix_protocol::agent::{HeldCall, Setup, Site};
 use mosix_sys::park;
@@ -64,13 +66,20 @@ pub(crate) struct Recalls {
     /// The process for which it was asked.
     caller: Option<i32>,
     backlog: Backlog,
+    /// Until the images are complete.
+    program: Option<supervisor::PendingProgram>,
+    kills: Option<kills::Requests>,
+    /// The shim passes held signals to home.
+    pub(crate) is_kill_served: bool,
 }
 
 impl Recalls {
     /// Starts the supervisor if the guest needs one. The caller must have one thread. Also returns the socket by which the filter is installed.
     pub(crate) fn start(setup: &Setup, surroundings: Surroundings) -> Result<(Self, Replacements)> {
         let is_home = surroundings.is_home();
-        let Some(site) = surroundings.site.filter(|_| !is_home || setup.network.is_some()) else {
+        // The way home must stay open. A filter that CRIU inherits can fail the restore, so signals alone do not justify one.
+        let is_harmless = |site: &Site| site.criu_installs_filter && park::own_filters("self") == 0;
+        let Some(site) = surroundings.site.filter(|site| !is_home || setup.network.is_some() || is_harmless(site)) else {
             return Ok((Self { is_home, ..Self::default() }, Vec::new()));
         };
         if park::own_filters("self") > 0 {
@@ -78,9 +87,10 @@ impl Recalls {
         }
         let bell = register::create().context("cannot create the register of held calls")?;
         let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
-        let socket =
-            supervisor::start(setup, site, surroundings.network, waiting).context("cannot start the supervisor of system calls")?;
-        Ok((Self { is_home, bell: Some(bell), backlog, ..Self::default() }, vec![socket]))
+        let (kills, forwarder) = kills::pair(setup.ppid).context("cannot create a socket to the supervisor of system calls")?;
+        let (socket, program) = supervisor::start(setup, site, surroundings.network, waiting, forwarder)
+            .context("cannot start the supervisor of system calls")?;
+        Ok((Self { is_home, bell: Some(bell), backlog, program, kills: Some(kills), ..Self::default() }, vec![socket]))
     }
 
     pub(crate) fn is_home(&self) -> bool {
@@ -89,6 +99,17 @@ impl Recalls {
 
     pub(crate) fn bell(&self) -> Option<BorrowedFd<'_>> {
         self.bell.as_ref().map(AsFd::as_fd)
+    }
+
+    /// The held calls that send signals.
+    pub(crate) fn kills(&self) -> Option<&kills::Requests> {
+        self.kills.as_ref()
+    }
+
+    /// The images are complete, and CRIU has not begun: gives it the filter's program.
+    pub(crate) fn prepare(&mut self, setup: &Setup) -> Result<()> {
+        let Some(program) = self.program.take() else { return Ok(()) };
+        program.send(setup, &processes_in(Path::new(&setup.images_dir))?).context("cannot pass on the guest's seccomp filter")
     }
 
     /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].

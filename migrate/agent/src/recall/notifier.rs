@@ -8,6 +8,10 @@ use nix::errno::Errno;
 nix::ioctl_readwrite!(receive, b'!', 0, libc::seccomp_notif);
 nix::ioctl_readwrite!(send, b'!', 1, libc::seccomp_notif_resp);
 nix::ioctl_write_ptr!(add_descriptor, b'!', 3, libc::seccomp_notif_addfd);
+nix::ioctl_write_int!(set_flags, b'!', 4);
+
+/// `SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP`.
+const SYNC_WAKE_UP: u64 = 1;
 
 /// Makes the kernel repeat a call when its thread has handled a stop or a signal. Without one pending, the thread would see this number.
 pub(super) const ERESTARTNOINTR: i32 = 513;
@@ -37,6 +41,14 @@ impl Notifier {
         Ok(Self(unsafe { OwnedFd::from_raw_fd(fd as i32) }))
     }
 
+    /// Makes the calling thread, which reads the calls, run at once on the CPU that a held thread leaves. A signal interrupts a call only until
+    /// it is read. Kernels before 6.6 lack the flag.
+    pub(super) fn read_promptly(&self) {
+        // SAFETY: the argument is a number, and no memory is involved.
+        let _ = unsafe { set_flags(self.0.as_raw_fd(), SYNC_WAKE_UP) };
+        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), -20);
+    }
+
     /// Waits for the next call. `None`: its thread was interrupted meanwhile, or no process has the filter any more.
     pub(super) fn next(&self) -> io::Result<Option<Held>> {
         // SAFETY: the structure is all integers, and the kernel wants it zeroed.
@@ -60,6 +72,11 @@ impl Notifier {
     /// Lets the call fail without running.
     pub(super) fn fail(&self, call: &Held, errno: i32) {
         self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: -errno, flags: 0 });
+    }
+
+    /// Lets the call return 0 without running.
+    pub(super) fn succeed(&self, call: &Held) {
+        self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: 0, flags: 0 });
     }
 
     fn answer(&self, mut answer: libc::seccomp_notif_resp) {

@@ -18,7 +18,7 @@ use super::STOP_LIMIT;
 use super::examine::process_of;
 
 /// A tracer of ours has interrupted a thread this long after it has seized it.
-const INTERRUPT_DELAY: Duration = Duration::from_millis(50);
+pub(super) const INTERRUPT_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Entry {
@@ -96,7 +96,11 @@ pub(super) fn hold(tid: i32, call: HeldCall, errno: i32, end: impl FnOnce(Ending
 
 /// Whether the tracer of a thread is CRIU, or the shim, which is outside this PID namespace.
 fn is_traced_by_us(tid: i32) -> bool {
-    procfs::status(tid).is_ok_and(|status| status.tracer == 0 || procfs::text(status.tracer, "comm").is_ok_and(|name| name == "criu\n"))
+    procfs::status(tid).is_ok_and(|status| status.tracer == 0) || is_traced_by_criu(tid)
+}
+
+pub(super) fn is_traced_by_criu(tid: i32) -> bool {
+    procfs::status(tid).is_ok_and(|status| procfs::text(status.tracer, "comm").is_ok_and(|name| name == "criu\n"))
 }
 
 /// The entries of living threads.

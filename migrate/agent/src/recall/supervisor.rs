@@ -12,7 +12,7 @@ use std::sync::mpsc;
 
 use anyhow::{Context, Result};
 use mosix_eligibility::calls::{self, Class, Decision, filter};
-use mosix_protocol::agent::{HeldCall, Setup, Site, Stay};
+use mosix_protocol::agent::{HeldCall, Numbers, Setup, Site, Stay};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns};
 use rustix::net::{
@@ -21,6 +21,7 @@ use rustix::net::{
 };
 
 use super::backlog::Waiting;
+use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
@@ -34,16 +35,46 @@ const FOR_PARENT: &str = "mosix-inherited-filter";
 /// `BPF_MAXINSNS` instructions.
 const MAX_PROGRAM_BYTES: usize = 4096 * 8;
 
+/// The supervisor's end of the socket, while it lacks the filter's program. That names the guest's PIDs, which only the images have.
+pub(super) struct PendingProgram(OwnedFd, Site);
+
+impl PendingProgram {
+    /// `pids` are the guest's processes.
+    pub(super) fn send(self, setup: &Setup, pids: &[i32]) -> Result<()> {
+        let has_network = setup.network.is_some();
+        let program = match (self.1.is_home, has_network) {
+            (false, _) => filter::away(),
+            (true, true) => filter::at_home(),
+            (true, false) => filter::only_signals(),
+        };
+        let Numbers { first, count } = setup.numbers;
+        let own: Vec<_> = std::iter::once(first..first.saturating_add(count)).chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
+        send(&self.0, &filter::with_exemptions(&program, &own, has_network), SendFlags::NOSIGNAL)?;
+        Ok(())
+    }
+}
+
 /// Forks the supervisor, and returns the other end of its socket with CRIU's key for it.
-pub(super) fn start(setup: &Setup, site: Site, network: File, waiting: Waiting) -> Result<(String, OwnedFd)> {
+pub(super) fn start(
+    setup: &Setup,
+    site: Site,
+    network: File,
+    waiting: Waiting,
+    kills: Forwarder,
+) -> Result<((String, OwnedFd), Option<PendingProgram>)> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    send(&ours, &if site.is_home { filter::at_home() } else { filter::away() }, SendFlags::empty())?;
     reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
     if let Fork::Child = sys::fork()? {
-        let served = serve(setup, site, &ours, &network, waiting);
+        let served = serve(setup, site, &ours, &network, waiting, &kills);
         std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }
-    Ok(((if site.criu_installs_filter { FOR_CRIU } else { FOR_PARENT }).to_owned(), theirs))
+    let program = PendingProgram(ours, site);
+    if site.criu_installs_filter {
+        return Ok(((FOR_CRIU.to_owned(), theirs), Some(program)));
+    }
+    // CRIU starts before the images arrive.
+    program.send(setup, &[setup.pid])?;
+    Ok(((FOR_PARENT.to_owned(), theirs), None))
 }
 
 /// For the process that is about to start CRIU: installs the filter if CRIU cannot.
@@ -69,8 +100,8 @@ pub(crate) fn before_resume(ends: &[(String, OwnedFd)]) -> Result<()> {
     Ok(())
 }
 
-fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waiting: Waiting) -> Result<()> {
-    sys::close_all_but(&[socket.as_raw_fd(), network.as_raw_fd(), waiting.socket().as_raw_fd()])?;
+fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waiting: Waiting, kills: &Forwarder) -> Result<()> {
+    sys::close_all_but(&[&[socket.as_raw_fd(), network.as_raw_fd(), waiting.socket().as_raw_fd()], &kills.descriptors()[..]].concat())?;
     // What the guest sends to its own group or session is not for us.
     nix::unistd::setsid()?;
     ignore_terminal_signals()?;
@@ -81,7 +112,8 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
     let has_network = setup.network.is_some();
     // Holds at most one call of each thread.
     let (queue, queued) = mpsc::channel::<Held>();
-    let notifier = std::sync::OnceLock::new();
+    let (signals, queued_signals) = mpsc::channel::<Held>();
+    let notifier = &std::sync::OnceLock::new();
     std::thread::scope(|scope| {
         // A decision may wait for home. Meanwhile further calls must be read, because signals can interrupt them until then. This thread starts
         // now, while new threads get numbers that the guest does not need.
@@ -99,10 +131,17 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
                 }
             }
         });
-        // Dropped at the end of this closure, which ends that thread.
-        let queue = queue;
+        // A signal waits for init, which may itself be waiting for one of the other calls.
+        scope.spawn(move || {
+            if let (Ok(first), Some(notifier)) = (queued_signals.recv(), notifier.get()) {
+                kills.serve(notifier, first, &queued_signals);
+            }
+        });
+        // Dropped at the end of this closure, which ends these threads.
+        let (queue, signals) = (queue, signals);
         let Some(listener) = take_listener(socket)? else { return Ok(()) };
         let notifier = notifier.get_or_init(|| Notifier(listener));
+        notifier.read_promptly();
         let mut is_resumed = false;
         loop {
             let Some(call) = notifier.next()? else {
@@ -112,7 +151,13 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
                 continue;
             };
             is_resumed = is_resumed || recv(socket, &mut [0][..], RecvFlags::DONTWAIT).is_ok();
-            if is_resumed { queue.send(call)? } else { notifier.run(&call) }
+            match (call.arch == filter::NATIVE_ARCH).then(|| calls::decide(call.number, &call.arguments, has_network)) {
+                _ if !is_resumed => notifier.run(&call),
+                // New threads must not wait behind other calls.
+                Some(Decision::Clone) if examine::clone(call.tid, call.arguments[0]).is_none() => notifier.run(&call),
+                Some(Decision::Signal) if !is_restorer(call.tid) => signals.send(call)?,
+                _ => queue.send(call)?,
+            }
         }
     })
 }
@@ -139,14 +184,16 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         eprintln!("mosix-agent: system call {} of a 32-bit program fails: it needs the guest's home, and cannot move", call.number);
         return notifier.fail(call, libc::ENOSYS);
     }
-    let [first, second, third, _, fifth, _] = call.arguments;
+    let [first, second, third, _, fifth, sixth] = call.arguments;
     let (tid, name) = (call.tid, calls::name(call.number));
     let object = match calls::decide(call.number, &call.arguments, has_network) {
-        Decision::Run | Decision::Listen => return notifier.run(call),
+        Decision::Run | Decision::Listen | Decision::Signal => return notifier.run(call),
         Decision::Recall | Decision::Socket => Some(String::new()),
         Decision::SharedMapping => examine::mapping(tid, fifth as i32),
         Decision::Lock => examine::lock(tid, first as i32),
         Decision::Connect => examine::connection(tid, second, third),
+        Decision::Datagram => examine::datagram(tid, fifth, sixth, has_network),
+        Decision::Clone => examine::clone(tid, first),
         Decision::Bind => examine::socket_name(tid, second, third).map(|name| name.to_string()),
     };
     let Some(object) = object else { return notifier.run(call) };

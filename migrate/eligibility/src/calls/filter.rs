@@ -2,6 +2,9 @@
 //!
 //! The kernel skips a filter for calls that it always allows, so only the few calls with a condition pay for running it.
 
+use std::ops::Range;
+
+use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
 /// `AUDIT_ARCH_X86_64`.
@@ -14,11 +17,17 @@ const ARGUMENTS: u32 = 16;
 
 const LOAD: u16 = 0x20;
 const AND: u16 = 0x54;
+const JUMP: u16 = 0x05;
 const IF_EQUAL: u16 = 0x15;
 const IF_ABOVE: u16 = 0x25;
 const IF_AT_LEAST: u16 = 0x35;
 const IF_ANY_BIT: u16 = 0x45;
 const RETURN: u16 = 0x06;
+
+/// Maximum number of ranges of PIDs in a program; each takes three of its 4096 instructions.
+const MAX_PID_RANGES: usize = 512;
+/// Sizes of `sockaddr_nl`, `sockaddr_in`, `sockaddr_in6` and `sockaddr_storage`.
+const NETWORK_ADDRESS_BYTES: [u32; 4] = [12, 16, 28, 128];
 
 /// `struct sock_filter`: operation, instructions to skip if true and if false, constant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,14 +56,49 @@ pub fn away() -> Vec<u8> {
 }
 
 /// The program of a guest that is at home in a network namespace of its own: holds the calls that may name abstract Unix sockets, those that may
-/// accept a connection that has come with the guest, and listen(2).
+/// accept a connection that has come with the guest, listen(2), and signals.
 #[must_use]
 pub fn at_home() -> Vec<u8> {
     let mut program = by_architecture(vec![ALLOW]);
     let held = [libc::SYS_connect, libc::SYS_bind, libc::SYS_listen, libc::SYS_accept, libc::SYS_accept4];
     program.extend(held.into_iter().flat_map(|number| for_call(number as u32, Test::Any)));
+    program.extend(for_call(libc::SYS_sendto as u32, ADDRESSED));
+    program.extend(signals());
     program.push(ALLOW);
     encode(program)
+}
+
+/// The program of a guest that is at home in the node's network namespace: holds only signals.
+#[must_use]
+pub fn only_signals() -> Vec<u8> {
+    encode([by_architecture(vec![ALLOW]), signals(), vec![ALLOW]].concat())
+}
+
+fn signals() -> Vec<Instruction> {
+    let held = [(libc::SYS_kill, Test::Any), (libc::SYS_rt_sigqueueinfo, Test::Any), (libc::SYS_pidfd_send_signal, UNCATCHABLE)];
+    held.into_iter().flat_map(|(number, test)| for_call(number as u32, test)).collect()
+}
+
+/// Makes `program` allow the frequent calls of one guest: signals to its `own` PIDs, and if it `has_network`, datagrams to addresses of the size
+/// of network addresses. Signals to PIDs beyond the first `MAX_PID_RANGES` ranges are held, and run then.
+#[must_use]
+pub fn with_exemptions(program: &[u8], own: &[Range<i32>], has_network: bool) -> Vec<u8> {
+    let skip = |block: &[Instruction]| Instruction(JUMP, 0, 0, block.len() as u32);
+    let ranges = own.iter().filter(|range| range.start > 0 && !range.is_empty()).take(MAX_PID_RANGES);
+    let mut pids = vec![load(0)];
+    pids.extend(ranges.flat_map(|range| within((range.start.cast_unsigned(), range.end.cast_unsigned() - 1), ALLOW)));
+    let mut native = vec![Instruction(LOAD, 0, 0, NUMBER)];
+    if has_network {
+        let sizes: Vec<Instruction> = NETWORK_ADDRESS_BYTES.iter().flat_map(|size| [Instruction(IF_EQUAL, 0, 1, *size), ALLOW]).collect();
+        native.extend([Instruction(IF_EQUAL, 0, sizes.len() as u8 + 2, libc::SYS_sendto as u32), load(5)]);
+        native.extend(sizes);
+        native.push(Instruction(LOAD, 0, 0, NUMBER));
+    }
+    let [kill, queue] = [libc::SYS_kill, libc::SYS_rt_sigqueueinfo].map(|number| number as u32);
+    native.extend([Instruction(IF_EQUAL, 2, 0, kill), Instruction(IF_EQUAL, 1, 0, queue), skip(&pids)]);
+    native.extend(pids);
+    let head = [Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 1, 0, NATIVE_ARCH), skip(&native)];
+    head.into_iter().chain(native).flat_map(bytes).chain(program.iter().copied()).collect()
 }
 
 /// Whether this program is one of ours, of whichever version.
@@ -73,9 +117,12 @@ fn within((first, last): (u32, u32), action: Instruction) -> [Instruction; 3] {
     [Instruction(IF_AT_LEAST, 0, 2, first), Instruction(IF_ABOVE, 1, 0, last), action]
 }
 
+fn load(argument: usize) -> Instruction {
+    Instruction(LOAD, 0, 0, ARGUMENTS + 8 * argument as u32)
+}
+
 /// Holds the call with this number if the test is true, and else allows it.
 fn for_call(number: u32, test: Test) -> Vec<Instruction> {
-    let load = |index: usize| Instruction(LOAD, 0, 0, ARGUMENTS + 8 * index as u32);
     let mut body = match test {
         Test::Any => vec![HOLD],
         Test::Is(index, values) => {
@@ -99,8 +146,11 @@ fn allowed_ranges() -> Vec<(u32, u32)> {
     numbers.chunk_by(|one, next| one + 1 == *next).filter_map(|run| Some((*run.first()?, *run.last()?))).collect()
 }
 
+fn bytes(Instruction(code, yes, no, constant): Instruction) -> Vec<u8> {
+    [&code.to_ne_bytes()[..], &[yes, no], &constant.to_ne_bytes()].concat()
+}
+
 fn encode(program: Vec<Instruction>) -> Vec<u8> {
-    let bytes = |Instruction(code, yes, no, constant)| [&u16::to_ne_bytes(code)[..], &[yes, no], &u32::to_ne_bytes(constant)].concat();
     program.into_iter().chain([SIGNATURE]).flat_map(bytes).collect()
 }
 
@@ -119,6 +169,7 @@ mod tests {
             next += 1;
             match u16::from_ne_bytes([low, high]) {
                 LOAD => value = [(NUMBER, number), (ARCH, arch)].iter().find(|(at, _)| *at == constant).map_or(argument, |found| found.1),
+                JUMP => next += constant as usize,
                 AND => value &= constant,
                 IF_EQUAL => next += skip(value == constant),
                 IF_ABOVE => next += skip(value > constant),
@@ -149,9 +200,37 @@ mod tests {
     }
 
     #[test]
-    fn at_home_only_calls_that_make_connections_are_held() {
-        let held: Vec<i64> = (0..600).filter(|number| is_held(&at_home(), NATIVE_ARCH, *number, 1)).map(i64::from).collect();
-        assert_eq!(held, [libc::SYS_connect, libc::SYS_accept, libc::SYS_bind, libc::SYS_listen, libc::SYS_accept4]);
+    fn exemptions_allow_only_own_pids_and_network_addresses() {
+        for (base, has_network) in [(away(), false), (away(), true), (at_home(), true), (only_signals(), false)] {
+            let program = with_exemptions(&base, &[0..0, 7..8, 1000..2000], has_network);
+            assert!(is_ours(&program));
+            for (number, argument) in
+                (0..600).flat_map(|number| [0, 6, 7, 8, 16, 999, 1000, 1999, 2000, -7_i32 as u32].map(|it| (number, it)))
+            {
+                let is_exempt = match i64::from(number) {
+                    libc::SYS_kill | libc::SYS_rt_sigqueueinfo => [7, 1000, 1999].contains(&argument),
+                    libc::SYS_sendto => has_network && argument == 16,
+                    _ => false,
+                };
+                let expected = !is_exempt && is_held(&base, NATIVE_ARCH, number, argument);
+                assert_eq!(is_held(&program, NATIVE_ARCH, number, argument), expected, "call {number} with {argument}");
+                assert_eq!(is_held(&program, 3, number, argument), is_held(&base, 3, number, argument));
+            }
+        }
+        let many: Vec<_> = (1..5000).map(|pid| pid..pid + 1).collect();
+        assert!(with_exemptions(&away(), &many, true).len() <= 4096 * 8);
+    }
+
+    #[test]
+    fn at_home_only_signals_and_calls_that_name_sockets_are_held() {
+        use libc::{SYS_accept, SYS_accept4, SYS_bind, SYS_connect, SYS_kill, SYS_listen, SYS_rt_sigqueueinfo, SYS_sendto};
+        let held =
+            |program: Vec<u8>| (0..600).filter(|number| is_held(&program, NATIVE_ARCH, *number, 1)).map(i64::from).collect::<Vec<_>>();
+        assert_eq!(
+            held(at_home()),
+            [SYS_connect, SYS_accept, SYS_sendto, SYS_bind, SYS_listen, SYS_kill, SYS_rt_sigqueueinfo, SYS_accept4]
+        );
+        assert_eq!(held(only_signals()), [SYS_kill, SYS_rt_sigqueueinfo]);
         assert!(is_ours(&at_home()) && is_ours(&away()) && !is_ours(&away()[..64]));
     }
 }

@@ -10,7 +10,7 @@
 pub mod filter;
 mod table;
 
-pub use table::{COMPAT_RECALLS, TABLE};
+pub use table::{CLONE3_RECALLS, COMPAT_RECALLS, TABLE};
 
 /// Where a system call takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +85,12 @@ pub enum Decision {
     Bind,
     /// listen(2): it runs when home steers the port.
     Listen,
+    /// sendto(2) with an address: it runs unless that is of a Unix socket of home for which the agent has no relay.
+    Datagram,
+    /// clone3(2): it runs unless it has one of [`CLONE3_RECALLS`].
+    Clone,
+    /// kill(2) and its relatives: home sends the signal to receivers outside the guest.
+    Signal,
 }
 
 /// A row of [`TABLE`].

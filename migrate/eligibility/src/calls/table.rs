@@ -23,6 +23,12 @@ const NEW_NAMESPACES: u32 = (libc::CLONE_NEWNS
 /// `CLONE_NEWTIME`; for clone(2) this bit is part of the exit signal.
 const NEW_CLOCKS: u32 = 0x80;
 const PR_SET_SYSCALL_USER_DISPATCH: u32 = 59;
+/// Flags of clone3(2) that need home. The last one is `CLONE_INTO_CGROUP`.
+pub const CLONE3_RECALLS: u64 = (NEW_NAMESPACES | NEW_CLOCKS) as u64 | 1 << 33;
+/// Proxies pass on all other signals that they get through a pidfd.
+pub(super) const UNCATCHABLE: Test = Test::Is(1, &[libc::SIGKILL as u32, libc::SIGSTOP as u32]);
+/// sendto(2) has an address; send(2) is the same call without one.
+pub(super) const ADDRESSED: Test = Test::IsNot(5, 0);
 const SHARED: u32 = libc::MAP_SHARED as u32;
 
 /// All calls. To classify a new one, add it to the group whose comment describes it.
@@ -33,14 +39,20 @@ pub const TABLE: &[Call] = table! {
     when(Test::Any, Decision::Connect) => { connect = 42 }
     when(Test::Any, Decision::Bind) => { bind = 49 }
     when(Test::Any, Decision::Listen) => { listen = 50 }
+    when(ADDRESSED, Decision::Datagram) => { sendto = 44 }
     // FUSE and NFS keep the locks of directories in the local kernel.
     when(Test::HasBit(1, (libc::LOCK_SH | libc::LOCK_EX) as u32), Decision::Lock) => { flock = 73 }
     when(Test::Is(1, &[libc::F_SETLEASE as u32, libc::F_NOTIFY as u32]), Decision::Recall) => { fcntl = 72 }
     when(Test::HasBit(0, NEW_NAMESPACES), Decision::Recall) => { clone = 56 }
+    // Its flags are in memory, which a filter cannot read.
+    when(Test::Any, Decision::Clone) => { clone3 = 435 }
     when(Test::HasBit(0, NEW_NAMESPACES | NEW_CLOCKS), Decision::Recall) => { unshare = 272 }
     // The guest's filter would show, and excludes the strict mode and a second listener.
     when(Test::Is(0, &[libc::PR_GET_SECCOMP as u32, libc::PR_SET_SECCOMP as u32, PR_SET_SYSCALL_USER_DISPATCH]), Decision::Recall) => { prctl = 157 }
     when(Test::Is(0, &[libc::SECCOMP_SET_MODE_STRICT, libc::SECCOMP_SET_MODE_FILTER]), Decision::Recall) => { seccomp = 317 }
+    // Never recalls: a guest at home has its own PID namespace, too. Home sends the signal if a receiver is outside the guest.
+    when(Test::Any, Decision::Signal) => { kill = 62, rt_sigqueueinfo = 129 }
+    when(UNCATCHABLE, Decision::Signal) => { pidfd_send_signal = 424 }
 
     // Private memory.
     Local => {
@@ -52,7 +64,7 @@ pub const TABLE: &[Call] = table! {
 
     // Threads and processes of the guest. Its PID namespace confines calls that name a process.
     Local => {
-        fork = 57, vfork = 58, clone3 = 435, exit = 60, exit_group = 231, wait4 = 61, waitid = 247, getpid = 39, getppid = 110,
+        fork = 57, vfork = 58, exit = 60, exit_group = 231, wait4 = 61, waitid = 247, getpid = 39, getppid = 110,
         gettid = 186, set_tid_address = 218, set_robust_list = 273, get_robust_list = 274, futex = 202, futex_waitv = 449,
         futex_wake = 454, futex_wait = 455, futex_requeue = 456, rseq = 334, rseq_slice_yield = 471, arch_prctl = 158,
         set_thread_area = 205, get_thread_area = 211, modify_ldt = 154, personality = 135, restart_syscall = 219, ptrace = 101,
@@ -115,14 +127,13 @@ pub const TABLE: &[Call] = table! {
 
     // Existing sockets: home relays their data or steers their packets.
     Served => {
-        accept = 43, accept4 = 288, shutdown = 48, sendto = 44, sendmsg = 46, sendmmsg = 307, recvfrom = 45,
+        accept = 43, accept4 = 288, shutdown = 48, sendmsg = 46, sendmmsg = 307, recvfrom = 45,
         recvmsg = 47, recvmmsg = 299, getsockname = 51, getpeername = 52, getsockopt = 55, setsockopt = 54,
     }
 
     // Signals, process groups and sessions: home's stubs and the guest's proxies follow them.
     Served => {
-        kill = 62, tkill = 200, tgkill = 234, rt_sigqueueinfo = 129, rt_tgsigqueueinfo = 297, pidfd_send_signal = 424,
-        setpgid = 109, getpgid = 121, getpgrp = 111, setsid = 112, getsid = 124,
+        tkill = 200, tgkill = 234, rt_tgsigqueueinfo = 297, setpgid = 109, getpgid = 121, getpgrp = 111, setsid = 112, getsid = 124,
     }
 
     // System V and POSIX IPC.

@@ -278,6 +278,7 @@ impl GuestTask {
         match received {
             Ok(carried) => {
                 self.placeholders.register_detached(&carried.placeholders);
+                self.links.tell_agent(ToAgent::ServesKill).await;
                 self.links.tell_agent(ToAgent::Restore { carried }).await;
             }
             Err(why) => self.step(On::RestoreFailed { why }).await,

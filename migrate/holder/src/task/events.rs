@@ -258,6 +258,7 @@ impl GuestTask {
                 tokio::task::spawn_local(recall::run(group.node().clone(), group.home.clone(), group.stamp, call, self.events.clone()));
             }
             FromAgent::Sent(signal) => self.replies.iter().for_each(|replies| replies.send(signal)),
+            FromAgent::Kill(kill) => self.kills.forward(kill, &self.group, &self.links),
             FromAgent::Took { pid } => {
                 self.placeholders.ends_are_taken(pid, self.hop_state.is_filled(), &self.links).await;
                 self.hop_if_complete().await;

@@ -29,6 +29,7 @@ use crate::migration::requests::Requests;
 use crate::migration::source::Hop;
 use crate::network::namespace::Network;
 use crate::processes::group::GuestGroup;
+use crate::processes::kills::Kills;
 use crate::processes::origin::Origin;
 use crate::processes::placeholder::Placeholders;
 use crate::processes::proxies::Replies;
@@ -56,6 +57,7 @@ pub(crate) struct GuestTask {
     pub(crate) placeholders: Placeholders<Event>,
     /// Sender for signals to home's other processes.
     replies: Option<Replies>,
+    kills: Kills,
     pub(crate) is_over: bool,
 }
 
@@ -136,6 +138,7 @@ impl GuestTask {
             origin: None,
             placeholders: Placeholders::new(node.watcher.clone(), group.freezer.clone(), events.clone()),
             replies: None,
+            kills: Kills::default(),
             is_over: false,
             group,
             events,

@@ -165,6 +165,7 @@ impl DeputyTask {
             | FromAgent::Lends(_)
             | FromAgent::Recalls
             | FromAgent::Held(_)
+            | FromAgent::Kill(_)
             | FromAgent::Sent(_) => tracing::warn!("a message that is meant for the holder's shim only"),
         }
     }

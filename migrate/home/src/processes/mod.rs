@@ -3,9 +3,11 @@
 //! - [`Members`] tracks which of them live; [`signals`], [`remote_fork`] and [`exit`] keep each stub like its process, as does [`settings`];
 //! - [`Splits`] tracks related groups: [`split`] starts a new group, [`split_off`] is the old group's side, and [`stub_handoff`] lends stubs to an
 //!   ancestor that leaves home;
-//! - [`pid_ranges`] keeps PIDs free for remote forks, and [`process_list`] shows home's other processes to guests.
+//! - [`pid_ranges`] keeps PIDs free for remote forks, [`process_list`] shows home's other processes to guests, and [`kills`] sends
+//!   them the guests' signals.
 
 mod exit;
+pub(crate) mod kills;
 mod members;
 pub(crate) mod pid_ranges;
 pub(crate) mod process_list;

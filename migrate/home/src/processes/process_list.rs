@@ -19,7 +19,6 @@ use mosix_protocol::agent::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES,
 use mosix_protocol::local::sessions_dir;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
 use mosix_runtime::routes;
-use mosix_stub::StubError;
 use mosix_sys::procfs::{Stat, field, list, numbers, status, text, threads};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
@@ -30,6 +29,7 @@ use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{spawn_blocking, spawn_local};
 
+use super::kills::Origin;
 use crate::Event;
 use crate::Home;
 use crate::migration::MigrationEvent;
@@ -44,9 +44,6 @@ const YOUNG_AGE: Duration = Duration::from_secs(1);
 const MIN_AGE: Duration = Duration::from_millis(100);
 /// Runnable time below which a process may only have been starting up, whatever part of its life that is.
 const START_UP: Duration = Duration::from_millis(250);
-/// How long to retry while a stub cannot send a signal yet.
-const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(20);
 /// The pid that the kernel allocated last.
 const CURSOR: &str = "/proc/sys/kernel/ns_last_pid";
 /// MOSIX's own programs, which serve this node only and are not shown.
@@ -307,30 +304,10 @@ async fn read_replies(home: &Rc<Home>, subject: &Subject, mut reader: ReadHalf<S
     }
 }
 
-/// Sends a signal on behalf of a remote process. Retries, because its body may not be a stub yet, or the stub may be stopped briefly.
-async fn deliver(home: &Home, subject: &Subject, SentSignal { sender, pid, signo, value }: SentSignal) {
-    let begun = Instant::now();
-    while begun.elapsed() < SIGNAL_TIMEOUT {
-        if let Some(stub) = stub_of(home, subject, sender) {
-            let watcher = home.node.watcher.clone();
-            match spawn_blocking(move || watcher.send(stub, pid, signo, value)).await {
-                Ok(Err(StubError::Stopped { .. } | StubError::Busy)) => {}
-                sent => return tracing::debug!(sender, pid, signo, ?sent, "a guest has sent a signal"),
-            }
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-    tracing::warn!(sender, pid, signo, "a signal of a guest is lost: nobody here could send it");
-}
-
-/// The stub of `sender`, which must be at this holder; if it has none, another stub of the group.
-fn stub_of(home: &Home, subject: &Subject, sender: i32) -> Option<i32> {
-    let deputies = home.deputies.borrow();
-    let is_there = |pid: &i32| {
-        let info = deputies.get(pid).map(|deputy| deputy.info.borrow());
-        info.is_some_and(|info| info.is_stub && info.node == subject.holder && (*pid == sender || info.group == subject.stamp.group))
-    };
-    Some(sender).filter(is_there).or_else(|| deputies.keys().copied().find(is_there))
+/// Sends a signal that a proxy has received.
+async fn deliver(home: &Home, subject: &Subject, signal: SentSignal) {
+    let sent = Origin { home, group: subject.stamp.group, holder: subject.holder }.send(signal).await;
+    tracing::debug!(?signal, ?sent, "a guest has sent a signal");
 }
 
 #[cfg(test)]
