@@ -33,6 +33,7 @@
 
 mod framing;
 mod held_call;
+pub mod kill;
 mod kin;
 pub mod letter;
 mod lines;
@@ -221,6 +222,10 @@ pub enum ToAgent {
         /// Its process group. Its session is that of the first process.
         pgid: i32,
     },
+    /// The shim answers [`FromAgent::Kill`].
+    ServesKill,
+    /// The answer to that.
+    Killed(kill::KillResult),
 }
 
 impl ToAgent {
@@ -257,7 +262,9 @@ impl ToAgent {
             | Self::Beat
             | Self::SetupWithTrees(..)
             | Self::Site(_)
-            | Self::Stays => false,
+            | Self::Stays
+            | Self::ServesKill
+            | Self::Killed(_) => false,
             #[allow(deprecated)]
             Self::Borrow | Self::BorrowWithSockets | Self::Returned { .. } => false,
         }
@@ -386,4 +393,6 @@ pub enum FromAgent {
     Sent(SentSignal),
     /// The guest waits in a call that only its home can run. The answer is a hop, or [`ToAgent::Stays`].
     Held(HeldCall),
+    /// The guest waits in a kill(2) that home must make. Only sent after [`ToAgent::ServesKill`], and one at a time.
+    Kill(kill::Kill),
 }

@@ -88,7 +88,9 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::SetupWithTrees(..)
         | ToAgent::Site(_)
         | ToAgent::Stays
-        | ToAgent::Beat => false,
+        | ToAgent::Beat
+        | ToAgent::ServesKill
+        | ToAgent::Killed(_) => false,
         #[allow(deprecated)]
         ToAgent::Borrow | ToAgent::BorrowWithSockets | ToAgent::Returned { .. } => false,
     }

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! [`supervisor`] gets the calls that the seccomp filter holds (`mosix_eligibility::calls`), [`special`] those that open a FIFO or device in a served
-//! directory. A guest that is at home has no such filter; [`anchors`] keeps it there while it holds something that only home has.
+//! directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). A guest that is at home is never recalled;
+//! [`anchors`] keeps it there while it holds something that only home has.
 //!
 //! A held call is cancelled before it takes effect, and the call and the signal mask are written back into the images. The rest of the group runs
 //! until the freeze. If the group has lost its first process, an orphan of that session replaces it; an orphan of another session, or a caller
@@ -20,6 +21,7 @@ pub(crate) mod anchors;
 mod backlog;
 mod direct_stat;
 mod examine;
+pub(crate) mod kills;
 mod listening;
 mod notifier;
 mod register;
@@ -34,7 +36,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_attributes::file_identity::direct;
-use mosix_criu::images::supervised;
+use mosix_criu::images::{processes_in, supervised};
 use mosix_eligibility::calls::filter;
 use mosix_protocol::agent::{HeldCall, Setup, Site};
 use mosix_sys::park;
@@ -70,15 +72,20 @@ pub(crate) struct Recalls {
     /// The process for which it was asked.
     caller: Option<i32>,
     backlog: Backlog,
-    /// The guest's filter, while it waits for the images.
-    program: Option<supervisor::Program>,
+    /// Until the images are complete.
+    program: Option<supervisor::PendingProgram>,
+    kills: Option<kills::Requests>,
+    /// The shim passes held signals to home.
+    pub(crate) is_kill_served: bool,
 }
 
 impl Recalls {
     /// Starts the supervisor if the guest needs one. The caller must have one thread. Also returns the socket by which the filter is installed.
     pub(crate) fn start(setup: &Setup, surroundings: Surroundings, is_root_served: bool) -> Result<(Self, Replacements)> {
         let is_home = surroundings.is_home();
-        let Some(site) = surroundings.site.filter(|_| !is_home || setup.network.is_some()) else {
+        // The way home must stay open. A filter that CRIU inherits can fail the restore, so signals alone do not justify one.
+        let is_harmless = |site: &Site| site.criu_installs_filter && park::own_filters("self") == 0;
+        let Some(site) = surroundings.site.filter(|site| !is_home || setup.network.is_some() || is_harmless(site)) else {
             return Ok((Self { is_home, ..Self::default() }, Vec::new()));
         };
         if park::own_filters("self") > 0 {
@@ -86,17 +93,10 @@ impl Recalls {
         }
         let bell = register::create().context("cannot create the register of held calls")?;
         let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
-        let (socket, program) = supervisor::start(setup, site, surroundings.network, waiting, is_root_served)
+        let (kills, forwarder) = kills::pair(setup.ppid).context("cannot create a socket to the supervisor of system calls")?;
+        let (socket, program) = supervisor::start(setup, site, surroundings.network, waiting, forwarder, is_root_served)
             .context("cannot start the supervisor of system calls")?;
-        // A CRIU that must inherit the filter starts before the images arrive.
-        let program = if site.criu_installs_filter { Some(program) } else { program.send(&[]).map(|()| None)? };
-        Ok((Self { is_home, bell: Some(bell), backlog, program, ..Self::default() }, vec![socket]))
-    }
-
-    /// The images are complete: gives CRIU the guest's filter.
-    pub(crate) fn pass_filter(&mut self, images_dir: &Path) -> Result<()> {
-        let code = direct::code_in(images_dir).context("cannot read the addresses of direct stat calls")?;
-        self.program.take().map_or(Ok(()), |program| program.send(&code))
+        Ok((Self { is_home, bell: Some(bell), backlog, program, kills: Some(kills), ..Self::default() }, vec![socket]))
     }
 
     pub(crate) fn is_home(&self) -> bool {
@@ -105,6 +105,18 @@ impl Recalls {
 
     pub(crate) fn bell(&self) -> Option<BorrowedFd<'_>> {
         self.bell.as_ref().map(AsFd::as_fd)
+    }
+
+    /// The held calls that send signals.
+    pub(crate) fn kills(&self) -> Option<&kills::Requests> {
+        self.kills.as_ref()
+    }
+
+    /// The images are complete, and CRIU has not begun: gives it the filter's program.
+    pub(crate) fn prepare(&mut self, setup: &Setup) -> Result<()> {
+        let Some(program) = self.program.take() else { return Ok(()) };
+        let images = Path::new(&setup.images_dir);
+        program.send(setup, &processes_in(images)?, &direct::code_in(images).context("cannot read the addresses of direct stat calls")?)
     }
 
     /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].

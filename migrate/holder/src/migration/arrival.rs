@@ -287,6 +287,7 @@ impl GuestTask {
             Ok(carried) => {
                 FailPoint::Received.reach();
                 self.placeholders.register_detached(&carried.placeholders);
+                self.links.tell_agent(ToAgent::ServesKill).await;
                 self.links.tell_agent(ToAgent::Restore { carried }).await;
             }
             Err(error) => self.restore_failed(error.context("cannot receive the process")).await,

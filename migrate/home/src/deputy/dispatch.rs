@@ -170,6 +170,7 @@ impl DeputyTask {
             | FromAgent::Dumped
             | FromAgent::DumpFailed { .. }
             | FromAgent::Held(_)
+            | FromAgent::Kill(_)
             | FromAgent::Sent(_) => tracing::warn!("a message that is meant for the holder's shim only"),
             #[allow(deprecated)]
             FromAgent::Lends(_) | FromAgent::Recalls => {}

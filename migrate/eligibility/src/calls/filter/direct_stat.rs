@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::{ALLOW, ARCH, HOLD, IF_EQUAL, Instruction, LOAD, NATIVE_ARCH, NUMBER, away, encode, within};
+use super::{ALLOW, ARCH, HOLD, IF_EQUAL, Instruction, JUMP, LOAD, NATIVE_ARCH, NUMBER, away, encode, within};
 
 /// The calls that return device and inode numbers.
 pub const STAT_CALLS: [i64; 5] = [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
@@ -11,7 +11,6 @@ pub const STAT_CALLS: [i64; 5] = [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lst
 /// Offsets of the halves of `instruction_pointer` in `struct seccomp_data`.
 const ADDRESS_LOW: u32 = 8;
 const ADDRESS_HIGH: u32 = 12;
-const SKIP: u16 = 0x05;
 
 /// Upper halves of the addresses at which the kernel loads programs and no libraries: those linked for a fixed address, and position-independent
 /// ones with a loader (`ELF_ET_DYN_BASE` and up to 32 random bits of the page number). These ranges also cover programs that are started later.
@@ -36,7 +35,7 @@ pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
     let mut head = vec![Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 0, count + 1, NATIVE_ARCH), Instruction(LOAD, 0, 0, NUMBER)];
     // Over the remaining comparisons, the skip, and the signature with which `encode` ends the head.
     head.extend((0..count).zip(STAT_CALLS).map(|(index, number)| Instruction(IF_EQUAL, count - index + 1, 0, number as u32)));
-    head.push(Instruction(SKIP, 0, 0, 1 + (body.len() / size_of::<libc::sock_filter>()) as u32));
+    head.push(Instruction(JUMP, 0, 0, 1 + (body.len() / size_of::<libc::sock_filter>()) as u32));
     [encode(head), body, away()].concat()
 }
 
@@ -65,7 +64,7 @@ mod tests {
             next += 1;
             match u16::from_ne_bytes([low, high]) {
                 LOAD if constant < ARGUMENTS => value = data[constant as usize / 4],
-                SKIP => next += constant as usize,
+                JUMP => next += constant as usize,
                 IF_EQUAL => next += skip(value == constant),
                 IF_ABOVE => next += skip(value > constant),
                 IF_AT_LEAST => next += skip(value >= constant),
