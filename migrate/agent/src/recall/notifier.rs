@@ -69,11 +69,6 @@ impl Notifier {
         self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: 0, flags: libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 });
     }
 
-    /// Lets the call return 0 without running.
-    pub(super) fn succeed(&self, call: &Held) {
-        self.fail(call, 0);
-    }
-
     /// Lets the call fail without running.
     pub(super) fn fail(&self, call: &Held, errno: i32) {
         self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: -errno, flags: 0 });
