@@ -27,6 +27,7 @@ use super::openers::FileId;
 use super::protocol::{Change, Inode, MAX_LISTING_BYTES, News, UNWATCHED};
 use super::retained::Retained;
 use super::syscalls::{inode, link, look_at};
+use super::writers;
 use crate::home::lock;
 use crate::originals::is_local;
 use crate::sys;
@@ -58,6 +59,8 @@ pub(super) struct Watch {
     /// Threads that make the guest's calls.
     own: Vec<i32>,
     known: Mutex<Known>,
+    /// Without it, files are polled until a search has found no writer.
+    _leases: Option<Arc<writers::Keeper>>,
 }
 
 #[derive(Debug, Default)]
@@ -112,9 +115,7 @@ struct Object {
 impl Watch {
     /// `own`: thread IDs.
     pub(super) fn new(own: Vec<i32>) -> Self {
-        // Without it, files are polled until a search has found no writer.
-        let _ = super::writers::prepare();
-        Self { events: sys::fanotify_with_names().ok(), own, known: Mutex::default() }
+        Self { events: sys::fanotify_with_names().ok(), own, known: Mutex::default(), _leases: writers::prepare().ok() }
     }
 
     /// Watches a folder; its contents must not have been read yet. Returns its number, or 0 if that is impossible.
