@@ -130,6 +130,12 @@ class Guest:
             os._exit(os.readlink("/proc/self/ns/uts") == own)
         return "clone3" if os.waitpid(child, 0)[1] == 0 else "the child has no namespace of its own"
 
+    def seccomp_listener():
+        SECCOMP, SET_MODE_FILTER, NEW_LISTENER = 317, 1, 8
+        allow = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0x7FFF0000))
+        os.close(checked(libc.syscall(SECCOMP, SET_MODE_FILTER, NEW_LISTENER, struct.pack("HP", 1, ctypes.addressof(allow)))))
+        return "seccomp_listener"
+
     def new_thread():
         thread = threading.Thread(target=lambda: None)
         thread.start(), thread.join()

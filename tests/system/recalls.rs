@@ -71,6 +71,7 @@ fn lab_new_namespaces_and_datagrams_to_unknown_sockets_need_home() {
     let guest = &mut sides.1;
     bed.must_move(guest.child.pid(), "node2");
     assert_eq!((guest.run("new_thread"), bed.place_of(guest.child.pid())), ("new_thread".into(), "node2".into()));
+    assert_eq!(guest.run("seccomp_listener"), "seccomp_listener");
 }
 
 #[test]

@@ -72,6 +72,8 @@ pub struct Home {
     mirrors: Mirrors,
     /// Cached comparisons of directory trees with other nodes.
     trees: Comparisons,
+    /// Groups that wait in a call after which they never leave again.
+    settling: RefCell<BTreeSet<u64>>,
     /// Checkpoints in progress: request id and image directory, by group.
     pub saving: RefCell<BTreeMap<u64, (u64, PathBuf)>>,
 }
@@ -87,6 +89,7 @@ impl Home {
             numbers: RefCell::new(Ranges::of_node(&node.config.state_dir)),
             mirrors: Mirrors::default(),
             trees: Comparisons::default(),
+            settling: RefCell::default(),
             saving: RefCell::default(),
             node: node.clone(),
         }
@@ -302,7 +305,17 @@ pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_protocol::agent
         migration::recall::note_failed_recall(&home.node, call.caller.unwrap_or(0), &call, why);
         return Err(why.into());
     };
-    migration::recall::recall(&deputy, call).await
+    let is_for_good = call.stay == mosix_protocol::agent::Stay::ForGood && home.settling.borrow_mut().insert(stamp.group);
+    let result = migration::recall::recall(&deputy, call).await;
+    if is_for_good {
+        home.settling.borrow_mut().remove(&stamp.group);
+    }
+    result
+}
+
+/// Whether the group is being recalled for a call after which it never leaves again.
+pub fn is_recalled_for_good(home: &Home, group: u64) -> bool {
+    home.settling.borrow().contains(&group)
 }
 
 /// Tells home's end of the served trees that the agent with this PID is about to restore a group here. `None` if this shim does not have its deputy, or the
