@@ -6,7 +6,7 @@
 //!
 //! The price is a round trip for each call. A regular file that only the guest's descriptions lead to is therefore *cached*: its pages and its positions are
 //! kept by the guest's kernel. Whatever may tell the guest of a change first has the cache checked: a lock that is granted, input, a signal. Home knows the
-//! changes from its kernel (`originals.rs`, `cache.rs`). All others are served *directly*, call by call.
+//! changes from its kernel (`home/descriptors/originals.rs`, `holder/descriptors/cache.rs`). All others are served *directly*, call by call.
 //!
 //! Each lock is a round trip, too, unless it is *delegated* to the guest's node while nobody else has the file open (`delegation.rs`).
 //!
@@ -21,7 +21,7 @@
 //!
 //! ```text
 //! guest: read(0, ..)                                                    home
-//!   kernel, FUSE --> [`Server`] -- Ask{Read, Here} --> mosixd --> mosixd --> [`execute`]: read(2) on the stub's description
+//!   kernel, FUSE --> [`Server`] -- Ask{Read, Here} --> shim ----> shim ----> [`execute`]: read(2) on the stub's description
 //!   kernel, FUSE <--            <-- Answer{Bytes}  ------------------------
 //! ```
 //!
@@ -33,38 +33,25 @@
 //! nothing has run yet, the agent tells which descriptor of which process is which description ([`Placed`]); the server takes a copy of each, by which it
 //! also knows where the guest's own position stands, and whether anybody still has the file.
 
-mod cache;
-mod call;
-mod delegation;
-mod execute;
-mod fence;
-mod filesystem;
-mod handles;
+mod holder;
 mod home;
-mod kernel;
-pub mod lock_gate;
 mod lock_ranges;
-mod mapped_locks;
-mod maps;
-mod mount;
-mod originals;
 pub mod protocol;
-mod reopen;
-mod restart;
-mod server;
-mod shared;
 mod sys;
 pub mod trees;
-mod unlock_rate;
-mod waiters;
-mod write_behind;
 
-pub use delegation::OpenGate;
-pub use execute::{execute, is_same_file};
-pub use fence::{Fence, Fenced};
-pub use handles::is_served_file;
-pub use mapped_locks::check_mapped_locks;
-pub use mount::{Mount, TREES};
-pub use originals::{Originals, is_local};
+pub use holder::descriptors::handles::is_served_file;
+pub use holder::fence::{Fence, Fenced};
+pub use holder::mapped_locks::check_mapped_locks;
+pub use holder::mount::{Mount, TREES};
+pub use holder::server::{Hooks, Orders, ServedTrees, Server, Shown};
+pub use home::descriptors::calls::{execute, is_same_file};
+pub use home::descriptors::gate::OpenGate;
+pub use home::descriptors::originals::{Originals, is_local};
+pub use home::lock_gate;
 pub use protocol::{Answer, Ask, Placed, What};
-pub use server::{Hooks, Orders, ServedTrees, Server, Shown};
+
+/// A thread that panicked leaves nothing half done here.
+fn lock<T>(shared: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

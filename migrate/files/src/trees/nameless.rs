@@ -18,14 +18,14 @@ use serde::{Deserialize, Serialize};
 
 use super::openers::id_of;
 use super::protocol::Reference;
-use crate::originals::is_local;
+use crate::home::descriptors::originals::is_local;
 use crate::sys;
 
 /// The value of this attribute is the [`Reference`] to a served file.
-pub(super) const REFERENCE: &str = "trusted.mosix.reference";
+pub(crate) const REFERENCE: &str = "trusted.mosix.reference";
 /// When the agent has set this attribute to a [`Reference`], its next `O_TMPFILE` opens that file. No other request gives the kernel a file without
 /// a name, which linkat(2) may still name.
-pub(super) const NEXT_TMPFILE: &str = "trusted.mosix.tmpfile";
+pub(crate) const NEXT_TMPFILE: &str = "trusted.mosix.tmpfile";
 const MAX_REFERENCE_BYTES: usize = 512;
 
 /// In the image directory: the files without any name, which are also in the images.
@@ -47,7 +47,7 @@ pub struct Nameless {
 
 impl Reference {
     /// Of a file of this kernel.
-    pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Self> {
+    pub(crate) fn of(file: BorrowedFd<'_>) -> io::Result<Self> {
         if !is_local(file) {
             return Err(ErrorKind::Unsupported.into());
         }
@@ -55,7 +55,7 @@ impl Reference {
     }
 
     /// Opens the file as a path (`O_PATH`) on the mount of `directory`. Needs root.
-    pub(super) fn open(&self, directory: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    pub(crate) fn open(&self, directory: BorrowedFd<'_>) -> io::Result<OwnedFd> {
         if self.boot_id != boot_id()? || id_of(directory)?.0 != self.id.0 {
             return Err(ErrorKind::NotFound.into());
         }
@@ -63,11 +63,11 @@ impl Reference {
         if id_of(&file)? == self.id { Ok(file) } else { Err(ErrorKind::NotFound.into()) }
     }
 
-    pub(super) fn to_bytes(&self) -> io::Result<Vec<u8>> {
+    pub(crate) fn to_bytes(&self) -> io::Result<Vec<u8>> {
         postcard::to_extend(self, Vec::new()).map_err(io::Error::other)
     }
 
-    pub(super) fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
         postcard::from_bytes(bytes).map_err(io::Error::other)
     }
 }
@@ -82,7 +82,7 @@ fn open_path(path: impl AsRef<Path>) -> io::Result<OwnedFd> {
 
 impl Nameless {
     /// The file behind a link in `/proc`.
-    pub(super) fn at(link: &str, key: Option<String>) -> io::Result<Self> {
+    pub(crate) fn at(link: &str, key: Option<String>) -> io::Result<Self> {
         let mut value = [0; MAX_REFERENCE_BYTES];
         let file = open_path(link)?;
         let reference = Reference::of(file.as_fd()).or_else(|_| {

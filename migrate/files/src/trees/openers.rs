@@ -12,25 +12,25 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 const MAX_ROUNDS: usize = 8;
 
 /// Device and inode number.
-pub(super) type FileId = (u64, u64);
+pub(crate) type FileId = (u64, u64);
 
-pub(super) fn id_of(file: impl AsFd) -> io::Result<FileId> {
+pub(crate) fn id_of(file: impl AsFd) -> io::Result<FileId> {
     let found = rustix::fs::fstat(file)?;
     Ok((found.st_dev, found.st_ino))
 }
 
 /// A reference to an open file description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Opener {
-    pub(super) pid: i32,
+pub(crate) struct Opener {
+    pub(crate) pid: i32,
     /// `None`: a mapping.
-    pub(super) fd: Option<i32>,
-    pub(super) writes: bool,
-    pub(super) reads: bool,
+    pub(crate) fd: Option<i32>,
+    pub(crate) writes: bool,
+    pub(crate) reads: bool,
 }
 
 /// All descriptors and mappings of a file, but for mere paths. Takes some ms for each hundred processes.
-pub(super) fn openers(file: FileId) -> Vec<Opener> {
+pub(crate) fn openers(file: FileId) -> Vec<Opener> {
     let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
     for _ in 0..MAX_ROUNDS {
         let new: Vec<i32> = procfs::pids().unwrap_or_default().into_iter().filter(|pid| seen.insert(*pid)).collect();
@@ -58,7 +58,7 @@ fn opener(file: FileId, link: &str, pid: i32, fd: Option<i32>) -> Option<Opener>
 }
 
 /// Whether the description behind a link in `/proc` is open for writing, which the link's mode shows. `None`: it is a mere path, or has gone.
-pub(super) fn is_written(link: &str) -> Option<bool> {
+pub(crate) fn is_written(link: &str) -> Option<bool> {
     access(link).map(|(_, writes)| writes)
 }
 

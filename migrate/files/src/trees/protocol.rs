@@ -146,7 +146,7 @@ pub const ABILITIES: u64 = REOPENS;
 pub const MAX_HANDED_LOCKS: usize = 8192;
 
 /// Why locks cannot be handed to another node than home.
-pub(super) const ONLY_HOME: &str = "it can move when it has given that back";
+pub(crate) const ONLY_HOME: &str = "it can move when it has given that back";
 
 /// Asked for instead of a path by a guest's end that understands [`Change::ends_watch`].
 pub const MAY_LEAVE: &[u8] = b"may leave";
@@ -406,12 +406,12 @@ pub enum Call {
 /// How the kernel that has a file finds it without a name, as long as it is open.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
-    pub(super) boot_id: String,
+    pub(crate) boot_id: String,
     /// Device and inode number.
-    pub(super) id: (u64, u64),
+    pub(crate) id: (u64, u64),
     /// `struct file_handle`.
     #[serde(with = "serde_bytes")]
-    pub(super) handle: Vec<u8>,
+    pub(crate) handle: Vec<u8>,
 }
 
 /// A descriptor of a file on which the guest has locks.
@@ -429,7 +429,7 @@ pub struct LockedDescriptor {
 
 impl Call {
     /// The inodes that home must find for it.
-    pub(super) fn inodes(&self) -> [Option<Inode>; 2] {
+    pub(crate) fn inodes(&self) -> [Option<Inode>; 2] {
         match self {
             Self::Rename { from, to, .. } => [Some(from.folder.inode), Some(to.folder.inode)],
             Self::Link { file, entry } => [Some(file.inode), Some(entry.folder.inode)],

@@ -1,0 +1,15 @@
+//! The holder's end: a FUSE server in the guest's namespaces ([`server`]), connected to home ([`connection`]).
+
+pub(crate) mod call;
+pub(crate) mod connection;
+pub(crate) mod descriptors;
+pub(crate) mod directories;
+pub(crate) mod fence;
+pub(crate) mod kernel;
+pub(crate) mod mapped_locks;
+pub(crate) mod maps;
+pub(crate) mod mount;
+pub(crate) mod restart;
+pub(crate) mod server;
+pub(crate) mod shared;
+pub(crate) mod waiters;

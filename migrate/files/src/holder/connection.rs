@@ -1,0 +1,200 @@
+//! The guest's connection to home: questions from many threads, each with its answer.
+//!
+//! If the guest is at home, questions about the data of a regular file are answered here, on home's own file.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mosix_sys::procfs;
+use serde::Serialize;
+
+use crate::home::descriptors::calls::execute;
+use crate::lock;
+use crate::protocol::{Answer, Done, What, receive, send};
+
+/// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
+const LOOK: Duration = Duration::from_millis(10);
+const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
+/// Of answers that are read at a time.
+const ANSWERS_BYTES: usize = 64 << 10;
+
+type Result<T> = std::result::Result<T, i32>;
+/// What is done with an answer, on the thread that takes them all: it must not ask and wait itself.
+type Then = Box<dyn FnOnce(Result<Done>) + Send>;
+type Open = Arc<Mutex<HashMap<u64, Then>>>;
+
+/// [`Ask`](crate::protocol::Ask) as it is sent.
+#[derive(Serialize)]
+struct Question<'a> {
+    id: u64,
+    file: u16,
+    what: &'a What,
+}
+
+/// See the module.
+pub(crate) struct Home {
+    stream: Mutex<UnixStream>,
+    open: Open,
+    next: AtomicU64,
+    own: Mutex<BTreeMap<u16, Own>>,
+}
+
+/// A file of home's that is at hand.
+pub(crate) struct Own {
+    pub(crate) file: Arc<File>,
+    /// It is the guest's own description, with its position; else the same file, opened anew.
+    pub(crate) is_description: bool,
+}
+
+impl Home {
+    /// Starts to listen for answers.
+    pub(crate) fn new(stream: UnixStream, own: BTreeMap<u16, Own>) -> io::Result<Self> {
+        let open = Open::default();
+        let (mut answers, waiting) = (BufReader::with_capacity(ANSWERS_BYTES, stream.try_clone()?), open.clone());
+        std::thread::Builder::new().name("answers".into()).spawn(move || {
+            while let Ok(Answer { id, result }) = receive(&mut answers) {
+                let then = lock(&waiting).remove(&id);
+                if let Some(then) = then {
+                    then(result);
+                }
+            }
+        })?;
+        Ok(Self { stream: Mutex::new(stream), open, next: AtomicU64::new(0), own: Mutex::new(own) })
+    }
+
+    /// Home's own file, if it is at hand.
+    pub(crate) fn own(&self, file: u16) -> Option<Arc<File>> {
+        lock(&self.own).get(&file).map(|own| own.file.clone())
+    }
+
+    /// The same, if it can answer the question. Locks are the stub's.
+    fn answers(&self, file: u16, what: &What) -> Option<Arc<File>> {
+        let mut all = lock(&self.own);
+        let own = all.get(&file)?;
+        match what {
+            What::Read { .. } | What::Write { .. } | What::Truncate { .. } | What::Stat | What::Sync { .. } | What::Find { .. } => {}
+            What::Move(_) if own.is_description => {}
+            // Its locks end with the last descriptor, and this is one.
+            What::Close => {
+                all.remove(&file);
+                return None;
+            }
+            _ => return None,
+        }
+        Some(own.file.clone())
+    }
+
+    /// Asks; `then` is called with the answer. If home is lost there is none: a guest without its home may not go on, and ends soon.
+    pub(crate) fn ask_then(&self, file: u16, what: &What, then: impl FnOnce(Result<Done>) + Send + 'static) {
+        if let Some(own) = self.answers(file, what) {
+            return then(execute(&own, what));
+        }
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        lock(&self.open).insert(id, Box::new(then));
+        // An error is the loss of home.
+        let _ = send(&mut *lock(&self.stream), &Question { id, file, what });
+    }
+
+    /// Asks, and waits for the answer.
+    pub(crate) fn ask(&self, file: u16, what: &What) -> Result<Done> {
+        self.begin(file, what).recv().unwrap_or_else(|_| forever())
+    }
+
+    fn begin(&self, file: u16, what: &What) -> Receiver<Result<Done>> {
+        let (asker, answer) = sync_channel(1);
+        // It may have given up.
+        self.ask_then(file, what, move |result| drop(asker.try_send(result)));
+        answer
+    }
+
+    /// Asks until the answer is not `EAGAIN`, for thread `tid`, which is let go with `EINTR` when it is [called](is_called). In between waits for `events`
+    /// of the file, or for a while if there are none.
+    pub(crate) fn insist(&self, tid: u32, file: u16, what: &What, events: Option<i16>) -> Result<Done> {
+        let mut pause = SHORTEST_PAUSE;
+        loop {
+            match self.ask(file, what) {
+                Err(libc::EAGAIN) => {}
+                answer => return answer,
+            }
+            match events {
+                Some(events) => {
+                    let ready = self.begin(file, &What::Await { events });
+                    while matches!(ready.recv_timeout(LOOK), Err(RecvTimeoutError::Timeout)) {
+                        let_go_if_called(tid)?;
+                    }
+                }
+                None => {
+                    let_go_if_called(tid)?;
+                    std::thread::sleep(pause);
+                    pause = (pause * 2).min(LOOK);
+                }
+            }
+        }
+    }
+}
+
+fn let_go_if_called(tid: u32) -> Result<()> {
+    if is_called(&procfs::text(tid, "status").unwrap_or_default()) { Err(libc::EINTR) } else { Ok(()) }
+}
+
+/// A thread that must leave its call: it has a signal, or somebody wants to stop it (CRIU). By its `status`; one that has ended has none.
+fn is_called(status: &str) -> bool {
+    let set = |name| procfs::hex(status, name).unwrap_or(0);
+    let pending = (set("SigPnd") | set("ShdPnd")) & !set("SigBlk") & !set("SigIgn");
+    pending != 0 || procfs::field(status, "TracerPid") != Some("0")
+}
+
+fn forever() -> ! {
+    loop {
+        std::thread::park();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::Ask;
+
+    #[test]
+    fn a_thread_is_called_by_signals_and_tracers() {
+        let status = |tracer: u32, pending: u64, blocked: u64| {
+            format!("Name:\tx\nTracerPid:\t{tracer}\nSigPnd:\t{pending:016x}\nShdPnd:\t0\nSigBlk:\t{blocked:016x}\nSigIgn:\t0\n")
+        };
+        assert!(!is_called(&status(0, 0, 0)));
+        assert!(!is_called(&status(0, 2, 2)));
+        assert!(is_called(&status(0, 2, 4)));
+        assert!(is_called(&status(5, 0, 0)));
+        assert!(is_called(""));
+    }
+
+    #[test]
+    fn answers_find_their_questions_in_any_order() {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let home = Home::new(ours, BTreeMap::new()).unwrap();
+        std::thread::scope(|scope| {
+            let askers: Vec<_> = (0..4)
+                .map(|file| {
+                    scope.spawn({
+                        let home = &home;
+                        move || home.ask(file, &What::Stat)
+                    })
+                })
+                .collect();
+            let mut theirs = theirs;
+            let mut asks: Vec<Ask> = (0..4).map(|_| receive(&mut theirs).unwrap()).collect();
+            asks.sort_by_key(|ask| std::cmp::Reverse(ask.id));
+            for ask in asks {
+                send(&mut theirs, &Answer { id: ask.id, result: Ok(Done::Offset(ask.file.into())) }).unwrap();
+            }
+            for (file, asker) in askers.into_iter().enumerate() {
+                assert_eq!(asker.join().unwrap(), Ok(Done::Offset(file as u64)));
+            }
+        });
+    }
+}

@@ -1,0 +1,9 @@
+//! Open files that stay at home: the FUSE file system that turns each call into a request, with its cache and lock delegation.
+
+pub(crate) mod cache;
+pub(crate) mod delegation;
+pub(crate) mod filesystem;
+pub(crate) mod handles;
+pub(crate) mod reopen;
+pub(crate) mod unlock_rate;
+pub(crate) mod write_behind;

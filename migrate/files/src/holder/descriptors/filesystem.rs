@@ -1,0 +1,467 @@
+//! The file system: what the kernel asks for becomes questions to home.
+//!
+//! A request is worked on by the thread that took it, which waits for home's answer. Where the guest has to wait for somebody (a pipe, a lock), a thread of
+//! its own does that: the others must never run out.
+
+use std::ffi::OsStr;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use fuser::{
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner,
+    OpenFlags, PollEvents, PollFlags, PollNotifier, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyPoll, ReplyWrite, Request, TimeOrNow, WriteFlags,
+};
+
+use super::delegation::{Key, LockCall};
+use super::handles::{Bound, node_of};
+use crate::holder::call::Call;
+use crate::holder::server::Shown;
+use crate::holder::shared::{Patience, Shared};
+use crate::lock;
+use crate::protocol::{CHUNK_BYTES, Done, Lock, NO_FILE, Place, Stat, What};
+use crate::trees::protocol::{Call as TreeCall, Changes, Outcome, SETS_SERVED, User, Value};
+use crate::trees::{time, user_of};
+
+/// Names and their files never change; what fstat(2) says does, and is never kept.
+pub(crate) const FOREVER: Duration = Duration::from_secs(1 << 20);
+/// Pages that are read ahead, in requests.
+pub(crate) const MAX_BACKGROUND: u16 = 1024;
+/// Home's own files may be on an overlay.
+const MAX_STACK_DEPTH: u32 = 2;
+/// The answer to an fsync(2) by which the agent makes a description known: no real one ends so.
+pub(crate) const MET: i32 = libc::ENOTUNIQ;
+
+/// The kernel's side of it.
+pub(crate) struct FileSystem(pub(crate) Arc<Shared>);
+
+impl Filesystem for FileSystem {
+    fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
+        config.add_capabilities(locks).map_err(|_| io::Error::other("this kernel's FUSE cannot hand on locks"))?;
+        // What waits for its turn in the kernel would wait for ever if this process were killed.
+        let _ = config.set_max_background(MAX_BACKGROUND);
+        if self.0.is_at_home() && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok() {
+            let _ = config.set_max_stack_depth(MAX_STACK_DEPTH);
+        }
+        config.set_max_write(CHUNK_BYTES).map(drop).map_err(|_| io::Error::other("this kernel's FUSE writes in other pieces"))
+    }
+
+    fn lookup(&self, _request: &Request, _parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let file = |node: u16| self.0.files().iter().find(|file| file.node == node);
+        let node = name.to_str().and_then(node_of).and_then(file).map(|file| INodeNo(file.inode));
+        match node.ok_or(Errno::ENOENT).and_then(|node| self.0.attributes(node)) {
+            Ok(attributes) => reply.entry_with_ttls(&Duration::ZERO, &FOREVER, &attributes, Generation(0)),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn getattr(&self, _request: &Request, node: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
+        match self.0.attributes(node) {
+            Ok(attributes) => reply.attr(&Duration::ZERO, &attributes),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<fuser::BsdFileFlags>,
+        _kill_suid_gid: bool,
+        reply: ReplyAttr,
+    ) {
+        let result = match (size, handle) {
+            (Some(bytes), Some(handle)) => self.0.with(handle, |bound| bound.file).and_then(|file| {
+                self.0.writes(file);
+                let result = self.0.ask(file, &What::Truncate { bytes });
+                self.0.writes(file);
+                result.map_err(Errno::from_i32)?;
+                self.0.attributes(node)
+            }),
+            _ => self.set(user_of(request), node, Changes { mode, uid, gid, size, accessed: atime.map(time), modified: mtime.map(time) }),
+        };
+        match result {
+            Ok(attributes) => reply.attr(&Duration::ZERO, &attributes),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn open(&self, _request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+        let Some(shown) = self.0.shown(node) else { return reply.error(Errno::ENOENT) };
+        let wanted = flags.0 & libc::O_ACCMODE;
+        let fits = |file: &&Shown| file.node == shown.node && (file.access == wanted || file.access == libc::O_RDWR);
+        let allowed = self.0.files().iter().find(fits).map(|file| file.file);
+        let backing = self.0.backing(shown, |file| reply.open_backing(file));
+        if backing.is_some() && self.0.is_running() && allowed.is_none() {
+            // The kernel would open it as root.
+            return reply.error(Errno::EACCES);
+        }
+        // By the guest itself, through /proc/self/fd. What the description does not allow home's kernel refuses.
+        let bound = self.0.is_running().then(|| Bound::new(allowed.unwrap_or(shown.file), true, None));
+        let handle = FileHandle(self.0.handles.add(shown.node, bound));
+        if let Some(backing) = backing {
+            return reply.opened_passthrough(handle, FopenFlags::empty(), &backing);
+        }
+        // Programs go back in a file that they can go back in, and take what they need from a pipe.
+        // It has no position, either, for which those who share the description would wait for each other.
+        let stream = if shown.stream { FopenFlags::FOPEN_STREAM } else { FopenFlags::empty() };
+        let way = if shown.cached { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::FOPEN_DIRECT_IO };
+        reply.opened(handle, way | stream);
+    }
+
+    fn read(
+        &self,
+        request: &Request,
+        _node: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        flags: OpenFlags,
+        owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        // Without an owner the kernel fills its cache, and the thread may not wait for that.
+        let (file, at) = match self.0.place(owner.map(|_| request.pid()), handle, offset, false, flags) {
+            Ok(place) => place,
+            Err(error) => return reply.error(error),
+        };
+        if self.0.is_output(file) {
+            // Opened anew to be read, which home's description does not allow. But CRIU maps the beginning, to see whether it is a program: an error, or the end of
+            // the file, would end it. That is read for no process's account.
+            return if owner.is_none() { reply.data(&vec![0; size as usize]) } else { reply.error(Errno::EBADF) };
+        }
+        let is_cached = self.0.is_cached(file);
+        if is_cached && size > CHUNK_BYTES {
+            // The mount does not allow it; less than that would be taken for the end of the file.
+            return reply.error(Errno::EIO);
+        }
+        let patience = if is_cached { None } else { patience(request, flags, libc::POLLIN) };
+        let what = What::Read { at, bytes: size.min(CHUNK_BYTES) };
+        let all = self.0.clone();
+        self.0.ask_or_wait(file, what, patience, move |shared, result| match result {
+            Ok(Done::Bytes(bytes)) => {
+                if matches!(at, Place::Here(_)) {
+                    let _ = shared.with(handle, |bound| bound.went_on(offset, bytes.len() as u64));
+                }
+                if shared.is_stream(file) {
+                    // Whoever wrote it may have changed a file before.
+                    return all.refresh_then(move || reply.data(&bytes));
+                }
+                reply.data(&bytes);
+            }
+            Ok(_) => reply.error(Errno::EIO),
+            Err(error) => reply.error(Errno::from_i32(error)),
+        });
+    }
+
+    fn write(
+        &self,
+        request: &Request,
+        _node: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        data: &[u8],
+        _write_flags: WriteFlags,
+        flags: OpenFlags,
+        _owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let (file, at) = match self.0.place(Some(request.pid()), handle, offset, true, flags) {
+            Ok(place) => place,
+            Err(error) => return reply.error(error),
+        };
+        if self.0.is_cached(file) {
+            self.0.writes(file);
+            let what = What::Write { at, bytes: data.to_vec() };
+            return self.0.ask_or_wait(file, what, None, move |shared, result| {
+                shared.writes(file);
+                match result {
+                    Ok(Done::Count(count)) => reply.written(count),
+                    Ok(_) => reply.error(Errno::EIO),
+                    Err(error) => reply.error(Errno::from_i32(error)),
+                }
+            });
+        }
+        if self.0.outputs.has(file) {
+            return self.write_behind(file, handle, at, offset, data, reply);
+        }
+        if self.0.is_stream(file) {
+            self.0.flush_writes();
+        }
+        let (tid, appends) = (request.pid(), flags.0 & libc::O_APPEND != 0 && !self.0.is_stream(file));
+        let then = move |shared: &Shared, result: Result<Done, i32>| match result {
+            Ok(Done::Count(count)) => {
+                if appends {
+                    // Only home knows the end.
+                    let _ = shared.with(handle, Bound::lost_track);
+                } else if matches!(at, Place::Here(_)) {
+                    let _ = shared.with(handle, |bound| bound.went_on(offset, count.into()));
+                }
+                reply.written(count);
+            }
+            Ok(_) => reply.error(Errno::EIO),
+            Err(error) => {
+                if error == libc::EPIPE {
+                    let thread = nix::unistd::Pid::from_raw(tid.cast_signed());
+                    let _ = nix::sys::signal::kill(thread, nix::sys::signal::Signal::SIGPIPE);
+                }
+                reply.error(Errno::from_i32(error));
+            }
+        };
+        match patience(request, flags, libc::POLLOUT) {
+            Some(_) if self.0.is_stream(file) => self.0.fill_pipe(tid, file, data.to_vec(), 0, Box::new(then)),
+            patience => self.0.ask_or_wait(file, What::Write { at, bytes: data.to_vec() }, patience, then),
+        }
+    }
+
+    fn flush(&self, request: &Request, _node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
+        // The agent closes its copies when it ends: with it all ends, and home may be lost.
+        let Some(handle) = self.0.handles.get(handle.0).filter(|_| request.pid() != 1 && self.0.is_running()) else { return reply.ok() };
+        let (shared, process) = (self.0.clone(), process_of(request.pid()));
+        self.0.delegations.route(Key::Served(handle.node), LockCall::Close, move |ticket| {
+            shared.closed(&handle, process);
+            drop(ticket);
+            let file = lock(&handle.bound).as_ref().map(|bound| bound.file);
+            match file.and_then(|file| shared.outputs.error(file)) {
+                Some(error) => reply.error(Errno::from_i32(error)),
+                None => reply.ok(),
+            }
+        });
+    }
+
+    fn release(
+        &self,
+        _request: &Request,
+        _node: INodeNo,
+        handle: FileHandle,
+        _flags: OpenFlags,
+        _owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.0.handles.remove(handle.0);
+        reply.ok();
+    }
+
+    fn fsync(&self, _request: &Request, _node: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
+        let expected = self.0.expected();
+        if let (Some(expected), Some(handle)) = (expected, self.0.handles.get(handle.0)) {
+            // It is known already if a second descriptor leads to it.
+            lock(&handle.bound).get_or_insert(expected);
+            return reply.error(Errno::from_i32(MET));
+        }
+        let result = self.0.with(handle, |bound| bound.file).and_then(|file| {
+            let done = self.0.ask(file, &What::Sync { data_only });
+            self.0.outputs.error(file).map_or(done, Err).map_err(Errno::from_i32)
+        });
+        answer(reply, result);
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        _node: INodeNo,
+        handle: FileHandle,
+        _owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        _pid: u32,
+        reply: ReplyLock,
+    ) {
+        let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
+        let file = match self.0.with(handle, |bound| bound.file) {
+            Ok(file) => file,
+            Err(error) => return reply.error(error),
+        };
+        self.0.test_lock_then(file, lock, move |result| tell_holder(reply, (start, end), result));
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        _node: INodeNo,
+        handle: FileHandle,
+        _owner: LockOwner,
+        start: u64,
+        end: u64,
+        kind: i32,
+        _pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let process = process_of(request.pid());
+        let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
+        let file = match self.0.with(handle, |bound| bound.file) {
+            Ok(file) => file,
+            Err(error) => return reply.error(error),
+        };
+        self.0.flush_writes();
+        self.0.locks(file, process);
+        let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
+        let (shared, tid) = (self.0.clone(), request.pid().cast_signed());
+        self.0.lock_then(file, process, lock, patience, move |result| match result {
+            Ok(_) if lock.releases_all() => shared.unlocked(file, (process, tid), || reply.ok()),
+            result => answer(reply, result.map_err(Errno::from_i32)),
+        });
+    }
+
+    fn ioctl(
+        &self,
+        _request: &Request,
+        _node: INodeNo,
+        _handle: FileHandle,
+        _flags: IoctlFlags,
+        _command: u32,
+        _data: &[u8],
+        _size: u32,
+        reply: ReplyIoctl,
+    ) {
+        reply.error(Errno::ENOTTY);
+    }
+
+    fn poll(
+        &self,
+        _request: &Request,
+        _node: INodeNo,
+        handle: FileHandle,
+        notifier: PollNotifier,
+        events: PollEvents,
+        flags: PollFlags,
+        reply: ReplyPoll,
+    ) {
+        let file = match self.0.with(handle, |bound| bound.file) {
+            Ok(file) => file,
+            Err(error) => return reply.error(error),
+        };
+        if !self.0.is_stream(file) {
+            return reply.poll(PollEvents::POLLIN | PollEvents::POLLRDNORM | PollEvents::POLLOUT | PollEvents::POLLWRNORM);
+        }
+        match self.0.home.ask(file, &What::Poll) {
+            Ok(Done::Events(now)) => {
+                let now = PollEvents::from_bits_truncate(u32::from(now.cast_unsigned()));
+                let always = PollEvents::POLLERR | PollEvents::POLLHUP;
+                if !now.intersects(events | always) && flags.contains(PollFlags::FUSE_POLL_SCHEDULE_NOTIFY) {
+                    self.0.notify_later(file, events.bits() as i16, notifier);
+                }
+                reply.poll(now);
+            }
+            Ok(_) => reply.error(Errno::EIO),
+            Err(error) => reply.error(Errno::from_i32(error)),
+        }
+    }
+
+    fn lseek(&self, _request: &Request, _node: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        let find = What::Find { offset: offset.max(0).cast_unsigned(), hole: whence == libc::SEEK_HOLE };
+        let result = self.0.with(handle, |bound| bound.file).and_then(|file| self.0.ask(file, &find).map_err(Errno::from_i32));
+        match result {
+            Ok(Done::Offset(offset)) => reply.offset(offset.cast_signed()),
+            Ok(_) => reply.error(Errno::EIO),
+            Err(error) => reply.error(error),
+        }
+    }
+}
+
+impl FileSystem {
+    /// Changes attributes with the user's rights at home.
+    fn set(&self, user: User, node: INodeNo, changes: Changes) -> Result<FileAttr, Errno> {
+        let shown = self.0.shown(node).filter(|shown| !shown.stream && self.0.is_running()).ok_or(Errno::EPERM)?;
+        let abilities = self.0.home.ask(NO_FILE, &What::Tree(user, Box::new(TreeCall::Root(Vec::new()))));
+        if !matches!(abilities, Ok(Done::Tree(Outcome { result: Ok(Value::Count(SETS_SERVED..)), .. }))) {
+            return Err(Errno::EPERM);
+        }
+        let file = self.0.open_description(&shown);
+        self.0.writes(file);
+        let result = self.0.ask(file, &What::Tree(user, Box::new(TreeCall::SetServed(changes))));
+        self.0.writes(file);
+        result.map_err(Errno::from_i32)?;
+        self.0.attributes(node)
+    }
+
+    fn write_behind(&self, file: u16, handle: FileHandle, at: Place, offset: u64, data: &[u8], reply: ReplyWrite) {
+        let (shared, length) = (self.0.clone(), data.len() as u32);
+        if matches!(at, Place::Here(_)) {
+            // The next one may come before home has written this.
+            let _ = shared.with(handle, |bound| bound.went_on(offset, length.into()));
+        }
+        self.0.outputs.write(file, at, data.to_vec(), move |result| match result {
+            Ok(()) => reply.written(length),
+            Err(error) => {
+                let _ = shared.with(handle, Bound::lost_track);
+                reply.error(Errno::from_i32(error));
+            }
+        });
+    }
+}
+
+fn answer(reply: ReplyEmpty, result: Result<Done, Errno>) {
+    match result {
+        Ok(_) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+}
+
+/// A call on a file in non-blocking mode does not wait.
+fn patience(request: &Request, flags: OpenFlags, event: i16) -> Option<Patience> {
+    (flags.0 & libc::O_NONBLOCK == 0).then(|| Patience { tid: request.pid(), events: Some(event) })
+}
+
+/// Answers a test for a lock on these bytes.
+pub(crate) fn tell_holder(reply: ReplyLock, (start, end): (u64, u64), result: Result<Done, i32>) {
+    match result {
+        Ok(Done::Holder(Some((lock, pid)))) => {
+            let end = if lock.length == 0 { i64::MAX } else { lock.start + lock.length - 1 };
+            reply.locked(lock.start.cast_unsigned(), end.cast_unsigned(), lock.kind.into(), pid.cast_unsigned());
+        }
+        Ok(_) => reply.locked(start, end, libc::F_UNLCK, 0),
+        Err(error) => reply.error(Errno::from_i32(error)),
+    }
+}
+
+pub(crate) fn lock_of(request: &Request, process: i32, (start, end): (u64, u64), kind: i32) -> Option<Lock> {
+    let owner = Call::of(request.pid())?.locks(process)?;
+    let start = i64::try_from(start).ok()?;
+    let length = i64::try_from(end).ok().filter(|end| *end != i64::MAX).map_or(0, |end| end - start + 1);
+    Some(Lock { owner, kind: i16::try_from(kind).ok()?, start, length })
+}
+
+/// The process of a thread.
+pub(crate) fn process_of(tid: u32) -> i32 {
+    let status = mosix_sys::procfs::text(tid, "status").unwrap_or_default();
+    mosix_sys::procfs::number(&status, "Tgid").unwrap_or(tid.cast_signed())
+}
+
+pub(crate) fn attributes(node: INodeNo, kind: FileType, stat: &Stat) -> FileAttr {
+    let time = |(seconds, nanoseconds): (i64, u32)| UNIX_EPOCH + Duration::new(seconds.max(0).unsigned_abs(), nanoseconds);
+    let [atime, mtime, ctime] = stat.times;
+    FileAttr {
+        ino: node,
+        size: stat.bytes,
+        blocks: stat.blocks,
+        atime: time(atime),
+        mtime: time(mtime),
+        ctime: time(ctime),
+        crtime: UNIX_EPOCH,
+        kind,
+        perm: (stat.mode & 0o7777) as u16,
+        nlink: stat.links,
+        uid: stat.uid,
+        gid: stat.gid,
+        rdev: 0,
+        blksize: 4096,
+        flags: 0,
+    }
+}

@@ -1,0 +1,21 @@
+//! Home's directories: the FUSE file system that answers a guest's calls from its cache, or asks home.
+
+pub(crate) mod answers;
+pub(crate) mod attributes;
+pub(crate) mod behind;
+pub(crate) mod closing;
+pub(crate) mod filesystem;
+pub(crate) mod groups;
+pub(crate) mod guest;
+pub mod identity;
+pub(crate) mod leaving;
+pub(crate) mod listing;
+pub(crate) mod locks;
+pub(crate) mod mappings;
+pub(crate) mod mount_points;
+pub(crate) mod names;
+pub(crate) mod renamed;
+pub(crate) mod served_locks;
+pub(crate) mod special;
+pub(crate) mod statx;
+pub(crate) mod store;

@@ -1,0 +1,250 @@
+//! What the guest's kernel is told, from what home has answered.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use fuser::{
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry,
+    ReplyXattr, Request, TimeOrNow,
+};
+
+use super::guest::{Guest, OpenFile};
+use super::mount_points::is_mount_point;
+use super::names::{Known, Moment, Shown};
+use super::special::answer_lookup;
+use crate::holder::descriptors::filesystem::FOREVER;
+use crate::lock;
+use crate::trees::protocol::{Attributes, Call, Time, User, Value};
+
+/// Does something with a result, or answers its error.
+macro_rules! some {
+    ($result:expr, $reply:expr) => {
+        match $result {
+            Ok(value) => value,
+            Err(error) => return $reply.error(error),
+        }
+    };
+}
+pub(super) use some;
+
+/// What may be told to this user without asking home. What leads to a node is held for the kernel.
+pub(super) fn find(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Known {
+    if let Some(shown) = guest.mount_points.find(folder, name) {
+        return Known::Node(shown);
+    }
+    if !guest.trusts(user) {
+        return Known::AskName;
+    }
+    let mut names = lock(&guest.names);
+    let known = names.find(folder, name);
+    match &known {
+        Known::Node(shown) => names.hold(shown.node),
+        Known::Absent if !names.keep_absent(folder, name) => return Known::AskName,
+        _ => {}
+    }
+    known
+}
+
+pub(super) fn found(guest: &Arc<Guest>, tid: u32, known: Known, reply: ReplyEntry) {
+    match known {
+        Known::Node(shown) => answer_lookup(guest, tid, shown, reply),
+        _ => absent(guest, true, reply),
+    }
+}
+
+pub(super) fn look(guest: &Arc<Guest>, (user, tid): (User, u32), folder: u64, name: Vec<u8>, reply: ReplyEntry) {
+    let entry = some!(guest.entry(folder, &name), reply);
+    guest.call(user, Call::Look(entry), move |guest, moment, result| entry_is(guest, tid, (folder, &name), moment, result, reply));
+}
+
+/// Answers where a name leads.
+pub(super) fn entry_is(
+    guest: &Arc<Guest>,
+    tid: u32,
+    (folder, name): (u64, &[u8]),
+    moment: Moment,
+    result: Result<Value, Errno>,
+    reply: ReplyEntry,
+) {
+    match result {
+        Err(error) if error.code() == libc::ENOENT => {
+            let is_kept = lock(&guest.names).miss(folder, name, moment);
+            absent(guest, is_kept, reply);
+        }
+        result => answer_lookup(guest, tid, some!(hold(guest, (folder, name), moment, result), reply), reply),
+    }
+}
+
+/// The same for one that was just made.
+pub(super) fn made(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, result: Result<Value, Errno>, reply: ReplyEntry) {
+    show(guest, &some!(hold(guest, (folder, name), moment, result), reply), reply);
+}
+
+/// Records where a name leads, and counts the reference that the kernel is about to get.
+fn hold(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, result: Result<Value, Errno>) -> Result<Shown, Errno> {
+    let Value::Attributes(attributes) = result? else { return Err(Errno::EIO) };
+    let mut names = lock(&guest.names);
+    let shown = names.learn(folder, name, moment, attributes);
+    names.hold(shown.node);
+    Ok(shown)
+}
+
+pub(super) fn show(guest: &Guest, shown: &Shown, reply: ReplyEntry) {
+    let (name, attributes) = (ttl(guest, shown.keeps_name), ttl(guest, shown.keeps_attributes));
+    let name = if is_mount_point(shown.node) { FOREVER } else { name };
+    reply.entry_with_ttls(&attributes, &name, &attr(shown.node, &shown.attributes), Generation(0));
+}
+
+/// The kernel keeps the absence of a name as a name of no node.
+pub(super) fn absent(guest: &Guest, is_kept: bool, reply: ReplyEntry) {
+    if is_kept && guest.keeps() {
+        reply.entry_with_ttls(&Duration::ZERO, &FOREVER, &attr(0, &Attributes::default()), Generation(0));
+    } else {
+        reply.error(Errno::ENOENT);
+    }
+}
+
+pub(super) fn attributes_are(guest: &Guest, node: u64, moment: Moment, result: Result<Value, Errno>, reply: ReplyAttr) {
+    match result {
+        Ok(Value::Attributes(attributes)) => {
+            let shown = lock(&guest.names).refresh(node, moment, attributes);
+            let (is_kept, attributes) = shown.map_or((false, attributes), |shown| (shown.keeps_attributes, shown.attributes));
+            reply.attr(&ttl(guest, is_kept), &attr(node, &attributes));
+        }
+        result => reply.error(result.err().unwrap_or(Errno::EIO)),
+    }
+}
+
+pub(super) fn remove(guest: &Arc<Guest>, request: &Request, parent: INodeNo, name: &OsStr, is_folder: bool, reply: ReplyEmpty) {
+    let entry = some!(guest.entry(parent.0, name.as_bytes()), reply);
+    let name = entry.name.clone();
+    let nodes = lock(&guest.names).named(parent.0, &name).into_iter().chain([parent.0]).collect();
+    guest.change(guest.user(request), nodes, Call::Remove { entry, is_folder }, move |guest, moment, result| {
+        if result.is_ok() {
+            lock(&guest.names).remove(parent.0, &name, moment);
+        }
+        answer(reply, result);
+    });
+}
+
+/// How the kernel is to treat an open file.
+pub(super) fn opened(guest: &Guest, node: u64, handle: u64, is_watched: bool, flags: i32) -> FopenFlags {
+    let is_written = flags & libc::O_ACCMODE != libc::O_RDONLY;
+    let appends = flags & libc::O_APPEND != 0 && is_written;
+    let is_cached = is_watched && !appends && flags & libc::O_DIRECT == 0;
+    guest.add(handle, OpenFile { node, is_cached, is_written });
+    match (is_cached, lock(&guest.names).open(node, handle, is_cached)) {
+        (false, _) => FopenFlags::FOPEN_DIRECT_IO,
+        (true, true) => FopenFlags::FOPEN_KEEP_CACHE,
+        (true, false) => FopenFlags::empty(),
+    }
+}
+
+pub(super) fn created(
+    guest: &Guest,
+    (folder, name): (u64, &[u8]),
+    (handle, user, flags): (u64, User, i32),
+    moment: Moment,
+    result: Result<Value, Errno>,
+    reply: ReplyCreate,
+) {
+    match result {
+        Ok(Value::Opened { attributes, is_watched, .. }) => {
+            let mut names = lock(&guest.names);
+            let shown = names.learn(folder, name, moment, attributes);
+            names.hold(shown.node);
+            drop(names);
+            let how = opened(guest, shown.node, handle, is_watched, flags);
+            if is_watched {
+                guest.may_write((shown.node, handle), user, flags, attributes, true);
+            }
+            let ttl = ttl(guest, shown.keeps_name && shown.keeps_attributes);
+            reply.created(&ttl, &attr(shown.node, &shown.attributes), Generation(0), FileHandle(handle), how);
+        }
+        result => reply.error(result.err().unwrap_or(Errno::EIO)),
+    }
+}
+
+pub(super) fn answer(reply: ReplyEmpty, result: Result<Value, Errno>) {
+    match result {
+        Ok(_) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub(super) fn data(reply: ReplyData, result: Result<Value, Errno>) {
+    match result {
+        Ok(Value::Bytes(bytes)) => reply.data(&bytes),
+        result => reply.error(result.err().unwrap_or(Errno::EIO)),
+    }
+}
+
+/// The kernel asks for the size first, by a size of 0.
+pub(super) fn sized(reply: ReplyXattr, size: u32, result: Result<Value, Errno>) {
+    match result {
+        Ok(Value::Bytes(bytes)) if size == 0 => reply.size(u32::try_from(bytes.len()).unwrap_or(u32::MAX)),
+        Ok(Value::Bytes(bytes)) if bytes.len() > size as usize => reply.error(Errno::ERANGE),
+        Ok(Value::Bytes(bytes)) => reply.data(&bytes),
+        result => reply.error(result.err().unwrap_or(Errno::EIO)),
+    }
+}
+
+pub(super) fn ttl(guest: &Guest, is_kept: bool) -> Duration {
+    if is_kept && guest.keeps() { FOREVER } else { Duration::ZERO }
+}
+
+pub(crate) fn time(time: TimeOrNow) -> Time {
+    match time {
+        TimeOrNow::Now => Time::Now,
+        TimeOrNow::SpecificTime(time) => match time.duration_since(UNIX_EPOCH) {
+            Ok(after) => Time::At(after.as_secs().cast_signed(), after.subsec_nanos()),
+            // Nanoseconds count forwards, even before 1970.
+            Err(before) => {
+                let before = before.duration();
+                match before.subsec_nanos() {
+                    0 => Time::At(-before.as_secs().cast_signed(), 0),
+                    rest => Time::At(-before.as_secs().cast_signed() - 1, 1_000_000_000 - rest),
+                }
+            }
+        },
+    }
+}
+
+pub(super) fn kind(mode: u32) -> FileType {
+    match mode & libc::S_IFMT {
+        libc::S_IFDIR => FileType::Directory,
+        libc::S_IFLNK => FileType::Symlink,
+        libc::S_IFIFO => FileType::NamedPipe,
+        libc::S_IFSOCK => FileType::Socket,
+        libc::S_IFCHR => FileType::CharDevice,
+        libc::S_IFBLK => FileType::BlockDevice,
+        _ => FileType::RegularFile,
+    }
+}
+
+pub(super) fn attr(node: u64, attributes: &Attributes) -> FileAttr {
+    let time = |(seconds, nanoseconds): (i64, u32)| match u64::try_from(seconds) {
+        Ok(seconds) => UNIX_EPOCH + Duration::new(seconds, nanoseconds),
+        Err(_) => UNIX_EPOCH - Duration::from_secs(seconds.unsigned_abs()) + Duration::new(0, nanoseconds),
+    };
+    let [accessed, modified, changed] = attributes.times;
+    FileAttr {
+        ino: INodeNo(node),
+        size: attributes.size,
+        blocks: attributes.blocks,
+        atime: time(accessed),
+        mtime: time(modified),
+        ctime: time(changed),
+        crtime: UNIX_EPOCH,
+        kind: kind(attributes.mode),
+        perm: (attributes.mode & 0o7777) as u16,
+        nlink: attributes.links,
+        uid: attributes.uid,
+        gid: attributes.gid,
+        rdev: attributes.device,
+        blksize: super::identity::block_bytes(node, attributes),
+        flags: 0,
+    }
+}

@@ -1,0 +1,74 @@
+//! Extended attributes of files in home's trees, and those by which the agent talks to the server.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+
+use fuser::{Errno, ReplyEmpty, ReplyXattr};
+
+use super::answers::{answer, sized, some};
+use super::guest::Guest;
+use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
+use crate::trees::nameless::REFERENCE;
+use crate::trees::protocol::{Call, FINDS_PATHS, REOPENS, User, Value};
+
+/// Exists on files on which the guest has a lock.
+pub(super) const LOCKED: &str = "trusted.mosix.locked";
+/// The file's present path at home.
+pub(super) const PATH_AT_HOME: &str = "trusted.mosix.path";
+
+fn is_served(name: &[u8]) -> bool {
+    name.starts_with(b"user.") || name.starts_with(b"trusted.") || name.starts_with(b"system.")
+}
+
+pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size: u32, reply: ReplyXattr) {
+    if let Some(value) = guest.identity_attribute(name.as_bytes()) {
+        return sized(reply, size, Ok(Value::Bytes(value)));
+    }
+    if name == LOCKED {
+        return sized(reply, size, if guest.has_lock(node) { Ok(Value::Bytes(b"1".into())) } else { Err(Errno::ENODATA) });
+    }
+    if name == CLAIM_TO_READ || name == CLAIM_TO_WRITE {
+        return guest.claim_then(node, name == CLAIM_TO_WRITE, move |result| {
+            sized(reply, size, Ok(Value::Bytes(result.err().unwrap_or_else(|| GRANTED.into()).into_bytes())));
+        });
+    }
+    if name == PATH_AT_HOME {
+        let file = some!(if guest.home_can(FINDS_PATHS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
+        return guest.call(user, Call::Path(file), move |_, _, result| sized(reply, size, result));
+    }
+    if name == REFERENCE {
+        let file = some!(if guest.home_can(REOPENS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
+        return guest.call(user, Call::Refer(file), move |_, _, result| sized(reply, size, result));
+    }
+    // The kernel asks for capabilities with each program.
+    if !is_served(name.as_bytes()) {
+        return reply.error(if name.as_bytes().starts_with(b"security.") { Errno::ENODATA } else { Errno::EOPNOTSUPP });
+    }
+    let file = some!(guest.place(node, None), reply);
+    guest.call(user, Call::GetAttribute { file, name: name.as_bytes().to_vec() }, move |_, _, result| sized(reply, size, result));
+}
+
+/// Sets an attribute to a value with the flags of setxattr(2), or removes it. That changes the file's `st_ctime`, and an access list also its mode.
+pub(super) fn set(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
+    let (file, name) = (some!(guest.place(node, None), reply), name.as_bytes().to_vec());
+    let is_about_rights = name.starts_with(b"system.");
+    let call =
+        Call::SetAttribute { file, name, value: value.map(|(value, _)| value.to_vec().into()), flags: value.map_or(0, |(_, flags)| flags) };
+    guest.change(user, vec![node], call, move |guest, _, result| {
+        guest.drop_attributes(node);
+        answer(reply, result);
+        // Not before: the kernel has locked a folder for this call.
+        if is_about_rights {
+            guest.reopen_folder(node);
+        }
+    });
+}
+
+pub(super) fn list(guest: &Arc<Guest>, user: User, node: u64, size: u32, reply: ReplyXattr) {
+    let file = some!(guest.place(node, None), reply);
+    guest.call(user, Call::ListAttributes(file), move |_, _, result| {
+        let shown = |names: &[u8]| names.split_inclusive(|byte| *byte == 0).filter(|name| is_served(name)).collect::<Vec<_>>().concat();
+        sized(reply, size, result.map(|value| if let Value::Bytes(names) = value { Value::Bytes(shown(&names)) } else { value }));
+    });
+}

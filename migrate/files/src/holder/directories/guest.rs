@@ -1,0 +1,359 @@
+//! The guest's end of home's folder trees: what all requests of its kernel share, and how changes at home reach it.
+//!
+//! What the kernel has cached of a file must go before the guest can hear of a change. So home's reports are worked off in order by one thread, and whoever
+//! is to tell the guest something waits behind them ([`Guest::refresh_then`]). Answers of home are taken by a thread that must not wait for the kernel.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use fuser::{Errno, Request};
+use nix::sys::eventfd::EventFd;
+
+use super::behind::Behind;
+use super::listing::{Learnt, Reading};
+use super::mount_points::MountPoints;
+use super::names::{Moment, Names, Task};
+use super::special::OnSpecialFile;
+use crate::holder::kernel::Kernel;
+use crate::holder::shared::{FolderTrees, Shared};
+use crate::lock;
+use crate::lock_ranges::Ranges;
+use crate::protocol::{Done, NO_FILE, Owner, What};
+use crate::trees::groups::Groups;
+use crate::trees::protocol::{Call, Entry, News, Outcome, Place, Reference, User, Value};
+
+type Then = Box<dyn FnOnce() + Send>;
+
+/// What all requests share.
+pub(crate) struct Guest {
+    pub(super) shared: Arc<Shared>,
+    /// Absolute paths of the trees.
+    pub(super) folders: Vec<String>,
+    pub(super) mount_points: MountPoints,
+    /// Home's numbers of devices that the guest uses directly, by this node's.
+    pub(super) direct_devices: Mutex<BTreeMap<u64, u64>>,
+    /// Processes that are root's may become others, who know less: the kernel must ask each time.
+    is_root: bool,
+    /// What home has been told.
+    pub(super) groups: Groups,
+    pub(super) names: Mutex<Names>,
+    pub(super) files: Mutex<HashMap<u64, OpenFile>>,
+    pub(super) listings: Mutex<HashMap<u64, Reading>>,
+    /// Folders whose names home is asked for, and what waits for the answer.
+    pub(super) learning: Mutex<HashMap<u64, Vec<Learnt>>>,
+    /// Contents of files that have just been opened, by handle, for the first read.
+    contents: Mutex<HashMap<u64, (Moment, Vec<u8>)>>,
+    next: AtomicU64,
+    /// Files that home is just opening, though the guest has them already, and what waits for that.
+    opening: Mutex<HashMap<u64, Vec<Then>>>,
+    /// Locks that the guest has; `None`: too many to know which.
+    pub(super) locks: Mutex<BTreeMap<LockHolder, Option<Ranges>>>,
+    orders: OnceLock<Sender<Order>>,
+    /// What home has not done yet, though the guest goes on.
+    pub(super) behind: Mutex<Behind>,
+    /// Readable while there is any.
+    pub(super) is_behind: EventFd,
+    /// Home's, once they are known: see [`CHECKS_LOCKS`](crate::trees::protocol::CHECKS_LOCKS).
+    pub(super) abilities: AtomicU64,
+    /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
+    pub(super) asks_again: AtomicBool,
+    /// See [`NEXT_TMPFILE`](crate::trees::nameless::NEXT_TMPFILE).
+    pub(super) next_tmpfile: Mutex<Option<Reference>>,
+    pub(crate) on_special_file: OnceLock<OnSpecialFile>,
+    /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
+    pub(crate) kernel: OnceLock<Kernel>,
+}
+
+/// Small files whose contents wait for the first read.
+const MAX_CONTENTS: usize = 256;
+
+/// An open file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OpenFile {
+    pub(super) node: u64,
+    /// The kernel caches it.
+    pub(super) is_cached: bool,
+    pub(super) is_written: bool,
+}
+
+/// Node, handle and owner. The locks of a process belong to no handle: 0.
+pub(super) type LockHolder = (u64, u64, Owner);
+
+/// The kernel has to forget this; then the other is done.
+type Order = (BTreeSet<Task>, Then);
+
+/// For [`Guest::work`].
+pub(crate) struct Orders(Receiver<Order>);
+
+impl Guest {
+    pub(crate) fn new(shared: Arc<Shared>, folders: Vec<String>, is_root: bool, is_behind: EventFd) -> Self {
+        let (names, files, listings, contents, next, opening, locks, orders) = Default::default();
+        let (behind, abilities, asks_again, learning) = Default::default();
+        Self {
+            shared,
+            folders,
+            mount_points: MountPoints::default(),
+            direct_devices: Mutex::default(),
+            is_root,
+            groups: Groups::default(),
+            names,
+            files,
+            listings,
+            contents,
+            next,
+            opening,
+            locks,
+            orders,
+            behind,
+            is_behind,
+            abilities,
+            asks_again,
+            learning,
+            next_tmpfile: Mutex::default(),
+            on_special_file: OnceLock::new(),
+            kernel: OnceLock::new(),
+        }
+    }
+
+    /// Takes the orders that [`Self::work`] is to obey.
+    pub(crate) fn open(&self) -> Orders {
+        let (orders, queue) = channel();
+        let _ = self.orders.set(orders);
+        Orders(queue)
+    }
+
+    /// Obeys all orders.
+    pub(crate) fn work(&self, Orders(orders): Orders, kernel: &Kernel) {
+        for (tasks, then) in orders {
+            for task in tasks {
+                match task {
+                    Task::Name(folder, name) if self.mount_points.find(folder, &name).is_some() => {}
+                    Task::Name(folder, name) => kernel.drop_name(folder, &name, self.asks_again.load(Ordering::Relaxed)),
+                    Task::Attributes(node) => kernel.drop_attributes(node),
+                    Task::Contents(node) => {
+                        kernel.drop_contents(node);
+                        kernel.settle_size_of(node);
+                    }
+                    Task::Size(node) => kernel.settle_size_of(node),
+                }
+            }
+            then();
+        }
+    }
+
+    /// The kernel forgets this, if anything; then the other is done.
+    pub(super) fn forget_then(&self, tasks: BTreeSet<Task>, then: impl FnOnce() + Send + 'static) {
+        if tasks.is_empty() { then() } else { self.order((tasks, Box::new(then))) }
+    }
+
+    /// The kernel forgets the attributes of a node at once. It waits for nothing to do so.
+    pub(super) fn drop_attributes(&self, node: u64) {
+        self.kernel.get().into_iter().for_each(|kernel| kernel.drop_attributes(node));
+    }
+
+    fn order(&self, order: Order) {
+        // Without the thread nothing is served any more.
+        if let Some(orders) = self.orders.get() {
+            let _ = orders.send(order);
+        }
+    }
+
+    // --- home ------------------------------------------------------------------------------------------------------------
+
+    /// Makes a call for a user, when home has all that it depends on; `then` gets what came of it, and how old that can be. It must not wait.
+    pub(super) fn call(
+        self: &Arc<Self>,
+        user: User,
+        call: Call,
+        then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
+    ) {
+        let last = self.last_before(&call);
+        // A new name publishes a file: others may run or lock it at once.
+        if matches!(call, Call::Rename { .. } | Call::Link { .. }) {
+            let guest = self.clone();
+            return self.store_then(last, move || guest.clone().when_closed(move || guest.ask(user, call, then)));
+        }
+        if last == 0 {
+            return self.ask(user, call, then);
+        }
+        let guest = self.clone();
+        self.store_then(last, move || guest.ask(user, call, then));
+    }
+
+    fn ask(self: &Arc<Self>, user: User, call: Call, then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static) {
+        let (guest, asked) = (self.clone(), lock(&self.names).now());
+        let inodes = call.inodes();
+        self.shared.home.ask_then(NO_FILE, &What::Tree(user, Box::new(call)), move |result| {
+            let (as_of, result) = match result {
+                Ok(Done::Tree(Outcome { as_of, result })) => (as_of, result.map_err(Errno::from_i32)),
+                Ok(_) => (0, Err(Errno::EIO)),
+                Err(error) => (0, Err(Errno::from_i32(error))),
+            };
+            if matches!(&result, Err(error) if error.code() == libc::ESTALE) {
+                let mut names = lock(&guest.names);
+                inodes.iter().flatten().for_each(|inode| names.doubt(inode));
+            }
+            then(&guest, Moment { as_of, asked }, result);
+        });
+    }
+
+    /// The same for a call that changes these nodes, or names in them.
+    pub(super) fn change(
+        self: &Arc<Self>,
+        user: User,
+        nodes: Vec<u64>,
+        call: Call,
+        then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
+    ) {
+        if !matches!(call, Call::StoreAll(_)) {
+            self.share(nodes.iter().copied());
+        }
+        let changes_names =
+            matches!(call, Call::Make { .. } | Call::Create { .. } | Call::Link { .. } | Call::Rename { .. } | Call::Remove { .. });
+        let touch = move |names: &mut Names| if changes_names { names.touch_names(&nodes) } else { names.touch(&nodes) };
+        touch(&mut lock(&self.names));
+        self.call(user, call, move |guest, moment, result| {
+            let mut names = lock(&guest.names);
+            touch(&mut names);
+            let asked = names.now();
+            drop(names);
+            then(guest, Moment { asked, ..moment }, result);
+        });
+    }
+
+    /// How home finds a node; by this open file if there is one.
+    pub(super) fn place(&self, node: u64, handle: Option<u64>) -> Result<Place, Errno> {
+        let place = lock(&self.names).place(node).ok_or(Errno::ESTALE)?;
+        Ok(Place { handle: handle.or(place.handle), ..place })
+    }
+
+    pub(super) fn entry(&self, folder: u64, name: &[u8]) -> Result<Entry, Errno> {
+        Ok(Entry { folder: self.place(folder, None)?, name: name.to_vec() })
+    }
+
+    pub(super) fn new_handle(&self) -> u64 {
+        self.next.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// What is known may be told to this user.
+    pub(super) fn trusts(&self, user: User) -> bool {
+        !self.is_root || user.uid == 0
+    }
+
+    /// The kernel may keep what it is told, for all users.
+    pub(super) fn keeps(&self) -> bool {
+        !self.is_root
+    }
+
+    // --- changes by others -----------------------------------------------------------------------------------------------
+
+    /// Takes in what home reports, as soon as it does.
+    pub(crate) fn follow(self: &Arc<Self>) {
+        let after = lock(&self.names).applied();
+        self.call(NOBODY, Call::Await(after), |guest, _, result| {
+            // An error means that home has closed the trees.
+            if let Ok(Value::News(news)) = result {
+                guest.apply(news, Box::new(|| ()));
+                guest.follow();
+            }
+        });
+    }
+
+    /// Calls `then` when the guest sees all changes that others have made until now. Whatever tells it of them must wait for this.
+    pub(crate) fn refresh_then(self: &Arc<Self>, then: impl FnOnce() + Send + 'static) {
+        let after = lock(&self.names).applied();
+        self.call(NOBODY, Call::Check(after), move |guest, _, result| match result {
+            Ok(Value::News(news)) => guest.apply(news, Box::new(then)),
+            _ => then(),
+        });
+    }
+
+    pub(super) fn apply(&self, news: News, then: Then) {
+        // Even without changes: others may still be waiting for the kernel.
+        let tasks = lock(&self.names).apply(news);
+        self.share(tasks.iter().filter_map(|task| match task {
+            Task::Attributes(node) | Task::Contents(node) | Task::Size(node) => Some(*node),
+            Task::Name(..) => None,
+        }));
+        self.order((tasks, then));
+    }
+
+    /// The guest has changed who may look into a folder. The kernel does not ask for names that it keeps.
+    pub(super) fn reopen_folder(&self, node: u64) {
+        let tasks = lock(&self.names).reopen_folder(node);
+        if !tasks.is_empty() {
+            self.order((tasks, Box::new(|| ())));
+        }
+    }
+
+    /// Calls `then` when the kernel has dropped the contents of a file, and home has what was written there through mappings.
+    pub(super) fn forget_contents_then(&self, node: u64, then: impl FnOnce() + Send + 'static) {
+        self.order(([Task::Contents(node)].into(), Box::new(then)));
+    }
+
+    // --- open files ------------------------------------------------------------------------------------------------------
+
+    pub(super) fn add(&self, handle: u64, file: OpenFile) {
+        lock(&self.files).insert(handle, file);
+    }
+
+    /// Home is about to open a file that the guest has already.
+    pub(super) fn open_later(&self, handle: u64) {
+        lock(&self.opening).insert(handle, Vec::new());
+    }
+
+    /// It has done so.
+    pub(super) fn has_opened(&self, handle: u64) {
+        let waiting = lock(&self.opening).remove(&handle);
+        waiting.into_iter().flatten().for_each(|then| then());
+    }
+
+    /// Does something when home has opened a file.
+    pub(super) fn when_open(&self, handle: u64, then: impl FnOnce() + Send + 'static) {
+        if let Some(waiting) = lock(&self.opening).get_mut(&handle) {
+            return waiting.push(Box::new(then));
+        }
+        then();
+    }
+
+    /// Home has sent what is in a file.
+    pub(super) fn keep_contents(&self, handle: u64, moment: Moment, bytes: Vec<u8>) {
+        let mut contents = lock(&self.contents);
+        if contents.len() < MAX_CONTENTS {
+            contents.insert(handle, (moment, bytes));
+        }
+    }
+
+    /// The answer to the first read, if it is known.
+    pub(super) fn take_contents(&self, (node, handle): (u64, u64), offset: u64, size: u32) -> Option<Vec<u8>> {
+        let (moment, bytes) = lock(&self.contents).remove(&handle)?;
+        let is_all = offset == 0 && bytes.len() <= size as usize;
+        (is_all && lock(&self.names).is_as_of(node, moment)).then_some(bytes)
+    }
+
+    pub(super) fn remove(&self, handle: u64) -> Option<OpenFile> {
+        lock(&self.contents).remove(&handle);
+        lock(&self.locks).retain(|(_, other, _), _| *other != handle);
+        lock(&self.files).remove(&handle)
+    }
+}
+
+impl FolderTrees for Guest {
+    fn refresh(self: Arc<Self>, then: Then) {
+        self.refresh_then(then);
+    }
+
+    fn flush(self: Arc<Self>, then: Then) {
+        let last = lock(&self.behind).last();
+        self.store_then(last, then);
+    }
+}
+
+/// For calls that need no rights.
+pub(super) const NOBODY: User = User { uid: 0, gid: 0 };
+
+pub(crate) fn user_of(request: &Request) -> User {
+    User { uid: request.uid().unwrap_or(0), gid: request.gid().unwrap_or(0) }
+}

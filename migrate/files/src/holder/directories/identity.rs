@@ -1,0 +1,105 @@
+//! Tells a guest's C library which device and inode numbers a served file has at home.
+//!
+//! FUSE cannot set `st_dev`, and needs inode numbers that are unique across all of home's file systems. So code in the guest corrects the results of
+//! stat(2) (`mosix_attributes::file_identity`). Most files need only the device number of home's root directory. The others are marked by an
+//! `st_blksize` other than [`PLAIN_BLOCK_BYTES`], and the code asks for their numbers by an extended attribute of its root directory.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, OnceLock};
+
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+use super::guest::{Guest, NOBODY};
+use crate::lock;
+use crate::trees::protocol::{Attributes, Call, Value};
+
+/// `st_blksize` of a file that has home's inode number, and is on the device of home's root directory. Programs buffer so much: each write goes home.
+pub const PLAIN_BLOCK_BYTES: u32 = 64 << 10;
+/// Beginning of the attribute for one file. Its `st_ino` follows, as 16 letters from `a` to `p`, the lowest 4 bits first. The value is three 64-bit
+/// words: `st_dev`, `st_ino`, and the device as in `struct statx`. Processes keep the code that asks for it across upgrades.
+pub const FILE_ATTRIBUTE: &[u8; 16] = b"user.mosix.file.";
+/// The attribute whose value is 64-bit words: the device of home's root directory, then pairs of a device of this node and the same at home.
+const DEVICES_ATTRIBUTE: &str = "trusted.mosix.devices";
+/// Maximum number of these pairs.
+pub const MAX_DIRECT_DEVICES: usize = 15;
+
+/// The device of the first tree. A server process has one guest.
+static ROOT_DEVICE: OnceLock<u64> = OnceLock::new();
+
+/// The device numbers that a process must replace, each with home's. The first is that of the served file system. Empty if the root directory of the
+/// process is not served.
+#[must_use]
+pub fn devices_of(pid: i32) -> Vec<(u64, u64)> {
+    let ask = || -> io::Result<Vec<(u64, u64)>> {
+        let root = format!("/proc/{pid}/root");
+        let mut value = [0; 8 + 16 * MAX_DIRECT_DEVICES];
+        let length = rustix::fs::getxattr(&root, DEVICES_ATTRIBUTE, &mut value)?;
+        let found = statx(CWD, &root, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+        let answer = value.as_chunks().0.iter().take(length / 8).map(|word| u64::from_le_bytes(*word));
+        let words: Vec<u64> = [libc::makedev(found.stx_dev_major, found.stx_dev_minor)].into_iter().chain(answer).collect();
+        Ok(words.as_chunks().0.iter().map(|[own, homes]| (*own, *homes)).collect())
+    };
+    ask().unwrap_or_default()
+}
+
+/// A device number as the two 32-bit fields of `struct statx`.
+#[must_use]
+pub fn as_in_statx(device: u64) -> u64 {
+    u64::from(libc::major(device)) | u64::from(libc::minor(device)) << 32
+}
+
+/// The `st_blksize` of a node.
+pub(crate) fn block_bytes(node: u64, attributes: &Attributes) -> u32 {
+    let inode = attributes.inode;
+    // Mount points and absent names have no inode.
+    let is_plain = inode.number == 0 || inode.device == *ROOT_DEVICE.get_or_init(|| inode.device) && inode.number == node;
+    attributes.block_size.max(if is_plain { PLAIN_BLOCK_BYTES } else { 2 * PLAIN_BLOCK_BYTES })
+}
+
+impl Guest {
+    /// Asks home for the devices of directories that the guest uses directly.
+    pub(crate) fn ask_devices(self: &Arc<Self>, direct: Vec<String>) {
+        for path in direct {
+            let Ok(own) = std::fs::metadata(&path).map(|found| found.dev()) else { continue };
+            self.call(NOBODY, Call::Root(path.into_bytes()), move |guest, _, result| {
+                // An error means that the guest's user cannot reach the directory.
+                if let Ok(Value::Attributes(Attributes { inode, .. })) = result
+                    && inode.device != own
+                {
+                    lock(&guest.direct_devices).entry(own).or_insert(inode.device);
+                }
+            });
+        }
+    }
+
+    /// The value of an attribute of this module. `None` for other names, and for files that are not known.
+    pub(crate) fn identity_attribute(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let words = if name == DEVICES_ATTRIBUTE.as_bytes() {
+            let direct = lock(&self.direct_devices);
+            let pairs = direct.iter().take(MAX_DIRECT_DEVICES).flat_map(|(own, homes)| [*own, *homes]);
+            [*ROOT_DEVICE.get()?].into_iter().chain(pairs).collect()
+        } else {
+            let node = node_in(name.strip_prefix(FILE_ATTRIBUTE)?)?;
+            let inode = lock(&self.names).place(node)?.inode;
+            vec![inode.device, inode.number, as_in_statx(inode.device)]
+        };
+        Some(words.into_iter().flat_map(u64::to_le_bytes).collect())
+    }
+}
+
+fn node_in(letters: &[u8]) -> Option<u64> {
+    let letters: &[u8; 16] = letters.try_into().ok()?;
+    letters.iter().try_rfold(0, |node, letter| Some(node << 4 | u64::from(letter.checked_sub(b'a').filter(|bits| *bits < 16)?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_spelled_with_its_lowest_bits_first() {
+        assert_eq!(node_in(b"cbaaaaaaaaaaaaai"), Some(1 << 63 | 0x12));
+        assert_eq!((node_in(b"cb"), node_in(b"qaaaaaaaaaaaaaaa")), (None, None));
+    }
+}

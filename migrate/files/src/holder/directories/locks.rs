@@ -1,0 +1,161 @@
+//! The guest's locks on files in home's trees. Home holds them, and each is a moment at which the two agree on what has been written.
+
+use std::sync::Arc;
+
+use fuser::Errno;
+
+use super::guest::Guest;
+use crate::holder::descriptors::delegation::{Coherence, Description, Key, LockCall, Route, Ticket, wait_for};
+use crate::holder::descriptors::filesystem::process_of;
+use crate::holder::maps;
+use crate::holder::shared::{FolderTrees, Patience};
+use crate::lock;
+use crate::lock_ranges::Ranges;
+use crate::protocol::{Done, Lock, NO_FILE, Owner, What};
+use crate::trees::protocol::{CHECKS_LOCKS, Call, Outcome, User, Value};
+
+impl Guest {
+    /// Takes, changes or gives back a lock. The guest sees what others have written when it has it.
+    pub(super) fn lock_then(
+        self: &Arc<Self>,
+        (user, process): (User, i32),
+        (node, handle): (u64, u64),
+        asked: Lock,
+        patience: Option<Patience>,
+        then: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) {
+        let (guest, call) = (self.clone(), LockCall::Set(Description::InTree(user, handle), asked));
+        self.shared.delegations.route(Key::InTree(node), call, move |route| match route {
+            Route::Local => {
+                guest.note(node, handle, &asked);
+                then(Ok(()));
+            }
+            Route::Home(ticket) => guest.lock_at_home(ticket, (user, process), (node, handle), asked, patience, then),
+        });
+    }
+
+    fn lock_at_home(
+        self: &Arc<Self>,
+        ticket: Ticket,
+        (user, process): (User, i32),
+        (node, handle): (u64, u64),
+        asked: Lock,
+        patience: Option<Patience>,
+        then: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) {
+        let guest = self.clone();
+        let ask = move || {
+            let shared = guest.shared.clone();
+            let call = if !is_release(&asked) && guest.home_can(CHECKS_LOCKS) {
+                Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).applied() }
+            } else {
+                Call::Lock { handle, lock: asked }
+            };
+            shared.ask_or_wait(NO_FILE, What::Tree(user, Box::new(call)), patience, move |_, result| {
+                let done = match result {
+                    Ok(done) => done,
+                    Err(error) => {
+                        drop(ticket);
+                        return then(Err(Errno::from_i32(error)));
+                    }
+                };
+                guest.note(node, handle, &asked);
+                ticket.done(TreeFile { guest: guest.clone(), node });
+                if is_release(&asked) {
+                    return then(Ok(()));
+                }
+                let shared = guest.shared.clone();
+                let granted = move || shared.refresh_files_then(|| then(Ok(())));
+                match done {
+                    Done::Tree(Outcome { result: Ok(Value::News(news)), .. }) => guest.apply(news, Box::new(granted)),
+                    _ => guest.refresh_then(granted),
+                }
+            });
+        };
+        let opened = self.clone();
+        let ask = move || opened.when_open(handle, ask);
+        // It is for others, too.
+        self.share([node]);
+        let stored = self.clone();
+        let ask = move || stored.flush(Box::new(ask));
+        // Others may read what it wrote through a mapping as soon as it gives the lock back.
+        if is_release(&asked) && maps::shares(process, node) { self.forget_contents_then(node, ask) } else { ask() }
+    }
+
+    /// Finds out who has a lock that conflicts with this one.
+    pub(super) fn test_lock_then(
+        self: &Arc<Self>,
+        user: User,
+        (node, handle): (u64, u64),
+        asked: Lock,
+        then: impl FnOnce(Result<Done, i32>) + Send + 'static,
+    ) {
+        let (guest, call) = (self.clone(), LockCall::Test(Description::InTree(user, handle), asked));
+        self.shared.delegations.route(Key::InTree(node), call, move |route| {
+            let Route::Home(ticket) = route else { return then(Ok(Done::Holder(None))) };
+            let (home, what) = (guest.shared.home.clone(), What::Tree(user, Box::new(Call::TestLock { handle, lock: asked })));
+            let answer = move |result| {
+                drop(ticket);
+                then(result);
+            };
+            guest.when_open(handle, move || home.ask_then(NO_FILE, &what, answer));
+        });
+    }
+
+    /// The process of a thread has closed a file, and so loses its record locks on it.
+    pub(super) fn unlock_then(self: &Arc<Self>, user: User, (node, handle): (u64, u64), tid: u32, then: impl FnOnce() + Send + 'static) {
+        let guest = self.clone();
+        self.shared.delegations.route(Key::InTree(node), LockCall::Close, move |route| {
+            // Home keeps a description for each process that has taken locks, until that releases all at once.
+            let was_locked = lock(&guest.locks).keys().any(|(locked, ..)| *locked == node);
+            let pid = was_locked.then(|| process_of(tid));
+            let pid = pid.filter(|pid| lock(&guest.locks).contains_key(&(node, 0, Owner::Process(*pid))));
+            // The file may have been locked when the process left. A node has its inode's number, unless two file systems use that.
+            let pid = pid.or_else(|| guest.shared.may_have_locked(node, || process_of(tid)).then(|| process_of(tid)));
+            match (route, pid) {
+                (Route::Home(ticket), Some(pid)) => {
+                    guest.lock_at_home(ticket, (user, pid), (node, handle), Lock::none_of(pid), None, |_| then());
+                }
+                _ => then(),
+            }
+        });
+    }
+
+    /// The guest has a lock on this file.
+    pub(super) fn has_lock(&self, node: u64) -> bool {
+        lock(&self.locks).iter().any(|((locked, ..), held)| *locked == node && !held.as_ref().is_some_and(Ranges::is_empty))
+    }
+
+    fn note(&self, node: u64, handle: u64, asked: &Lock) {
+        let holder = (node, if matches!(asked.owner, Owner::Process(_)) { 0 } else { handle }, asked.owner);
+        let mut locks = lock(&self.locks);
+        if asked.releases_all() {
+            locks.remove(&holder);
+        } else {
+            locks.entry(holder).or_insert_with(|| Some(Ranges::default())).take_if(|ranges| !ranges.set(asked));
+        }
+    }
+}
+
+/// A file whose locks may be delegated.
+struct TreeFile {
+    guest: Arc<Guest>,
+    node: u64,
+}
+
+impl Coherence for TreeFile {
+    fn refresh(&self) {
+        wait_for(|done| self.guest.shared.refresh_then(done));
+    }
+
+    fn flush(&self) {
+        if maps::anybody(|pid| maps::shares(pid, self.node)) {
+            wait_for(|done| self.guest.forget_contents_then(self.node, done));
+        }
+        self.guest.shared.flush_writes();
+    }
+}
+
+fn is_release(lock: &Lock) -> bool {
+    i32::from(lock.kind) == libc::F_UNLCK
+}

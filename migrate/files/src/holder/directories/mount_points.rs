@@ -1,0 +1,100 @@
+//! Names in served directories on which the agent mounts something.
+//!
+//! Home need not have such a name. The kernel unmounts what is on a name that it is told to forget, or that leads to another node: so these names
+//! are answered here, always alike, and changes at home do not affect them.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::fd::AsRawFd;
+use std::sync::{PoisonError, RwLock};
+
+use fuser::Errno;
+use rustix::fs::XattrFlags;
+
+use super::names::Shown;
+use crate::trees::protocol::Attributes;
+
+/// Extended attribute by which the agent declares the mount points in a directory: for each a byte for its type, its name, and a slash.
+pub(super) const ATTRIBUTE: &str = "trusted.mosix.mount_points";
+/// Maximum number of mount points of one guest.
+const MAX_MOUNT_POINTS: usize = 1024;
+/// Node of the first mount point. No file of home gets such a number.
+const FIRST_NODE: u64 = u64::MAX - MAX_MOUNT_POINTS as u64;
+const DIRECTORY: u8 = b'd';
+const FILE: u8 = b'f';
+
+/// Makes names in a served directory usable as mount points, each for a directory (`true`) or for another file. For PID 1 of the guest's namespace.
+///
+/// # Errors
+/// The directory is not served, or the guest has too many mount points.
+pub fn declare_mount_points(directory: impl AsFd, names: &[(&[u8], bool)]) -> io::Result<()> {
+    let entry = |(name, is_directory): &(&[u8], bool)| [&[if *is_directory { DIRECTORY } else { FILE }], *name, b"/"].concat();
+    let value: Vec<u8> = names.iter().flat_map(entry).collect();
+    let path = format!("/proc/self/fd/{}", directory.as_fd().as_raw_fd());
+    Ok(rustix::fs::setxattr(path, ATTRIBUTE, &value, XattrFlags::empty())?)
+}
+
+#[derive(Debug)]
+struct MountPoint {
+    directory: u64,
+    name: Vec<u8>,
+    mode: u32,
+}
+
+/// The mount points of one guest.
+#[derive(Debug, Default)]
+pub(super) struct MountPoints(RwLock<Vec<MountPoint>>);
+
+impl MountPoints {
+    /// Adds those in a value of [`ATTRIBUTE`].
+    pub(super) fn declare(&self, directory: u64, value: &[u8]) -> Result<(), Errno> {
+        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        for (kind, name) in value.split(|byte| *byte == b'/').filter_map(<[u8]>::split_first) {
+            if all.len() >= MAX_MOUNT_POINTS {
+                return Err(Errno::ENOSPC);
+            }
+            let mode = if *kind == DIRECTORY { libc::S_IFDIR } else { libc::S_IFREG };
+            all.push(MountPoint { directory, name: name.to_vec(), mode });
+        }
+        Ok(())
+    }
+
+    /// The mount point with this name.
+    pub(super) fn find(&self, directory: u64, name: &[u8]) -> Option<Shown> {
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let index = all.iter().position(|point| point.directory == directory && point.name == name)?;
+        Some(shown(index, all.get(index)?))
+    }
+
+    /// The mount point with this node.
+    pub(super) fn shown(&self, node: u64) -> Option<Shown> {
+        let index = usize::try_from(node.checked_sub(FIRST_NODE)?).ok()?;
+        Some(shown(index, self.0.read().unwrap_or_else(PoisonError::into_inner).get(index)?))
+    }
+}
+
+/// Whether this node is a mount point.
+pub(super) fn is_mount_point(node: u64) -> bool {
+    node >= FIRST_NODE
+}
+
+fn shown(index: usize, point: &MountPoint) -> Shown {
+    let attributes = Attributes { mode: point.mode, links: 1, ..Attributes::default() };
+    Shown { node: FIRST_NODE + index as u64, attributes, keeps_name: true, keeps_attributes: true }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn declared_names_have_nodes_of_their_own() {
+        let points = MountPoints::default();
+        points.declare(7, b"dusr/fbin/").unwrap();
+        let (usr, bin) = (points.find(7, b"usr").unwrap(), points.find(7, b"bin").unwrap());
+        assert!(usr.attributes.is_folder() && !bin.attributes.is_folder());
+        assert!(usr.node != bin.node && is_mount_point(usr.node) && !is_mount_point(7));
+        assert_eq!((points.shown(bin.node), points.shown(7), points.find(8, b"usr")), (Some(bin), None, None));
+        assert!(points.declare(7, &b"fx/".repeat(MAX_MOUNT_POINTS)).is_err());
+    }
+}

@@ -1,0 +1,539 @@
+//! What the guest's end knows of home's folders and files, and when that has become old. Without I/O.
+//!
+//! The guest's kernel asks for names and attributes; most answers are here. What is `kept` is told to the kernel for good, until home reports a change:
+//! then the kernel has to forget it, too ([`Task`]). Only what home watches is kept.
+//!
+//! Answers and reports come in any order, and the guest changes things meanwhile. So each answer has a [`Moment`]; if something has happened since, the answer
+//! may be older than that, and is used only once.
+
+mod changes;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use super::special::SpecialKind;
+use crate::trees::protocol::{Attributes, Inode, Named, Place, UNWATCHED};
+
+/// The folder with all trees.
+pub(super) const ROOT: u64 = 1;
+/// Stands for the name of a file that is open without one. No name has a slash.
+pub(super) const NO_NAME: &[u8] = b"/";
+/// Numbers for inodes whose own number another one has.
+const FIRST_SPARE: u64 = 1 << 63;
+/// Names of a folder whose order is remembered.
+const MAX_LISTED: usize = 20_000;
+/// Names that are known of a folder, if nothing is there.
+const MAX_NAMES: usize = 100_000;
+/// Folders whose names are asked for ahead, at a time.
+const MAX_AHEAD: usize = 32;
+/// Files and folders that are known. With more, those that the kernel does not know are forgotten.
+const MAX_NODES: usize = 300_000;
+
+/// How old an answer of home can be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Moment {
+    /// The last change by others that home knew before it made the call.
+    pub(super) as_of: u64,
+    /// [`Names::now`] when it was asked.
+    pub(super) asked: u64,
+}
+
+/// What the kernel must forget.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Task {
+    /// What a name of this folder leads to.
+    Name(u64, Vec<u8>),
+    /// Attributes.
+    Attributes(u64),
+    /// Attributes and contents.
+    Contents(u64),
+    /// Its old size: the kernel takes none that was asked for before it forgot something else of the file.
+    Size(u64),
+}
+
+/// What is known of a name.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Known {
+    /// It leads there.
+    Node(Shown),
+    Absent,
+    /// Ask for all names of the folder.
+    AskFolder,
+    /// Ask for this one.
+    AskName,
+}
+
+/// A file or folder as the kernel is told of it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Shown {
+    pub(super) node: u64,
+    pub(super) attributes: Attributes,
+    /// The kernel may keep what the name leads to.
+    pub(super) keeps_name: bool,
+    /// The kernel may keep the attributes.
+    pub(super) keeps_attributes: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    nodes: HashMap<u64, Node>,
+    numbers: HashMap<Inode, u64>,
+    /// Nodes by the numbers of home's reports.
+    watched: HashMap<u32, u64>,
+    /// The last change that has been taken in, and the last of something that was unknown then.
+    applied: u64,
+    unknown: u64,
+    spare: u64,
+    /// Counts the beginnings and ends of the guest's own changes.
+    now: u64,
+}
+
+#[derive(Debug, Default)]
+struct Node {
+    inode: Inode,
+    /// By which it was found last.
+    parent: u64,
+    name: Vec<u8>,
+    attributes: Option<Attributes>,
+    /// The guest has changed names in the folder since: only its times, size and links may be others.
+    is_old: bool,
+    watch: u32,
+    /// The last change of it or of a name in it: by others, and by the guest.
+    changed: u64,
+    touched: u64,
+    /// References of the kernel.
+    lookups: u64,
+    /// Open files, and how many of them the kernel caches.
+    handles: Vec<u64>,
+    caching: usize,
+    /// The kernel may have contents, and they are right.
+    is_clean: bool,
+    /// The kernel may have an old size.
+    has_old_size: bool,
+    /// Who has opened it to read, and would be allowed to again.
+    reader: Option<u32>,
+    /// Of a folder.
+    names: HashMap<Vec<u8>, Link>,
+    is_complete: bool,
+    listing: Option<Arc<Vec<Named>>>,
+    /// Home has ended its watch.
+    is_left: bool,
+    /// How many folders in it had to be asked for, and the place in the listing up to which that was done ahead.
+    walk: (usize, usize),
+}
+
+impl Node {
+    fn current(&self) -> Option<Attributes> {
+        self.attributes.filter(|_| !self.is_old)
+    }
+
+    /// Nothing has happened to it, or to names in it, since this moment.
+    fn is_as_of(&self, moment: Moment, unknown: u64) -> bool {
+        moment.as_of >= self.changed && moment.as_of >= unknown && moment.asked >= self.touched
+    }
+}
+
+/// Where a name leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Link {
+    Node(u64),
+    Absent,
+    /// Somebody has changed that. It led there.
+    Changed(Option<u64>),
+}
+
+impl Names {
+    /// What is known of a name.
+    pub(super) fn find(&self, folder: u64, name: &[u8]) -> Known {
+        let Some(known) = self.nodes.get(&folder) else { return Known::AskName };
+        match known.names.get(name) {
+            Some(Link::Node(node)) => self.shown(*node).or_else(|| self.old_folder(*node)).map_or(Known::AskName, Known::Node),
+            Some(Link::Absent) => Known::Absent,
+            Some(Link::Changed(_)) => Known::AskName,
+            None if known.is_complete => Known::Absent,
+            None if known.names.is_empty() && (known.watch != 0 || known.is_left) => Known::AskFolder,
+            None => Known::AskName,
+        }
+    }
+
+    /// The kernel is about to keep that there is no such name. False if there are too many of these to take all back.
+    pub(super) fn keep_absent(&mut self, folder: u64, name: &[u8]) -> bool {
+        let Some(known) = self.nodes.get_mut(&folder) else { return false };
+        if known.names.contains_key(name) {
+            return true;
+        }
+        let has_room = known.names.len() < MAX_NAMES;
+        if has_room {
+            known.names.insert(name.to_vec(), Link::Absent);
+        }
+        has_room
+    }
+
+    /// A file or folder whose attributes are known.
+    pub(super) fn shown(&self, node: u64) -> Option<Shown> {
+        let attributes = self.nodes.get(&node)?.current()?;
+        self.keeps_attributes(node).then(|| self.show(node, attributes))
+    }
+
+    /// With these attributes if nothing newer is known.
+    fn show(&self, number: u64, attributes: Attributes) -> Shown {
+        let known = self.nodes.get(&number).and_then(Node::current);
+        let keeps_attributes = known.is_some() && self.keeps_attributes(number);
+        let keeps_name = self.is_linked(number) && SpecialKind::of(attributes.mode).is_none();
+        Shown { node: number, attributes: known.unwrap_or(attributes), keeps_name, keeps_attributes }
+    }
+
+    /// A folder that has been listed, and that nobody has looked into. Its attributes may be old.
+    pub(super) fn listed_folder(&self, folder: u64, name: &[u8]) -> Option<Shown> {
+        let Link::Node(node) = *self.nodes.get(&folder)?.names.get(name)? else { return None };
+        let attributes = self.nodes.get(&node)?.attributes.filter(Attributes::is_folder)?;
+        Some(Shown { node, attributes, keeps_name: false, keeps_attributes: false })
+    }
+
+    /// A folder for somebody who looks for a name in it. Whoever wants its attributes must ask for them.
+    fn old_folder(&self, number: u64) -> Option<Shown> {
+        let node = self.nodes.get(&number).filter(|node| node.watch != 0)?;
+        let attributes = node.attributes.filter(Attributes::is_folder)?;
+        Some(Shown { node: number, attributes, keeps_name: self.is_linked(number), keeps_attributes: false })
+    }
+
+    /// Its name is known, and home reports when that changes.
+    fn is_linked(&self, number: u64) -> bool {
+        let Some(node) = self.nodes.get(&number) else { return false };
+        self.nodes.get(&node.parent).is_some_and(|parent| parent.watch != 0 && parent.names.get(&node.name) == Some(&Link::Node(number)))
+    }
+
+    /// Home reports all changes of its attributes: of a folder by itself, of a file by the folder with its only name.
+    fn keeps_attributes(&self, number: u64) -> bool {
+        let Some(node) = self.nodes.get(&number) else { return false };
+        match node.current() {
+            Some(attributes) if attributes.is_folder() => node.watch != 0,
+            Some(attributes) => attributes.links == 1 && attributes.watch != UNWATCHED && self.is_linked(number),
+            None => false,
+        }
+    }
+
+    /// A name leads to what has these attributes.
+    pub(super) fn learn(&mut self, folder: u64, name: &[u8], moment: Moment, attributes: Attributes) -> Shown {
+        let node = self.number(attributes.inode);
+        let known = self.nodes.entry(node).or_default();
+        (known.inode, known.parent, known.name) = (attributes.inode, folder, name.to_vec());
+        self.refresh(node, moment, attributes);
+        if name != NO_NAME {
+            self.link(folder, name, moment, Link::Node(node));
+        }
+        self.show(node, attributes)
+    }
+
+    /// The same for a name that leads nowhere. Returns whether the kernel may keep that.
+    pub(super) fn miss(&mut self, folder: u64, name: &[u8], moment: Moment) -> bool {
+        self.link(folder, name, moment, Link::Absent)
+    }
+
+    /// Returns whether that is known until home reports a change.
+    fn link(&mut self, folder: u64, name: &[u8], moment: Moment, link: Link) -> bool {
+        let unknown = self.unknown;
+        let Some(known) = self.nodes.get_mut(&folder).filter(|known| known.watch != 0) else { return false };
+        let is_current = known.is_as_of(moment, unknown);
+        let before = known.names.get(name).copied();
+        if is_current {
+            known.names.insert(name.to_vec(), link);
+        } else if before.map_or(known.is_complete, |before| before != link) {
+            // Nobody knows which of the two is right.
+            let node = match (link, before) {
+                (Link::Node(node) | Link::Changed(Some(node)), _) => Some(node),
+                (_, Some(Link::Node(node) | Link::Changed(Some(node)))) => Some(node),
+                _ => None,
+            };
+            known.names.insert(name.to_vec(), Link::Changed(node));
+        }
+        is_current
+    }
+
+    /// New attributes of a node.
+    pub(super) fn refresh(&mut self, number: u64, moment: Moment, attributes: Attributes) -> Option<Shown> {
+        let unknown = self.unknown;
+        let node = self.nodes.get_mut(&number)?;
+        let is_current = node.is_as_of(moment, unknown);
+        // That of a folder may have ended since.
+        if ![0, UNWATCHED, node.watch].contains(&attributes.watch) && (is_current || !attributes.is_folder()) {
+            self.watched.remove(&node.watch);
+            (node.watch, node.is_left) = (attributes.watch, false);
+            self.watched.insert(attributes.watch, number);
+        }
+        if is_current {
+            (node.attributes, node.is_old) = (Some(attributes), false);
+        }
+        Some(self.show(number, attributes))
+    }
+
+    /// Some names of a folder.
+    pub(super) fn list(&mut self, folder: u64, moment: Moment, attributes: Attributes, names: &[Named]) {
+        if self.nodes.len() > MAX_NODES {
+            self.shrink();
+        }
+        self.refresh(folder, moment, attributes);
+        for named in names.iter().filter(|named| named.attributes.links > 0) {
+            self.learn(folder, &named.name, moment, named.attributes);
+        }
+        // What may not be looked at has to be asked for.
+        let unseen = names.iter().filter(|named| named.attributes.links == 0);
+        if let Some(known) = self.nodes.get_mut(&folder).filter(|known| known.watch != 0) {
+            known.names.extend(unseen.map(|named| (named.name.clone(), Link::Changed(None))));
+        }
+    }
+
+    /// These are all names of a folder, as of the first answer.
+    pub(super) fn complete(&mut self, folder: u64, first: Moment, listing: &Arc<Vec<Named>>) {
+        let unknown = self.unknown;
+        if let Some(known) = self.nodes.get_mut(&folder) {
+            known.is_complete = known.watch != 0 && known.is_as_of(first, unknown);
+            known.listing = (known.is_complete && listing.len() <= MAX_LISTED).then(|| listing.clone());
+        }
+    }
+
+    /// All names of a folder in order, if they are known.
+    pub(super) fn listing(&self, folder: u64) -> Option<Arc<Vec<Named>>> {
+        self.nodes.get(&folder)?.listing.clone()
+    }
+
+    /// The guest reads a folder that is not known. Returns others beside it that it will probably read next: more each time, as long as it goes on.
+    pub(super) fn ahead(&mut self, folder: u64) -> Vec<u64> {
+        let parent = self.parent(folder);
+        let Some(known) = self.nodes.get(&parent) else { return Vec::new() };
+        let (Some(listing), (looks, start)) = (known.listing.clone(), known.walk) else { return Vec::new() };
+        let wanted = if looks == 0 { 0 } else { MAX_AHEAD.min(1 << looks.min(8)) };
+        let (mut ahead, mut place) = (Vec::new(), start);
+        while ahead.len() < wanted
+            && let Some(named) = listing.get(place)
+        {
+            place += 1;
+            let child = self.named(parent, &named.name).filter(|child| named.attributes.is_folder() && *child != folder);
+            ahead.extend(child.filter(|child| self.nodes.get(child).is_some_and(|child| child.names.is_empty() && !child.is_complete)));
+        }
+        self.nodes.entry(parent).and_modify(|parent| parent.walk = (looks + 1, place));
+        ahead
+    }
+
+    /// The folder in which it was found last.
+    pub(super) fn parent(&self, node: u64) -> u64 {
+        self.nodes.get(&node).map_or(ROOT, |node| node.parent)
+    }
+
+    /// For [`Moment::asked`].
+    pub(super) fn now(&self) -> u64 {
+        self.now
+    }
+
+    /// The guest begins or ends to change these.
+    pub(super) fn touch(&mut self, nodes: &[u64]) {
+        self.touch_names(nodes);
+        for number in nodes {
+            self.nodes.entry(*number).and_modify(|node| node.attributes = None);
+        }
+    }
+
+    /// The same for names in folders among these.
+    pub(super) fn touch_names(&mut self, nodes: &[u64]) {
+        self.now += 1;
+        for number in nodes {
+            if let Some(node) = self.nodes.get_mut(number) {
+                (node.touched, node.is_old, node.listing, node.reader) = (self.now, true, None, None);
+            }
+        }
+    }
+
+    /// Where a name leads or has led.
+    pub(super) fn named(&self, folder: u64, name: &[u8]) -> Option<u64> {
+        match self.nodes.get(&folder)?.names.get(name)? {
+            Link::Node(node) | Link::Changed(Some(node)) => Some(*node),
+            _ => None,
+        }
+    }
+
+    /// The guest has removed a name.
+    pub(super) fn remove(&mut self, folder: u64, name: &[u8], moment: Moment) {
+        self.link(folder, name, moment, Link::Absent);
+    }
+
+    /// The guest has renamed something.
+    pub(super) fn rename(&mut self, (from, name): (u64, &[u8]), (to, new_name): (u64, &[u8]), moment: Moment, exchanges: bool) {
+        let (moved, replaced) = (self.named(from, name), self.named(to, new_name));
+        self.remove(from, name, moment);
+        self.remove(to, new_name, moment);
+        self.place_at(moved, to, new_name, moment);
+        if exchanges {
+            self.place_at(replaced, from, name, moment);
+        }
+    }
+
+    fn place_at(&mut self, node: Option<u64>, folder: u64, name: &[u8], moment: Moment) {
+        if let Some(number) = node
+            && let Some(node) = self.nodes.get_mut(&number)
+        {
+            (node.parent, node.name, node.attributes) = (folder, name.to_vec(), None);
+            self.link(folder, name, moment, Link::Node(number));
+        } else if let Some(folder) = self.nodes.get_mut(&folder) {
+            // It exists, and that is all that is known.
+            folder.names.insert(name.to_vec(), Link::Changed(None));
+        }
+    }
+
+    /// How home finds it.
+    pub(super) fn place(&self, number: u64) -> Option<Place> {
+        let node = self.nodes.get(&number)?;
+        Some(Place { inode: node.inode, path: self.path(number)?, handle: node.handles.last().copied() })
+    }
+
+    fn path(&self, mut number: u64) -> Option<Vec<u8>> {
+        /// No path has more folders.
+        const MAX_DEPTH: usize = 2048;
+        let mut parts = Vec::new();
+        while number != ROOT {
+            let node = self.nodes.get(&number).filter(|_| parts.len() < MAX_DEPTH)?;
+            parts.push(node.name.as_slice());
+            number = node.parent;
+        }
+        parts.reverse();
+        Some(parts.join(&b'/'))
+    }
+
+    /// Nothing has happened to a file since then.
+    pub(super) fn is_as_of(&self, node: u64, moment: Moment) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.is_as_of(moment, self.unknown))
+    }
+
+    /// The kernel has been told of it.
+    pub(super) fn hold(&mut self, node: u64) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.lookups += 1;
+        }
+    }
+
+    /// The kernel has forgotten it so many times.
+    pub(super) fn release(&mut self, number: u64, times: u64) {
+        let Some(node) = self.nodes.get_mut(&number) else { return };
+        node.lookups = node.lookups.saturating_sub(times);
+        // The kernel forgets its contents, too.
+        node.is_clean &= node.lookups > 0;
+        if self.is_idle(number) && !self.is_linked(number) {
+            self.forget(number);
+        }
+    }
+
+    fn is_idle(&self, number: u64) -> bool {
+        self.nodes.get(&number).is_some_and(|node| node.lookups == 0 && node.handles.is_empty())
+    }
+
+    fn forget(&mut self, number: u64) {
+        let Some(node) = self.nodes.remove(&number) else { return };
+        self.watched.remove(&node.watch);
+        if self.numbers.get(&node.inode) == Some(&number) {
+            self.numbers.remove(&node.inode);
+        }
+        for link in node.names.into_values() {
+            if let Link::Node(child) | Link::Changed(Some(child)) = link
+                && self.is_idle(child)
+                && self.nodes.get(&child).is_some_and(|child| child.parent == number)
+            {
+                self.forget(child);
+            }
+        }
+    }
+
+    /// Forgets what the kernel does not know.
+    fn shrink(&mut self) {
+        let idle: BTreeSet<u64> = self.nodes.keys().copied().filter(|number| self.is_idle(*number)).collect();
+        for folder in self.nodes.values_mut().filter(|node| !node.names.is_empty()) {
+            (folder.is_complete, folder.listing) = (false, None);
+            // The kernel may have kept what is absent.
+            folder.names.retain(|_, link| match link {
+                Link::Node(node) | Link::Changed(Some(node)) => !idle.contains(node),
+                Link::Absent => true,
+                Link::Changed(None) => false,
+            });
+        }
+        idle.into_iter().for_each(|number| self.forget(number));
+    }
+
+    /// The guest has opened a file; the kernel caches it if home reports changes. Returns whether what the kernel has of it is still right.
+    pub(super) fn open(&mut self, node: u64, handle: u64, is_cached: bool) -> bool {
+        let Some(node) = self.nodes.get_mut(&node) else { return false };
+        node.handles.push(handle);
+        if !is_cached {
+            return false;
+        }
+        node.caching += 1;
+        std::mem::replace(&mut node.is_clean, true)
+    }
+
+    /// This user has been allowed to read a file.
+    pub(super) fn read_by(&mut self, number: u64, user: u32, moment: Moment) {
+        let unknown = self.unknown;
+        if let Some(node) = self.nodes.get_mut(&number).filter(|node| node.is_as_of(moment, unknown)) {
+            node.reader = Some(user);
+        }
+    }
+
+    /// Nothing has happened to a file since this user read it, and the kernel still has its contents: home need not be waited for when it is opened again.
+    pub(super) fn reopens(&self, number: u64, user: u32) -> bool {
+        self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean) && self.keeps_attributes(number)
+    }
+
+    /// The kernel has nothing of what is in a file.
+    pub(super) fn is_new(&self, number: u64) -> bool {
+        !self.nodes.get(&number).is_some_and(|node| node.is_clean)
+    }
+
+    /// It has closed it.
+    pub(super) fn close(&mut self, number: u64, handle: u64, is_cached: bool) {
+        let Some(node) = self.nodes.get_mut(&number) else { return };
+        node.handles.retain(|open| *open != handle);
+        node.caching -= usize::from(is_cached && node.caching > 0);
+        let is_last = node.caching == 0;
+        if is_last && !self.keeps_attributes(number) {
+            // Nobody tells of changes any more.
+            self.nodes.entry(number).and_modify(|node| node.is_clean = false);
+        }
+        if self.is_idle(number) && !self.is_linked(number) {
+            self.forget(number);
+        }
+    }
+
+    /// The guest has written around the kernel's cache. Returns whether that must be dropped now.
+    pub(super) fn bypass(&mut self, node: u64) -> bool {
+        let Some(node) = self.nodes.get_mut(&node) else { return false };
+        if node.caching == 0 {
+            node.is_clean = false;
+        }
+        node.caching > 0
+    }
+
+    /// The last change that has been taken in.
+    pub(super) fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    /// The kernel's number of an inode, or the one that it would most likely get.
+    pub(super) fn number_of(&self, inode: &Inode) -> u64 {
+        self.numbers.get(inode).copied().unwrap_or(inode.number)
+    }
+
+    fn number(&mut self, inode: Inode) -> u64 {
+        if let Some(number) = self.numbers.get(&inode) {
+            return *number;
+        }
+        let is_free = inode.number > ROOT && inode.number < FIRST_SPARE && !self.nodes.contains_key(&inode.number);
+        let number = if is_free {
+            inode.number
+        } else {
+            self.spare += 1;
+            FIRST_SPARE + self.spare
+        };
+        self.numbers.insert(inode, number);
+        number
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,146 @@
+//! What changes at home make obsolete.
+
+use std::collections::BTreeSet;
+
+use super::{Link, Names, Task};
+use crate::trees::protocol::{Attributes, Inode, News};
+
+impl Names {
+    /// Takes in changes by others.
+    pub(in crate::holder::directories) fn apply(&mut self, news: News) -> BTreeSet<Task> {
+        let mut tasks = BTreeSet::new();
+        if news.newest <= self.applied {
+            return tasks;
+        }
+        match news.changes {
+            None => self.forget_all(news.newest, &mut tasks),
+            Some(changes) => {
+                let applied = self.applied;
+                for change in changes.into_iter().filter(|change| change.number > applied) {
+                    let Some(number) = self.watched.get(&change.watch).copied() else {
+                        self.unknown = change.number;
+                        continue;
+                    };
+                    if change.ends_watch() {
+                        self.leave(number, change.number, &mut tasks);
+                    } else if change.name.is_empty() {
+                        self.changed(number, change.number, change.is_written, &mut tasks);
+                        self.forget_names(number, change.number, &mut tasks);
+                    } else {
+                        self.name_changed(number, change.number, &change.name, (change.is_renamed, change.is_written), &mut tasks);
+                    }
+                }
+            }
+        }
+        self.applied = news.newest;
+        tasks
+    }
+
+    fn changed(&mut self, number: u64, change: u64, is_written: bool, tasks: &mut BTreeSet<Task>) {
+        let Some(node) = self.nodes.get_mut(&number) else { return };
+        (node.changed, node.attributes, node.listing, node.reader) = (change, None, None, None);
+        if is_written && node.caching > 0 {
+            tasks.insert(Task::Contents(number));
+        } else if node.lookups > 0 {
+            node.is_clean &= !is_written;
+            node.has_old_size |= is_written;
+            tasks.insert(Task::Attributes(number));
+            // A write with `O_APPEND` takes its new position from the size that the kernel knows.
+            tasks.extend((is_written && !node.handles.is_empty()).then_some(Task::Size(number)));
+        }
+    }
+
+    /// What the kernel must forget before it reads from this file, which has just been opened.
+    pub(in crate::holder::directories) fn before_reading(&mut self, number: u64) -> BTreeSet<Task> {
+        let has_old_size = self.nodes.get_mut(&number).is_some_and(|node| std::mem::take(&mut node.has_old_size));
+        has_old_size.then_some(Task::Size(number)).into_iter().collect()
+    }
+
+    fn name_changed(&mut self, folder: u64, change: u64, name: &[u8], (is_renamed, is_written): (bool, bool), tasks: &mut BTreeSet<Task>) {
+        let Some(known) = self.nodes.get_mut(&folder) else { return };
+        known.changed = change;
+        let link = known.names.get(name).copied();
+        let child = match link {
+            Some(Link::Node(node) | Link::Changed(Some(node))) => Some(node),
+            _ => None,
+        };
+        if is_renamed {
+            known.names.insert(name.to_vec(), Link::Changed(child));
+            tasks.insert(Task::Name(folder, name.to_vec()));
+            self.changed(folder, change, false, tasks);
+        }
+        if let Some(child) = child {
+            // What was there may be changed under another name from now on.
+            self.changed(child, change, is_written || is_renamed && self.nodes.get(&child).is_some_and(|node| node.caching == 0), tasks);
+            self.forget_names(child, change, tasks);
+        }
+    }
+
+    /// Others may look into a folder than before: all names in it have to be asked for again.
+    pub(in crate::holder::directories) fn reopen_folder(&mut self, folder: u64) -> BTreeSet<Task> {
+        let mut tasks = BTreeSet::new();
+        self.forget_names(folder, self.applied, &mut tasks);
+        tasks
+    }
+
+    fn forget_names(&mut self, folder: u64, change: u64, tasks: &mut BTreeSet<Task>) {
+        let Some(known) = self.nodes.get_mut(&folder).filter(|known| !known.names.is_empty()) else { return };
+        (known.is_complete, known.listing, known.walk) = (false, None, (0, 0));
+        for (name, link) in std::mem::take(&mut known.names) {
+            tasks.insert(Task::Name(folder, name));
+            // Home tells of it by its name.
+            if let Link::Node(child) | Link::Changed(Some(child)) = link {
+                self.changed(child, change, self.nodes.get(&child).is_some_and(|node| node.caching == 0), tasks);
+            }
+        }
+    }
+
+    /// Home reports nothing more of a folder: anything in it may change from now on.
+    fn leave(&mut self, folder: u64, change: u64, tasks: &mut BTreeSet<Task>) {
+        self.forget_names(folder, change, tasks);
+        self.changed(folder, change, false, tasks);
+        if let Some(known) = self.nodes.get_mut(&folder) {
+            (known.is_complete, known.is_left) = (false, true);
+            self.watched.remove(&std::mem::take(&mut known.watch));
+        }
+    }
+
+    fn forget_all(&mut self, newest: u64, tasks: &mut BTreeSet<Task>) {
+        self.unknown = newest;
+        for (number, node) in &mut self.nodes {
+            (node.changed, node.attributes, node.is_complete, node.listing, node.reader) = (newest, None, false, None, None);
+            node.names.values_mut().for_each(|link| {
+                *link = match *link {
+                    Link::Node(node) => Link::Changed(Some(node)),
+                    Link::Absent => Link::Changed(None),
+                    changed @ Link::Changed(_) => changed,
+                }
+            });
+            if node.lookups > 0 {
+                tasks.extend(node.names.keys().map(|name| Task::Name(*number, name.clone())));
+                node.is_clean &= node.caching > 0;
+                node.has_old_size |= node.caching == 0;
+                tasks.insert(if node.caching > 0 { Task::Contents(*number) } else { Task::Attributes(*number) });
+            }
+        }
+    }
+
+    /// Home has not found an inode. The kernel looks its path up again, and must get home's answer.
+    pub(in crate::holder::directories) fn doubt(&mut self, inode: &Inode) {
+        let Some(node) = self.numbers.get(inode).and_then(|number| self.nodes.get(number)) else { return };
+        let (parent, name) = (node.parent, node.name.clone());
+        if let Some(link) = self.nodes.get_mut(&parent).and_then(|parent| parent.names.get_mut(&name))
+            && let Link::Node(node) = *link
+        {
+            *link = Link::Changed(Some(node));
+        }
+    }
+
+    /// Home has opened a file, and found these attributes. It reports neither writes through mappings, nor those by a new name of a file that was never open.
+    pub(in crate::holder::directories) fn compare(&mut self, number: u64, found: &Attributes) {
+        let Some(node) = self.nodes.get_mut(&number) else { return };
+        if node.current().is_some_and(|known| (known.size, known.times[1]) != (found.size, found.times[1])) {
+            (node.is_clean, node.has_old_size) = (false, true);
+        }
+    }
+}

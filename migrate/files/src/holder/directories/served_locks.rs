@@ -1,0 +1,32 @@
+//! Record locks on a file in a tree that the process also has as a served file, because it was locked when the process left.
+//!
+//! A process's locks on one file never conflict. Those on the served file are the stub's, so the others must be as well.
+
+use fuser::INodeNo;
+
+use super::guest::{Guest, NOBODY};
+use crate::holder::descriptors::handles::Holder;
+use crate::lock;
+use crate::protocol::{Lock, Owner, What};
+use crate::trees::protocol::{Call, REOPENS};
+
+impl Guest {
+    /// The served description through which this lock must be taken, if any. May wait for home.
+    pub(super) fn served_for(&self, node: u64, asked: &Lock) -> Option<u16> {
+        let Owner::Process(pid) = asked.owner else { return None };
+        if self.shared.files().is_empty() || !self.home_can(REOPENS) {
+            return None;
+        }
+        let inode = lock(&self.names).place(node)?.inode;
+        let served = self.shared.shown(INodeNo(inode.number)).filter(|served| !served.stream)?;
+        let unfit = match i32::from(asked.kind) {
+            libc::F_RDLCK => Some(libc::O_WRONLY),
+            libc::F_WRLCK => Some(libc::O_RDONLY),
+            _ => None,
+        };
+        let fits = |holder: &Holder| (holder.node, holder.pid) == (served.node, pid) && Some(holder.access) != unfit;
+        let file = self.shared.description_of(self.shared.holders().into_iter().find(fits)?).unwrap_or(served.node);
+        // Two file systems may use one inode number.
+        self.shared.home.ask(file, &What::Tree(NOBODY, Box::new(Call::IsServed(inode)))).is_ok().then_some(file)
+    }
+}

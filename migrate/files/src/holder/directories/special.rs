@@ -1,0 +1,111 @@
+//! Lookups of FIFOs, sockets and device files.
+//!
+//! The guest's kernel opens these, or connects to them, without asking the file system, and so reaches an object of the wrong node. The lookup of the name is
+//! the only sign of that. Such names are therefore never cached, and each lookup is passed to a callback before it is answered.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use fuser::{Errno, ReplyEntry};
+
+use super::answers::show;
+use super::guest::Guest;
+use super::names::Shown;
+use crate::lock;
+
+/// Called for each lookup of a FIFO, socket or device file in a served tree. It runs in the process of the [`Server`](crate::Server), and must not block.
+pub type OnSpecialFile = Arc<dyn Fn(SpecialLookup) + Send + Sync>;
+
+/// File types that the guest's kernel handles without the file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpecialKind {
+    /// A named pipe.
+    Fifo,
+    /// The name of a Unix socket.
+    Socket,
+    /// A character device.
+    CharacterDevice,
+    /// A block device.
+    BlockDevice,
+}
+
+impl SpecialKind {
+    pub(super) fn of(mode: u32) -> Option<Self> {
+        match mode & libc::S_IFMT {
+            libc::S_IFIFO => Some(Self::Fifo),
+            libc::S_IFSOCK => Some(Self::Socket),
+            libc::S_IFCHR => Some(Self::CharacterDevice),
+            libc::S_IFBLK => Some(Self::BlockDevice),
+            _ => None,
+        }
+    }
+}
+
+/// A lookup that is not answered yet. Its thread sleeps in the system call, and cannot be stopped, until this is dropped.
+pub struct SpecialLookup {
+    tid: u32,
+    path: PathBuf,
+    kind: SpecialKind,
+    guest: Arc<Guest>,
+    shown: Shown,
+    reply: Option<ReplyEntry>,
+}
+
+impl SpecialLookup {
+    /// The calling thread, in the guest's PID namespace; 0 for a caller outside it.
+    pub fn tid(&self) -> u32 {
+        self.tid
+    }
+
+    /// The file's absolute path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The file's type.
+    pub fn kind(&self) -> SpecialKind {
+        self.kind
+    }
+
+    /// `st_rdev` of a device file.
+    pub fn rdev(&self) -> u64 {
+        self.shown.attributes.device.into()
+    }
+
+    /// Answers the lookup normally, as dropping it does.
+    pub fn proceed(self) {}
+
+    /// Fails the lookup. If the kernel was revalidating a name, it looks the name up once more, unless the error is `EINTR` or `ENOMEM`.
+    pub fn fail(mut self, errno: i32) {
+        if let Some(reply) = self.reply.take() {
+            lock(&self.guest.names).release(self.shown.node, 1);
+            reply.error(Errno::from_i32(errno));
+        }
+    }
+}
+
+impl Drop for SpecialLookup {
+    fn drop(&mut self) {
+        if let Some(reply) = self.reply.take() {
+            show(&self.guest, &self.shown, reply);
+        }
+    }
+}
+
+impl fmt::Debug for SpecialLookup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SpecialLookup").field("tid", &self.tid).field("path", &self.path).field("kind", &self.kind).finish_non_exhaustive()
+    }
+}
+
+/// Answers a lookup by thread `tid` with a node that is held for the kernel.
+pub(super) fn answer_lookup(guest: &Arc<Guest>, tid: u32, shown: Shown, reply: ReplyEntry) {
+    let (Some(kind), Some(callback)) = (SpecialKind::of(shown.attributes.mode), guest.on_special_file.get()) else {
+        return show(guest, &shown, reply);
+    };
+    let path = guest.place(shown.node, None).map(|place| OsStr::from_bytes(&place.path).into()).unwrap_or_default();
+    callback(SpecialLookup { tid, path, kind, guest: guest.clone(), shown, reply: Some(reply) });
+}

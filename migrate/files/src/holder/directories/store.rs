@@ -1,0 +1,250 @@
+//! The guest's end of what home does [behind](super::behind) it: when home is asked, and who waits for that.
+
+use std::io::{Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use fuser::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use super::behind::{Answer, Behind};
+use super::guest::{Guest, NOBODY};
+use crate::holder::fence::{ALL_DONE, SOME_LOST};
+use crate::lock;
+use crate::trees::protocol::{Attributes, Call, Changes, MAY_LEAVE, Place, STORES_ALL, User, Value};
+
+/// Nothing waits longer than two of these.
+const LOOK: Duration = Duration::from_millis(2);
+/// Flags of files whose writes are done when they return.
+const EACH_WAITS: i32 = libc::O_DIRECT | libc::O_SYNC | libc::O_DSYNC;
+
+impl Guest {
+    /// Asks whether home can do several things by one call, and tells whether it may end its watch over a folder: the kernel would take all names in it for
+    /// deleted if it had to forget them.
+    pub(crate) fn ask_abilities(self: &Arc<Self>) {
+        let question = if self.asks_again.load(Ordering::Relaxed) { MAY_LEAVE.to_vec() } else { Vec::new() };
+        self.call(NOBODY, Call::Root(question), |guest, _, result| {
+            guest.abilities.store(if let Ok(Value::Count(abilities)) = result { abilities } else { 0 }, Ordering::Relaxed);
+        });
+    }
+
+    /// Home knows what came with this ability, and earlier ones.
+    pub(super) fn home_can(&self, ability: u64) -> bool {
+        self.abilities.load(Ordering::Relaxed) >= ability
+    }
+
+    /// The guest has opened a file whose changes by others home reports; `is_new`: it may have made or emptied it.
+    pub(super) fn may_write(&self, file: (u64, u64), user: User, flags: i32, attributes: Attributes, is_new: bool) {
+        let writes = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & EACH_WAITS == 0;
+        // A write may clear these bits.
+        if writes && attributes.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID) == libc::S_IFREG && self.home_can(STORES_ALL) {
+            let is_new = is_new && attributes.size == 0 && attributes.links <= 1;
+            lock(&self.behind).add(file, user, is_new.then_some(attributes));
+        }
+    }
+
+    /// Takes a write, if it need not wait for home.
+    pub(super) fn write_behind(&self, (node, handle): (u64, u64), flags: i32, offset: u64, bytes: &[u8]) -> Answer {
+        let is_cached = lock(&self.files).get(&handle).is_some_and(|file| file.is_cached);
+        if flags & EACH_WAITS != 0 || !is_cached && lock(&self.names).bypass(node) {
+            return Answer::AskHome;
+        }
+        // Others may have appended, too: only home knows the end.
+        let offset = (flags & libc::O_APPEND == 0).then_some(offset);
+        let answer = self.with_behind(|behind| behind.write(handle, offset, bytes));
+        if matches!(answer, Answer::Written { .. }) {
+            lock(&self.names).touch(&[node]);
+        }
+        answer
+    }
+
+    /// The same for changes of attributes. Returns the new ones.
+    pub(super) fn set_behind(&self, node: u64, user: User, changes: &Changes) -> Option<Attributes> {
+        let changed = self.with_behind(|behind| behind.set(node, user, changes))?;
+        lock(&self.names).touch(&[node]);
+        Some(changed)
+    }
+
+    /// Somebody else changes these, or the guest does in another way: only home knows their attributes.
+    pub(super) fn share(&self, nodes: impl IntoIterator<Item = u64>) {
+        let mut behind = lock(&self.behind);
+        nodes.into_iter().for_each(|node| behind.share(node));
+    }
+
+    /// The agent is to know whether home lacks something.
+    fn with_behind<T>(&self, act: impl FnOnce(&mut Behind) -> T) -> T {
+        let mut behind = lock(&self.behind);
+        let before = behind.is_behind();
+        let result = act(&mut behind);
+        let _ = match (before, behind.is_behind()) {
+            (false, true) => self.is_behind.write(1).map(drop),
+            (true, false) => self.is_behind.read().map(drop),
+            _ => Ok(()),
+        };
+        result
+    }
+
+    /// Has home do what it has not done, if there is much or somebody waits.
+    pub(super) fn store_if_urgent(self: &Arc<Self>) {
+        if lock(&self.behind).is_urgent() {
+            self.store();
+        }
+    }
+
+    fn store(self: &Arc<Self>) {
+        let Some((user, nodes, call)) = lock(&self.behind).next() else { return };
+        self.change(user, nodes, call, move |guest, moment, result| {
+            let results = match result {
+                Ok(Value::Stored(results)) => Ok(results),
+                result => Err(result.err().unwrap_or(Errno::EIO).code()),
+            };
+            let failed =
+                |results: &Vec<(u64, Result<_, i32>)>| results.iter().filter_map(|(file, result)| Some((*file, result.err()?))).collect();
+            let waiting = guest.with_behind(|behind| behind.stored(results.as_ref().map(failed).map_err(|error| *error)));
+            for attributes in results.into_iter().flatten().filter_map(|(_, result)| result.ok()) {
+                let mut names = lock(&guest.names);
+                let node = names.number_of(&attributes.inode);
+                // What is still to be done changes them again.
+                if lock(&guest.behind).last_of(|other| other == node) == 0 {
+                    names.refresh(node, moment, attributes);
+                }
+            }
+            waiting.into_iter().for_each(|then| then());
+            guest.store_if_urgent();
+        });
+    }
+
+    /// Does something when home has done all that the guest did until this step.
+    pub(super) fn store_then(self: &Arc<Self>, step: u64, then: impl FnOnce() + Send + 'static) {
+        let ready = lock(&self.behind).when_stored(step, Box::new(then));
+        match ready {
+            Some(then) => then(),
+            None => self.store(),
+        }
+    }
+
+    /// Does something when home has closed the files that the guest has closed, as far as that keeps others from running or locking them.
+    pub(super) fn when_closed(&self, then: impl FnOnce() + Send + 'static) {
+        let ready = lock(&self.behind).closing.when_closed(Box::new(then));
+        ready.into_iter().for_each(|then| then());
+    }
+
+    /// The guest has closed a descriptor. If it was the last one somebody may want to run or lock the file.
+    pub(super) fn may_close(&self, node: u64, handle: u64) {
+        let is_written = lock(&self.files).get(&handle).is_some_and(|file| file.is_written);
+        let shown = lock(&self.names).shown(node);
+        let is_program = is_written && shown.is_none_or(|shown| shown.attributes.mode & 0o111 != 0);
+        if is_program || self.has_lock(node) {
+            self.with_behind(|behind| behind.closing.may_close(handle));
+        }
+    }
+
+    /// The guest has closed a file: home does so when it has done all that came before.
+    pub(super) fn close(self: &Arc<Self>, user: User, handle: u64) {
+        let mut behind = lock(&self.behind);
+        behind.closing.closes(handle);
+        // Its locks end with it, and so tell others of all that was done before.
+        let last = behind.last();
+        drop(behind);
+        let guest = self.clone();
+        self.store_then(last, move || {
+            lock(&guest.behind).remove(handle);
+            guest.call(user, Call::Close(handle), move |guest, _, _| {
+                let waiting = guest.with_behind(|behind| behind.closing.closed(handle));
+                waiting.into_iter().for_each(|then| then());
+            });
+        });
+    }
+
+    /// The last step that home must have done before it makes this call; 0: none.
+    pub(super) fn last_before(&self, call: &Call) -> u64 {
+        if !lock(&self.behind).is_behind() {
+            return 0;
+        }
+        let names = lock(&self.names);
+        let at = |place: &Place| Some(names.number_of(&place.inode));
+        let of = |handle: u64| lock(&self.files).get(&handle).map(|file| file.node);
+        let file = match call {
+            Call::Root(_)
+            | Call::Unnamed { .. }
+            | Call::Refer(_)
+            | Call::Reopen { .. }
+            | Call::Close(_)
+            | Call::Space(_)
+            | Call::Check(_)
+            | Call::Await(_) => return 0,
+            Call::Store { .. } | Call::StoreAll(_) | Call::Claim { .. } | Call::Groups(_) | Call::IsServed(_) => return 0,
+            // Whoever sees this sees all that the guest did before.
+            Call::Make { .. }
+            | Call::Create { .. }
+            | Call::Remove { .. }
+            | Call::Rename { .. }
+            | Call::Link { .. }
+            | Call::Set { .. }
+            | Call::HandOver(_)
+            | Call::SetServed(_)
+            | Call::SetAttribute { .. }
+            | Call::Write { .. }
+            | Call::Copy { .. }
+            | Call::Allocate { .. }
+            | Call::Lock { .. }
+            | Call::LockAndCheck { .. } => return lock(&self.behind).last(),
+            Call::Open { flags, .. } if flags & libc::O_TRUNC != 0 => return lock(&self.behind).last(),
+            Call::List { folder, .. } => {
+                let folder = names.number_of(&folder.inode);
+                return lock(&self.behind).last_of(|node| names.parent(node) == folder);
+            }
+            Call::Look(entry) => names.named(names.number_of(&entry.folder.inode), &entry.name),
+            Call::Stat(file) | Call::Path(file) | Call::ReadLink(file) | Call::ListAttributes(file) => at(file),
+            Call::Access { file, .. } | Call::Open { file, .. } | Call::Sync { file, .. } | Call::GetAttribute { file, .. } => at(file),
+            Call::Read { handle, .. } | Call::Find { handle, .. } | Call::TestLock { handle, .. } => of(*handle),
+        };
+        file.map_or(0, |file| lock(&self.behind).last_of(|node| node == file))
+    }
+
+    /// Lets nothing wait for long, and for nothing when the agent asks by `fence`. Returns when that closes.
+    pub(crate) fn keep_up(self: &Arc<Self>, mut fence: UnixStream) {
+        loop {
+            let is_behind = lock(&self.behind).is_behind();
+            let mut fds = [PollFd::new(fence.as_fd(), PollFlags::POLLIN), PollFd::new(self.is_behind.as_fd(), PollFlags::POLLIN)];
+            let (fds, timeout) = if is_behind {
+                (&mut fds[..1], PollTimeout::try_from(LOOK).unwrap_or(PollTimeout::ZERO))
+            } else {
+                (&mut fds[..], PollTimeout::NONE)
+            };
+            let is_asked = poll(fds, timeout).is_ok_and(|ready| ready > 0) && fds[0].any() == Some(true);
+            if is_asked {
+                let mut byte = [0];
+                if fence.read_exact(&mut byte).is_err() {
+                    return;
+                }
+                let answer = if self.store_all() { ALL_DONE } else { SOME_LOST };
+                let _ = fence.write_all(&[answer]);
+            }
+            self.look();
+        }
+    }
+
+    fn look(self: &Arc<Self>) {
+        let (is_old, waiting) = self.with_behind(|behind| (behind.is_old(), behind.closing.expire()));
+        if is_old {
+            self.store();
+        }
+        waiting.into_iter().for_each(|then| then());
+    }
+
+    /// Waits until home has all. False if it could not do something, and the guest does not know yet.
+    fn store_all(self: &Arc<Self>) -> bool {
+        let (tell, done) = sync_channel(1);
+        let (guest, last) = (self.clone(), lock(&self.behind).last());
+        self.store_then(last, move || guest.when_closed(move || tell.send(()).unwrap_or(())));
+        while done.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+            self.look();
+        }
+        !lock(&self.behind).has_errors()
+    }
+}

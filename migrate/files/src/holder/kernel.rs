@@ -1,0 +1,125 @@
+//! What is asked of the kernel about our own files.
+//!
+//! It answers some of that only when requests have been served, and does not let go of a thread that waits for that, even if it is killed. While a thread keeps
+//! the FUSE device open the kernel waits for the server, and everybody who has a file of it open for the kernel: nobody could end. So one thread does all such
+//! calls. It has a table of descriptors of its own, with nothing but a second way to the device. When the server is killed the first is closed, which ends all
+//! requests that had been read from it, and so this thread's wait.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::mpsc::{Sender, SyncSender, channel, sync_channel};
+use std::thread;
+
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+use super::descriptors::handles::Copy;
+use crate::sys;
+
+/// How often the kernel is told a size that it does not take.
+const MAX_TRIES: usize = 100;
+/// FUSE_NOTIFY_INVAL_INODE.
+const INVALIDATE: i32 = 2;
+/// FUSE_NOTIFY_INVAL_ENTRY.
+const INVALIDATE_NAME: i32 = 3;
+
+/// The way to that thread. It ends with this.
+pub(crate) struct Kernel(Sender<(Task, SyncSender<()>)>);
+
+enum Task {
+    /// A message of the FUSE protocol.
+    Notify(Vec<u8>),
+    SettleSize(Copy),
+    SettleSizeOf(u64),
+}
+
+impl Kernel {
+    /// For the file system that is served by this device. [`Self::settle_size_of`] needs a descriptor of it.
+    pub(crate) fn open(device: BorrowedFd<'_>, system: Option<OwnedFd>) -> io::Result<Self> {
+        let device = sys::clone_device(device)?;
+        let (tasks, queue) = channel::<(Task, SyncSender<()>)>();
+        let (tell, started) = sync_channel(1);
+        thread::Builder::new().name("kernel".into()).spawn(move || {
+            let is_alone = sys::keep_only(&system.iter().chain([&device]).collect::<Vec<_>>());
+            let goes_on = is_alone.is_ok();
+            let _ = tell.send(is_alone);
+            for (task, done) in queue.into_iter().take_while(|_| goes_on) {
+                match task {
+                    // An error means that the kernel does not know the file, or serves it no more.
+                    Task::Notify(message) => drop(rustix::io::write(&device, &message)),
+                    Task::SettleSize(copy) => settle_size(CWD, &format!("/proc/{}/fd/{}", copy.pid, copy.fd), AtFlags::empty()),
+                    Task::SettleSizeOf(inode) => {
+                        // An error means that the kernel does not know the file.
+                        if let Some(Ok(file)) = system.as_ref().map(|system| sys::open_node(system, inode)) {
+                            settle_size(file.as_fd(), "", AtFlags::EMPTY_PATH);
+                        }
+                    }
+                }
+                let _ = done.send(());
+            }
+        })?;
+        started.recv().map_err(io::Error::other)??;
+        Ok(Self(tasks))
+    }
+
+    /// Drops all that is cached of a file; what was written there through a mapping goes home first. Waits for the pages that are just being read.
+    pub(crate) fn drop_contents(&self, inode: u64) {
+        self.wait_for(Task::Notify(invalidation(inode, 0)));
+    }
+
+    /// Drops the attributes of a file.
+    pub(crate) fn drop_attributes(&self, inode: u64) {
+        self.wait_for(Task::Notify(invalidation(inode, -1)));
+    }
+
+    /// Drops where a name of a folder leads. If the kernel can just ask again, an open file keeps its path when that is the same.
+    pub(crate) fn drop_name(&self, folder: u64, name: &[u8], asks_again: bool) {
+        self.wait_for(Task::Notify(invalidation_of_name(folder, name, asks_again)));
+    }
+
+    /// Has the kernel ask for the size of a file, and take the answer: it ignores one if anything else happens to the file meanwhile, and would then read only as
+    /// far as the file reached before.
+    pub(crate) fn settle_size(&self, copy: Copy) {
+        self.wait_for(Task::SettleSize(copy));
+    }
+
+    /// The same by the kernel's number of the file.
+    pub(crate) fn settle_size_of(&self, inode: u64) {
+        self.wait_for(Task::SettleSizeOf(inode));
+    }
+
+    fn wait_for(&self, task: Task) {
+        let (done, end) = sync_channel(1);
+        if self.0.send((task, done)).is_ok() {
+            let _ = end.recv();
+        }
+    }
+}
+
+/// `struct fuse_out_header` with a notification.
+fn notification(code: i32, contents: &[u8]) -> Vec<u8> {
+    const HEAD: usize = 16;
+    let length = u32::try_from(HEAD + contents.len()).unwrap_or(0);
+    [&length.to_ne_bytes()[..], &code.to_ne_bytes(), &[0; 8], contents].concat()
+}
+
+/// `struct fuse_notify_inval_inode_out` for a whole file, or without contents from -1.
+fn invalidation(inode: u64, from: i64) -> Vec<u8> {
+    notification(INVALIDATE, &[inode.to_ne_bytes(), from.to_ne_bytes(), [0; 8]].concat())
+}
+
+/// `struct fuse_notify_inval_entry_out` and the name.
+fn invalidation_of_name(folder: u64, name: &[u8], asks_again: bool) -> Vec<u8> {
+    /// FUSE_EXPIRE_ONLY.
+    const EXPIRE: u32 = 1;
+    let (length, flags) = (u32::try_from(name.len()).unwrap_or(0), if asks_again { EXPIRE } else { 0 });
+    notification(INVALIDATE_NAME, &[&folder.to_ne_bytes()[..], &length.to_ne_bytes(), &flags.to_ne_bytes(), name, &[0]].concat())
+}
+
+fn settle_size(place: BorrowedFd<'_>, path: &str, flags: AtFlags) {
+    let size = |how: AtFlags| statx(place, path, how | flags, StatxFlags::SIZE).map(|found| found.stx_size);
+    for _ in 0..MAX_TRIES {
+        if size(AtFlags::STATX_FORCE_SYNC) == size(AtFlags::STATX_DONT_SYNC) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,367 @@
+//! The guest's end: a process of the guest's namespaces that serves its files, until the namespaces end.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use fuser::{Config, Session, SessionACL};
+use mosix_protocol::local::MoveError;
+use rustix::fs::fsync;
+use rustix::process::{Pid, getppid};
+use serde::{Deserialize, Serialize};
+
+use super::connection::Home;
+use super::connection::Own;
+use super::descriptors::delegation::wait_for;
+use super::descriptors::filesystem::{FileSystem, MET};
+use super::descriptors::handles::{Bound, Copy, Holder};
+use super::fence::Fenced;
+use super::kernel::Kernel;
+use super::shared::Shared;
+use crate::protocol::{Placed, receive, send};
+use crate::trees::{Descriptor, Guest, OnSpecialFile, TreeSystem, locked_descriptors, locked_file};
+
+/// Requests of the guest that are worked on at a time, but for those that wait for somebody.
+const THREADS: usize = 4;
+const FOREVER: Duration = Duration::MAX;
+
+/// A description that is served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shown {
+    /// Its number in the group.
+    pub file: u16,
+    /// The first of the numbers that are the same file.
+    pub node: u16,
+    /// It is the end of a pipe, and has no position.
+    pub stream: bool,
+    /// O_RDONLY, O_WRONLY or O_RDWR.
+    pub access: i32,
+    /// The guest's kernel may cache its contents; the same for all descriptions of a file.
+    pub cached: bool,
+    /// Its writes are acknowledged before home has done them.
+    pub write_behind: bool,
+    /// The guest is at home, and would find the file by its name on every node.
+    pub in_home_tree: bool,
+    /// Inode number that programs see, and the kernel's name of the file: the same for all descriptions of a file, and for no other.
+    pub inode: u64,
+}
+
+/// From the agent.
+#[derive(Debug, Serialize, Deserialize)]
+enum Order {
+    /// All is restored and nothing has run. The next fsync(2) will be on this description, by a copy with this number in the agent.
+    Expect(Placed, i32),
+    /// The guest begins to run.
+    Run,
+    /// The guest is frozen: what has it open?
+    List,
+    /// It is about to hear from others, and must see what they have changed before.
+    Refresh,
+    /// It is frozen, and its copy needs the locks of these descriptors.
+    HandOver(Vec<Descriptor>),
+}
+
+/// To the agent.
+#[derive(Debug, Serialize, Deserialize)]
+enum Report {
+    Done,
+    Open(Vec<Placed>),
+    Refused(String),
+}
+
+/// The agent's way to its server. Readable when that has ended.
+#[derive(Debug)]
+pub struct Orders {
+    socket: UnixStream,
+    /// Of the guest's descriptions. They must not be in the server: see `handles::Copy`.
+    copies: Vec<OwnedFd>,
+    /// [`Self::refresh`] has not been answered.
+    refreshes: bool,
+}
+
+impl AsFd for Orders {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl Orders {
+    /// See [`Server::run`].
+    pub fn new(socket: UnixStream) -> Self {
+        Self { socket, copies: Vec::new(), refreshes: false }
+    }
+
+    /// Tells which descriptor is which description. Nothing of the guest may run before this, nor after [`Self::list`] before it has been called again.
+    ///
+    /// # Errors
+    /// One of them is not there, or the server has ended.
+    pub fn settle(&mut self, placed: &[Placed]) -> io::Result<()> {
+        for placed in placed {
+            let (pid, fd) = (placed.pid, placed.fd);
+            let taken = mosix_sys::sys::fd_of(pid, fd);
+            let copy = taken.map_err(|error| io::Error::other(format!("descriptor {fd} of process {pid} was not restored: {error}")))?;
+            self.order(&Order::Expect(*placed, copy.as_raw_fd()))?;
+            if fsync(&copy).err().map(rustix::io::Errno::raw_os_error) != Some(MET) {
+                return Err(io::Error::other(format!("descriptor {fd} of process {pid} is no file of home's")));
+            }
+            // The kernel asks for the size, and keeps it if the file is cached.
+            rustix::fs::fstat(&copy)?;
+            self.copies.push(copy);
+        }
+        self.order(&Order::Run).map(drop)
+    }
+
+    /// What the frozen guest has open, for the next [`Orders::settle`]. Home knows its positions when this returns.
+    ///
+    /// # Errors
+    /// The server has ended.
+    pub fn list(&mut self) -> io::Result<Vec<Placed>> {
+        match self.order(&Order::List)? {
+            Report::Open(placed) => Ok(placed),
+            Report::Done | Report::Refused(_) => Err(io::Error::other("the server of home's files is out of step")),
+        }
+    }
+
+    /// Asks home to give the locks that these frozen processes have in its trees to their copies. That is possible on a move home only.
+    ///
+    /// # Errors
+    /// They must not move now: the error wraps a [`MoveError`] that names a file and the reason.
+    pub fn hand_over_locks(&mut self, pids: &[i32]) -> io::Result<()> {
+        let descriptors = locked_descriptors(pids)?;
+        let Report::Refused(why) = self.order(&Order::HandOver(descriptors))? else { return Ok(()) };
+        let path = locked_file(pids).unwrap_or_default();
+        let context = format!("the process has locked {path}, or shares it after its deletion, and that stays at home");
+        Err(io::Error::other(MoveError::decode(&why).context(context)))
+    }
+
+    /// Has the guest see all changes that others have made until now. Does not wait: the answer makes this readable, and [`Self::is_refreshed`] takes it.
+    ///
+    /// # Errors
+    /// The server has ended.
+    pub fn refresh(&mut self) -> io::Result<()> {
+        self.is_refreshed(FOREVER)?;
+        self.refreshes = true;
+        send(&mut self.socket, &Order::Refresh)
+    }
+
+    /// Waits so long for the answer to [`Self::refresh`], if there is one to come.
+    ///
+    /// # Errors
+    /// It has not come, or the server has ended.
+    pub fn is_refreshed(&mut self, patience: Duration) -> io::Result<()> {
+        if !self.refreshes {
+            return Ok(());
+        }
+        self.socket.set_read_timeout((patience != FOREVER).then_some(patience))?;
+        let answer = receive::<Report>(&mut self.socket);
+        self.socket.set_read_timeout(None)?;
+        self.refreshes = false;
+        answer.map(drop)
+    }
+
+    /// An answer to [`Self::refresh`] is to come. If not, this is readable only when the server has ended.
+    pub fn is_refreshing(&self) -> bool {
+        self.refreshes
+    }
+
+    fn order(&mut self, order: &Order) -> io::Result<Report> {
+        self.is_refreshed(FOREVER)?;
+        send(&mut self.socket, order)?;
+        receive(&mut self.socket)
+    }
+}
+
+/// Folder trees of home, for [`Server::run_with_trees`].
+#[derive(Debug)]
+pub struct ServedTrees {
+    /// Of a [`Mount::make_for_trees`](crate::Mount::make_for_trees).
+    pub device: OwnedFd,
+    /// [`Mount::system`](crate::Mount::system) of the same.
+    pub system: OwnedFd,
+    /// Absolute paths. In the file system each is a folder with its place in this list as its name.
+    pub folders: Vec<String>,
+    /// The guest's first process is root's.
+    pub is_root: bool,
+    /// By which the agent has home catch up.
+    pub fence: Fenced,
+}
+
+/// Callbacks for [`Server::run_with_hooks`].
+#[derive(Clone, Default)]
+pub struct Hooks {
+    on_special_file: Option<OnSpecialFile>,
+    direct: Vec<String>,
+}
+
+impl Hooks {
+    /// Names directories of this node that stand for home's, and may have another device number there: see [`super::identity`].
+    #[must_use]
+    pub fn with_direct(mut self, directories: Vec<String>) -> Self {
+        self.direct = directories;
+        self
+    }
+
+    /// Passes each lookup of a FIFO, socket or device file in a served tree to `callback`.
+    #[must_use]
+    pub fn on_special_file(mut self, callback: OnSpecialFile) -> Self {
+        self.on_special_file = Some(callback);
+        self
+    }
+}
+
+impl std::fmt::Debug for Hooks {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Hooks").finish_non_exhaustive()
+    }
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct Server;
+
+impl Server {
+    /// Serves the files of a [`Mount`](crate::Mount) by its `device`. Asks `home`, and obeys [`Orders`] that come by `agent`, from the parent process. Returns when
+    /// that closes. `own` are home's regular files if the guest is there, by their numbers: the guest's own descriptions, but for cached files others, of which
+    /// locks are no matter.
+    ///
+    /// # Errors
+    /// The device cannot be served.
+    pub fn run(device: OwnedFd, home: UnixStream, agent: UnixStream, files: Vec<Shown>, own: BTreeMap<u16, File>) -> io::Result<()> {
+        Self::run_with_trees(Some(device), None, home, agent, files, own)
+    }
+
+    /// The same with folder trees. Without files no `device` is needed.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn run_with_trees(
+        device: Option<OwnedFd>,
+        trees: Option<ServedTrees>,
+        home: UnixStream,
+        agent: UnixStream,
+        files: Vec<Shown>,
+        own: BTreeMap<u16, File>,
+    ) -> io::Result<()> {
+        Self::run_with_hooks(device, trees, home, agent, files, own, Hooks::default())
+    }
+
+    /// The same with callbacks.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn run_with_hooks(
+        device: Option<OwnedFd>,
+        trees: Option<ServedTrees>,
+        home: UnixStream,
+        mut agent: UnixStream,
+        mut files: Vec<Shown>,
+        mut own: BTreeMap<u16, File>,
+        hooks: Hooks,
+    ) -> io::Result<()> {
+        // Nothing that is written waits for home.
+        files.iter_mut().for_each(|file| file.write_behind &= !own.contains_key(&file.file));
+        let take = |shown: &Shown| Some((shown.file, Own { file: Arc::new(own.remove(&shown.file)?), is_description: !shown.cached }));
+        let own = files.iter().filter_map(take).collect();
+        let shared = Arc::new(Shared::new(files, Home::new(home, own)?));
+        let parent = getppid().map_or(0, Pid::as_raw_pid);
+        if let Some(device) = device {
+            serve_files(device, &shared)?;
+        }
+        let trees = trees.map(|trees| serve_trees(trees, hooks, &shared)).transpose()?;
+        while let Ok(order) = receive(&mut agent) {
+            let report = match order {
+                Order::Expect(Placed { file, pid, anew, locks, .. }, copy) => {
+                    shared.expect(Bound::new(file, anew, (!anew).then_some(Copy { pid: parent, fd: copy })));
+                    if locks {
+                        shared.locks(file, pid);
+                    }
+                    Report::Done
+                }
+                Order::Run => {
+                    shared.run(true);
+                    Report::Done
+                }
+                Order::Refresh => {
+                    wait_for(|done| shared.refresh_then(done));
+                    Report::Done
+                }
+                Order::HandOver(descriptors) => {
+                    let (tell, told) = channel();
+                    if let Some(trees) = &trees {
+                        trees.hand_over_then(&descriptors, move |result| drop(tell.send(result)));
+                    } else {
+                        drop(tell);
+                    }
+                    told.recv().unwrap_or_else(|_| Err("its home does not answer".into())).map_or_else(Report::Refused, |()| Report::Done)
+                }
+                Order::List => {
+                    shared.write_back();
+                    shared.delegations.return_all();
+                    let open = list(&shared);
+                    shared.run(false);
+                    Report::Open(open)
+                }
+            };
+            send(&mut agent, &report)?;
+        }
+        Ok(())
+    }
+}
+
+fn serve_files(device: OwnedFd, shared: &Arc<Shared>) -> io::Result<()> {
+    let kernel = if shared.cache.is_empty() { None } else { Some(Kernel::open(device.as_fd(), None)?) };
+    let session = Session::from_fd(FileSystem(shared.clone()), device, SessionACL::All, config())?;
+    if let Some(kernel) = kernel {
+        let (orders, shared) = (shared.cache.open(), shared.clone());
+        std::thread::Builder::new().name("cache".into()).spawn(move || shared.cache.work(orders, &kernel))?;
+    }
+    std::thread::Builder::new().name("files".into()).spawn(move || session.run())?;
+    Ok(())
+}
+
+fn serve_trees(
+    ServedTrees { device, system, folders, is_root, fence }: ServedTrees,
+    hooks: Hooks,
+    shared: &Arc<Shared>,
+) -> io::Result<Arc<Guest>> {
+    let kernel = Kernel::open(device.as_fd(), Some(system))?;
+    let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
+    let _ = trees.kernel.set(Kernel::open(device.as_fd(), None)?);
+    if let Some(callback) = hooks.on_special_file {
+        let _ = trees.on_special_file.set(callback);
+    }
+    let session = Session::from_fd(TreeSystem(trees.clone()), device, SessionACL::All, config())?;
+    let (orders, worker) = (trees.open(), trees.clone());
+    std::thread::Builder::new().name("changes".into()).spawn(move || worker.work(orders, &kernel))?;
+    std::thread::Builder::new().name("trees".into()).spawn(move || session.run())?;
+    let (worker, socket) = (trees.clone(), fence.socket);
+    std::thread::Builder::new().name("behind".into()).spawn(move || worker.keep_up(socket))?;
+    trees.follow();
+    trees.ask_abilities();
+    trees.ask_devices(hooks.direct);
+    let _ = shared.trees.set(trees.clone());
+    Ok(trees)
+}
+
+fn config() -> Config {
+    let mut config = Config::default();
+    config.n_threads = Some(THREADS);
+    config
+}
+
+fn list(shared: &Shared) -> Vec<Placed> {
+    for handle in shared.handles.all() {
+        shared.catch_up(&handle);
+    }
+    let placed = |holder: Holder| {
+        let Holder { node, pid, fd, .. } = holder;
+        let known = shared.description_of(holder);
+        Placed { file: known.unwrap_or(node), pid, fd, anew: known.is_none(), locks: shared.may_lock(node, pid) }
+    };
+    shared.holders().into_iter().map(placed).collect()
+}

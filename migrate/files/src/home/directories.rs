@@ -1,0 +1,19 @@
+//! Home's directories. [`calls`] runs each request with the guest's credentials, and [`watch`] reports changes by other processes.
+
+pub(crate) mod calls;
+pub(crate) mod claims;
+pub(crate) mod deleted;
+pub(crate) mod events;
+pub(crate) mod guards;
+pub(crate) mod homecoming;
+pub(crate) mod kept;
+pub(crate) mod mapped_stores;
+pub(crate) mod retained;
+pub(crate) mod rights;
+pub(crate) mod rivals;
+pub(crate) mod second_open;
+pub(crate) mod service;
+pub(crate) mod syscalls;
+pub(crate) mod visitor;
+pub(crate) mod watch;
+pub(crate) mod writers;

@@ -1,0 +1,653 @@
+//! What each [`Call`] does at home.
+//!
+//! Inodes are found again by descriptors that are kept for those used last, else by their last known path: whoever finds another one there answers ESTALE,
+//! and the guest's kernel walks the path anew.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use rustix::fs::{
+    Access, AtFlags, CWD, FallocateFlags, FileType, Gid, Mode, OFlags, RawDir, RenameFlags, ResolveFlags, SeekFrom, StatxFlags, Timestamps,
+    Uid, XattrFlags, openat, openat2, statx,
+};
+use rustix::io::{Errno, Result};
+
+use super::guards::{Claimant, Excludes};
+use super::kept::Kept;
+use super::rights::{Identity, Rights, assume, assume_root};
+use super::service::Held;
+use super::syscalls::{
+    at, attributes, contents, flags_of, inode, link, look_at, name_of, open_with, opening, read, space, time, with_umask, write, write_all,
+};
+use super::watch::Watch;
+use crate::holder::directories::mappings::is_mapped_under_lock;
+use crate::home::descriptors::calls::{self, execute};
+use crate::home::descriptors::originals::is_local;
+use crate::lock;
+use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, What};
+use crate::trees::groups::Groups;
+use crate::trees::openers::{Opener, id_of, openers};
+use crate::trees::protocol::{
+    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Reference,
+    Step, User, Value,
+};
+
+/// Files that a guest has open.
+const MAX_HANDLES: usize = 16_384;
+/// Largest value of an extended attribute, and longest list of them (XATTR_SIZE_MAX, XATTR_LIST_MAX).
+const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
+/// Names that a listing may have, whatever their length.
+const MAX_NAMES: usize = 1000;
+/// The kernel's flag (`__FMODE_EXEC`) of a file that is opened to be run.
+const EXECUTES: i32 = 0x20;
+/// Of a name in a listing beside the name itself.
+const NAMED_BYTES: usize = 100;
+
+#[derive(Debug)]
+pub(super) struct Calls {
+    roots: Vec<(PathBuf, OwnedFd)>,
+    rights: Rights,
+    groups: Groups,
+    held: Arc<Held>,
+    /// Of this connection among the group's.
+    number: u64,
+    watch: Watch,
+    kept: Mutex<Kept>,
+    handles: Mutex<HashMap<u64, Arc<File>>>,
+    /// Descriptions that stand for processes with record locks, by process and inode.
+    lockers: Mutex<BTreeMap<(i32, Inode), Arc<File>>>,
+}
+
+/// A descriptor by which an inode was found.
+enum Found {
+    Open(Arc<File>),
+    Path(Arc<OwnedFd>),
+}
+
+impl AsFd for Found {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Open(file) => file.as_fd(),
+            Self::Path(path) => path.as_fd(),
+        }
+    }
+}
+
+impl Calls {
+    pub(super) fn new(folders: &[PathBuf], rights: Rights, held: Arc<Held>, own: Vec<i32>) -> Self {
+        let open = |folder: &PathBuf| {
+            let root = rustix::fs::open(folder, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?;
+            Some((folder.clone(), root))
+        };
+        let mut roots: Vec<_> = folders.iter().filter_map(open).collect();
+        // The innermost first.
+        roots.sort_by_key(|(folder, _)| std::cmp::Reverse(folder.as_os_str().len()));
+        let (kept, handles, lockers) = Default::default();
+        let number = held.numbers.fetch_add(1, Ordering::Relaxed);
+        held.guards.set_threads(number, Some(own.clone()));
+        Self { roots, rights, groups: Groups::default(), held, number, watch: Watch::new(own), kept, handles, lockers }
+    }
+
+    pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
+        self.watch.events()
+    }
+
+    pub(super) fn close(&self) {
+        let handles: Vec<u64> = lock(&self.handles).keys().copied().collect();
+        handles.into_iter().for_each(|handle| self.close_one(handle));
+        lock(&self.lockers).clear();
+        *lock(&self.kept) = Kept::default();
+        self.watch.close();
+        self.end_claims();
+    }
+
+    pub(super) fn end_claims(&self) {
+        self.held.guards.end(Claimant::Connection(self.number), None);
+    }
+
+    /// Those of all files that are open for the guest.
+    pub(super) fn descriptors(&self) -> Vec<RawFd> {
+        let mut all: Vec<RawFd> = lock(&self.handles).values().map(AsRawFd::as_raw_fd).collect();
+        all.extend(lock(&self.lockers).values().map(AsRawFd::as_raw_fd));
+        all
+    }
+
+    /// Descriptors of deleted files are kept for a moment; a later call closes them.
+    pub(super) fn is_lingering(&self) -> bool {
+        self.watch.has_retired() || lock(&self.kept).expects_retry()
+    }
+
+    pub(super) fn polls(&self) -> bool {
+        self.watch.polls()
+    }
+
+    fn identity(&self, user: User) -> Identity {
+        self.rights.identity(user, self.groups.of(user))
+    }
+
+    /// Changes attributes of a file that is served outside the trees.
+    pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
+        assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        self.set(&Found::Open(Arc::new(file)), changes).map(|_| Done::Nothing).map_err(Errno::raw_os_error)
+    }
+
+    /// Makes a call on the calling thread, which belongs to this guest.
+    pub(super) fn make(&self, user: User, call: Call) -> std::result::Result<Done, i32> {
+        assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        match call {
+            // Whoever waits for a lock looks at these as at those of other files.
+            Call::Lock { handle, lock } => self.lock(handle, lock, What::Lock),
+            Call::TestLock { handle, lock } => self.lock(handle, lock, What::TestLock),
+            Call::LockAndCheck { handle, lock, after } => {
+                self.lock(handle, lock, What::Lock)?;
+                // Only now: who had it before has written all.
+                let news = self.news(after);
+                Ok(Done::Tree(Outcome { as_of: news.newest, result: Ok(Value::News(news)) }))
+            }
+            call => {
+                let as_of = self.watch.newest();
+                let has_lost_names = self.watch.has_lost_names();
+                lock(&self.kept).expire(has_lost_names, Instant::now());
+                let result = self.dispatch(user, call).map_err(Errno::raw_os_error);
+                if result == Err(libc::ESTALE) {
+                    lock(&self.kept).expect_retry(Instant::now());
+                }
+                // Each moment costs those who work there.
+                if self.watch.has_left() && assume_root().is_ok() {
+                    // A tree may span several file systems.
+                    let of_devices: BTreeMap<_, _> = lock(&self.kept).folders();
+                    let roots = self.roots.iter().map(|(_, root)| root.as_fd());
+                    self.watch.unmark_left(&of_devices.values().map(AsFd::as_fd).chain(roots).collect::<Vec<_>>());
+                }
+                Ok(Done::Tree(Outcome { as_of, result }))
+            }
+        }
+    }
+
+    /// The changes by others after this one.
+    fn news(&self, after: u64) -> News {
+        // A shim maps no files: the other guests of this one are excluded by their claims.
+        let is_other = |pid: i32| pid.cast_unsigned() != std::process::id() && !self.held.guards.is_own(pid);
+        let can_store = |opener: &Opener| opener.reads && opener.writes && is_other(opener.pid);
+        self.watch.since(after, |file| assume_root().is_err() || openers(file).iter().any(can_store))
+    }
+
+    fn dispatch(&self, user: User, call: Call) -> Result<Value> {
+        let nothing = |result: Result<()>| result.map(|()| Value::Nothing);
+        match call {
+            Call::Root(path) if path.is_empty() => Ok(Value::Count(ABILITIES)),
+            Call::Root(path) if path == MAY_LEAVE => {
+                self.watch.may_leave();
+                Ok(Value::Count(ABILITIES))
+            }
+            Call::Root(path) => self.root(&path).map(Value::Attributes),
+            Call::Look(entry) => self.look(&entry).map(Value::Attributes),
+            Call::List { folder, after } => self.list(&folder, after).map(Value::Listing),
+            Call::Stat(file) => self.attributes(&self.find(&file)?).map(Value::Attributes),
+            Call::Set { file, changes } => self.set(&self.find(&file)?, &changes).map(Value::Attributes),
+            Call::ReadLink(file) => {
+                rustix::fs::readlinkat(self.find(&file)?, "", Vec::new()).map(|target| Value::Bytes(target.into_bytes()))
+            }
+            Call::Path(file) => rustix::fs::readlink(link(&self.find(&file)?), Vec::new()).map(|path| Value::Bytes(path.into_bytes())),
+            Call::Refer(file) => {
+                Reference::of(self.find(&file)?.as_fd()).and_then(|found| found.to_bytes()).map(Value::Bytes).map_err(|_| Errno::NODATA)
+            }
+            Call::Reopen { folder, reference, handle } => self.reopen(user, &folder, &reference, handle),
+            Call::Groups(groups) => {
+                self.groups.set(user, groups);
+                Ok(Value::Nothing)
+            }
+            Call::Access { file, mask } => {
+                nothing(rustix::fs::accessat(CWD, link(&self.find(&file)?), Access::from_bits_truncate(mask), AtFlags::EACCESS))
+            }
+            Call::Make { entry, new, umask } => self.make_new(&entry, &new, umask).map(Value::Attributes),
+            Call::Remove { entry, is_folder } => {
+                let flags = if is_folder { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+                let (folder, name) = (self.find(&entry.folder)?, name_of(&entry)?);
+                let gone = at(&folder, name);
+                rustix::fs::unlinkat(&folder, name, flags)?;
+                self.let_go(gone);
+                Ok(Value::Nothing)
+            }
+            Call::Rename { from, to, flags } => {
+                let (old, new) = (self.find(&from.folder)?, self.find(&to.folder)?);
+                let gone = at(&new, name_of(&to)?);
+                rustix::fs::renameat_with(old, name_of(&from)?, &new, name_of(&to)?, RenameFlags::from_bits_retain(flags))?;
+                self.let_go(gone);
+                Ok(Value::Nothing)
+            }
+            Call::Link { file, entry } => {
+                let found = self.find(&file)?;
+                rustix::fs::linkat(CWD, link(&found), self.find(&entry.folder)?, name_of(&entry)?, AtFlags::SYMLINK_FOLLOW)?;
+                self.attributes(&found).map(Value::Attributes)
+            }
+            Call::Open { file, flags, handle, is_new } => self.open(user, &file, flags, (handle, is_new)),
+            Call::Create { entry, flags, mode, umask, handle } => {
+                let creating = OFlags::CREATE | OFlags::NOFOLLOW | (flags_of(flags) & OFlags::EXCL);
+                let (folder, name) = (self.find(&entry.folder)?, name_of(&entry)?);
+                let create = |flags| openat(&folder, name, flags | creating, Mode::from_raw_mode(mode));
+                let file = with_umask(umask, || open_with(flags, create))?;
+                if user.uid == 0 && creating.contains(OFlags::EXCL) {
+                    self.held.add_made(inode(&look_at(&file)?));
+                }
+                self.opened(file, (handle, false))
+            }
+            Call::Unnamed { folder, flags, mode, umask, handle } => {
+                let flags = opening(flags) | OFlags::TMPFILE | (flags_of(flags) & OFlags::EXCL);
+                let folder = self.find(&folder)?;
+                self.opened(with_umask(umask, || openat(CWD, link(&folder), flags, Mode::from_raw_mode(mode)))?, (handle, false))
+            }
+            Call::Close(handle) => {
+                self.close_one(handle);
+                Ok(Value::Nothing)
+            }
+            Call::Read { handle, offset, bytes } => read(&*self.handle(handle)?, offset, bytes.min(CHUNK_BYTES)).map(Value::Bytes),
+            Call::Write { handle, offset, bytes } => {
+                let file = self.handle(handle)?;
+                let count = write(&file, offset, &bytes)?;
+                Ok(Value::Written { count, attributes: self.attributes(&*file)? })
+            }
+            Call::Copy { from, to, bytes } => {
+                let (source, target) = (self.handle(from.0)?, self.handle(to.0)?);
+                let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+                let (mut read, mut written) = (from.1, to.1);
+                let count = rustix::fs::copy_file_range(&*source, Some(&mut read), &*target, Some(&mut written), bytes)?;
+                Ok(Value::Count(count as u64))
+            }
+            Call::Sync { file, data_only } => nothing(self.sync(&file, data_only)),
+            Call::Find { handle, offset, hole } => {
+                // The position of a handle is used by nothing else.
+                let from = if hole { SeekFrom::Hole(offset) } else { SeekFrom::Data(offset) };
+                rustix::fs::seek(&*self.handle(handle)?, from).map(Value::Offset)
+            }
+            Call::Allocate { handle, mode, offset, bytes } => {
+                nothing(rustix::fs::fallocate(&*self.handle(handle)?, FallocateFlags::from_bits_retain(mode), offset, bytes))
+            }
+            Call::Space(file) => space(self.find(&file)?).map(Value::Space),
+            Call::GetAttribute { file, name } => {
+                let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
+                let length = rustix::fs::getxattr(link(&self.find(&file)?), name, &mut value[..])?;
+                value.truncate(length);
+                Ok(Value::Bytes(value))
+            }
+            Call::ListAttributes(file) => {
+                let mut names = vec![0; MAX_ATTRIBUTE_BYTES];
+                let length = rustix::fs::listxattr(link(&self.find(&file)?), &mut names[..])?;
+                names.truncate(length);
+                Ok(Value::Bytes(names))
+            }
+            Call::SetAttribute { file, name, value, flags } => {
+                let found = self.find(&file)?;
+                let path = link(&found);
+                nothing(match value {
+                    Some(value) => rustix::fs::setxattr(path, name, &value, XattrFlags::from_bits_retain(flags.cast_unsigned())),
+                    None => rustix::fs::removexattr(path, name),
+                })
+            }
+            Call::Store { handle, steps } => {
+                steps.into_iter().try_for_each(|step| self.store(handle, step))?;
+                self.attributes(&*self.handle(handle)?).map(Value::Attributes)
+            }
+            Call::StoreAll(steps) => Ok(Value::Stored(self.store_all(steps))),
+            Call::Claim { handle, is_writable, after } => {
+                Ok(self.claim(&*self.handle(handle)?, is_writable)?.map_or_else(Value::Refused, |()| Value::News(self.news(after))))
+            }
+            Call::HandOver(descriptors) => {
+                let with_files = descriptors.into_iter().map(|one| self.handle(one.handle).map(|file| (one, file)));
+                Ok(self
+                    .held
+                    .plan_handover(with_files.collect::<Result<_>>()?)
+                    .map_or_else(|error| Value::Refused(error.encode()), |()| Value::Nothing))
+            }
+            Call::Check(after) | Call::Await(after) => Ok(Value::News(self.news(after))),
+            Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) | Call::IsServed(_) => {
+                Err(Errno::NOSYS)
+            }
+        }
+    }
+
+    // --- inodes ----------------------------------------------------------------------------------------------------------
+
+    fn root(&self, path: &[u8]) -> Result<Attributes> {
+        let path = Path::new(OsStr::from_bytes(path));
+        let (root, rest) =
+            self.roots.iter().find_map(|(folder, root)| Some((root, path.strip_prefix(folder).ok()?))).ok_or(Errno::NOENT)?;
+        let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        self.known(openat2(root, Path::new(".").join(rest), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), within)?)
+    }
+
+    fn find(&self, place: &Place) -> Result<Found> {
+        if let Some(file) = place.handle.and_then(|handle| lock(&self.handles).get(&handle).cloned()) {
+            return Ok(Found::Open(file));
+        }
+        let kept = lock(&self.kept).get(&place.inode);
+        if let Some(kept) = kept.or_else(|| self.watch.retained(&place.inode)) {
+            return Ok(Found::Path(kept));
+        }
+        let opened = self.by_path(place).or_else(|error| self.beside_the_path(place).ok_or(error))?;
+        let found = attributes(&look_at(&opened)?, 0);
+        let opened = Arc::new(opened);
+        self.keep(&found, &opened);
+        Ok(Found::Path(opened))
+    }
+
+    fn by_path(&self, place: &Place) -> Result<OwnedFd> {
+        let path = Path::new(OsStr::from_bytes(&place.path));
+        let below = |(folder, root)| Some((root, path.strip_prefix::<&PathBuf>(folder).ok()?));
+        let (root, rest) = self.roots.iter().map(|(folder, root)| (folder, root)).find_map(below).ok_or(Errno::STALE)?;
+        let rest = if rest.as_os_str().is_empty() { Path::new(".") } else { rest };
+        let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+        let opened = openat2(root, rest, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), within);
+        let opened =
+            opened.map_err(|error| if [Errno::NOENT, Errno::NOTDIR, Errno::LOOP].contains(&error) { Errno::STALE } else { error })?;
+        if inode(&look_at(&opened)?) == place.inode { Ok(opened) } else { Err(Errno::STALE) }
+    }
+
+    /// A folder on the way may have been renamed while the guest works in it. Then that is a known one.
+    fn beside_the_path(&self, place: &Place) -> Option<OwnedFd> {
+        let name = Path::new(OsStr::from_bytes(&place.path)).file_name()?;
+        let folders: Vec<_> = lock(&self.kept).folders();
+        let folder = folders.into_iter().map(|(_, folder)| folder).find(|folder| at(folder, name.as_bytes()) == Some(place.inode))?;
+        let opened = openat(&folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?;
+        (inode(&look_at(&opened).ok()?) == place.inode).then_some(opened)
+    }
+
+    /// Of other file systems nobody tells when a file is deleted.
+    fn keep(&self, found: &Attributes, opened: &Arc<OwnedFd>) {
+        if is_local(opened) {
+            lock(&self.kept).keep(found.inode, found.mode, opened.clone());
+        }
+    }
+
+    /// A name of this inode has gone.
+    fn let_go(&self, gone: Option<Inode>) {
+        if let Some(gone) = gone {
+            lock(&self.kept).remove(&gone);
+            self.watch.unlinked(&gone);
+        }
+    }
+
+    /// Attributes of an inode that the guest is told of, and will hardly ask for only once.
+    fn known(&self, opened: OwnedFd) -> Result<Attributes> {
+        let attributes = self.attributes(&opened)?;
+        self.keep(&attributes, &Arc::new(opened));
+        Ok(attributes)
+    }
+
+    /// The object is watched before it is looked at.
+    fn attributes(&self, fd: impl AsFd) -> Result<Attributes> {
+        let watch = if attributes(&look_at(&fd)?, 0).is_folder() {
+            self.watch.folder(fd.as_fd())
+        } else {
+            self.watch.system(fd.as_fd()).map_or(0, |system| self.watch.links(system, fd.as_fd(), c""))
+        };
+        Ok(attributes(&look_at(&fd)?, watch))
+    }
+
+    fn look(&self, entry: &Entry) -> Result<Attributes> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let folder = self.find(&entry.folder)?;
+        self.watch.is_used(folder.as_fd());
+        self.known(openat(folder, name_of(entry)?, flags, Mode::empty())?)
+    }
+
+    fn list(&self, place: &Place, after: u64) -> Result<Listing> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let folder = openat(CWD, link(&self.find(place)?), flags, Mode::empty())?;
+        let mut listing = Listing { folder: self.attributes(&folder)?, ..Listing::default() };
+        if after != 0 {
+            rustix::fs::seek(&folder, SeekFrom::Start(after))?;
+        }
+        let mut buffer = [MaybeUninit::uninit(); 32 << 10];
+        let mut entries = RawDir::new(&folder, &mut buffer);
+        let (mut bytes, system) = (0, self.watch.system(folder.as_fd()));
+        while let Some(entry) = entries.next() {
+            let entry = entry?;
+            let name = entry.file_name().to_bytes();
+            if [b".".as_slice(), b".."].contains(&name) {
+                continue;
+            }
+            // Folders are watched when the guest looks into them: each watch costs those who write there.
+            let watch =
+                system.filter(|_| !entry.file_type().is_dir()).map(|system| self.watch.links(system, folder.as_fd(), entry.file_name()));
+            let attributes = match self.look_in(&folder, name) {
+                Ok(attributes) if attributes.is_folder() => attributes,
+                Ok(attributes) => Attributes { watch: watch.unwrap_or(0), ..attributes },
+                // It has just been removed.
+                Err(Errno::NOENT) => continue,
+                Err(_) => Attributes {
+                    inode: Inode { device: listing.folder.inode.device, number: entry.ino(), born_ns: 0 },
+                    mode: entry.file_type().as_raw_mode(),
+                    ..Attributes::default()
+                },
+            };
+            bytes += name.len() + NAMED_BYTES;
+            listing.names.push(Named { name: name.to_vec(), next: entry.next_entry_cookie(), attributes });
+            if bytes >= MAX_LISTING_BYTES || listing.names.len() >= MAX_NAMES {
+                listing.has_more = true;
+                break;
+            }
+        }
+        Ok(listing)
+    }
+
+    fn look_in(&self, folder: &OwnedFd, name: &[u8]) -> Result<Attributes> {
+        // An automounted folder is not mounted because somebody looks at all of them.
+        let found = statx(folder, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT, StatxFlags::BASIC_STATS | StatxFlags::BTIME)?;
+        Ok(attributes(&found, 0))
+    }
+
+    fn make_new(&self, entry: &Entry, new: &New, umask: u32) -> Result<Attributes> {
+        let (folder, name) = (self.find(&entry.folder)?, name_of(entry)?);
+        with_umask(umask, || match new {
+            New::Node { mode, device } => {
+                let kind = FileType::from_raw_mode(*mode);
+                rustix::fs::mknodat(&folder, name, kind, Mode::from_raw_mode(*mode), (*device).into())
+            }
+            New::Folder { mode } => rustix::fs::mkdirat(&folder, name, Mode::from_raw_mode(*mode)),
+            New::Symlink { target } => rustix::fs::symlinkat(target.as_slice(), &folder, name),
+        })?;
+        self.look(entry)
+    }
+
+    fn set(&self, found: &Found, changes: &Changes) -> Result<Attributes> {
+        let path = link(found);
+        if changes.uid.is_some() || changes.gid.is_some() {
+            let (uid, gid) = (changes.uid.map(Uid::from_raw), changes.gid.map(Gid::from_raw));
+            rustix::fs::chownat(found, "", uid, gid, AtFlags::EMPTY_PATH)?;
+        }
+        if let Some(size) = changes.size {
+            truncate(found, &path, size)?;
+        }
+        // A change of the owner or of the size takes away set-user-ID bits, so this comes later.
+        if let Some(mode) = changes.mode {
+            rustix::fs::chmodat(CWD, &path, Mode::from_raw_mode(mode), AtFlags::empty())?;
+        }
+        if changes.accessed.is_some() || changes.modified.is_some() {
+            let times = Timestamps { last_access: time(changes.accessed), last_modification: time(changes.modified) };
+            rustix::fs::utimensat(found, "", &times, AtFlags::EMPTY_PATH)?;
+        }
+        self.attributes(found)
+    }
+
+    fn store(&self, handle: u64, step: Step) -> Result<()> {
+        let file = self.handle(handle)?;
+        match step {
+            Step::Write { offset, bytes } => write_all(&file, Some(offset), &bytes),
+            Step::Append(bytes) => write_all(&file, None, &bytes),
+            Step::Set(changes) => self.set(&Found::Open(file), &changes).map(drop),
+        }
+    }
+
+    fn store_all(&self, steps: Vec<(u64, Step)>) -> Vec<(u64, std::result::Result<Attributes, i32>)> {
+        let mut results = BTreeMap::new();
+        for (handle, step) in steps {
+            let result = results.entry(handle).or_insert(Ok(()));
+            if result.is_ok() {
+                *result = self.store(handle, step);
+            }
+        }
+        let attributes = |handle| self.attributes(&*self.handle(handle)?);
+        let told = |(handle, result): (u64, Result<()>)| (handle, result.and_then(|()| attributes(handle)).map_err(Errno::raw_os_error));
+        results.into_iter().map(told).collect()
+    }
+
+    fn sync(&self, place: &Place, data_only: bool) -> Result<()> {
+        let file = match self.find(place)? {
+            Found::Open(file) => file,
+            Found::Path(path) => Arc::new(File::from(openat(CWD, link(&path), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)),
+        };
+        if data_only { rustix::fs::fdatasync(&*file) } else { rustix::fs::fsync(&*file) }
+    }
+
+    // --- open files ------------------------------------------------------------------------------------------------------
+
+    pub(super) fn handle(&self, handle: u64) -> Result<Arc<File>> {
+        lock(&self.handles).get(&handle).cloned().ok_or(Errno::BADF)
+    }
+
+    fn open(&self, user: User, place: &Place, flags: i32, handle: (u64, bool)) -> Result<Value> {
+        let found = self.find(place)?;
+        if flags & EXECUTES != 0 {
+            rustix::fs::accessat(CWD, link(&found), Access::EXEC_OK, AtFlags::EACCESS)?;
+        }
+        let open = || open_with(flags, |flags| openat(CWD, link(&found), flags, Mode::empty()));
+        let file = match open() {
+            // CRIU: see `Held`.
+            Err(Errno::ACCESS | Errno::PERM)
+                if user.uid == 0
+                    && (self.held.has_made(&place.inode)
+                        || self.held.allows((place.inode.device, place.inode.number), flags & libc::O_ACCMODE)) =>
+            {
+                assume_root().map_err(|_| Errno::ACCESS)?;
+                open()?
+            }
+            result => result?,
+        };
+        self.opened(file, handle)
+    }
+
+    /// A reference bypasses the permissions of directories, so it is no way to other users' files.
+    fn reopen(&self, user: User, folder: &Place, reference: &Reference, handle: u64) -> Result<Value> {
+        let folder = self.find(folder)?;
+        let path = assume_root().and_then(|()| reference.open(folder.as_fd())).map_err(|_| Errno::NOENT)?;
+        let found = look_at(&path)?;
+        let is_owned = self.identity(user).owns(found.stx_uid);
+        let is_held = [libc::O_RDONLY, libc::O_WRONLY].into_iter().any(|access| self.held.allows(reference.id, access));
+        if !FileType::from_raw_mode(found.stx_mode.into()).is_file() || !is_owned && !is_held {
+            return Err(Errno::ACCESS);
+        }
+        if is_owned && found.stx_nlink == 0 {
+            self.held.add_made(inode(&found));
+        }
+        // The handle counts as a file that the group has open, so it must give no further access.
+        let reads = is_owned || self.held.allows(reference.id, libc::O_RDONLY);
+        self.opened(openat(CWD, link(&path), opening(if reads { libc::O_RDONLY } else { libc::O_WRONLY }), Mode::empty())?, (handle, false))
+    }
+
+    fn opened(&self, file: OwnedFd, (handle, is_new): (u64, bool)) -> Result<Value> {
+        let file = Arc::new(File::from(file));
+        // Before anything of it is known.
+        let watch = self.watch.file(&file);
+        let result = look_at(&*file).map(|found| {
+            let contents = if is_new && watch != 0 { contents(&file, &found).map(Into::into) } else { None };
+            Value::Opened { attributes: attributes(&found, watch), is_watched: watch != 0, contents }
+        });
+        let mut handles = lock(&self.handles);
+        if result.is_err() || handles.len() >= MAX_HANDLES || handles.contains_key(&handle) {
+            drop(handles);
+            self.watch.release(file.as_fd());
+            return result.and(Err(Errno::MFILE));
+        }
+        self.held.add(&file);
+        handles.insert(handle, file);
+        result
+    }
+
+    fn close_one(&self, handle: u64) {
+        let file = lock(&self.handles).remove(&handle);
+        if let Some(file) = file {
+            self.watch.release(file.as_fd());
+            self.held.remove(&file);
+            if !self.held.guards.is_empty()
+                && let Ok(id) = id_of(&*file)
+            {
+                drop(file);
+                // Under the lock: a claim by a new handle comes later.
+                let handles = lock(&self.handles);
+                if !handles.values().any(|other| id_of(&**other).is_ok_and(|other| other == id)) {
+                    self.held.guards.end(Claimant::Connection(self.number), Some(id));
+                }
+            }
+        }
+    }
+
+    /// The inner error says why the guest must not map the file on its node.
+    fn claim(&self, file: &File, is_writable: bool) -> Result<std::result::Result<(), String>> {
+        let found = look_at(file)?;
+        let inode = inode(&found);
+        // CRIU has restored a deleted file, which nobody else can reach.
+        if found.stx_nlink == 0 && self.held.has_made(&inode) {
+            return Ok(Ok(()));
+        }
+        // Such a database is made for several processes, and each lock would be a round trip.
+        if is_writable && lock(&self.lockers).keys().any(|(_, locked)| *locked == inode) {
+            return Ok(Err("it has record locks on it".into()));
+        }
+        Ok(self.held.claim(file, Claimant::Connection(self.number), if is_writable { Excludes::All } else { Excludes::Writers }))
+    }
+
+    /// Locks of descriptions and of flock(2) are those of the handle. For each process with record locks another description stands.
+    fn lock(&self, handle: u64, asked: Lock, what: fn(Lock) -> What) -> std::result::Result<Done, i32> {
+        let file = self.handle(handle).map_err(Errno::raw_os_error)?;
+        if matches!(what(asked), What::Lock(_))
+            && i32::from(asked.kind) == libc::F_WRLCK
+            && let Ok(path) = std::fs::read_link(link(&*file))
+            && is_mapped_under_lock(path.as_os_str().as_bytes())
+        {
+            self.held.guards.fetch(format!("a write lock on {}", path.display()));
+            return Err(libc::EAGAIN);
+        }
+        let Owner::Process(pid) = asked.owner else { return execute(&file, &what(asked)) };
+        let inode = look_at(&*file).map(|found| inode(&found)).map_err(Errno::raw_os_error)?;
+        let is_end = asked == Lock::none_of(pid);
+        let known = lock(&self.lockers).get(&(pid, inode)).cloned();
+        let locker = match known {
+            Some(locker) => locker,
+            None if is_end => return Ok(Done::Nothing),
+            None => {
+                let locker = Arc::new(calls::open_again(&file).map_err(|error| error.raw_os_error().unwrap_or(libc::ENOLCK))?);
+                lock(&self.lockers).entry((pid, inode)).or_insert(locker).clone()
+            }
+        };
+        if is_end {
+            lock(&self.lockers).remove(&(pid, inode));
+        }
+        execute(&locker, &what(Lock { owner: Owner::Description, ..asked }))
+    }
+}
+
+impl Drop for Calls {
+    fn drop(&mut self) {
+        self.end_claims();
+        self.held.guards.set_threads(self.number, None);
+    }
+}
+
+fn truncate(found: &Found, path: &str, size: u64) -> Result<()> {
+    if let Found::Open(file) = found
+        && rustix::fs::fcntl_getfl(&**file)?.intersects(OFlags::WRONLY | OFlags::RDWR)
+    {
+        return rustix::fs::ftruncate(&**file, size);
+    }
+    rustix::fs::ftruncate(openat(CWD, path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?, size)
+}

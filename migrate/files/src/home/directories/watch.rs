@@ -1,0 +1,607 @@
+//! Notices what others than the guest change in folders that it knows, and in files that it has open.
+//!
+//! The kernel queues a fanotify event before the system call that causes it returns. So whoever reads the queue after it has received a message, a signal or
+//! a lock knows all that its sender did before. The guest's own calls are made by threads whose events are left out.
+//!
+//! A file keeps its mark after it is closed ([`retained`](super::retained)): only that reports changes by a name in another folder. A store through a mapping
+//! raises no event: an open file is [polled](super::mapped_stores) while somebody could store, and the guest forgets a closed one when somebody opens it.
+//!
+//! link(2) raises no event in the directory of the file's old name. So each file whose attributes the guest may cache has a mark, too ([`Watch::links`]).
+//!
+//! Only what the guest knows is marked, since each event costs those who cause it some us. A folder in which others change much after the guest has looked at it
+//! loses its mark: then the guest knows nothing of it until it looks again. If it soon does, both work there, and it keeps the mark for longer.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::CStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{Mode, OFlags};
+
+use super::events::{Event, reported};
+use super::mapped_stores::{Search, Stores};
+use super::retained::Retained;
+use super::syscalls::{inode, link, look_at};
+use super::writers;
+use crate::home::descriptors::originals::is_local;
+use crate::lock;
+use crate::sys;
+use crate::trees::openers::FileId;
+use crate::trees::protocol::{Change, Inode, MAX_LISTING_BYTES, News, UNWATCHED};
+
+/// Folders and open files of one guest that are watched. Others are not cached.
+const MAX_OBJECTS: usize = 32_768;
+/// Maximum number of files whose link counts are watched for one guest. The attributes of others are not cached.
+const MAX_LINKED: usize = 1 << 17;
+/// Changes that are kept for a guest that has not asked. If there are more, anything may have changed.
+const MAX_CHANGES: usize = 4096;
+/// Changes in a folder since the guest looked at it, after which it is not watched any more.
+const MAX_UNSEEN: u32 = 32;
+/// The same for a folder to which the guest always comes back.
+const MOST_UNSEEN: u32 = 1 << 16;
+/// A guest comes back to a folder if it looks at it within this time after the end of the watch.
+const RETURN: Duration = Duration::from_secs(10);
+/// Folders of which that is known.
+const MAX_LEFT: usize = 1024;
+/// Reads of the event queue in one look.
+const MAX_READS: usize = 64;
+const BUFFER_BYTES: usize = 64 << 10;
+/// After a search for the writers of a file, the next one waits this many times as long as it took.
+const SEARCH_PAUSE_FACTOR: u32 = 50;
+
+#[derive(Debug)]
+pub(super) struct Watch {
+    /// A fanotify group.
+    events: Option<OwnedFd>,
+    /// Threads that make the guest's calls.
+    own: Vec<i32>,
+    known: Mutex<Known>,
+    /// Without it, files are polled until a search has found no writer.
+    _leases: Option<Arc<writers::Keeper>>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// By their [keys](key).
+    objects: HashMap<Vec<u8>, Object>,
+    /// Closed files that are still watched, with their keys.
+    retained: Retained<(Vec<u8>, Arc<OwnedFd>)>,
+    /// The numbers of the files whose link counts are watched, by their keys. A file keeps its number when it is opened.
+    linked: HashMap<Vec<u8>, u32>,
+    /// Last number given to an object.
+    last: u32,
+    /// Names have gone since [`Watch::has_lost_names`].
+    has_lost_names: bool,
+    log: Log,
+    /// For events.
+    buffer: Vec<u8>,
+    /// The guest's end can be told that a folder is not watched any more.
+    may_leave: bool,
+    /// Such folders, by their keys.
+    left: HashMap<Vec<u8>, Left>,
+    /// Some of them still have their marks.
+    has_marks: bool,
+    /// Keys of the files that may have to be polled.
+    polled: HashSet<Vec<u8>>,
+    /// No search for writers begins before this time.
+    next_search: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Left {
+    at: Instant,
+    /// [`Object::max_unseen`] of its watch.
+    max_unseen: u32,
+    has_mark: bool,
+}
+
+#[derive(Debug)]
+struct Object {
+    number: u32,
+    inode: Inode,
+    /// How often the guest has it open; a folder stays.
+    opens: u32,
+    is_folder: bool,
+    /// Changes in it since the guest looked at it.
+    unseen: u32,
+    /// With more of them the watch ends.
+    max_unseen: u32,
+    stores: Stores,
+}
+
+impl Watch {
+    /// `own`: thread IDs.
+    pub(super) fn new(own: Vec<i32>) -> Self {
+        Self { events: sys::fanotify_with_names().ok(), own, known: Mutex::default(), _leases: writers::prepare().ok() }
+    }
+
+    /// Watches a folder; its contents must not have been read yet. Returns its number, or 0 if that is impossible.
+    pub(super) fn folder(&self, folder: BorrowedFd<'_>) -> u32 {
+        self.mark(folder, true).map_or(0, |(number, _)| number)
+    }
+
+    /// The same for a file until [`Self::release`].
+    pub(super) fn file(&self, file: &Arc<File>) -> u32 {
+        let Some((number, key)) = self.mark(file.as_fd(), false) else { return 0 };
+        let known = &mut *lock(&self.known);
+        if let Some(object) = known.objects.get_mut(&key) {
+            object.stores.add(file, Instant::now());
+            known.polled.extend(object.stores.must_poll().then_some(key));
+        }
+        number
+    }
+
+    /// The ID of the object's file system, if changes there are reported.
+    pub(super) fn system(&self, object: BorrowedFd<'_>) -> Option<[u8; 8]> {
+        system_of(object).ok().filter(|_| self.events.is_some() && is_local(object))
+    }
+
+    /// Watches the link count of `name` in `directory`, or of the descriptor's own file if the name is empty. Its attributes must not have been read
+    /// yet. Returns the value for [`Attributes::watch`](crate::trees::protocol::Attributes::watch).
+    pub(super) fn links(&self, system: [u8; 8], directory: BorrowedFd<'_>, name: &CStr) -> u32 {
+        let (Some(events), Ok(handle)) = (&self.events, sys::handle_at(directory, name)) else { return UNWATCHED };
+        let (key, mut known) = ([&system[..], &handle].concat(), lock(&self.known));
+        if let Some(number) = known.linked.get(&key) {
+            return *number;
+        }
+        let open = known.objects.get(&key).map(|object| object.number);
+        if known.linked.len() >= MAX_LINKED || sys::watch_links(events.as_fd(), directory, name).is_err() {
+            return if open.is_some() { 0 } else { UNWATCHED };
+        }
+        let number = open.unwrap_or_else(|| known.next_number());
+        known.linked.insert(key, number);
+        number
+    }
+
+    /// Returns the object's number and key.
+    fn mark(&self, object: BorrowedFd<'_>, is_folder: bool) -> Option<(u32, Vec<u8>)> {
+        // Of other file systems the kernel reports only what is done by this node.
+        let events = self.events.as_ref().filter(|_| is_local(object))?;
+        let (handle, inode) = (key(object).ok()?, inode(&look_at(object).ok()?));
+        let mut known = lock(&self.known);
+        if let Some(object) = known.objects.get_mut(&handle) {
+            // Copies of one disk image have the same ID, and their events cannot be told apart.
+            if object.inode.device != inode.device {
+                return None;
+            }
+            (object.opens, object.unseen) = (object.opens + 1, 0);
+            return Some((object.number, handle));
+        }
+        if known.objects.len() >= MAX_OBJECTS {
+            return None;
+        }
+        sys::watch(events.as_fd(), object, is_folder).ok()?;
+        let number = known.linked.get(&handle).copied().unwrap_or_else(|| known.next_number());
+        let left = known.left.remove(&handle).filter(|left| left.at.elapsed() < RETURN);
+        let max_unseen = left.map_or(MAX_UNSEEN, |left| left.max_unseen.saturating_mul(2).min(MOST_UNSEEN));
+        known
+            .objects
+            .insert(handle.clone(), Object { number, inode, opens: 1, is_folder, unseen: 0, max_unseen, stores: Stores::default() });
+        Some((number, handle))
+    }
+
+    /// The guest looks for a name in a folder.
+    pub(super) fn is_used(&self, folder: BorrowedFd<'_>) {
+        let Ok(handle) = key(folder) else { return };
+        lock(&self.known).objects.entry(handle).and_modify(|object| object.unseen = 0);
+    }
+
+    /// The guest has closed a file.
+    pub(super) fn release(&self, file: BorrowedFd<'_>) {
+        let (Ok(handle), Ok(found)) = (key(file), look_at(file)) else { return };
+        let (inode, mut known) = (inode(&found), lock(&self.known));
+        let Some(object) = known.objects.get_mut(&handle).filter(|object| object.inode == inode && object.opens > 0) else { return };
+        object.opens -= 1;
+        if object.opens > 0 {
+            return;
+        }
+        let may_be_mapped = object.stores.is_possible();
+        let path = known.retained.take(&inode).map(|(_, path)| path);
+        let path = path.or_else(|| rustix::fs::open(link(&file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok().map(Arc::new));
+        // Checked under the lock: the event of a later deletion finds the file retained.
+        let is_deleted = look_at(file).is_ok_and(|found| found.stx_nlink == 0);
+        let is_written = rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::ACCMODE != OFlags::RDONLY);
+        match path {
+            Some(path) if !is_deleted && may_be_mapped => self.retire(&mut known, inode, (handle, path)),
+            Some(path) if !is_deleted => {
+                if let Some((oldest, file)) = known.retained.add(inode, (handle, path)) {
+                    self.retire(&mut known, oldest, file);
+                }
+            }
+            Some(path) if !is_written => self.retire(&mut known, inode, (handle, path)),
+            // A temporary file must give back its space at once.
+            _ if is_deleted => drop(self.unmark(&mut known, &handle, file)),
+            _ => {
+                let number = self.unmark(&mut known, &handle, file);
+                number.into_iter().for_each(|number| known.log.add(number, b"", false, true));
+            }
+        }
+    }
+
+    /// Ends the watch over a file that is not open. Returns its number.
+    fn unmark(&self, known: &mut Known, key: &[u8], file: BorrowedFd<'_>) -> Option<u32> {
+        let number = known.objects.get(key).filter(|object| object.opens == 0)?.number;
+        known.objects.remove(key);
+        // An error means that the mark has gone with the file.
+        let events = self.events.as_ref()?.as_fd();
+        let _ = if known.linked.contains_key(key) { sys::unwatch_contents(events, file) } else { sys::unwatch(events, file, false) };
+        Some(number)
+    }
+
+    /// The same, and makes the guest drop the contents.
+    fn retire(&self, known: &mut Known, inode: Inode, (key, path): (Vec<u8>, Arc<OwnedFd>)) {
+        if let Some(number) = self.unmark(known, &key, path.as_fd()) {
+            known.log.add(number, b"", false, true);
+            known.retained.retire(inode, (key, path), known.log.newest);
+        }
+    }
+
+    /// A file that the guest has closed, and may be about to open again.
+    pub(super) fn retained(&self, inode: &Inode) -> Option<Arc<OwnedFd>> {
+        lock(&self.known).retained.get(inode).map(|(_, path)| path.clone())
+    }
+
+    /// Some of them are only kept until the guest knows of a change.
+    pub(super) fn has_retired(&self) -> bool {
+        lock(&self.known).retained.has_retired()
+    }
+
+    /// Some files can change without an event.
+    pub(super) fn polls(&self) -> bool {
+        !lock(&self.known).polled.is_empty()
+    }
+
+    /// The guest has removed a name of this inode.
+    pub(super) fn unlinked(&self, inode: &Inode) {
+        let mut known = lock(&self.known);
+        if let Some((key, path)) = known.take_if_deleted(inode) {
+            self.unmark(&mut known, &key, path.as_fd());
+        }
+    }
+
+    /// The guest has gone.
+    pub(super) fn close(&self) {
+        lock(&self.known).retained = Retained::default();
+    }
+
+    /// The guest understands [`Change::ends_watch`].
+    pub(super) fn may_leave(&self) {
+        lock(&self.known).may_leave = true;
+    }
+
+    /// Some folders are not watched any more, but still have their marks.
+    pub(super) fn has_left(&self) -> bool {
+        lock(&self.known).has_marks
+    }
+
+    /// Takes their marks away; each is in the file system of one of these `places`. The calling thread must be root's.
+    pub(super) fn unmark_left(&self, places: &[BorrowedFd<'_>]) {
+        let mut known = lock(&self.known);
+        known.has_marks = false;
+        for (handle, left) in known.left.iter_mut().filter(|(_, left)| left.has_mark) {
+            left.has_mark = false;
+            let Some((system, handle)) = handle.split_first_chunk() else { continue };
+            let mut places = places.iter().filter(|place| system_of(**place).is_ok_and(|other| other == *system));
+            let folder = places.find_map(|place| sys::open_by_handle(*place, handle).ok());
+            if let (Some(events), Some(folder)) = (&self.events, folder) {
+                let _ = sys::unwatch(events.as_fd(), folder.as_fd(), true);
+            }
+        }
+        if known.left.len() > MAX_LEFT {
+            known.left.clear();
+        }
+    }
+
+    /// Number of the last change whose system call has returned.
+    pub(super) fn newest(&self) -> u64 {
+        let mut known = lock(&self.known);
+        self.hear(&mut known);
+        known.log.newest
+    }
+
+    /// Whether others have deleted or renamed anything since this was asked last, as far as it has been heard.
+    pub(super) fn has_lost_names(&self) -> bool {
+        std::mem::take(&mut lock(&self.known).has_lost_names)
+    }
+
+    /// All changes after this one whose system calls have returned. `has_writers` searches the processes of this node for one that could store to a file.
+    pub(super) fn since(&self, after: u64, has_writers: impl FnOnce(FileId) -> bool) -> News {
+        let mut known = lock(&self.known);
+        self.hear(&mut known);
+        let begun = Instant::now();
+        if let Some((key, search)) = known.test_writers(begun) {
+            drop(known);
+            let has_writers = has_writers(search.file);
+            known = lock(&self.known);
+            known.next_search = Some(Instant::now() + begun.elapsed() * SEARCH_PAUSE_FACTOR);
+            known.objects.get_mut(&key).filter(|_| !has_writers).into_iter().for_each(|object| object.stores.found_none(search));
+            self.hear(&mut known);
+        }
+        known.poll();
+        known.retained.acknowledge(after, Instant::now());
+        known.log.since(after)
+    }
+
+    /// Readable when there may be one. `None`: this kernel does not tell.
+    pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
+        self.events.as_ref().map(|events| events.as_fd().try_clone_to_owned()).transpose()
+    }
+
+    fn hear(&self, known: &mut Known) {
+        let Some(events) = &self.events else { return };
+        let mut buffer = std::mem::take(&mut known.buffer);
+        buffer.resize(BUFFER_BYTES, 0);
+        let mut reads = 0;
+        while reads < MAX_READS
+            && let Ok(count @ 1..) = rustix::io::read(events, &mut buffer)
+        {
+            for event in reported(&buffer[..count]) {
+                let is_own = self.own.contains(&event.thread);
+                known.note_links(&event, is_own);
+                if is_own {
+                    continue;
+                }
+                known.note(&event);
+                for inode in known.note_writers(&event) {
+                    known.retained.take(&inode).into_iter().for_each(|file| self.retire(known, inode, file));
+                }
+                for inode in known.may_be_deleted(&event) {
+                    known.take_if_deleted(&inode).into_iter().for_each(|file| self.retire(known, inode, file));
+                }
+            }
+            reads += 1;
+        }
+        known.buffer = buffer;
+        if reads == MAX_READS {
+            known.log.lose();
+        }
+    }
+}
+
+/// The ID of the file system and the file's handle, as events have them.
+fn key(object: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
+    Ok([&system_of(object)?[..], &sys::handle(object)?].concat())
+}
+
+fn system_of(object: BorrowedFd<'_>) -> io::Result<[u8; 8]> {
+    // The first of its two 32-bit words is the low half.
+    Ok(rustix::fs::fstatvfs(object)?.f_fsid.to_le_bytes())
+}
+
+impl Known {
+    fn next_number(&mut self) -> u32 {
+        self.last += 1;
+        self.last
+    }
+
+    fn note_links(&mut self, event: &Event<'_>, is_own: bool) {
+        for (key, _) in event.objects.iter().filter(|(_, name)| name.is_empty()) {
+            let Some(number) = self.linked.get(*key).copied() else { continue };
+            if event.mask & libc::FAN_ATTRIB != 0 && !is_own {
+                self.log.add(number, b"", false, false);
+            }
+            if event.mask & libc::FAN_DELETE_SELF != 0 {
+                self.linked.remove(*key);
+            }
+        }
+    }
+
+    /// The kernel reports a change of the link count as one of attributes.
+    fn may_be_deleted(&self, event: &Event<'_>) -> Vec<Inode> {
+        if event.mask & libc::FAN_Q_OVERFLOW != 0 {
+            return self.retained.inodes();
+        }
+        let objects = event.objects.iter().filter(|_| event.mask & libc::FAN_ATTRIB != 0).filter_map(|(key, _)| self.objects.get(*key));
+        objects.filter(|object| !object.is_folder).map(|object| object.inode).collect()
+    }
+
+    fn take_if_deleted(&mut self, inode: &Inode) -> Option<(Vec<u8>, Arc<OwnedFd>)> {
+        let (_, path) = self.retained.get(inode)?;
+        if look_at(path).is_ok_and(|found| found.stx_nlink > 0) { None } else { self.retained.take(inode) }
+    }
+
+    /// Returns the closed files that somebody may map after this event.
+    fn note_writers(&mut self, event: &Event<'_>) -> Vec<Inode> {
+        let (keys, mask): (Vec<Vec<u8>>, u64) = match event.mask & libc::FAN_Q_OVERFLOW {
+            0 => (event.objects.iter().map(|(key, _)| key.to_vec()).collect(), event.mask),
+            _ => (self.objects.keys().cloned().collect(), libc::FAN_OPEN),
+        };
+        let (mut closed, now) = (Vec::new(), Instant::now());
+        for key in keys {
+            let Some(object) = self.objects.get_mut(&key).filter(|object| !object.is_folder) else { continue };
+            object.stores.note(mask, now);
+            closed.extend((object.opens == 0 && object.stores.is_possible()).then_some(object.inode));
+            self.polled.extend(object.stores.must_poll().then_some(key));
+        }
+        closed
+    }
+
+    /// Tests the polled files for writers. Returns at most one search that this needs.
+    fn test_writers(&mut self, now: Instant) -> Option<(Vec<u8>, Search)> {
+        let (may_search, mut found) = (self.next_search.is_none_or(|next| now >= next), None);
+        for key in &self.polled {
+            let search = self.objects.get_mut(key).and_then(|object| object.stores.test(now, may_search && found.is_none()));
+            found = found.or(search.map(|search| (key.clone(), search)));
+        }
+        found
+    }
+
+    fn poll(&mut self) {
+        self.polled.retain(|key| {
+            let Some(object) = self.objects.get_mut(key).filter(|object| object.stores.must_poll()) else { return false };
+            if object.stores.poll() {
+                self.log.add(object.number, b"", false, true);
+            }
+            true
+        });
+    }
+
+    fn note(&mut self, event: &Event<'_>) {
+        if event.mask == libc::FAN_OPEN {
+            return;
+        }
+        let loses = libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO | libc::FAN_Q_OVERFLOW;
+        self.has_lost_names |= event.mask & loses != 0;
+        if event.mask & libc::FAN_Q_OVERFLOW != 0 {
+            return self.log.lose();
+        }
+        let names = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO;
+        let (is_renamed, is_written) = (event.mask & names != 0, event.mask & (libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE) != 0);
+        for (handle, name) in &event.objects {
+            let Some(object) = self.objects.get_mut(*handle) else { continue };
+            object.unseen += 1;
+            if self.may_leave && object.is_folder && object.unseen > object.max_unseen {
+                self.log.end(object.number);
+                let left = Left { at: Instant::now(), max_unseen: object.max_unseen, has_mark: true };
+                self.left.extend(self.objects.remove_entry(*handle).map(|(handle, _)| (handle, left)));
+                self.has_marks = true;
+            } else {
+                self.log.add(object.number, name, is_renamed, is_written);
+            }
+        }
+    }
+}
+
+/// The last change of each name.
+#[derive(Debug, Default)]
+struct Log {
+    newest: u64,
+    /// Of changes up to this one not all are known.
+    lost: u64,
+    changes: HashMap<(u32, Vec<u8>), Change>,
+}
+
+impl Log {
+    fn add(&mut self, watch: u32, name: &[u8], is_renamed: bool, is_written: bool) {
+        if self.changes.len() >= MAX_CHANGES {
+            self.lose();
+        }
+        self.newest += 1;
+        let new = || Change { number: 0, watch, name: name.to_vec(), is_renamed: false, is_written: false };
+        let change = self.changes.entry((watch, name.to_vec())).or_insert_with(new);
+        change.number = self.newest;
+        change.is_renamed |= is_renamed;
+        change.is_written |= is_written;
+    }
+
+    /// Nothing more is reported of this folder.
+    fn end(&mut self, watch: u32) {
+        self.changes.retain(|(other, _), _| *other != watch);
+        self.add(watch, b"", true, false);
+    }
+
+    fn lose(&mut self) {
+        self.newest += 1;
+        self.lost = self.newest;
+        self.changes.clear();
+    }
+
+    fn since(&self, after: u64) -> News {
+        if after >= self.newest {
+            return News { newest: self.newest, changes: Some(Vec::new()) };
+        }
+        let mut changes: Vec<Change> = self.changes.values().filter(|change| change.number > after).cloned().collect();
+        changes.sort_by_key(|change| change.number);
+        /// Numbers and flags.
+        const REST_BYTES: usize = 24;
+        let bytes: usize = changes.iter().map(|change| change.name.len() + REST_BYTES).sum();
+        let is_whole = after >= self.lost && bytes <= MAX_LISTING_BYTES;
+        News { newest: self.newest, changes: is_whole.then_some(changes) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn changes_are_told_once_and_lost_ones_are_all() {
+        let mut log = Log::default();
+        log.add(1, b"a", false, true);
+        log.add(1, b"b", true, false);
+        log.add(1, b"a", true, false);
+        let told =
+            |log: &Log, after| log.since(after).changes.map(|all| all.into_iter().map(|one| (one.number, one.name)).collect::<Vec<_>>());
+        assert_eq!(told(&log, 0), Some(vec![(2, b"b".to_vec()), (3, b"a".to_vec())]));
+        assert!(log.since(2).changes.unwrap()[0].is_written, "the first change of it may not have been told");
+        assert_eq!(told(&log, 3), Some(vec![]));
+        log.lose();
+        log.add(2, b"", false, false);
+        assert_eq!((told(&log, 3), log.since(3).newest), (None, 5));
+        assert_eq!(told(&log, 4), Some(vec![(5, vec![])]));
+        (0..=MAX_CHANGES).for_each(|name| log.add(1, name.to_string().as_bytes(), false, true));
+        assert_eq!(told(&log, 5), None);
+    }
+
+    #[test]
+    fn others_changes_are_seen_when_their_call_returns() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |path: &std::path::Path| File::open(path).unwrap();
+        fs::write(dir.path().join("old"), "1").unwrap();
+        let watch = Watch::new(vec![]);
+        let folder = watch.folder(open(dir.path()).as_fd());
+        let old = Arc::new(open(&dir.path().join("old")));
+        let file = watch.file(&old);
+        if folder == 0 {
+            return println!("skipped: no fanotify");
+        }
+        assert!(file > folder);
+        let mut seen = 0;
+        let mut changes = || {
+            let news = watch.since(seen, |_| false);
+            seen = news.newest;
+            news.changes.unwrap().into_iter().map(|one| (one.watch, one.name, one.is_renamed, one.is_written)).collect::<Vec<_>>()
+        };
+        assert_eq!(changes(), []);
+        fs::create_dir(dir.path().join("new")).unwrap();
+        assert_eq!(changes(), [(folder, b"new".to_vec(), true, false)]);
+        File::options().append(true).open(dir.path().join("old")).and_then(|mut file| std::io::Write::write_all(&mut file, b"2")).unwrap();
+        assert_eq!(changes(), [(folder, b"old".to_vec(), false, true), (file, vec![], false, true)]);
+        // By a name that is in no folder that is watched.
+        let other = tempfile::tempdir_in(dir.path().parent().unwrap()).unwrap();
+        fs::rename(dir.path().join("old"), other.path().join("old")).unwrap();
+        // As it was written before: see `Log::add`.
+        assert!(changes().contains(&(folder, b"old".to_vec(), true, true)));
+        fs::write(other.path().join("old"), "3").unwrap();
+        assert_eq!(changes(), [(file, vec![], false, true)]);
+        watch.release(old.as_fd());
+        fs::write(other.path().join("old"), "4").unwrap();
+        assert_eq!(changes(), [(file, vec![], false, true)], "the guest still has its contents");
+        assert!(watch.has_retired());
+        let own = Watch::new(vec![rustix::thread::gettid().as_raw_pid()]);
+        own.folder(open(dir.path()).as_fd());
+        fs::write(dir.path().join("by this thread"), "").unwrap();
+        assert_eq!(own.newest(), 0);
+    }
+
+    #[test]
+    fn a_folder_in_which_others_work_is_left_until_the_guest_looks_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (folder, watch) = (File::open(dir.path()).unwrap(), Watch::new(vec![]));
+        let number = watch.folder(folder.as_fd());
+        if number == 0 {
+            return println!("skipped: no fanotify");
+        }
+        // The kernel reports several changes of one file as one.
+        let work = || (0..2 * MAX_UNSEEN).for_each(|name| fs::write(dir.path().join(name.to_string()), "new").unwrap());
+        work();
+        assert!(!watch.since(0, |_| false).changes.unwrap().iter().any(Change::ends_watch), "an older guest could not be told");
+        watch.may_leave();
+        watch.folder(folder.as_fd());
+        work();
+        let news = watch.since(0, |_| false);
+        assert!(matches!(news.changes.as_deref(), Some([change]) if change.ends_watch() && change.watch == number));
+        assert!(watch.has_left());
+        watch.unmark_left(&[folder.as_fd()]);
+        work();
+        assert_eq!((watch.newest(), watch.has_left()), (news.newest, false));
+        assert!(watch.folder(folder.as_fd()) > number);
+        fs::write(dir.path().join("other"), "").unwrap();
+        assert_eq!(watch.since(news.newest, |_| false).changes.unwrap().len(), 1);
+    }
+}
