@@ -5,15 +5,19 @@ use std::io;
 
 use mosix_sys::procfs;
 
+use super::directories::mappings::is_for_monitors;
+
 pub(crate) const ONLY_MAPPED: &str = "only a mapping holds the lock, so the process can move when it has unmapped the file";
 
 /// Device and inode number, as the kernel prints them.
 type Printed = (u64, u64);
 
-/// The files that a process has mapped, each with a link to it. Programs and libraries of the system are left out.
+/// The files that a process has mapped, each with a link to it. Programs and libraries of the system are left out, and so are a JVM's
+/// counters: their lock only keeps JVMs of other PID namespaces from removing the file.
 pub(crate) fn mapped_files(pid: i32) -> BTreeMap<Printed, String> {
     let maps = procfs::text(pid, "maps").unwrap_or_default();
     let files = procfs::maps(&maps).filter(|mapping| mapping.name.starts_with('/') && !mapping.name.starts_with("/usr/"));
+    let files = files.filter(|mapping| !is_for_monitors(mapping.name.as_bytes()));
     files.filter_map(|mapping| Some(((mapping.device()?, mapping.inode()?), mapping.link(pid)))).collect()
 }
 

@@ -69,7 +69,7 @@ fn attribute(is_writable: bool) -> &'static str {
 }
 
 /// Whether a file holds a JVM's performance counters. Each JVM opens those of all others when it starts; only monitors such as `jstat` read them.
-fn is_for_monitors(path: &[u8]) -> bool {
+pub(crate) fn is_for_monitors(path: &[u8]) -> bool {
     let mut parts = path.rsplit(|byte| *byte == b'/');
     parts.next().is_some_and(|name| name.iter().all(u8::is_ascii_digit))
         && parts.next().is_some_and(|folder| folder.starts_with(b"hsperfdata_"))
