@@ -30,7 +30,7 @@ pub(crate) use crate::holder::directories::filesystem::TreeSystem;
 pub(crate) use crate::holder::directories::guest::{Guest, user_of};
 pub use crate::holder::directories::identity;
 pub use crate::holder::directories::leaving::locked_file;
-pub(crate) use crate::holder::directories::leaving::{Descriptor, locked_descriptors};
+pub(crate) use crate::holder::directories::leaving::{Descriptor, locked_descriptors, locked_mapping};
 pub use crate::holder::directories::mappings::{claim_mapping, claim_mappings_of};
 pub use crate::holder::directories::mount_points::declare_mount_points;
 pub use crate::holder::directories::renamed::{Misnamed, misnamed_files, renamed_files};

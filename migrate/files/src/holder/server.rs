@@ -24,7 +24,7 @@ use super::fence::Fenced;
 use super::kernel::Kernel;
 use super::shared::Shared;
 use crate::protocol::{Placed, receive, send};
-use crate::trees::{Descriptor, Guest, OnSpecialFile, TreeSystem, locked_descriptors, locked_file};
+use crate::trees::{Descriptor, Guest, OnSpecialFile, TreeSystem, locked_descriptors, locked_file, locked_mapping};
 
 /// Requests of the guest that are worked on at a time, but for those that wait for somebody.
 const THREADS: usize = 4;
@@ -63,7 +63,7 @@ enum Order {
     /// It is about to hear from others, and must see what they have changed before.
     Refresh,
     /// It is frozen, and its copy needs the locks of these descriptors.
-    HandOver(Vec<Descriptor>),
+    HandOver { descriptors: Vec<Descriptor>, is_mapped: bool },
 }
 
 /// To the agent.
@@ -132,10 +132,10 @@ impl Orders {
     /// # Errors
     /// They must not move now: the error wraps a [`MoveError`] that names a file and the reason.
     pub fn hand_over_locks(&mut self, pids: &[i32]) -> io::Result<()> {
-        let descriptors = locked_descriptors(pids)?;
-        let Report::Refused(why) = self.order(&Order::HandOver(descriptors))? else { return Ok(()) };
+        let order = Order::HandOver { descriptors: locked_descriptors(pids)?, is_mapped: locked_mapping(pids).is_some() };
+        let Report::Refused(why) = self.order(&order)? else { return Ok(()) };
         let path = locked_file(pids).unwrap_or_default();
-        let context = format!("the process has locked {path}, or shares it after its deletion, and that stays at home");
+        let context = format!("cannot move {path}, which is locked, or deleted and shared");
         Err(io::Error::other(MoveError::decode(&why).context(context)))
     }
 
@@ -290,10 +290,10 @@ impl Server {
                     wait_for(|done| shared.refresh_then(done));
                     Report::Done
                 }
-                Order::HandOver(descriptors) => {
+                Order::HandOver { descriptors, is_mapped } => {
                     let (tell, told) = channel();
                     if let Some(trees) = &trees {
-                        trees.hand_over_then(&descriptors, move |result| drop(tell.send(result)));
+                        trees.hand_over_then(&descriptors, is_mapped, move |result| drop(tell.send(result)));
                     } else {
                         drop(tell);
                     }

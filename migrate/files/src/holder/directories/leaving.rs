@@ -51,9 +51,13 @@ fn link(pid: i32, fd: i32) -> String {
 /// A file of a served tree on which one of these processes has a lock, or which is deleted and shared, in words. The lock would end if they moved on: home has
 /// it for this node.
 pub fn locked_file(pids: &[i32]) -> Option<String> {
-    let mapped = || pids.iter().flat_map(|pid| mapped_files(*pid)).map(|(_, link)| link).find(|link| has_lock(link));
-    let file = locked(pids).map(|(pid, fd)| link(pid, fd)).next().or_else(mapped)?;
+    let file = locked(pids).map(|(pid, fd)| link(pid, fd)).next().or_else(|| locked_mapping(pids))?;
     Some(std::fs::read_link(&file).map_or(file, |path| path.display().to_string()))
+}
+
+/// A link to a locked file of a served tree that one of these processes has mapped.
+pub(crate) fn locked_mapping(pids: &[i32]) -> Option<String> {
+    pids.iter().flat_map(|pid| mapped_files(*pid)).map(|(_, link)| link).find(|link| has_lock(link))
 }
 
 /// The descriptors of locked files in these frozen processes. The caller must not be the server.
@@ -71,9 +75,15 @@ pub(crate) fn locked_descriptors(pids: &[i32]) -> io::Result<Vec<Descriptor>> {
 }
 
 impl Guest {
-    /// Asks home to give the locks of these descriptors to the guest's copy. The error is for [`MoveError::decode`].
-    pub(crate) fn hand_over_then(self: &Arc<Self>, descriptors: &[Descriptor], then: impl FnOnce(Result<(), String>) + Send + 'static) {
-        if self.has_lock_without(descriptors) {
+    /// Asks home to give the locks of these descriptors to the guest's copy. `is_mapped`: a mapping could hold a further lock.
+    /// The error is for [`MoveError::decode`].
+    pub(crate) fn hand_over_then(
+        self: &Arc<Self>,
+        descriptors: &[Descriptor],
+        is_mapped: bool,
+        then: impl FnOnce(Result<(), String>) + Send + 'static,
+    ) {
+        if is_mapped && self.has_lock_without(descriptors) {
             return then(Err(ONLY_MAPPED.into()));
         }
         if descriptors.is_empty() {
