@@ -177,9 +177,13 @@ impl Recalls {
     pub(crate) fn fail(&mut self) {
         self.is_asked = false;
         for (tid, entry) in register::all() {
-            match park::fail(tid, entry.parked(), entry.errno, STOP_LIMIT) {
-                Err(error) if Path::new(&format!("/proc/{tid}")).exists() => eprintln!("mosix-agent: a held call cannot be ended: {error}"),
-                _ => register::remove(tid),
+            // First, because the thread may be parked for its next call before `park::fail` has returned.
+            register::remove(tid);
+            if let Err(error) = park::fail(tid, entry.parked(), entry.errno, STOP_LIMIT)
+                && Path::new(&format!("/proc/{tid}")).exists()
+            {
+                eprintln!("mosix-agent: a held call cannot be ended: {error}");
+                register::write(tid, &entry).unwrap_or_else(|error| eprintln!("mosix-agent: thread {tid} stays parked: {error}"));
             }
         }
     }

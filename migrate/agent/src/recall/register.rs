@@ -72,12 +72,7 @@ pub(super) fn is_open() -> bool {
 /// Parks the thread of a held call. `end` lets the call return, and is always called.
 pub(super) fn hold(tid: i32, call: HeldCall, errno: i32, end: impl FnOnce(Ending) + Send) {
     let (mut end, call) = (Some(end), HeldCall { caller: process_of(tid), ..call });
-    let record = |Parked { call: number, blocked, address }| {
-        let entry = Entry { call, errno, state: [number, blocked, address] };
-        let draft = path(format!("{tid}.new"));
-        fs::write(&draft, postcard::to_stdvec(&entry).map_err(io::Error::other)?)?;
-        fs::rename(draft, path(tid))
-    };
+    let record = |Parked { call: number, blocked, address }| write(tid, &Entry { call, errno, state: [number, blocked, address] });
     // Should parking fail after this, the thread sees the error.
     let parked = park::park(tid, STOP_LIMIT, || end.take().map_or((), |end| end(Ending::Failed(errno))), record);
     match (parked, end) {
@@ -109,6 +104,12 @@ pub(super) fn all() -> BTreeMap<i32, Entry> {
         procfs::numbers(REGISTER).unwrap_or_default().into_iter().partition(|tid| Path::new(&format!("/proc/{tid}")).exists());
     ended.into_iter().for_each(remove);
     living.into_iter().filter_map(|tid| Some((tid, postcard::from_bytes(&fs::read(path(tid)).ok()?).ok()?))).collect()
+}
+
+pub(super) fn write(tid: i32, entry: &Entry) -> io::Result<()> {
+    let draft = path(format!("{tid}.new"));
+    fs::write(&draft, postcard::to_stdvec(entry).map_err(io::Error::other)?)?;
+    fs::rename(draft, path(tid))
 }
 
 pub(super) fn remove(tid: i32) {
