@@ -246,11 +246,12 @@ fn lab_a_number_that_is_taken_at_home_is_left_to_its_owner() {
     let first = shell.ask_number("sleep 1000 & echo $!");
     // The next but one is somebody else's at home.
     let owner = first + 2;
-    // The counter is set back at once, or new threads of home's daemons would take the following numbers.
+    // The counter is set back at once, or new threads of home's daemons would take the following numbers. The owner is another user, or
+    // the guest might see it in time and skip its number.
     let script = r#"counter=/proc/sys/kernel/ns_last_pid; last=$(cat $counter)
         until [ "$!" = "$1" ]; do
             [ -z "$!" ] || kill $!
-            echo $(($1 - 1)) >$counter; sleep 1000 & echo $last >$counter
+            echo $(($1 - 1)) >$counter; setpriv --reuid 1234 sleep 1000 & echo $last >$counter
         done
         : >"$2"; wait"#;
     let taken = bed.file("taken");

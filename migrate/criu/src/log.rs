@@ -74,7 +74,8 @@ const CONNECTED: Obstacle =
     lasting("the process has a connection to a Unix socket that does not move with it; it can move after closing that");
 
 /// CRIU's message for each obstacle.
-const OBSTACLES: [(&str, Obstacle); 9] = [
+const OBSTACLES: [(&str, Obstacle); 10] = [
+    ("Zombies with threads", transient("the main thread of a process has exited before its other threads; try again")),
     ("half of stream unix connection", CONNECTED),
     ("unix: Unix socket ", CONNECTED),
     ("Some file locks are hold", transient("the process has locked a file since it was examined; try again when it has released the lock")),

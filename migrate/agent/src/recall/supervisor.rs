@@ -55,7 +55,9 @@ impl PendingProgram {
             (true, false) => filter::only_signals(),
         };
         let Numbers { first, count } = setup.numbers;
-        let own: Vec<_> = std::iter::once(first..first.saturating_add(count)).chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
+        // A process group whose leader was forked here has no members outside the guest; those that have left have placeholders.
+        let end = first.saturating_add(count);
+        let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
         let program = filter::with_exemptions(&program, &own, has_network);
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
         Ok(())

@@ -83,12 +83,12 @@ fn signals() -> Vec<Instruction> {
     held.into_iter().flat_map(|(number, test)| for_call(number as u32, test)).collect()
 }
 
-/// Makes `program` allow the frequent calls of one guest: signals to its `own` PIDs, and if it `has_network`, datagrams to addresses of the size
+/// Makes `program` allow the frequent calls of one guest: signals to its `own` PIDs (negative: process groups), and if it `has_network`, datagrams to addresses of the size
 /// of network addresses. Signals to PIDs beyond the first `MAX_PID_RANGES` ranges are held, and run then.
 #[must_use]
 pub fn with_exemptions(program: &[u8], own: &[Range<i32>], has_network: bool) -> Vec<u8> {
     let skip = |block: &[Instruction]| Instruction(JUMP, 0, 0, block.len() as u32);
-    let ranges = own.iter().filter(|range| range.start > 0 && !range.is_empty()).take(MAX_PID_RANGES);
+    let ranges = own.iter().filter(|range| (range.start > 0 || range.end < 0) && !range.is_empty()).take(MAX_PID_RANGES);
     let mut pids = vec![load(0)];
     pids.extend(ranges.flat_map(|range| within((range.start.cast_unsigned(), range.end.cast_unsigned() - 1), ALLOW)));
     let mut native = vec![Instruction(LOAD, 0, 0, NUMBER)];
@@ -206,13 +206,13 @@ mod tests {
     #[test]
     fn exemptions_allow_only_own_pids_and_network_addresses() {
         for (base, has_network) in [(away(), false), (away(), true), (at_home(), true), (only_signals(), false)] {
-            let program = with_exemptions(&base, &[0..0, 7..8, 1000..2000], has_network);
+            let program = with_exemptions(&base, &[0..0, 7..8, 1000..2000, -1999..-999, -1..0], has_network);
             assert!(is_ours(&program));
-            for (number, argument) in
-                (0..600).flat_map(|number| [0, 6, 7, 8, 16, 999, 1000, 1999, 2000, -7_i32 as u32].map(|it| (number, it)))
-            {
+            for (number, argument) in (0..600).flat_map(|number| {
+                [0, 6, 7, 8, 16, 999, 1000, 1999, 2000, -7, -1, -999, -1000, -2000].map(i32::cast_unsigned).map(|it| (number, it))
+            }) {
                 let is_exempt = match i64::from(number) {
-                    libc::SYS_kill | libc::SYS_rt_sigqueueinfo => [7, 1000, 1999].contains(&argument),
+                    libc::SYS_kill | libc::SYS_rt_sigqueueinfo => [7, 1000, 1999, -1000].contains(&argument.cast_signed()),
                     libc::SYS_sendto => has_network && argument == 16,
                     _ => false,
                 };
