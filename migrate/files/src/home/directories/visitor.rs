@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mosix_sys::sys::{fd_of, read_memory, write_memory};
-use mosix_sys::{Stopped, Threads, VisitError, visit};
+use mosix_sys::{Stopped, Threads, VisitError, procfs, visit};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use rustix::fs::{SeekFrom, fcntl_getfl, fcntl_setfl, seek, tell};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -21,6 +21,8 @@ use crate::protocol::{Lock, Owner};
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a lock may still be held for the guest by a call that is just ending.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long another tracer may keep the process. CRIU, the agent and the shims trace it for some ms.
+const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(1);
 
 type Job = Box<dyn FnOnce(&mut Stopped) + Send>;
@@ -33,9 +35,17 @@ pub(super) struct Visitor {
 }
 
 impl Visitor {
-    /// Stops all threads of a process, which may be frozen.
+    /// Stops all threads of a process, which may be frozen. Waits for another tracer to detach.
     pub(super) fn stop(pid: i32) -> io::Result<Self> {
-        Self::stop_within(pid, TIMEOUT)
+        let started = Instant::now();
+        loop {
+            match Self::stop_within(pid, TIMEOUT) {
+                Err(_) if started.elapsed() < TRACER_TIMEOUT && procfs::status(pid).is_ok_and(|status| status.state != 'Z') => {
+                    std::thread::sleep(PAUSE);
+                }
+                result => return result,
+            }
+        }
     }
 
     pub(super) fn stop_within(pid: i32, limit: Duration) -> io::Result<Self> {
@@ -170,4 +180,23 @@ fn pass(stopped: &mut Stopped, pid: i32, memory: u64, file: &File) -> io::Result
         return Err(io::Error::other(format!("PID {pid} cannot receive a descriptor")));
     }
     read_descriptor(pid, control + size_of::<libc::cmsghdr>() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_stopped_when_its_other_tracer_has_detached() {
+        let mut child = std::process::Command::new("sleep").arg("100").spawn().unwrap();
+        let pid = child.id().cast_signed();
+        let other = Visitor::stop(pid).unwrap();
+        assert!(Visitor::stop_within(pid, TIMEOUT).is_err());
+        let waiting = std::thread::spawn(move || Visitor::stop(pid).map(drop));
+        std::thread::sleep(Duration::from_millis(100));
+        drop(other);
+        let result = waiting.join().unwrap();
+        child.kill().and_then(|()| child.wait()).unwrap();
+        result.unwrap();
+    }
 }
