@@ -228,8 +228,12 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         },
         Opening::Recall { stamp, call } => {
             let result = mosix_home::recall(&host.home, stamp, call).await;
-            frame::write_frame(&mut stream, &result).await?;
-            Ok(stream.shutdown().await?)
+            let answered = async {
+                frame::write_frame(&mut stream, &result).await?;
+                Ok(stream.shutdown().await?)
+            };
+            // A holder whose guest has left does not wait for the answer.
+            answered.await.or_else(|error| if result.is_ok() { Ok(()) } else { Err(error) })
         }
         Opening::Kills { group } => mosix_home::serve_kills(&host.home, group, peer.id, stream).await,
         Opening::Body { stamp } => mosix_holder::receive_body(host, stamp, &peer, stream).await,
