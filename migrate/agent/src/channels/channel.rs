@@ -231,9 +231,7 @@ impl Channel {
     }
 
     pub(crate) fn end_pause_if_due(&mut self, now: Instant) {
-        let has_room = |end: &File| poll(&mut [PollFd::new(end.as_fd(), PollFlags::POLLOUT)], PollTimeout::ZERO) == Ok(1);
-        let has_data = |end: &File| rustix::io::ioctl_fionread(end).is_ok_and(|bytes| bytes > 0);
-        self.turns.advance(now, || self.end.as_ref().is_some_and(|end| has_room(end) && has_data(end)));
+        self.turns.advance(now);
     }
 
     /// There may be output that home cannot take yet.

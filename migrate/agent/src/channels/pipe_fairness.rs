@@ -5,17 +5,15 @@
 
 use std::time::{Duration, Instant};
 
-/// How long init writes before it pauses, and the interval at which it checks whether the pause can end.
+/// How long init writes before it pauses, and for how long it pauses.
 const TURN: Duration = Duration::from_millis(8);
 const PAUSE: Duration = Duration::from_millis(2);
-/// Maximum length of a pause. On a busy node a woken writer can wait this long for a CPU.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// Interval between searches for other writers.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// The beginning of the present pause, or of init's turn.
+    /// Init's first write since the last pause.
     since: Option<Instant>,
     pause_end: Option<Instant>,
     /// The time and the result of the last search.
@@ -30,7 +28,7 @@ impl Turns {
         }
         self.searched.take_if(|(at, _)| now >= *at + SEARCH_INTERVAL);
         if self.searched.get_or_insert_with(|| (now, has_other_writers())).1 {
-            (self.since, self.pause_end) = (Some(now), Some(now + PAUSE));
+            (self.since, self.pause_end) = (None, Some(now + PAUSE));
         }
     }
 
@@ -39,16 +37,9 @@ impl Turns {
         self.pause_end
     }
 
-    /// Ends the pause if it is over. It continues while the pipe `is_partly_filled`: the reader still has data, and no writer has taken the room.
-    pub(super) fn advance(&mut self, now: Instant, is_partly_filled: impl FnOnce() -> bool) {
-        if self.pause_end.is_none_or(|end| now < end) {
-            return;
-        }
-        if self.since.is_some_and(|since| now < since + MAX_PAUSE) && is_partly_filled() {
-            self.pause_end = Some(now + PAUSE);
-        } else {
-            (self.since, self.pause_end) = (None, None);
-        }
+    /// Ends the pause if it is over.
+    pub(super) fn advance(&mut self, now: Instant) {
+        self.pause_end.take_if(|end| now >= *end);
     }
 }
 
@@ -61,7 +52,7 @@ mod tests {
         let (mut turns, start) = (Turns::default(), Instant::now());
         let step = |number| {
             let now = start + Duration::from_millis(50) * number;
-            turns.advance(now, || false);
+            turns.advance(now);
             turns.has_room(now, || has_other_writers);
             turns.pause_end().is_none()
         };
@@ -72,15 +63,5 @@ mod tests {
     fn init_pauses_only_for_other_writers() {
         assert_eq!(writes(true), [true, false, true, false]);
         assert_eq!(writes(false), [true; 4]);
-    }
-
-    #[test]
-    fn a_pause_waits_for_a_late_writer_but_not_for_ever() {
-        let (mut turns, start) = (Turns::default(), Instant::now());
-        [start, start + TURN].into_iter().for_each(|now| turns.has_room(now, || true));
-        turns.advance(start + MAX_PAUSE, || true);
-        assert_eq!(turns.pause_end(), Some(start + MAX_PAUSE + PAUSE));
-        turns.advance(start + TURN + MAX_PAUSE, || true);
-        assert_eq!(turns.pause_end(), None);
     }
 }
