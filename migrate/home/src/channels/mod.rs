@@ -12,6 +12,7 @@ pub(crate) mod input;
 mod output;
 pub(crate) mod peer_channel;
 mod peer_setup;
+pub(crate) mod pipe_turns;
 pub(crate) mod planned;
 mod relay;
 mod socket;

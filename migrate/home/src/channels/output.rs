@@ -256,6 +256,7 @@ pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<
 
 pub(super) async fn write_stream(file: &AsyncFd<File>, mut bytes: &[u8]) -> std::io::Result<()> {
     while !bytes.is_empty() {
+        super::pipe_turns::await_turn(file.get_ref()).await;
         let count = file.async_io(tokio::io::Interest::WRITABLE, |mut file| file.write(in_lines(bytes))).await?;
         bytes = bytes.get(count..).unwrap_or_default();
     }

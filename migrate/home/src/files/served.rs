@@ -337,7 +337,11 @@ impl Served {
             (What::TestLock(lock @ Lock { owner: Owner::Process(pid), .. }), Io::File(file)) => {
                 self.lock(&description, file, pid, lock, true).await
             }
-            (what, Io::Stream(stream)) => execute(stream, &what),
+            (what, Io::Stream(stream)) => execute(stream, &what).inspect_err(|errno| {
+                if *errno == libc::EAGAIN && matches!(what, What::Write { .. }) {
+                    crate::channels::pipe_turns::note_full(stream, Instant::now());
+                }
+            }),
             (what @ (What::Write { .. } | What::Truncate { .. }), Io::File(io)) => {
                 let (io, originals) = (io.clone(), self.originals.borrow().clone());
                 let write = move || match originals {
