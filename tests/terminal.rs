@@ -247,9 +247,10 @@ fn job_control(world: &World, shell: &Shell, moved: bool) -> String {
     terminal.press("exit\n");
     terminal.expect("exit");
     let text = terminal.whole()[start..].to_owned();
-    [(first, "PID1"), (second, "PID2"), (third, "PID3")]
-        .into_iter()
-        .fold(text, |text, (pid, name)| text.replace(&format!(" {pid}"), &format!(" {name}")))
+    // Only where the shell prints a PID: the same digits can be an argument or an exit status.
+    [(first, "PID1"), (second, "PID2"), (third, "PID3")].into_iter().fold(text, |text, (pid, name)| {
+        ["job", "[1]"].iter().fold(text, |text, lead| text.replace(&format!("{lead} {pid}\r"), &format!("{lead} {name}\r")))
+    })
 }
 
 fn looks_the_same(shell: &Shell) {

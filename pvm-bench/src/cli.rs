@@ -8,6 +8,7 @@ use crate::channels::{self, ChannelsArgs};
 use crate::compile::{self, CompileArgs};
 use crate::differential::{self, command::DifferentialArgs};
 use crate::files::{self, FilesArgs};
+use crate::harm::pools::{self, PoolsArgs};
 use crate::harm::{self, HarmArgs};
 use crate::idle::{self, IdleArgs};
 use crate::migrate;
@@ -70,6 +71,7 @@ enum Command {
     Compile(CompileArgs),
     /// Ordinary jobs, three at a time on one workstation, with balancing off and on: is any of them slower?
     Harm(HarmArgs),
+    Pools(PoolsArgs),
     /// Round trips and throughput over pipes and Unix sockets between two processes of one home, of which none, one or both are away
     Channels(ChannelsArgs),
     Files(FilesArgs),
@@ -118,6 +120,7 @@ pub fn main() -> ExitCode {
         Command::Paths(args) => paths::command(&args).map_err(anyhow::Error::from),
         Command::Compile(args) => compile::command(&args).map_err(anyhow::Error::from),
         Command::Harm(args) => harm::command(&args).map_err(anyhow::Error::from),
+        Command::Pools(args) => pools::command(&args).map_err(anyhow::Error::from),
         Command::Channels(args) => channels::command(&args).map_err(anyhow::Error::from),
         Command::Files(args) => files::command(&args).map_err(anyhow::Error::from),
         Command::Sqlite(args) => sqlite::command(&args).map_err(anyhow::Error::from),

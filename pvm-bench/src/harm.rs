@@ -5,6 +5,7 @@
 
 mod everyday;
 mod kinds;
+pub mod pools;
 mod scripts;
 
 use std::collections::BTreeSet;

@@ -3,6 +3,9 @@
 //! Each *case* ([`catalog`]) is a service on the first workstation of a lab, which goes round the nodes, and programs on nodes that stay where they are and
 //! use it. They go on talking to the service's home. Whoever gets an error, a wrong answer or none has noticed; our own clients ([`client`]) also tell the longest
 //! time in which they got no answer. PVM's tasks ([`ring`]) are all moved, and are each other's users.
+//!
+//! On 2 cores, clients of vim, `make` and redis notice nothing with `--only NAME --for 300`: neither 126 moves and 185 kills of `mosixd`
+//! (`--nodes 4 --kill-every 5`), nor 218 moves under resets (`--reset-every 3`; vim with `--every 2`).
 
 pub mod catalog;
 pub mod client;

@@ -15,7 +15,7 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use mosix_lab::{Child, Exec, Lab, StopFlag};
-use mosix_wire::control::Request;
+use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,8 @@ use catalog::Case;
 const FIRST_MOVE: Duration = Duration::from_millis(500);
 /// After a refusal, which is often about something that passes.
 const AGAIN: Duration = Duration::from_millis(500);
+/// Between two moves of workers.
+const WORKER_PAUSE: Duration = Duration::from_millis(20);
 /// Most lines of a verdict that are kept.
 const MAX_LINES: usize = 2000;
 /// A program that takes so many times longer than unmoved, and a minute, hangs.
@@ -126,7 +128,11 @@ impl Bench<'_> {
         let mut child = home.spawn(exec.signal_on_disconnect(Signal::SIGKILL))?;
         let status = match unmoved {
             None => self.wait(&mut child, None)?,
-            Some(unmoved) => self.go_round(&mut child, started + unmoved * PATIENCE + Duration::from_secs(60), row)?,
+            Some(unmoved) => {
+                let until = started + unmoved * PATIENCE + Duration::from_secs(60);
+                let is_pool = catalog::POOLS.iter().any(|pool| pool.name == self.case.name);
+                if is_pool { self.move_workers(&mut child, until, row) } else { self.go_round(&mut child, until, row) }?
+            }
         };
         let seconds = started.elapsed().as_secs_f64();
         let output = fs::read(dir.join("output")).map_err(failed("reading what the suite said"))?;
@@ -167,6 +173,31 @@ impl Bench<'_> {
                     *row.stayed.entry(reason(&why.to_string())).or_default() += 1;
                     pause = AGAIN;
                 }
+            }
+        }
+    }
+
+    /// Moves the processes that the case has started, one at a time and each to its next node, until the case ends.
+    fn move_workers(&self, child: &mut Child, until: Instant, row: &mut Row) -> Result<ExitStatus> {
+        let nodes = self.lab.nodes();
+        let mut previous = 0;
+        loop {
+            self.stop.check()?;
+            if let Some(status) = child.wait_for(Some(WORKER_PAUSE))? {
+                return Ok(status);
+            }
+            if Instant::now() > until {
+                return Err(self.bad(&format!("it hangs after {} moves", row.moves)));
+            }
+            let Reply::Ps { processes } = self.cluster.ask(0, &Request::Ps { all: true })? else { continue };
+            // The node has a PID namespace of its own, and runs no other Python.
+            let workers = processes.iter().filter(|worker| worker.pid > child.pid() && worker.command.contains("python"));
+            let Some(worker) = workers.min_by_key(|worker| (worker.pid <= previous, worker.pid)) else { continue };
+            previous = worker.pid;
+            let next = nodes.iter().position(|node| node.name == worker.node).map_or(0, |at| (at + 1) % nodes.len());
+            match self.cluster.ask(0, &Request::Migrate { pid: worker.pid, target: nodes[next].name.clone() }) {
+                Ok(_) => row.moves += 1,
+                Err(why) => *row.stayed.entry(reason(&why.to_string())).or_default() += 1,
             }
         }
     }

@@ -3,6 +3,17 @@
 //! Two sides that know nothing of each other: the static one is [`crate::pvm::VirtualMachine`]; the live one is whatever
 //! implements [`LiveSide`]. Each row runs on one and then on the other, in the same lab, and checks itself
 //! ([`crate::check`]).
+//!
+//! Variants on 2 cores, Linux 6.18, each with `--no-home`:
+//!
+//! | arguments | result |
+//! |---|---|
+//! | `--rows 40 --no-static --time-scale 60` | 1.1 % above the ideal |
+//! | `--slow 13-16:1/3 --rows 16` | PVM takes 1.95 times as long; with `--rotation` 2.34 |
+//! | `--rows 24,33 --runs 30 --time-scale 5` | 466 to 489 s and 688 to 730 s; no failures |
+//!
+//! With 40 tasks, bursts of about 20 moves share the 2 cores, which costs 2 s of a 30 s run. On a slower machine with Linux 7.3, the demo is 0.4 to 2.9 % above the
+//! ideal, or 2.5 to 4.4 % with 24 tasks (1.5 % at `--time-scale 30`).
 
 pub mod command;
 

@@ -87,3 +87,16 @@ fn lab_a_program_that_bypasses_the_stat_functions_of_glibc_sees_the_numbers_of_h
     }
     asker.expect(&["direct_lstat", "statx"], "node1");
 }
+
+#[test]
+fn lab_a_program_that_is_started_away_sees_the_mounts_of_home() {
+    let Some(bed) = Bed::boot("started-stat", 3, false) else { return };
+    let mut asker = Asker::start(&bed, "-pie");
+    asker.go_to("node2");
+    writeln!(asker.orders, "exec").unwrap();
+    asker.expect(&["stat", "fstat", "statx"], "node2");
+    for (target, node) in [("node3", "node3"), ("home", "node1")] {
+        asker.go_to(target);
+        asker.expect(&["stat", "fstat", "statx"], node);
+    }
+}

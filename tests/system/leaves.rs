@@ -48,6 +48,9 @@ fn without_numbers(text: &str) -> String {
     short
 }
 
+/// Name of the file that [`move_all`] creates after its first move.
+const MOVED: &str = "first-move";
+
 /// Moves every process with the mark that can be moved, from wherever it is to the next node, until `child` has ended.
 fn move_all(bed: &Bed, mark: &str, child: &mut Child) -> (std::process::ExitStatus, Tally) {
     let over = AtomicBool::new(false);
@@ -60,6 +63,9 @@ fn move_all(bed: &Bed, mark: &str, child: &mut Child) -> (std::process::ExitStat
                     let Some(number) = processes::innermost(pid) else { continue };
                     turn += 1;
                     tally.count(bed.migrate(number, ["node2", "node3", "home"][turn % 3]));
+                    if tally.moves > 0 {
+                        fs::write(bed.file(MOVED), "").unwrap();
+                    }
                 }
                 thread::sleep(PAUSE);
             }
@@ -177,8 +183,10 @@ fn lab_two_hundred_children_write_to_one_file() {
 fn lab_children_of_xargs_share_its_output() {
     let Some(bed) = Bed::boot("xargs", 3, false) else { return };
     let file = bed.file("out");
-    let script = "seq 40 | xargs -P4 -n1 sh -c 'for i in 1 2 3; do echo $1 $i; sleep 0.1; done' x >\"$1\"";
-    let mut child = bed.start(bed.script("xargs", script, &[&file]));
+    // A tree that starts programs all the time may never be caught, so the second half waits for a move.
+    let script = r#"{ seq 20; until [ -e "$2" ]; do sleep 1; done; seq 21 40; } |
+        xargs -P4 -n1 sh -c 'for i in 1 2 3; do echo $1 $i; sleep 0.1; done' x >"$1""#;
+    let mut child = bed.start(bed.script("xargs", script, &[&file, &bed.file(MOVED)]));
     let (status, tally) = move_all(&bed, "xargs", &mut child);
     assert!(status.success());
     assert!(tally.moves > 0, "nothing moved");

@@ -481,3 +481,43 @@ fn lab_a_parent_that_cannot_follow_its_child_keeps_it() {
     assert_eq!(shell.ask("wait $!; echo $?"), "9");
     shell.finish();
 }
+
+/// Parent and child each listen on a port, and answer with their name. The child also holds a locked file.
+const LISTENERS: &str = r"
+import fcntl, os, socket, sys
+os.chdir(sys.argv[1])
+name = 'parent' if os.fork() else 'child'
+if name == 'child':
+    locked = open('lock', 'w')
+    fcntl.flock(locked, fcntl.LOCK_EX)
+server = socket.create_server(('127.0.0.1', 0))
+with open(name + '.new', 'w') as file: file.write(f'{os.getpid()} {server.getsockname()[1]}')
+os.rename(name + '.new', name)
+while True:
+    with server.accept()[0] as client: client.sendall(name.encode())
+";
+
+#[test]
+fn lab_a_remote_child_keeps_its_port_and_its_lock_when_its_parent_moves() {
+    let Some(bed) = Bed::boot_for_sockets("ports", 3, &[]) else { return };
+    let dir = bed.file("ports");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("listeners.py"), LISTENERS).unwrap();
+    let _program = bed.start(bed.script("ports", r#"exec /usr/bin/python3 "$1/listeners.py" "$1" >/dev/null 2>&1"#, &[&dir]));
+    let [(parent, parent_port), (child, child_port)] = ["parent", "child"].map(|name| {
+        let text = eventually("it listens", || fs::read_to_string(dir.join(name)).map_err(|error| error.to_string()));
+        let (pid, port) = text.split_once(' ').unwrap();
+        (pid.parse::<i32>().unwrap(), port.to_owned())
+    });
+    let ask = format!(
+        "/usr/bin/python3 -c 'import socket; print(*(socket.create_connection((\"127.0.0.1\", port), 20).recv(9).decode() \
+         for port in ({parent_port}, {child_port})))' 2>&1 | tail -1"
+    );
+    let mut shell = Shell::start(&bed, "asker", "dash");
+    for (pid, node) in [(child, "node2"), (parent, "node3"), (child, "node3"), (parent, "node2")] {
+        bed.must_move(pid, node);
+        assert_eq!(shell.ask(&ask), "parent child", "after {pid} moved to {node}");
+        assert_eq!(shell.ask(&format!("flock -n {}/lock true; echo $?", dir.display())), "1");
+    }
+    shell.finish();
+}

@@ -33,6 +33,27 @@ def hear(family, address):
         return client.recv(100).decode()
 
 
+def record(name):
+    receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    receiver.bind(f"{ABSTRACT}-for-a-test-of-a-{name}")
+
+    def receive():
+        with open("received.new", "wb") as file:
+            file.write(receiver.recv(100))
+        os.rename("received.new", name)
+
+    threading.Thread(target=receive, daemon=True).start()
+
+
+def post(name, send):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        send(sender, name.encode(), f"{ABSTRACT}-for-a-test-of-a-{name}")
+    while not os.path.exists(name):
+        time.sleep(0.01)
+    with open(name) as file:
+        return file.read()
+
+
 class Home:
     def system_v():
         kept["memory"] = checked(libc.shmget(KEY, 4096, CREATE))
@@ -55,19 +76,22 @@ class Home:
     def unix_path():
         serve("unix_path", socket.AF_UNIX, "socket")
 
+    def passed_pipe():
+        server, (reader, kept["writer"]) = socket.socket(socket.AF_UNIX), os.pipe()
+        server.bind("sharer"), server.listen()
+        threading.Thread(target=lambda: socket.send_fds(server.accept()[0], [b"passed_pipe"], [reader]), daemon=True).start()
+
     def unix_abstract():
         serve("unix_abstract", socket.AF_UNIX, ABSTRACT)
 
     def datagram():
-        receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        receiver.bind(ABSTRACT + "-datagrams")
+        record("datagram")
 
-        def record():
-            with open("received.new", "wb") as file:
-                file.write(receiver.recv(100))
-            os.rename("received.new", "received")
+    def message():
+        record("message")
 
-        threading.Thread(target=record, daemon=True).start()
+    def messages():
+        record("messages")
 
     def loopback():
         with open("port", "w") as file:
@@ -111,16 +135,33 @@ class Guest:
     def unix_path():
         return hear(socket.AF_UNIX, "socket")
 
+    def passed_pipe():
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect("sharer")
+            text, [kept["reader"]], _, _ = socket.recv_fds(client, 100, 1)
+        return text.decode()
+
+    def close_pipe():
+        os.close(kept["reader"])
+        return "close_pipe"
+
     def unix_abstract():
         return hear(socket.AF_UNIX, ABSTRACT)
 
     def datagram():
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.sendto(b"datagram", ABSTRACT + "-datagrams")
-        while not os.path.exists("received"):
-            time.sleep(0.01)
-        with open("received") as file:
-            return file.read()
+        return post("datagram", socket.socket.sendto)
+
+    def message():
+        return post("message", lambda sender, text, name: sender.sendmsg([text], [], 0, name))
+
+    def messages():
+        def sendmmsg(sender, text, name):
+            text, name = ctypes.create_string_buffer(text, len(text)), ctypes.create_string_buffer(b"\1\0" + name.encode(), 2 + len(name))
+            part = ctypes.create_string_buffer(struct.pack("PN", ctypes.addressof(text), len(text)))
+            header = struct.pack("PIPNPNiQ", ctypes.addressof(name), len(name), ctypes.addressof(part), 1, 0, 0, 0, 0)
+            checked(libc.sendmmsg(sender.fileno(), ctypes.create_string_buffer(header), 1, 0))
+
+        return post("messages", sendmmsg)
 
     def clone3():
         CLONE3, CLONE_NEWUTS = 435, 0x04000000

@@ -65,7 +65,7 @@ fn lab_calls_that_need_home_run_there() {
 fn lab_new_namespaces_and_datagrams_to_unknown_sockets_need_home() {
     let Some(bed) = Bed::boot("unknown", 3, false) else { return };
     let mut sides = start(&bed);
-    for case in ["clone3", "datagram"] {
+    for case in ["clone3", "datagram", "message", "messages"] {
         assert_recalled(&bed, &mut sides, case);
     }
     let guest = &mut sides.1;
@@ -75,10 +75,38 @@ fn lab_new_namespaces_and_datagrams_to_unknown_sockets_need_home() {
 }
 
 #[test]
+fn lab_a_guest_stays_at_home_with_a_pipe_that_it_was_sent_there() {
+    let Some(bed) = Bed::boot("passed-pipe", 3, false) else { return };
+    let mut sides = start(&bed);
+    assert_recalled(&bed, &mut sides, "passed_pipe");
+    let guest = &mut sides.1;
+    let refusal = bed.migrate(guest.child.pid(), "node2").unwrap_err();
+    assert!(refusal.contains("shares a pipe"), "{refusal}");
+    assert_eq!(guest.run("close_pipe"), "close_pipe");
+    bed.must_move(guest.child.pid(), "node2");
+}
+
+#[test]
+fn lab_a_guest_that_waits_for_the_other_end_of_a_shared_fifo_comes_home() {
+    let Some(bed) = Bed::boot("shared-fifo", 3, false) else { return };
+    let (fifo, (stdin, mut orders)) = (bed.file("fifo"), std::io::pipe().unwrap());
+    nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let script = r#"read -r line; read -r line <"$1"; exit "$line""#;
+    let mut child = bed.start(bed.script("shared-fifo", script, &[&fifo]).stdin(stdin));
+    let pid = child.pid();
+    eventually("it moves", || bed.migrate(pid, "node2"));
+    writeln!(orders).unwrap();
+    eventually("it is home", || if bed.place_of(pid) == "node1" && !bed.is_moving(pid) { Ok(()) } else { Err(bed.place_of(pid)) });
+    std::fs::write(&fifo, "7\n").unwrap();
+    assert_eq!(crate::bed::status(&mut child).code(), Some(7));
+}
+
+#[test]
 fn lab_a_guest_with_the_addresses_of_home_reaches_its_abstract_sockets() {
     let Some(bed) = Bed::boot_for_sockets("abstract", 3, &["moving.home_network=true"]) else { return };
     let mut sides = start(&bed);
     assert_recalled(&bed, &mut sides, "datagram");
+    assert_recalled(&bed, &mut sides, "message");
     assert_recalled(&bed, &mut sides, "unix_abstract");
     let (home, guest) = &mut sides;
     bed.must_move(guest.child.pid(), "node3");

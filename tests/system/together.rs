@@ -20,7 +20,8 @@ fn lab_workers_that_share_memory_go_together_where_cpus_are_free() {
     let Some(bed) = Bed::boot_with("workers", 2, true, &settings) else { return };
     let _busy = busy(&bed, 4);
     let (program, file) = (bed.file("pool.py"), bed.file("out"));
-    fs::write(&program, POOL).unwrap();
+    // Semaphores alone would let the workers move apart.
+    fs::write(&program, format!("import mmap\nshared = mmap.mmap(-1, 4096)\n{POOL}")).unwrap();
     let mut child = bed.start(bed.program("pool", vec![python.into(), program.into(), file.clone().into()]));
     wait_for(&bed, "pool", 4);
     assert_all_on(&bed, "pool", "node2", 4);

@@ -198,7 +198,7 @@ fn lab_shared_memory_moves_with_its_tree() {
     // A child alone would see only its own changes.
     let alone = find_child(&bed, child.pid());
     let why = bed.migrate(alone, "node2").unwrap_err();
-    assert!(why.contains("shares memory with process"), "{why}");
+    assert!(why.contains("such memory cannot span nodes"), "{why}");
     for target in ["node2", "node3", "home", "node2"] {
         let moved = bed.migrate(child.pid(), target).unwrap();
         assert!(!moved.record.rounds.is_empty(), "its memory was copied beforehand: {moved:?}");

@@ -144,7 +144,10 @@ fn lab_a_sleeping_guest_makes_room_for_the_owner() {
 fn lab_a_guest_that_outgrows_the_limit_for_guests_leaves() {
     let Some(node) = SmallNode::boot("limit", false) else { return };
     ctl(&node.bed, 0, &["guests", "--memory-mib", "150"]).unwrap();
-    let owner = node.start(0, "owner", "300 300 1 idle");
+    // Slowly: a process that takes half of the node's memory at once is ushered itself.
+    let mut owner = node.start(0, "owner", "20 300 25 idle");
+    owner.allow("go");
+    owner.reaches("grown");
     let [of_guest, of_owner] = node.finish([("guest", node.start_guest("20 400 50 busy")), ("owner", owner)]);
     assert!(of_guest != "node1" && of_owner == "node1", "{of_guest} {of_owner}");
 }

@@ -6,7 +6,7 @@
 //! | [`local`] | `mosixd` and the shims of its node |
 //! | [`agent`] | a shim and the agent of a guest |
 //!
-//! [`attribute`], [`named_file`], [`network`] and [`plan`] are parts of these messages. [`pace`] has the periodic timers of both programs.
+//! [`attribute`], [`named_file`], [`network`], [`plan`] and [`shared_memory`] are parts of these messages. [`pace`] has the periodic timers of both programs.
 //! `mosixctl` talks to `mosixd` by `mosix_wire::control`.
 
 pub mod agent;
@@ -20,5 +20,6 @@ pub mod pace;
 pub mod peer;
 pub mod plan;
 pub mod sender;
+pub mod shared_memory;
 pub mod streams;
 pub mod subject;

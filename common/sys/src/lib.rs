@@ -8,7 +8,7 @@
 //! * [`pause`]: a process stands still for a while.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
-//! * [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`.
+//! * [`descriptors`]: passing one over a socket. [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`. [`userfaultfd`]: page faults of other processes.
 //!
 //! No instruction of the program is changed, so its other threads may run meanwhile.
 
@@ -18,6 +18,7 @@ compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere els
 pub mod allocator;
 pub mod cgroup;
 mod cpus;
+pub mod descriptors;
 #[doc(hidden)]
 pub mod fail_point;
 pub mod park;
@@ -29,6 +30,7 @@ pub mod sock_diag;
 mod stop_signal;
 pub mod sys;
 pub mod tracee;
+pub mod userfaultfd;
 pub mod visit;
 pub mod waits;
 

@@ -57,15 +57,30 @@ pub fn park(
     end_call: impl FnOnce() + Send,
     record: impl FnOnce(Parked) -> io::Result<()> + Send,
 ) -> Result<(), VisitError> {
-    with_stopped(tid, limit, end_call, |now| {
-        if now.cs != CS_64 {
-            return Err(io::Error::other("it runs 32-bit code"));
-        }
-        let parked = Parked { call: now.orig_rax, blocked: sys::blocked(tid)?, address: now.rip };
-        record(parked)?;
-        sys::set_blocked(tid, ALL_BLOCKED)?;
-        sys::set_registers(tid, user_regs_struct { rax: PAUSE, orig_rax: u64::MAX, rip: parked.restart_address(), ..now })
-    })
+    with_stopped(tid, limit, end_call, |now| send_to_pause(tid, now, record))
+}
+
+/// Parks a thread that waits in open(2), which has no effect until it returns. Changes nothing if the call has returned.
+///
+/// # Errors
+/// As [`park`].
+pub fn park_open(tid: i32, limit: Duration, record: impl FnOnce(Parked) -> io::Result<()> + Send) -> Result<(), VisitError> {
+    const ERESTARTSYS: u64 = -512_i64 as u64;
+    let is_open = |call: u64| [libc::SYS_open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_creat].contains(&call.cast_signed());
+    let work = |now: user_regs_struct| {
+        if now.rax == ERESTARTSYS && is_open(now.orig_rax) { send_to_pause(tid, now, record) } else { crate::waits::repeat(tid) }
+    };
+    with_stopped(tid, limit, || (), work)
+}
+
+fn send_to_pause(tid: i32, now: user_regs_struct, record: impl FnOnce(Parked) -> io::Result<()>) -> io::Result<()> {
+    if now.cs != CS_64 {
+        return Err(io::Error::other("it runs 32-bit code"));
+    }
+    let parked = Parked { call: now.orig_rax, blocked: sys::blocked(tid)?, address: now.rip };
+    record(parked)?;
+    sys::set_blocked(tid, ALL_BLOCKED)?;
+    sys::set_registers(tid, user_regs_struct { rax: PAUSE, orig_rax: u64::MAX, rip: parked.restart_address(), ..now })
 }
 
 /// Lets the call of a parked thread fail with `errno`. Changes nothing if the thread is not parked so.

@@ -16,6 +16,9 @@ pub use maps::{MapEntry, map_file, maps};
 pub use mounts::{MountEntry, mountinfo, mounts};
 pub use stat::Stat;
 
+/// Clock ticks in a second, the unit of times in `/proc`. `USER_HZ` is part of the ABI, whatever the kernel's timer frequency.
+pub const TICKS_PER_S: u64 = 100;
+
 /// Some lines of `/proc/PID/status`.
 #[derive(Debug, Default)]
 pub struct Status {

@@ -27,6 +27,9 @@ const RSEQ_CS: u64 = 8;
 /// Rounds of looking for new threads.
 const MAX_SWEEPS: usize = 100;
 
+/// Name of a thread that traces others only briefly. A visit waits for it.
+pub const BRIEF_TRACER: &str = "mosix-memory";
+
 /// Which threads stand still during a visit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Threads {
@@ -213,6 +216,24 @@ fn stop(pid: i32, at: u64, which: Threads, deadline: Instant) -> Result<Stopped,
     Ok(Stopped { pid, threads, injector, mask, rseq, dispatch })
 }
 
+/// `PTRACE_SEIZE`. Waits for a guest's agent, which traces a thread during each access to a semaphore at home.
+fn seize(tid: i32, options: i32) -> io::Result<()> {
+    const LIMIT: Duration = Duration::from_secs(5);
+    const PAUSE: Duration = Duration::from_micros(20);
+    /// Refusals after which no tracer was found: it may just have detached.
+    const MAX_UNEXPLAINED: u32 = 20;
+    let (begun, mut unexplained) = (Instant::now(), 0);
+    loop {
+        let Err(error) = sys::seize(tid, options) else { return Ok(()) };
+        let status = procfs::status(tid).ok().filter(|status| !matches!(status.state, 'Z' | 'X') && begun.elapsed() < LIMIT);
+        match status.map(|status| status.tracer) {
+            Some(0) if unexplained < MAX_UNEXPLAINED => unexplained += 1,
+            Some(tracer) if procfs::text(tracer, "comm").is_ok_and(|name| name.trim_end() == BRIEF_TRACER) => std::thread::sleep(PAUSE),
+            _ => return Err(error),
+        }
+    }
+}
+
 /// Seizes the leader, or if that has exited any other thread.
 fn seize_first(pid: i32, seccomp: bool) -> Result<i32, VisitError> {
     let options = libc::PTRACE_O_TRACESYSGOOD | if seccomp { sys::SUSPEND_SECCOMP } else { 0 };
@@ -220,7 +241,7 @@ fn seize_first(pid: i32, seccomp: bool) -> Result<i32, VisitError> {
     all.sort_by_key(|tid| *tid != pid);
     let alive = |tid: &i32| procfs::status(*tid).is_ok_and(|status| !matches!(status.state, 'Z' | 'X'));
     let tid = all.into_iter().find(alive).ok_or(VisitError::Unsuitable { pid, why: "has ended" })?;
-    sys::seize(tid, options).map_err(os(pid, "PTRACE_SEIZE"))?;
+    seize(tid, options).map_err(os(pid, "PTRACE_SEIZE"))?;
     sys::interrupt(tid).or_else(ignore_gone).map_err(os(pid, "PTRACE_INTERRUPT"))?;
     Ok(tid)
 }
@@ -232,7 +253,7 @@ pub(crate) fn seize_others(pid: i32, threads: &mut Vec<i32>) -> Result<(), Visit
         let new: Vec<i32> = found.into_iter().filter(|tid| !threads.contains(tid)).collect();
         let mut seized = false;
         for tid in new {
-            if sys::seize(tid, 0).is_ok() {
+            if seize(tid, 0).is_ok() {
                 sys::interrupt(tid).or_else(ignore_gone).map_err(os(pid, "PTRACE_INTERRUPT"))?;
                 threads.push(tid);
                 seized = true;

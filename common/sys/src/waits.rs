@@ -102,7 +102,10 @@ pub fn repeat_waits(pid: i32, limit: Duration) -> Result<(), VisitError> {
 }
 
 /// The same for one stopped thread.
-pub(crate) fn repeat(tid: i32) -> io::Result<()> {
+///
+/// # Errors
+/// From ptrace(2).
+pub fn repeat(tid: i32) -> io::Result<()> {
     let registers = sys::registers(tid)?;
     let repeated = partial::continued(tid, repeated(registers));
     if repeated.rax == registers.rax { Ok(()) } else { sys::set_registers(tid, repeated) }

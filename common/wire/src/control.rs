@@ -120,6 +120,12 @@ pub enum Request {
         #[serde(default)]
         node: Option<String>,
     },
+    /// The CPUs for a job that the client would start now.
+    Nproc {
+        /// Name of its program, for the rules that name one.
+        #[serde(default)]
+        program: Option<String>,
+    },
 }
 
 /// What a node's owner wants of the processes on it.
@@ -224,6 +230,28 @@ pub enum Reply {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         about_process: Option<bool>,
     },
+    /// To `Nproc`.
+    Nproc(Capacity),
+}
+
+/// The CPUs that the cluster offers a new job. `mosixctl nproc --json` prints this.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    /// The sum over all nodes, and at least 1.
+    pub cpus: u32,
+    /// All members, by name; empty if no daemon has answered.
+    pub nodes: Vec<CapacityRow>,
+}
+
+/// One node in [`Capacity`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CapacityRow {
+    /// Member name.
+    pub name: String,
+    /// All CPUs of home, and the free CPUs of another node.
+    pub cpus: u32,
+    /// Why the job cannot use this node; `null`: it can.
+    pub excluded: Option<String>,
 }
 
 /// The live cluster as one node sees it. `mosixctl status --json` prints this.

@@ -25,6 +25,7 @@ mod setup;
 mod show;
 mod top;
 mod values;
+mod wide;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -149,9 +150,29 @@ enum Command {
         /// Start it on this node instead (`home`: here)
         #[arg(long, value_name = "NODE", add = complete::targets())]
         on: Option<String>,
+        /// Set the variables of `env` for it; without `--on` it starts here, and balancing spreads its workers
+        #[arg(long)]
+        wide: bool,
         /// The program and its arguments
         #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
         command: Vec<std::ffi::OsString>,
+    },
+    /// Print the number of CPUs that the cluster offers you now
+    ///
+    /// These are all CPUs of this node, and the free CPUs of the nodes to which balancing would move your processes. `--json` lists each
+    /// node, and why it does not count. If the daemon does not answer, the number is that of this machine, with a warning.
+    Nproc,
+    /// Print shell commands that make Python, make, CMake, cargo and R start a worker for each CPU of `nproc`
+    ///
+    /// Use `eval "$(mosixctl env)"`, or in fish `mosixctl env --shell fish | source`.
+    ///
+    /// It sets MOSIX_NPROC, PYTHON_CPU_COUNT (Python 3.13 and newer), LOKY_MAX_CPU_COUNT, PYTEST_XDIST_AUTO_NUM_WORKERS,
+    /// CMAKE_BUILD_PARALLEL_LEVEL, CARGO_BUILD_JOBS and MC_CORES, and adds `-j` to MAKEFLAGS. Values that you have set stay. joblib and
+    /// older Pythons never count more CPUs than this machine has: pass them MOSIX_NPROC as the number of workers.
+    Env {
+        /// Syntax of the commands
+        #[arg(long, value_enum, default_value_t)]
+        shell: wide::Shell,
     },
     /// Show where a process runs, whether it can move, and what balancing does with it
     ///
@@ -163,6 +184,8 @@ enum Command {
         state: Switch,
     },
     /// Open this node to guests, evict them, or drain the node (root)
+    // Scripts may use this abbreviation, which `nproc` would make ambiguous.
+    #[command(alias = "n")]
     Node {
         /// New state; it lasts until the machine reboots
         stance: Wanted,
@@ -249,7 +272,9 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Leave(options) => leave::execute(&options, &client, output)?,
         Command::Events(options) => events::execute(&options, &client, output)?,
         Command::Top(options) => top::execute(&options, &client, output)?,
-        Command::Run { on, command } => return run::execute(client, on, &command, output),
+        Command::Run { on, wide, command } => return run::execute(client, on, wide, &command, output),
+        Command::Nproc => wide::nproc(&client, output)?,
+        Command::Env { shell } => wide::env(&client, shell, output)?,
         Command::Status => query(&client, &Request::Status, output)?,
         Command::Ps { all } => query(&client, &Request::Ps { all }, output)?,
         Command::Guests(terms) if terms.are_none() => query(&client, &Request::Guests, output)?,
@@ -359,7 +384,7 @@ mod tests {
 
     #[test]
     fn what_follows_the_program_is_its_own() {
-        let Command::Run { on, command } = parse("run --on ws2 ls -l --json -- x").unwrap().command else { panic!("not a run") };
+        let Command::Run { on, command, .. } = parse("run --on ws2 ls -l --json -- x").unwrap().command else { panic!("not a run") };
         assert_eq!(on.as_deref(), Some("ws2"));
         assert_eq!(command, ["ls", "-l", "--json", "--", "x"]);
     }
@@ -375,6 +400,7 @@ mod tests {
     fn commands_can_be_shortened_while_they_are_unique() {
         assert!(matches!(parse("ex 5").unwrap().command, Command::Explain(explain::Options { pid: 5, .. })));
         assert!(matches!(parse("ev --follow").unwrap().command, Command::Events(_)));
+        assert!(matches!(parse("n drain").unwrap().command, Command::Node { .. }));
         assert!(parse("sta").is_err(), "status or stats");
         command().debug_assert();
     }

@@ -26,7 +26,7 @@ use signal_hook::iterator::Signals;
 use crate::client::{Client, Declined, MOST_TRIES, PAUSE};
 use crate::format::clean;
 use crate::output::Output;
-use crate::unexpected;
+use crate::{unexpected, wide};
 
 /// The target that means "here".
 const HOME: &str = "home";
@@ -41,11 +41,12 @@ const LAST_NOTE: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If it cannot be waited for. A program that cannot be started gives 127 (not found) or 126, as in a shell.
-pub(crate) fn execute(client: Client, on: Option<String>, command: &[OsString], output: Output) -> Result<ExitCode> {
+pub(crate) fn execute(client: Client, on: Option<String>, is_wide: bool, command: &[OsString], output: Output) -> Result<ExitCode> {
     let Some((program, arguments)) = command.split_first() else { bail!("no program to run") };
+    let variables = if is_wide { wide::variables(&client, Some(program)) } else { Vec::new() };
     let signals = Signals::new(watched(&own_status())).context("cannot watch signals")?;
     // When this returns without error, the program is past its exec.
-    let mut child = match Command::new(program).args(arguments).spawn() {
+    let mut child = match Command::new(program).args(arguments).envs(variables).spawn() {
         Ok(child) => child,
         Err(error) => {
             eprintln!("mosixctl: cannot start {}: {error}", clean(&program.to_string_lossy()));
@@ -54,7 +55,8 @@ pub(crate) fn execute(client: Client, on: Option<String>, command: &[OsString], 
     };
     let passing_on = signals.handle();
     pass_on(signals, pid_of(&child)?)?;
-    let stays = on.as_deref() == Some(HOME);
+    // Workers spread best from home, where their parent needs no CPU.
+    let stays = on.as_deref().map_or(is_wide, |node| node == HOME);
     let (running, ended) = mpsc::channel();
     let noted = if stays { None } else { Some(start_move(client, pid_of(&child)?, on, output, ended)?) };
     let status = child.wait().context("cannot wait for the program")?;

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 
-use mosix_wire::control::{DecisionRow, Downtime, Explained, Moved, NodeRow, ProcessRow, Reply, Request, Stats, Status};
+use mosix_wire::control::{Capacity, DecisionRow, Downtime, Explained, Moved, NodeRow, ProcessRow, Reply, Request, Stats, Status};
 use mosix_wire::rules::{GuestTerms, RuleKind, RuleOrder};
 
 /// A daemon that answers each connection's request with what `answer` makes of it, written as it is.
@@ -337,6 +337,43 @@ fn run_keeps_what_nohup_did() {
     let output = Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_mosixctl")]).output().unwrap();
     let mask = stdout(&output).trim().rsplit('\t').next().unwrap().to_owned();
     assert_eq!(u64::from_str_radix(&mask, 16).unwrap() & 1, 1, "{mask}");
+}
+
+fn offers(cpus: u32) -> FakeDaemon {
+    FakeDaemon::new(move |_| vec![Reply::Nproc(Capacity { cpus, nodes: Vec::new() })])
+}
+
+/// Runs a script of `sh`, in which `$0` is mosixctl, without the variables of this test.
+fn in_clean_shell(daemon: &FakeDaemon, script: &str) -> Output {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script, env!("CARGO_BIN_EXE_mosixctl")]).env_clear().env("PATH", "/usr/bin:/bin");
+    shell.env("MOSIX_SOCKET", &daemon.socket).output().unwrap()
+}
+
+#[test]
+fn env_is_evaluated_by_a_shell_and_keeps_the_users_values() {
+    let daemon = offers(12);
+    let script =
+        r#"export MC_CORES=2 MAKEFLAGS=-k; eval $("$0" env); sh -c 'echo $PYTHON_CPU_COUNT $MC_CORES $MAKEFLAGS $OMP_NUM_THREADS'"#;
+    assert_eq!(stdout(&in_clean_shell(&daemon, script)), "12 2 -k -j12\n");
+    for (shell, line) in [("fish", "set -gx MOSIX_NPROC '12';"), ("tcsh", "setenv MOSIX_NPROC '12';")] {
+        assert_eq!(stdout(&daemon.ctl(&["env", "--shell", shell])).lines().next(), Some(line));
+    }
+}
+
+#[test]
+fn a_wide_program_starts_here_with_the_variables() {
+    let daemon = offers(12);
+    let output = in_clean_shell(&daemon, r#""$0" run --wide /bin/sh -c 'echo $CARGO_BUILD_JOBS $MAKEFLAGS; exit 4'"#);
+    assert_eq!((output.status.code(), stdout(&output), stderr(&output)), (Some(4), "12 -j12\n", ""));
+    assert_eq!(daemon.requests.try_iter().collect::<Vec<_>>(), [Request::Nproc { program: Some("sh".into()) }]);
+}
+
+#[test]
+fn nproc_prints_a_number_without_a_daemon() {
+    let output = mosixctl(&["nproc", "--socket", "/nonexistent/s"]).output().unwrap();
+    assert_eq!((output.status.code(), stdout(&output)), (Some(0), &*format!("{}\n", thread::available_parallelism().unwrap())));
+    assert!(stderr(&output).contains("no mosixd answers"), "{}", stderr(&output));
 }
 
 /// What a daemon answers whose moves end so.

@@ -1,4 +1,6 @@
 //! How long decisions take, for a window of 64 and 100 local processes. Target: `decide` below 5 us.
+//!
+//! `cargo bench -p mosix-policy --bench decide` on 2 cores, Linux 6.18: 0.6 to 5.8 us per decision.
 
 #![allow(missing_docs)] // The macros make the functions.
 

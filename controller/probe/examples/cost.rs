@@ -2,6 +2,8 @@
 //!
 //! Starts that many idle processes and threads, then takes samples by BPF and from `/proc` and prints the time of a
 //! pass, with the memory that the probe itself occupies.
+//!
+//! On 2 cores, Linux 6.18: 15.5 ms of CPU per sample of 10,165 threads; 205 ms through `/proc`.
 
 use anyhow::{Context as _, Result};
 use mosix_probe::Probe;

@@ -12,7 +12,7 @@ use crate::{
     collector::Collector,
     idmap::{IdMap, prune},
     kernel::hooks::all_missing,
-    system::{page_bytes, ticks_per_second},
+    system::page_bytes,
 };
 use mosix_ebpf::{IpcTotals, TaskRecord, flags};
 use nix::unistd::getpid;
@@ -31,7 +31,7 @@ const MAX_FILE_BYTES: u64 = 16 << 10;
 
 /// Length of a clock tick, the unit of most times in `/proc`, in ns.
 pub(crate) fn tick_ns() -> u64 {
-    1_000_000_000 / ticks_per_second()
+    1_000_000_000 / mosix_sys::procfs::TICKS_PER_S
 }
 
 /// What `/proc` says of this process.

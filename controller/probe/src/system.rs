@@ -152,11 +152,6 @@ pub(crate) fn page_bytes() -> u64 {
     sysconf(SysconfVar::PAGE_SIZE).ok().flatten().and_then(|size| u64::try_from(size).ok()).unwrap_or(4096)
 }
 
-/// Clock ticks per second in the files of `/proc`.
-pub(crate) fn ticks_per_second() -> u64 {
-    sysconf(SysconfVar::CLK_TCK).ok().flatten().and_then(|ticks| u64::try_from(ticks).ok()).unwrap_or(100).max(1)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

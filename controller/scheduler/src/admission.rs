@@ -10,7 +10,7 @@ use mosix_policy::{NodeId, Own, Record, Request, Reserved, Terms, Verdict};
 use mosix_protocol::local::{Cause, MoveError, Took};
 use mosix_wire::control::{MemoryMode, Moved};
 
-use crate::{Scheduler, asking, backoff, balance, cost, log, measure, results, unfit};
+use crate::{Scheduler, asking, backoff, balance, cost, log, measure, polling, results, unfit};
 
 /// The scheduler's interface for the side that moves processes.
 pub trait Admission {
@@ -86,6 +86,7 @@ impl Admission for Rc<Scheduler> {
         if reserve(self, request, what, lease_s)? == Reserved::New && matches!(request.terms, Terms::Exchange { .. }) {
             balance::complete_exchange(self, request.source.node);
         }
+        polling::admitted(self, request);
         Ok(Reservation(Entry::new(self, request.home.0, request.id)))
     }
 

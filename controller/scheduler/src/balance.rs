@@ -26,7 +26,7 @@ use super::habits::ServedFiles;
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
 use super::unfit::{ProcessRef, is_known_to_lack};
-use super::{Scheduler, constraints, measure, results, usher};
+use super::{Scheduler, constraints, measure, polling, pools, results, usher};
 
 /// A process younger than this many periods may leave only once its communication has been measured.
 const IPC_WAIT_PERIODS: f64 = 3.0;
@@ -194,7 +194,12 @@ fn candidates(scheduler: &Scheduler, trees: &BTreeMap<Top, Tree>) -> Vec<Candida
     let candidate = |process: &ProcessSample| match by_pid.get(&(process.pid as i32)) {
         Some((group, guest)) => Some(guest_candidate(scheduler, process, trees.get(&Top::Agent(process.ppid))?, *group, guest)),
         None if process.nested => Some(split_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?, guest_of(process)?)),
-        None => Some(native_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?)),
+        None => {
+            let candidate = native_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?);
+            let is_starting = |parent| pools::is_starting(process, parent, pools::has_semaphores);
+            let waits = || scheduler.constraints.stance.get() == Stance::Open && family.line(process).nth(1).is_some_and(is_starting);
+            Some(Candidate { pinned: candidate.pinned || waits(), ..candidate })
+        }
     };
     let mut candidates: Vec<Candidate> = sample.processes.iter().filter_map(candidate).collect();
     constraints::apply(scheduler, &mut candidates);
@@ -208,6 +213,9 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
     // Only the cheap rules are checked here; `may_leave` checks the rest for the chosen process.
     let system = process.uid < rules.min_uid;
     let has_subtrees = tree.has_subtrees && scheduler.constraints.stance.get() == Stance::Open;
+    let learned = results::kappa(scheduler, process.pid, process.comm).max(polling::kappa_of_peer(scheduler, process));
+    let leaves_alone = tree.busiest == process.pid && tree.cpu_ns == process.cpu_ns;
+    let learned = if leaves_alone { learned.max(scheduler.measured.workers.borrow().kappa(process.pid)) } else { learned };
     Candidate {
         key,
         cpus: tree.cpus(),
@@ -216,7 +224,7 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
         resident_s: age_s,
         memory_bytes: tree.rss_bytes,
         home: scheduler.node.id(),
-        kappa: scheduler.measured.ipc.borrow().kappa(tree.busiest).max(results::kappa(scheduler, process.pid, process.comm)),
+        kappa: scheduler.measured.ipc.borrow().kappa(tree.busiest).max(learned),
         cost_s: scheduler.costs.borrow().whole(tree.rss_bytes, scheduler.measured.writes.borrow().of(process)),
         in_flight: scheduler.leaving.borrow().contains_key(&key) || scheduler.migrator.processes().contains_key(&(process.pid as i32)),
         pinned: system
@@ -236,7 +244,12 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
 fn guest_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, group: u64, guest: &Guest) -> Candidate {
     let here_s = guest.since.elapsed().as_secs_f64();
     let home = scheduler.node.id_of(&guest.home).unwrap_or(scheduler.node.id());
-    let learned = if home == scheduler.node.id() { results::kappa_of_returned(scheduler, group) } else { 0.0 };
+    let polling = scheduler.measured.polling.borrow();
+    let learned = if home == scheduler.node.id() {
+        results::kappa_of_returned(scheduler, group).max(polling.kappa_of_returned(group, tree.busiest))
+    } else {
+        polling.kappa(tree.busiest)
+    };
     Candidate {
         key: group,
         cpus: tree.cpus(),
@@ -267,8 +280,10 @@ fn split_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
     let (key, native) = (u64::from(process.pid), native_candidate(scheduler, process, tree));
     // On a node that evicts or is drained, the guest leaves as a whole.
     let stays = tree.has_subtrees || scheduler.constraints.stance.get() != Stance::Open;
+    let polling = if home == scheduler.node.id() { 0.0 } else { scheduler.measured.polling.borrow().kappa(tree.busiest) };
     Candidate {
         home,
+        kappa: native.kappa.max(polling),
         pinned: stays || is_too_large(scheduler, tree) || is_pinned(scheduler, key, Some(process.comm)),
         needs: guest.needs,
         ..native

@@ -6,15 +6,16 @@
 //!
 //! | modules | duty |
 //! |---|---|
-//! | [`measure`] | periodic sample: units of migration ([`process_tree`], `bound`), communication (`ipc`), write rates ([`writes`]), CPU shares (`fairness`) |
+//! | [`measure`] | periodic sample: units of migration ([`process_tree`], `bound`), communication (`ipc`, `polling`, `pools`), write rates ([`writes`]), CPU shares (`fairness`) |
 //! | [`speed`], `offer` | CPU speed of this node, and the record that it publishes |
 //! | [`gossip`], `peers`, [`trips`] | records of other nodes, and round-trip times |
 //! | [`balance`], [`birth`], [`moves`] | runs the policy (`mosix_policy`) and executes its decisions; places new programs; manual moves |
+//! | [`capacity`] | the CPUs that a new job can expect |
 //! | `memory`, `usher` | limits and growth of memory; frees it before it runs out |
 //! | `habits`, `cost`, [`constraints`] | inputs against a move: files that home would serve, the cost of the move, rules of users and owners |
 //! | [`advance`] | reserves room on the target before the shims start a move |
 //! | `asking`, `backoff` | pending requests; back-off for processes, for failing nodes (`troubles`) and for nodes that lack a file (`unfit`) |
-//! | `results` | evaluates moves, brings back processes that were faster at home, and remembers their programs (`programs`) |
+//! | `results` | evaluates moves after start-up (`loading`), brings back processes that were faster at home, and remembers their programs (`programs`) |
 //! | `log`, `decision_log`, `observe`, [`explain`] | decisions and their reasons |
 
 mod admission;
@@ -24,6 +25,7 @@ mod backoff;
 pub mod balance;
 pub mod birth;
 mod bound;
+pub mod capacity;
 pub mod constraints;
 mod cost;
 pub mod datagrams;
@@ -33,6 +35,7 @@ mod fairness;
 pub mod gossip;
 mod habits;
 mod ipc;
+mod loading;
 mod log;
 pub mod measure;
 mod memory;
@@ -42,6 +45,8 @@ mod node;
 mod observe;
 mod offer;
 mod peers;
+mod polling;
+mod pools;
 pub mod process;
 pub mod process_tree;
 mod programs;
@@ -77,6 +82,7 @@ pub use mosix_protocol::pace;
 use mosix_wire::control::{MemoryMode, ObservedRow, Stats};
 pub use node::Node;
 use observe::Observed;
+use polling::Polling;
 use process_tree::{Top, Tree};
 use results::Results;
 use serde::{Deserialize, Serialize};
@@ -153,6 +159,8 @@ struct Measured {
     /// Processes that can only move with their parents.
     bound: RefCell<Bound>,
     ipc: RefCell<IpcRates>,
+    polling: RefCell<Polling>,
+    workers: RefCell<pools::Workers>,
     memory: RefCell<Memory>,
     /// Memory write rates of local processes.
     writes: RefCell<WriteRates>,
@@ -253,6 +261,8 @@ impl Scheduler {
                 trees: RefCell::default(),
                 bound: RefCell::default(),
                 ipc: RefCell::default(),
+                polling: RefCell::default(),
+                workers: RefCell::default(),
                 memory: RefCell::default(),
                 writes: RefCell::default(),
                 speed: Cell::new(speed),

@@ -15,7 +15,7 @@ use super::fairness::InitialAccount;
 use super::ipc::UnitCosts;
 use super::process_tree::{self, Family, Top, Tree};
 use crate::migrator::GuestFigures;
-use crate::{pace, usher};
+use crate::{pace, polling, usher};
 
 /// A process younger than this has no useful history: if it is runnable, it counts as wanting a full CPU.
 const NO_HISTORY_PERIODS: f64 = 3.0;
@@ -55,6 +55,7 @@ pub async fn run(scheduler: Rc<Scheduler>, mut probe: Box<dyn Probe>, has_sample
                     probe.watch_soon();
                 }
                 usher::take_sample(&scheduler);
+                polling::reunite(&scheduler);
                 probe.rest(!scheduler.measured.sample.borrow().processes.iter().any(wants_a_cpu));
                 has_sampled();
             }
@@ -85,6 +86,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     let arriving_bytes = arriving_bytes(&sample, &uncommitted_copies);
     sample.processes.retain(|process| !process.kernel_thread && !is_ours(&process.comm) && !uncommitted_copies.contains(&process.pid));
     update_ipc(scheduler, &sample);
+    scheduler.measured.polling.borrow_mut().watch(&sample, taken_at_s, scheduler.params.period_s);
     // Fold from 0.0, because the empty sum of floats is -0.0.
     let ended = sample.ended.iter().filter(|process| !is_ours(&process.comm)).fold(0.0, |load, process| load + process.demand);
     sample.load = sample.processes.iter().fold(ended, |load, process| load + process.demand);
@@ -138,7 +140,11 @@ fn find_trees(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<Top, Tree> {
     let ipc = scheduler.measured.ipc.borrow();
     // A guest that would want a CPU at home, but spends its time waiting for home instead.
     let is_held_up = |process: &ProcessSample| process.nested && process.demand * (1.0 + ipc.kappa(process.pid)) >= WANTS_A_CPU;
-    process_tree::find(&sample.processes, |process| all || wants_a_cpu(process) || is_held_up(process), |process| bound.holds(process, now))
+    let mut workers = scheduler.measured.workers.borrow_mut();
+    let busy = sample.processes.iter().filter(|process| wants_a_cpu(process));
+    workers.update(busy.map(|process| (process, ipc.kappa(process.pid))), crate::pools::has_semaphores);
+    let is_bound = |process: &ProcessSample| bound.holds(process, now) || workers.is_bound(process.pid);
+    process_tree::find(&sample.processes, |process| all || wants_a_cpu(process) || is_held_up(process), is_bound)
 }
 
 /// CPU demand of all processes, for the committed load.

@@ -15,6 +15,7 @@ use mosix_policy::{Balancing, Figures, Judgement, Move, NodeId, Pace, Rule, Stan
 use mosix_probe::Comm;
 use mosix_protocol::local::{Moment, Process};
 
+use super::loading::Loading;
 use super::moves::migrate;
 use super::process_tree::{Top, Tree};
 use super::programs::{LIFETIME, Program, Programs, Slowdown};
@@ -62,6 +63,7 @@ pub(crate) struct Trial {
     /// Its current node and time of arrival.
     place: Option<(NodeId, Moment)>,
     baseline: Option<Baseline>,
+    loading: Loading,
     evaluation: Option<Evaluation>,
     backoff_until: Option<Instant>,
     recalls: u32,
@@ -137,7 +139,17 @@ impl Results {
         let pid = u32::try_from(action.key).ok()?;
         let before = *self.paces.get(&pid).filter(|_| matches!(action.rule, Rule::Balance | Rule::Together))?;
         let program = Program::of(pid, comm);
-        Some(Trial { program, before, place: None, baseline: None, evaluation: None, backoff_until: None, recalls: 0, slowdown: None })
+        Some(Trial {
+            program,
+            before,
+            place: None,
+            baseline: None,
+            loading: Loading::default(),
+            evaluation: None,
+            backoff_until: None,
+            recalls: 0,
+            slowdown: None,
+        })
     }
 
     /// Starts the evaluation of a process that has left.
@@ -179,7 +191,8 @@ impl Trial {
         }
         let reported = (process.work_s, process.calls);
         let begin = Baseline { at: now, work_s: reported.0, calls: reported.1, last: reported, reports: 0 };
-        let Some(baseline) = self.baseline.as_mut() else {
+        let is_starting = self.loading.on_report(process, now);
+        let Some(baseline) = self.baseline.as_mut().filter(|_| !is_starting) else {
             self.baseline = Some(begin);
             return false;
         };
@@ -235,8 +248,6 @@ pub(crate) fn heard(scheduler: &Rc<Scheduler>, pid: i32) {
     };
     let Some(evaluation) = trial.evaluation.clone() else { return };
     let now = Instant::now();
-    trial.backoff_until = Some(now + RECALL_BACKOFF * 2_u32.pow(trial.recalls.min(MAX_DOUBLINGS)));
-    trial.recalls += 1;
     let slowdown = Slowdown { kappa: evaluation.judgement.kappa, why: evaluation.why() };
     trial.slowdown = Some((slowdown.clone(), now + LIFETIME));
     if evaluation.waits || evaluation.calls_per_s >= FREQUENT_CALLS_PER_S {
@@ -247,7 +258,18 @@ pub(crate) fn heard(scheduler: &Rc<Scheduler>, pid: i32) {
     recall(scheduler, pid, format!("comes home: {}", evaluation.in_words(&scheduler.node.name_of(there))));
 }
 
-fn recall(scheduler: &Rc<Scheduler>, pid: i32, why: String) {
+/// Whether the balancer has moved this process for speed, and may recall it now.
+pub(crate) fn may_recall(scheduler: &Scheduler, pid: i32) -> bool {
+    let is_due = |trial: &Trial| trial.backoff_until.is_none_or(|until| Instant::now() >= until);
+    let is_balancing = scheduler.balance.get() == Balancing::On && scheduler.constraints.stance.get() == Stance::Open;
+    is_balancing && scheduler.results.borrow().trials.get(&pid).is_some_and(is_due)
+}
+
+pub(crate) fn recall(scheduler: &Rc<Scheduler>, pid: i32, why: String) {
+    if let Some(trial) = scheduler.results.borrow_mut().trials.get_mut(&pid) {
+        trial.backoff_until = Some(Instant::now() + RECALL_BACKOFF * 2_u32.pow(trial.recalls.min(MAX_DOUBLINGS)));
+        trial.recalls += 1;
+    }
     let request = moves::request(scheduler, pid);
     scheduler.remember(Rule::Return.name(), Some(pid as u64), why);
     scheduler.recorder.because(request.id, "it runs faster at home".to_owned());
@@ -356,6 +378,21 @@ mod tests {
             trial.on_report(&reported, Conditions { home, there, trip_s: 1e-3, now: start + REPORT_INTERVAL * *report })
         });
         assert_eq!(recalled, Some(4));
+    }
+
+    #[test]
+    fn process_is_judged_only_after_it_has_loaded_its_libraries() {
+        // It makes little progress all the time; only its files change.
+        let recalled_after_loading_for = |reports| {
+            let (mut trial, start, first) = (trial(), Instant::now(), process(0.0, 0, 1));
+            (0..60_u32).find(|report| {
+                let busiest = (*report < reports && report % 2 == 0).then(|| "/home/u/venv/numpy/core.so".to_owned());
+                let reported = Process { work_s: 0.05 * f64::from(*report), calls: 900 * u64::from(*report), busiest, ..first.clone() };
+                let (home, there) = (figures(HOME, 2), figures(NodeId(2), 1));
+                trial.on_report(&reported, Conditions { home, there, trip_s: 1e-3, now: start + REPORT_INTERVAL * *report })
+            })
+        };
+        assert_eq!([0, 11, 60].map(recalled_after_loading_for), [Some(2), Some(13), Some(32)]);
     }
 
     #[test]

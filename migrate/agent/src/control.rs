@@ -32,6 +32,8 @@ pub(crate) struct Control {
     /// Taken while something was told.
     orders: VecDeque<ToAgent>,
     last_word: Instant,
+    /// Number of messages with output.
+    outputs: u64,
 }
 
 /// Readable when there is an order that has not been taken.
@@ -43,7 +45,7 @@ impl AsFd for Control {
 
 impl Control {
     pub(crate) fn new(socket: UnixStream) -> Self {
-        Self { socket, orders: VecDeque::new(), last_word: Instant::now() }
+        Self { socket, orders: VecDeque::new(), last_word: Instant::now(), outputs: 0 }
     }
 
     /// Orders have been taken and not been heard.
@@ -94,8 +96,13 @@ impl Control {
         self.last_word.elapsed()
     }
 
+    pub(crate) fn outputs(&self) -> u64 {
+        self.outputs
+    }
+
     /// Returns when mosix-shim has it, or the system for it.
     pub(crate) fn tell(&mut self, message: &FromAgent) -> Result<()> {
+        self.outputs += u64::from(matches!(message, FromAgent::Data { .. }));
         let bytes = encode(message)?;
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {

@@ -7,13 +7,15 @@
 //! 2. Before the copy runs, the destination writes a [`thunk`] and a table of device numbers there, and makes each call a jump to the thunk. On later
 //!    moves only the table changes; at home it is empty.
 //!
-//! Forked children inherit this, and execve(2) ends it. A program that is started away sees the numbers of that node, and then [keeps](alias) these.
+//! Forked children inherit this, and execve(2) ends it. A program that is [`started`] away is patched then. If an older holder has started it,
+//! it has seen the numbers of that node, and [keeps](alias) these.
 //! The guest's supervisor holds the calls that a program makes without glibc ([`direct`]).
 
 mod alias;
 pub mod direct;
 pub(crate) mod generic;
 mod served;
+pub mod started;
 mod thunk;
 
 use std::collections::BTreeMap;
@@ -62,19 +64,14 @@ impl StatCalls {
         let devices = processes.iter().map(|pid| devices_of(*pid)).find(|devices| !devices.is_empty()).unwrap_or_default();
         let mut direct = direct::Code::default();
         let examine = |&pid: &i32| {
-            let (sites, paddings) = libraries.stat_calls_of(pid).unzip();
-            let places =
-                sites.as_ref().zip(paddings).and_then(|(sites, all)| all.into_iter().find_map(|padding| Places::new(sites, padding)));
-            let Some(places) = places else {
+            let Some((places, generic)) = places_in(pid, libraries) else {
                 direct.add_process(pid);
                 return None;
             };
-            if let Some(call) = sites?.generic.filter(|_| places.generic.is_none()) {
+            if let Some(call) = generic.filter(|_| places.generic.is_none()) {
                 direct.add(call..call + generic::INSTRUCTIONS.len() as u64);
             }
-            let mut area = vec![0; thunk::AREA_BYTES];
-            File::open(format!("/proc/{pid}/mem")).and_then(|memory| memory.read_exact_at(&mut area, places.area)).ok()?;
-            let table = thunk::devices_in(&area);
+            let table = table_of(pid, &places).ok()?;
             let (alias, open) = (Alias::of(table.as_deref(), &devices), served::seen_by(pid, table.as_deref().unwrap_or_default()));
             Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias, open }))
         };
@@ -87,10 +84,27 @@ impl StatCalls {
     }
 }
 
+/// Where the thunk goes in a process, and the address of the call in syscall(3).
+fn places_in(pid: i32, libraries: &mut Libraries) -> Option<(Places, Option<u64>)> {
+    let (sites, paddings) = libraries.stat_calls_of(pid)?;
+    Some((paddings.into_iter().find_map(|padding| Places::new(&sites, padding))?, sites.generic))
+}
+
+/// `None`: the process has no thunk.
+fn table_of(pid: i32, places: &Places) -> io::Result<Option<Vec<(u64, u64)>>> {
+    let mut area = vec![0; thunk::AREA_BYTES];
+    File::open(format!("/proc/{pid}/mem"))?.read_exact_at(&mut area, places.area)?;
+    Ok(thunk::devices_in(&area))
+}
+
+fn carried_in(dir: &Path) -> io::Result<BTreeMap<i32, Carried>> {
+    Ok(serde_json::from_slice(&fs::read(dir.join(FILE))?)?)
+}
+
 /// Gives the restored `processes`, which must not run yet, the device numbers for this node. Returns why some do not get them.
 #[must_use]
 pub fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
-    let all: BTreeMap<i32, Carried> = match fs::read(dir.join(FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+    let all = match carried_in(dir) {
         Ok(all) => all,
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(error) => return vec![format!("device numbers of files change with this move: {FILE}: {error}")],

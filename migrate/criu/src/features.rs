@@ -65,6 +65,11 @@ impl Features {
         self.has("mosix-filter")
     }
 
+    /// Dumps and restores the idle io_uring instances of libuv.
+    pub fn io_uring(&self) -> bool {
+        self.has("mosix-uring")
+    }
+
     /// All that a move whose blackout does not depend on the size of private memory needs.
     pub fn complete(&self) -> bool {
         self.skeleton() && self.trust() && self.smaps() && self.premem() && self.kerndat()

@@ -45,6 +45,12 @@ pub fn names_file(reason: &str, path: &Path) -> bool {
     reason.contains(path.to_string_lossy().trim_start_matches('/'))
 }
 
+/// Whether a restore has failed because this CRIU does not know the file type that patch 0028 adds.
+#[must_use]
+pub fn lacks_io_uring(reason: &str) -> bool {
+    reason.contains("Unknown file type 1000")
+}
+
 /// Whether a failed restore would fail again. A shortage or a Unix connection may end.
 #[must_use]
 pub fn is_permanent(reason: &str) -> bool {
@@ -74,7 +80,11 @@ const CONNECTED: Obstacle =
     lasting("the process has a connection to a Unix socket that does not move with it; it can move after closing that");
 
 /// CRIU's message for each obstacle.
-const OBSTACLES: [(&str, Obstacle); 10] = [
+const OBSTACLES: [(&str, Obstacle); 14] = [
+    ("io_uring that is busy", transient("the process has an io_uring with operations in flight; try again")),
+    ("io_uring that has a worker", lasting("the kernel has started a worker thread for an io_uring of the process")),
+    ("io_uring that has something", lasting("the process has an io_uring with registered files, buffers or credentials")),
+    ("dump an io_uring that", lasting("the process has an io_uring that is not known to be libuv's, or has run millions of operations")),
     ("Zombies with threads", transient("the main thread of a process has exited before its other threads; try again")),
     ("half of stream unix connection", CONNECTED),
     ("unix: Unix socket ", CONNECTED),

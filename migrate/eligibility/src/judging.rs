@@ -157,7 +157,7 @@ fn judge_once(
 ) -> Result<(Plan, Facts), JudgeError> {
     let mut group = facts::collect_group(pid)?;
     leave_out_stubs(&mut group, stubs);
-    forget_our_own(&mut group, stubs);
+    forget_our_own(&mut group, stubs, own.namespaces.0.get("pid").is_some_and(|namespace| !is_own_pid_namespace(namespace)));
     let obstacle = but(&mut group);
     match judge_again(&group, own, before) {
         Verdict::Movable(plan) => match obstacle {
@@ -178,7 +178,10 @@ fn judge_once(
 
 /// Removes holders that do not count as foreign: MOSIX's own programs, which copy descriptors for a move or an examination; their children
 /// that have not yet called execve(2); and processes that the tree started during the examination.
-fn forget_our_own(group: &mut Group, stubs: &BTreeSet<i32>) {
+///
+/// For a guest a shim does count: it may serve the descriptor to a process that was split off.
+fn forget_our_own(group: &mut Group, stubs: &BTreeSet<i32>, is_guest: bool) {
+    let is_our_process = |pid: i32| !is_guest && is_our_process(pid);
     let root = group.root.pid;
     let members: BTreeSet<i32> = group.members().map(|member| member.pid).collect();
     let mut known = BTreeMap::new();
@@ -195,8 +198,13 @@ fn forget_our_own(group: &mut Group, stubs: &BTreeSet<i32>) {
             fd.inode_holders.retain(|holder| is_other(*holder));
             fd.writers.retain(|writer| is_other(*writer));
         }
-        member.maps.iter_mut().for_each(|map| map.holders.retain(|holder| is_other(*holder)));
+        // A shim holds a semaphore for the guests that use it.
+        member.maps.iter_mut().filter(|map| !map.is_servable()).for_each(|map| map.holders.retain(|holder| is_other(*holder)));
     }
+}
+
+fn is_own_pid_namespace(name: &str) -> bool {
+    std::fs::read_link("/proc/self/ns/pid").is_ok_and(|own| own.as_os_str() == name)
 }
 
 /// Whether the process is a MOSIX program that copies descriptors. It must belong to root, since any user can give a program the same name.

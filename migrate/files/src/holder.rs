@@ -8,6 +8,7 @@ pub(crate) mod fence;
 pub(crate) mod kernel;
 pub(crate) mod mapped_locks;
 pub(crate) mod maps;
+mod memory;
 pub(crate) mod mount;
 pub(crate) mod restart;
 pub(crate) mod server;

@@ -36,11 +36,12 @@
 mod holder;
 mod home;
 mod lock_ranges;
+pub mod memory;
 pub mod protocol;
 mod sys;
 pub mod trees;
 
-pub use holder::descriptors::handles::is_served_file;
+pub use holder::descriptors::handles::{is_served_file, update_position};
 pub use holder::fence::{Fence, Fenced};
 pub use holder::mapped_locks::check_mapped_locks;
 pub use holder::mount::{Mount, TREES};
@@ -50,6 +51,7 @@ pub use home::descriptors::gate::OpenGate;
 pub use home::descriptors::originals::{Originals, is_local};
 pub use home::lock_gate;
 pub use protocol::{Answer, Ask, Placed, What};
+pub use sys::is_same as is_same_description;
 
 /// A thread that panicked leaves nothing half done here.
 fn lock<T>(shared: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

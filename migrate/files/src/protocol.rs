@@ -10,6 +10,7 @@ pub use mosix_protocol::agent::Placed;
 use mosix_protocol::agent::{self, ProtocolError};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::memory::MemoryCall;
 use crate::trees::protocol::{Call, Outcome, User};
 
 /// Most bytes that are read or written at a time.
@@ -59,7 +60,7 @@ pub enum What {
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
-    /// The guest has moved its position and then let go of the file, or will be frozen.
+    /// The guest has moved its position and then let go of the file, or will be frozen. [`Done::Offset`]; from an older home, [`Done::Nothing`].
     Move(Jump),
     /// [`Done::Stat`].
     Stat,
@@ -106,6 +107,8 @@ pub enum What {
     Tree(User, Box<Call>),
     /// About the description, or about the file that this user has open in a folder tree by this handle.
     Delegation(Option<(User, u64)>, Delegation),
+    /// About shared memory, and no description. Only for a home that has let a process with such memory leave.
+    Memory(Box<MemoryCall>),
 }
 
 /// A step in the life of a lock delegation.
@@ -207,6 +210,8 @@ pub enum Done {
     Tree(Outcome),
     /// The lock on the whole file that home holds during a delegation.
     Delegated(Lock),
+    /// The contents of a cell of shared memory.
+    Cell(u128),
 }
 
 /// How often others have changed the cached files.

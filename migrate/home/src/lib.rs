@@ -28,6 +28,7 @@ pub use migration::order::{MoveOrder, Spent};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{self, Facts};
+use mosix_eligibility::io_uring;
 use mosix_eligibility::judging::{JudgeError, judge_closely, parent_of};
 use mosix_model::{Features, Figures, NodeId, Request, Terms};
 use mosix_protocol::clock::Lead;
@@ -351,6 +352,9 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
     }
     refuse_moving(home, pid, tree)?;
     let (plan, facts) = plan_of(home, pid).await?;
+    if !home.node.criu.features().is_ok_and(|criu| criu.io_uring()) && plan.members().any(|member| io_uring::is_used_by(member.pid)) {
+        bail!("{} (process {pid}) stays here: it has an io_uring, and this node's CRIU lacks the patch for it", facts.comm);
+    }
     // Another request for this process, or for one of its tree, may have arrived during the check.
     if let Some(events) = handle_of(home, pid) {
         return Ok(events);

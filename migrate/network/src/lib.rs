@@ -12,6 +12,10 @@
 //! wait in it, and none is lost. A [`Valve`] says when. What the guest binds while it is away travels the same way, before its packets.
 //!
 //! Where the configuration trusts the wire ([`Trust`]), the kernel carries the frames of connections that have begun by itself, as VXLAN.
+//!
+//! Causes of the manual's limits: link-local packets, broadcasts and `ping` replies have no port. Steering sees the address before home's NAT, and tracks ports, not
+//! peers. Beyond home's own networks a guest uses home's main address, and cannot reach the next owner of one that home has lost. Home's forwarding settings also apply
+//! to guests' devices. CRIU cannot save a connection that is being established.
 
 mod binds;
 mod bypass;

@@ -11,6 +11,8 @@ use mosix_criu::{DumpOptions, MAX_TRUSTED_RANGES, Skeleton, TrustedRange, write_
 use mosix_pages::track::is_supported;
 use mosix_pages::{Source, TrackKind};
 use mosix_protocol::peer::Trusted;
+use mosix_protocol::shared_memory::StandIn;
+use mosix_sys::procfs::MapEntry;
 
 use super::Precopy;
 
@@ -128,10 +130,16 @@ fn check_mappings(smaps: &[u8]) -> Result<()> {
 }
 
 /// Whether a mapping is registered with a userfaultfd for missing pages (`um`) or minor faults (`ui`). Write protection (`uw`) supplies no
-/// contents, and is how changes are tracked.
+/// contents, and is how changes are tracked. A stand-in for a semaphore has none.
 fn has_supplied_pages(smaps: &[u8]) -> bool {
-    let flags = smaps.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"VmFlags:"));
-    flags.flat_map(|flags| flags.split(|byte| *byte == b' ')).any(|flag| matches!(flag, b"um" | b"ui"))
+    let mut is_stand_in = false;
+    smaps.split(|byte| *byte == b'\n').any(|line| {
+        if begins_mapping(line) {
+            is_stand_in = std::str::from_utf8(line).ok().and_then(MapEntry::parse).is_some_and(|entry| StandIn::at(entry.name).is_some());
+        }
+        let flags = line.strip_prefix(b"VmFlags:").filter(|_| !is_stand_in).unwrap_or_default();
+        flags.split(|byte| *byte == b' ').any(|flag| matches!(flag, b"um" | b"ui"))
+    })
 }
 
 /// Whether the program has assigned a protection key (pkeys(7)) to a mapping. The kernel's own key for execute-only memory does not count.

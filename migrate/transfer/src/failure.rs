@@ -23,6 +23,9 @@ pub fn classify(error: &anyhow::Error) -> MoveError {
         return MoveError::new(Cause::Unfit, why);
     }
     match error.downcast_ref() {
+        Some(CriuError::Refused { what: "restore", reason }) if log::lacks_io_uring(reason) => {
+            MoveError::new(Cause::Unfit, "the process has an io_uring, and this node's CRIU lacks the patch for it: update the node")
+        }
         Some(CriuError::Refused { what: "restore", reason }) => {
             explain(reason).unwrap_or_else(|| MoveError::new(restore_cause(reason), why))
         }

@@ -219,7 +219,7 @@ fn send_with(
         let (trusted, live_state) = (Vec::new(), LiveState::default());
         let mut stages =
             Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, raised_limits, record, trusted, live_state };
-        dump(dumper, &inputs.options(options()), |stage| stages.at(stage, scope, check, announce))?;
+        dump(dumper, (pid, &dir), &inputs.options(options()), |stage| stages.at(stage, scope, check, announce))?;
         stages.source().map(Some)
     })
 }
@@ -248,7 +248,7 @@ fn send_images(
         announce(Sent { since, record });
         Ok(())
     };
-    dump(dumper, &options(), |stage| match stage {
+    dump(dumper, (pid, dir), &options(), |stage| match stage {
         DumpStage::Ready => {
             check.beforehand()?;
             let (pids, found) = inspect_running(pid, attributes)?;
@@ -262,12 +262,21 @@ fn send_images(
 }
 
 /// Runs the dump. If `on_stage` cancels it, returns that error, of which the dumper only knows the text.
-fn dump(dumper: &mut dyn Dumper, options: &DumpOptions<'_>, mut on_stage: impl FnMut(DumpStage) -> Result<()>) -> Result<()> {
+fn dump(
+    dumper: &mut dyn Dumper,
+    (pid, dir): (i32, &Path),
+    options: &DumpOptions<'_>,
+    mut on_stage: impl FnMut(DumpStage) -> Result<()>,
+) -> Result<()> {
+    let objects = mosix_shm::departure::list(&with_orphans(pid)?, dir)?;
     let mut on_stage = |stage| {
         match stage {
             DumpStage::Ready => FailPoint::Copied.reach(),
             DumpStage::Quiet => {}
-            DumpStage::Stopped => FailPoint::Stopped.reach(),
+            DumpStage::Stopped => {
+                FailPoint::Stopped.reach();
+                objects.check(&with_orphans(pid)?)?;
+            }
             DumpStage::Held { .. } => FailPoint::Dumped.reach(),
         }
         on_stage(stage)

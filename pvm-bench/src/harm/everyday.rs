@@ -60,7 +60,7 @@ impl<'a> Everyday<'a> {
     }
 
     /// Jobs that fail or whose output differs are added to `wrong`, with the reason, and get no row.
-    pub(super) fn run(&self, scripts: &[&Script], repeat: u32, wrong: &mut Vec<(String, String)>) -> Result<Report> {
+    pub(super) fn run(&self, scripts: &[&Script<'_>], repeat: u32, wrong: &mut Vec<(String, String)>) -> Result<Report> {
         let mut report = Report { rows: Vec::new(), skipped: Vec::new() };
         for script in scripts {
             if let Some(missing) = self.missing(script)? {
@@ -87,7 +87,7 @@ impl<'a> Everyday<'a> {
         Ok(report)
     }
 
-    fn missing(&self, script: &Script) -> Result<Option<&'static str>> {
+    fn missing<'s>(&self, script: &Script<'s>) -> Result<Option<&'s str>> {
         for program in script.needs() {
             if !self.bench.home()?.output(self.exec(&format!("command -v {program}"), Path::new("/")))?.0.success() {
                 return Ok(Some(program));
@@ -97,7 +97,7 @@ impl<'a> Everyday<'a> {
     }
 
     /// Mounts another build of the script's library, if it has one, on the second node.
-    fn change_library(&self, script: &Script) -> Result<Option<(&Node, PathBuf)>> {
+    fn change_library(&self, script: &Script<'_>) -> Result<Option<(&Node, PathBuf)>> {
         let (Some((library, change)), Some(node)) = (script.changed_library(), self.bench.lab.nodes().get(1)) else { return Ok(None) };
         let library = fs::canonicalize(library).map_err(failed(format!("finding {library}")))?;
         let original = fs::read(&library).map_err(failed(format!("reading {}", library.display())))?;
@@ -108,7 +108,7 @@ impl<'a> Everyday<'a> {
         Ok(Some((node, library)))
     }
 
-    fn compare(&self, script: &Script, repeat: u32) -> Result<std::result::Result<Row, String>> {
+    fn compare(&self, script: &Script<'_>, repeat: u32) -> Result<std::result::Result<Row, String>> {
         let before = self.bench.cluster.migrations()?;
         let mut row = Row { kind: script.name.into(), off_s: Vec::new(), on_s: Vec::new(), moves: 0 };
         while row.needs_run(repeat) {
@@ -124,7 +124,7 @@ impl<'a> Everyday<'a> {
     }
 
     /// Runs the script in a new directory. That has the same name each time: outputs may contain it.
-    fn time(&self, script: &Script, balance: bool) -> Result<Run> {
+    fn time(&self, script: &Script<'_>, balance: bool) -> Result<Run> {
         let (Bench { lab, cluster, stop, .. }, home, dir) = (self.bench, self.bench.home()?, self.top.join(script.name));
         lab.set_quota(false)?;
         make_users(&dir)?;

@@ -8,9 +8,9 @@
 
 /// One everyday job.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Script {
-    pub(super) name: &'static str,
-    pub(super) text: &'static str,
+pub(super) struct Script<'a> {
+    pub(super) name: &'a str,
+    pub(super) text: &'a str,
 }
 
 macro_rules! scripts {
@@ -19,11 +19,12 @@ macro_rules! scripts {
     };
 }
 
-pub(super) const SCRIPTS: &[Script] = scripts![
+pub(super) const SCRIPTS: &[Script<'static>] = scripts![
     "bwrap",
     "cargo",
     "cmake-ninja",
     "conda-script",
+    "dask",
     "data-folder",
     "ffmpeg",
     "gnu-parallel",
@@ -68,17 +69,17 @@ pub(super) enum Change {
     Updated,
 }
 
-impl Script {
-    fn header(&self, key: &str) -> Option<&'static str> {
+impl<'a> Script<'a> {
+    fn header(&self, key: &str) -> Option<&'a str> {
         self.text.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(key)?.strip_prefix(": "))
     }
 
-    pub(super) fn needs(&self) -> impl Iterator<Item = &'static str> {
+    pub(super) fn needs(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         self.header("Needs").unwrap_or_default().split_whitespace()
     }
 
     /// The library that differs on the second node.
-    pub(super) fn changed_library(&self) -> Option<(&'static str, Change)> {
+    pub(super) fn changed_library(&self) -> Option<(&'a str, Change)> {
         let (path, how) = self.header("Changed on node2")?.split_once(' ')?;
         let changes = [("rebuilt", Change::Rebuilt), ("longer", Change::Longer), ("updated", Change::Updated)];
         Some((path, changes.into_iter().find(|(word, _)| *word == how)?.1))

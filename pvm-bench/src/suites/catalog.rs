@@ -51,6 +51,14 @@ pub const CASES: &[Case] = &[
     python("python-processes", &["/usr/bin/python3", "-m", "test", "-v", "test_subprocess"]),
 ];
 
+/// Cases whose own process stays, while the workers that it starts are moved apart without a pause.
+pub(super) const POOLS: &[Case] = &[
+    python("pools-futures", &["/usr/bin/python3", "-m", "test", "-v", "test_concurrent_futures"]),
+    python("pools-fork", &["/usr/bin/python3", "-m", "test", "-v", "test_multiprocessing_fork"]),
+    python("pools-spawn", &["/usr/bin/python3", "-m", "test", "-v", "test_multiprocessing_spawn"]),
+    python("pools-server", &["/usr/bin/python3", "-m", "test", "-v", "test_multiprocessing_forkserver"]),
+];
+
 const fn stress(name: &'static str, argv: &'static [&'static str]) -> Case {
     Case { name, argv, every_s: 3, verdict: stress_verdict }
 }
@@ -100,9 +108,9 @@ mod tests {
 
     #[test]
     fn names_are_unique() {
-        let mut names: Vec<&str> = CASES.iter().map(|case| case.name).collect();
+        let mut names: Vec<&str> = CASES.iter().chain(POOLS).map(|case| case.name).collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), CASES.len());
+        assert_eq!(names.len(), CASES.len() + POOLS.len());
     }
 }

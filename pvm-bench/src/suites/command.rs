@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mosix_lab::{StopFlag, default_run_dir};
 
-use super::catalog::{CASES, Case};
+use super::catalog::{CASES, Case, POOLS};
 use super::{Row, run};
 use crate::cluster::ConfigItem;
 use crate::lab_args::unlimited_lab;
@@ -46,7 +46,7 @@ pub struct SuitesArgs {
 /// What [`run`] says; no such case; a result that cannot be written; a case whose verdict moved is another than unmoved.
 pub fn command(args: &SuitesArgs) -> Result<()> {
     let stop = StopFlag::install()?;
-    let cases: Vec<Case> = CASES.iter().filter(|case| case.name.contains(&args.only)).copied().collect();
+    let cases: Vec<Case> = CASES.iter().chain(POOLS).filter(|case| case.name.contains(&args.only)).copied().collect();
     let cases: Vec<Case> = cases.into_iter().map(|case| Case { every_s: args.every.unwrap_or(case.every_s), ..case }).collect();
     if cases.is_empty() {
         return Err(bad(format!("no case has `{}` in its name", args.only)));

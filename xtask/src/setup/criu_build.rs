@@ -45,6 +45,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0025-failed.patch", include_str!("../../../migrate/criu/patches/0025-failed.patch")),
     ("0026-sparse.patch", include_str!("../../../migrate/criu/patches/0026-sparse.patch")),
     ("0027-orphans.patch", include_str!("../../../migrate/criu/patches/0027-orphans.patch")),
+    ("0028-uring.patch", include_str!("../../../migrate/criu/patches/0028-uring.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

@@ -9,7 +9,7 @@ use super::{State, Step};
 use crate::steplog::StepLog;
 use crate::workspace::{Workspace, find_program};
 
-const FROM_PYPI: [&str; 5] = ["h5py", "numpy", "pytest-xdist", "scikit-learn", "threadpoolctl"];
+const FROM_PYPI: [&str; 6] = ["distributed", "h5py", "numpy", "pytest-xdist", "scikit-learn", "threadpoolctl"];
 const FROM_CONDA_FORGE: [&str; 3] = ["nodejs=24", "numpy", "python=3.14"];
 /// File in a complete environment, with the step's recipe.
 const RECIPE: &str = "mosix-recipe";

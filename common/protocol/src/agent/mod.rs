@@ -31,6 +31,7 @@
 //!
 //! If the socket ends, or nothing comes for long, not even a `Beat`, the agent kills what it holds and ends: a guest without its home may not go on.
 
+pub mod descriptors;
 mod framing;
 mod held_call;
 pub mod kill;
@@ -226,6 +227,23 @@ pub enum ToAgent {
     ServesKill,
     /// The answer to that.
     Killed(kill::KillResult),
+    /// The answer to [`FromAgent::Echo`].
+    Echo(u64),
+    /// The guest is at home, and its deputy passes [`descriptors`].
+    ServesDescriptors {
+        /// PID of the agent's init on the node.
+        init: i32,
+    },
+    /// Descriptors follow the input that was sent. Only sent to a guest at home; the answer is [`FromAgent::TakesDescriptors`].
+    Descriptors {
+        /// Channel.
+        id: u16,
+    },
+    /// The answer to [`FromAgent::HasDescriptors`]: the agent reads this output again.
+    Passed {
+        /// Channel.
+        id: u16,
+    },
 }
 
 impl ToAgent {
@@ -248,6 +266,8 @@ impl ToAgent {
             | Self::Terminal { .. }
             | Self::Processes(_)
             | Self::Root { .. }
+            | Self::Descriptors { .. }
+            | Self::Passed { .. }
             | Self::Kill => true,
             Self::Setup(_)
             | Self::Memory(_)
@@ -264,6 +284,8 @@ impl ToAgent {
             | Self::Site(_)
             | Self::Stays
             | Self::ServesKill
+            | Self::Echo(_)
+            | Self::ServesDescriptors { .. }
             | Self::Killed(_) => false,
             #[allow(deprecated)]
             Self::Borrow | Self::BorrowWithSockets | Self::Returned { .. } => false,
@@ -395,4 +417,20 @@ pub enum FromAgent {
     Held(HeldCall),
     /// The guest waits in a kill(2) that home must make. Only sent after [`ToAgent::ServesKill`], and one at a time.
     Kill(kill::Kill),
+    /// Home returns this number when it has taken all earlier output. Only sent by a guest whose home serves its semaphores.
+    Echo(u64),
+    /// Descriptors follow the output that was sent. Only sent after [`ToAgent::ServesDescriptors`].
+    HasDescriptors {
+        /// Channel.
+        id: u16,
+        /// Where they are queued.
+        end: descriptors::AgentEnd,
+    },
+    /// All input before [`ToAgent::Descriptors`] is delivered.
+    TakesDescriptors {
+        /// Channel.
+        id: u16,
+        /// Where to send them.
+        end: descriptors::AgentEnd,
+    },
 }

@@ -59,7 +59,7 @@ impl Socket {
         });
         match got {
             // There is no room for them, so the kernel has closed them.
-            Ok(_) if flags.contains(MsgFlags::MSG_CTRUNC) => (Received::Uncarried("open files"), None),
+            Ok(_) if flags.contains(MsgFlags::MSG_CTRUNC) => (Received::Uncarried(super::descriptors::UNCARRIED), None),
             Ok(_) if flags.contains(MsgFlags::MSG_TRUNC) => (Received::Uncarried("a packet that is too long"), None),
             Ok(bytes) if bytes.is_empty() && !self.has_packets() => (Received::End, None),
             Ok(bytes) => (Received::Bytes(bytes), address),
@@ -103,7 +103,7 @@ pub fn send_to(socket: BorrowedFd<'_>, bytes: &[u8], to: Option<&UnixAddr>, send
     Ok(sent?)
 }
 
-fn again<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
+pub(super) fn again<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
     loop {
         match call() {
             Err(Errno::EINTR) => {}
@@ -112,7 +112,7 @@ fn again<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
     }
 }
 
-fn failed(errno: Errno) -> Received {
+pub(super) fn failed(errno: Errno) -> Received {
     if io::Error::from(errno).kind() == ErrorKind::WouldBlock { Received::Nothing } else { Received::End }
 }
 

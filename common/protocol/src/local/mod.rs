@@ -21,6 +21,7 @@
 //! Connections of other nodes for `mosixd` arrive at the shim, which passes each on over a connection of its own, after an [`Introduction`].
 
 mod error;
+mod libraries;
 mod lines;
 mod messages;
 mod places;
@@ -28,6 +29,7 @@ mod state;
 
 pub use crate::agent::Stay;
 pub use error::{Cause, MoveError, is_passing};
+pub use libraries::is_library;
 pub use lines::{MAX_LINE_BYTES, Receiver, parse, send};
 pub use messages::{Edition, FromShim, Hello, Introduction, ToShim, Took};
 pub use places::{guests_dir, pid_of_socket, sessions_dir, shim_dir};

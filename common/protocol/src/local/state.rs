@@ -48,7 +48,7 @@ pub struct Process {
     /// Questions of the group to its home, as of the same time.
     #[serde(default)]
     pub calls: u64,
-    /// What most of the last ones were about: a path, or `pipe:[5]`.
+    /// What most of the last ones were about: a path, or `pipe:[5]`. A [library](super::is_library) stands for all that the group loads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busiest: Option<String>,
     /// Resident memory.

@@ -350,7 +350,7 @@ pub struct Part {
 pub struct Crossing {
     /// Number of the channel that replaces it for the split-off process.
     pub id: u16,
-    /// Pipe or socket, and direction.
+    /// Pipe or socket, and direction. A pipe or file of a guest at home may be served instead of replaced.
     pub kind: ChannelKind,
     /// CRIU's name for it.
     pub key: String,

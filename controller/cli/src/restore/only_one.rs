@@ -21,7 +21,6 @@ use crate::format::clean;
 const LOCKS: &str = "/run/mosix-restored.lock";
 /// The `restore` of a process that has just ended needs a moment to end, too.
 const LOCK_PATIENCE: Duration = Duration::from_secs(2);
-const TICKS_PER_S: f64 = 100.0;
 
 /// Claims the saved process for this `restore`, until the returned file is closed. A copy in a namespace does not show by its number.
 pub(super) fn claim(saved: &Checkpoint) -> Result<File> {
@@ -80,7 +79,7 @@ pub(super) fn taken(saved: &Checkpoint, is_home: bool) -> Option<Taken> {
     let boot_s = now_s - ClockId::CLOCK_BOOTTIME.now().map_or(0.0, |since| Duration::from(since).as_secs_f64());
     let look = |pid: &i32| {
         let stat = Stat::read(pid).ok()?;
-        let (name, started_s) = (stat.name().to_owned(), boot_s + stat.start_ticks()? as f64 / TICKS_PER_S);
+        let (name, started_s) = (stat.name().to_owned(), boot_s + stat.start_ticks()? as f64 / mosix_sys::procfs::TICKS_PER_S as f64);
         // It had this number at the time of the checkpoint, whatever it is called now.
         let is_original = is_home && started_s * 1000.0 <= saved.time_ms as f64;
         let is_same = !stat.has_exited() && (is_original || *pid == saved.pid && name == saved.command);

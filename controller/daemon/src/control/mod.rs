@@ -15,7 +15,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use mosix_policy::Balancing;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_scheduler::birth::birthplace;
-use mosix_scheduler::{Migrator as _, Recorder as _, explain, moves, writes};
+use mosix_scheduler::{Migrator as _, Recorder as _, capacity, explain, moves, writes};
 use mosix_wire::checkpoint::Plan;
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request, Stance};
 use mosix_wire::events::What;
@@ -154,8 +154,12 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         Request::Doctor => Ok(Reply::Diagnosis { checks: doctor::examine(daemon).await? }),
         Request::Pairs { node: other } => Ok(Reply::Diagnosis { checks: doctor::examine_pairs(daemon, other.as_deref()).await? }),
         Request::Place { pid } => Ok(Reply::Placed {
-            node: daemon.node.name_of(birthplace(&daemon.scheduler, pid, || rules::of_new_program(&daemon.rules, pid)).await),
+            node: daemon.node.name_of(birthplace(&daemon.scheduler, pid, || rules::of_new_program(&daemon.rules, pid, None)).await),
         }),
+        Request::Nproc { program } => {
+            let affinity = rules::of_new_program(&daemon.rules, client.pid().unwrap_or(0), program.as_deref());
+            Ok(Reply::Nproc(capacity::offered(&daemon.scheduler, uid, &affinity)))
+        }
         Request::Balance { on, observe } => {
             if uid != 0 {
                 bail!("only root may switch balancing");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
 use mosix_policy::{Affinity, NodeId, meeting};
-use mosix_probe::ProcessSample;
+use mosix_probe::{Comm, ProcessSample};
 use mosix_scheduler::process::Process;
 use mosix_scheduler::process_tree::{Family, Top};
 use mosix_scheduler::{Migrator as _, Node};
@@ -130,8 +130,8 @@ fn affinity<'a>(node: &Node, rules: impl Iterator<Item = &'a Rule>, is_counted: 
     affinity
 }
 
-/// What users want of a program that has just been started here.
-pub(crate) fn of_new_program(rules: &Rules, pid: i32) -> Affinity {
+/// What users want of a program that has just been started here, or of the `program` that the process is about to start.
+pub(crate) fn of_new_program(rules: &Rules, pid: i32, program: Option<&str>) -> Affinity {
     let kept = rules.kept.borrow();
     if kept.rules.is_empty() {
         return Affinity::default();
@@ -139,7 +139,8 @@ pub(crate) fn of_new_program(rules: &Rules, pid: i32) -> Affinity {
     let status = text(pid, "status").unwrap_or_default();
     let number = |name| mosix_sys::procfs::number::<u32>(&status, name);
     let (members, uid, parent) = (rules.members.borrow(), number("Uid"), number("PPid").unwrap_or(0));
-    let comm = Process::with_pid(pid).map(|process| process.name).unwrap_or_default();
+    let own = Process::with_pid(pid).map(|process| process.name).unwrap_or_default();
+    let comm = program.map_or(own, |program| Comm::from(program).to_string());
     let holds = |rule: &&Rule| {
         let is_named = uid.is_some_and(|uid| names(rule, &comm, uid));
         is_named || members.of(parent).contains(&rule.id) || members.of(pid.unsigned_abs()).contains(&rule.id)

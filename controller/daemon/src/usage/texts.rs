@@ -1,9 +1,9 @@
 //! Turns a stub's files in `/proc` into templates with the figures of its process. The formats are those of proc(5).
 
 use mosix_probe::overlay::Field;
+use mosix_sys::procfs::TICKS_PER_S;
 
 const PAGE_BYTES: u64 = 4096;
-const TICKS_PER_S: f64 = 100.0;
 
 /// Texts, each followed by a field that the kernel fills in.
 pub(super) type Parts = Vec<(Vec<u8>, Field)>;
@@ -30,7 +30,7 @@ impl Stat {
 
     /// User time that adds up to `cpu_s` with the stub's system time, but is not less than the stub's own.
     pub(super) fn user_ticks_for(&self, cpu_s: f64) -> u64 {
-        ((cpu_s * TICKS_PER_S) as u64).saturating_sub(self.number(15)).max(self.number(14))
+        ((cpu_s * TICKS_PER_S as f64) as u64).saturating_sub(self.number(15)).max(self.number(14))
     }
 
     pub(super) fn parts(&self, rss_bytes: u64) -> Parts {

@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use mosix_criu::images::sockets::{Replaced, inherit_key};
+use mosix_protocol::agent::descriptors::{AgentEnd, UNCARRIED};
 use mosix_protocol::agent::socket::{Received, send};
 use mosix_protocol::agent::{
     CHUNK_BYTES, ChannelSpec, Direction, INPUT_WINDOW_BYTES, Socket, in_lines, message_cost, read_lines, read_with,
@@ -50,6 +51,10 @@ pub(crate) struct Channel {
     /// Input: leaves room in the pipe for other writers.
     turns: Turns,
     key: String,
+    /// Home is taking descriptors from our end, which is not read meanwhile.
+    pub(super) has_descriptors: bool,
+    /// Home has descriptors that follow the backlog.
+    pub(super) awaits_descriptors: bool,
 }
 
 /// What reading an output gave.
@@ -61,6 +66,8 @@ pub(crate) enum Output {
     Nothing,
     /// Something that cannot be carried.
     Uncarried(&'static str),
+    /// File descriptors, which stay queued in this end.
+    Descriptors(AgentEnd),
 }
 
 impl Channel {
@@ -152,6 +159,8 @@ impl Channel {
             taken: INPUT_WINDOW_BYTES,
             turns: Turns::default(),
             key,
+            has_descriptors: false,
+            awaits_descriptors: false,
         }
     }
 
@@ -211,7 +220,7 @@ impl Channel {
     pub(crate) fn interest(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
         let end = self.end.as_ref()?;
         let mut flags = PollFlags::empty();
-        flags.set(PollFlags::POLLIN, self.spec.direction != Direction::Input && self.credit.left() > 0 && !self.wrote_all);
+        flags.set(PollFlags::POLLIN, self.spec.direction != Direction::Input && self.output_room() > 0 && !self.wrote_all);
         flags.set(PollFlags::POLLOUT, !self.backlog.is_empty() && self.pause_end().is_none());
         // The kernel also tells, without being asked, when nobody can read any more. It would tell all the time while home takes no output.
         let waits_for_credit = self.waits_for_credit() && flags.is_empty();
@@ -236,28 +245,51 @@ impl Channel {
 
     /// There may be output that home cannot take yet.
     pub(crate) fn waits_for_credit(&self) -> bool {
-        self.spec.direction != Direction::Input && self.end.is_some() && !self.wrote_all && self.credit.left() == 0
+        self.spec.direction != Direction::Input && self.end.is_some() && !self.wrote_all && self.output_room() == 0
     }
 
-    /// Reads what the guest has written, if home takes any.
-    pub(crate) fn take_output(&mut self) -> Output {
-        if self.spec.direction == Direction::Input || self.credit.left() == 0 || self.wrote_all {
+    fn output_room(&self) -> usize {
+        if self.has_descriptors { 0 } else { self.credit.left() }
+    }
+
+    /// Our end, for the deputy of a guest at home. `init` is our PID on the node.
+    fn agent_end(&self, init: i32) -> Option<AgentEnd> {
+        let end = self.end.as_ref()?;
+        Some(AgentEnd { pid: init, fd: end.as_raw_fd(), inode: nix::sys::stat::fstat(end).ok()?.st_ino })
+    }
+
+    /// Returns our end once, when the descriptors that it awaits are next.
+    pub(super) fn end_for_descriptors(&mut self, init: i32) -> Option<AgentEnd> {
+        (self.backlog.is_empty() && std::mem::take(&mut self.awaits_descriptors)).then(|| self.agent_end(init))?
+    }
+
+    /// Reads what the guest has written, if home takes any. Home takes descriptors if it has told us our PID, `init`.
+    pub(crate) fn take_output(&mut self, init: Option<i32>) -> Output {
+        if self.spec.direction == Direction::Input || self.output_room() == 0 || self.wrote_all {
             return Output::Nothing;
         }
         let socket = self.socket();
-        let Some(end) = self.end.as_mut() else { return Output::Nothing };
+        let Some(end) = self.end.as_ref() else { return Output::Nothing };
         let most = self.credit.left().min(CHUNK_BYTES);
-        let output = match socket.map(|socket| socket.receive(end.as_fd(), most)) {
-            None => read_pipe(end),
-            Some(Received::Bytes(bytes)) => Output::Bytes(bytes),
-            Some(Received::Nothing) => Output::Nothing,
-            Some(Received::Uncarried(what)) => Output::Uncarried(what),
-            Some(Received::End) if has_hung_up(end.as_fd()) => Output::Eof,
-            Some(Received::End) => Output::WroteAll,
+        let receive = |socket: Socket| match init {
+            Some(_) => socket.receive_plain(end.as_fd(), most),
+            None => Some(socket.receive(end.as_fd(), most)),
         };
+        let output = socket.map_or_else(
+            || read_pipe(end),
+            |socket| match receive(socket) {
+                None => init.and_then(|init| self.agent_end(init)).map_or(Output::Uncarried(UNCARRIED), Output::Descriptors),
+                Some(Received::Bytes(bytes)) => Output::Bytes(bytes),
+                Some(Received::Nothing) => Output::Nothing,
+                Some(Received::Uncarried(what)) => Output::Uncarried(what),
+                Some(Received::End) if has_hung_up(end.as_fd()) => Output::Eof,
+                Some(Received::End) => Output::WroteAll,
+            },
+        );
         match &output {
             Output::Bytes(bytes) => self.credit.spend(bytes.len()),
             Output::WroteAll => self.wrote_all = true,
+            Output::Descriptors(_) => self.has_descriptors = true,
             Output::Eof | Output::Uncarried(_) => self.close(),
             Output::Nothing => {}
         }

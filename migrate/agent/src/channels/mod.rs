@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use mosix_criu::freezer::Freezer;
 use mosix_criu::images::sockets::Replaced;
 use mosix_protocol::agent::{ChannelSpec, Direction, FromAgent};
@@ -44,6 +44,9 @@ pub(crate) trait OutputSink: Sink {
 pub(crate) struct Channels {
     all: Vec<Channel>,
     pending: PendingOutput,
+    /// Init's PID on the node, if the guest is at home and its deputy passes file descriptors.
+    pub(crate) init: Option<i32>,
+    has_passed_descriptors: bool,
 }
 
 impl Channels {
@@ -135,6 +138,7 @@ impl Channels {
         }
         let now = Instant::now();
         self.all.iter_mut().for_each(|channel| channel.end_pause_if_due(now));
+        self.request_descriptors(shim)?;
         self.all.iter_mut().try_for_each(|channel| request_input(channel, shim))
     }
 
@@ -150,7 +154,7 @@ impl Channels {
     fn forward_output(&mut self, index: usize, shim: &mut impl OutputSink) -> Result<bool> {
         let Some(channel) = self.all.get_mut(index) else { return Ok(false) };
         let id = channel.id();
-        match channel.take_output() {
+        match channel.take_output(self.init) {
             Output::Bytes(bytes) => return self.send_data(id, bytes, shim).map(|()| true),
             Output::WroteAll => shim.send(FromAgent::WroteAll { id })?,
             Output::Eof => {
@@ -158,6 +162,10 @@ impl Channels {
                 shim.send(FromAgent::Eof { id })?;
             }
             Output::Uncarried(what) => shim.send(FromAgent::Uncarried { id, what: what.to_owned() })?,
+            Output::Descriptors(end) => {
+                self.has_passed_descriptors = true;
+                shim.send_output(FromAgent::HasDescriptors { id, end })?;
+            }
             Output::Nothing => {}
         }
         Ok(false)
@@ -167,6 +175,30 @@ impl Channels {
         let length = bytes.len();
         shim.send_output(FromAgent::Data { id, bytes })?;
         self.pending.advance(id, length, shim)
+    }
+
+    /// Home has descriptors for this channel.
+    pub(crate) fn expect_descriptors(&mut self, id: u16, shim: &mut impl Sink) -> Result<()> {
+        self.has_passed_descriptors = true;
+        self.with_id(id).for_each(|channel| channel.awaits_descriptors = true);
+        self.request_descriptors(shim)
+    }
+
+    fn request_descriptors(&mut self, shim: &mut impl Sink) -> Result<()> {
+        let Some(init) = self.init else { return Ok(()) };
+        let mut ready = self.all.iter_mut().filter_map(|channel| Some((channel.id(), channel.end_for_descriptors(init)?)));
+        ready.try_for_each(|(id, end)| shim.send(FromAgent::TakesDescriptors { id, end }))
+    }
+
+    /// Home has taken the descriptors of this channel.
+    pub(crate) fn resume_output(&mut self, id: u16) {
+        self.with_id(id).for_each(|channel| channel.has_descriptors = false);
+    }
+
+    /// A passed descriptor may be of any kind, and may live on in a mapping, an epoll set or another message. A dump would copy its object.
+    pub(crate) fn check_descriptors(&self) -> Result<()> {
+        ensure!(!self.has_passed_descriptors, "the process has exchanged file descriptors with another process, so it must stay at home");
+        Ok(())
     }
 
     fn close_input(&mut self, id: u16, shim: &mut impl Sink) -> Result<()> {

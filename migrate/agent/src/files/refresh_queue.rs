@@ -65,11 +65,14 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         ToAgent::Signal { signo: libc::SIGINT | libc::SIGQUIT, .. } => false,
         ToAgent::Signal { .. }
         | ToAgent::Data { .. }
+        | ToAgent::Descriptors { .. }
         | ToAgent::Connect { .. }
         | ToAgent::EndOfInput { .. }
         | ToAgent::Closed { .. }
         | ToAgent::Terminal { .. } => true,
         ToAgent::Setup(_)
+        | ToAgent::ServesDescriptors { .. }
+        | ToAgent::Passed { .. }
         | ToAgent::Memory(_)
         | ToAgent::Restore { .. }
         | ToAgent::Commit
@@ -84,6 +87,7 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::Thaw
         | ToAgent::Release
         | ToAgent::Kill
+        | ToAgent::Echo(_)
         | ToAgent::Processes(_)
         | ToAgent::SetupWithTrees(..)
         | ToAgent::Site(_)

@@ -58,6 +58,8 @@ pub(crate) struct Files {
     keys: Vec<(u16, String)>,
     /// Maximum wait for home. After that the guest has no home, and must not run on.
     timeout: Duration,
+    /// Leads to the server, until the supervisor takes it.
+    memory_link: Option<UnixStream>,
 }
 
 impl Files {
@@ -80,14 +82,14 @@ impl Files {
         let system = tree_mount.as_ref().map(Mount::system).transpose()?;
         let (shown, layout) = (shown(&served), trees::layout(&trees));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
-        let (ours, theirs) = UnixStream::pair()?;
+        let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
         match sys::fork().context("cannot make a server of home's files")? {
             Fork::Child => {
                 drop((ours, mount, tree_mount, fence));
                 let (folders, is_root) = (layout.served(), trees.is_root);
                 let served_trees = tree_device.zip(system).zip(fenced);
                 let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
-                let code = match serve(device, served_trees, [home, theirs, shim], shown, own, trees::direct(&layout)) {
+                let code = match serve(device, served_trees, [home, theirs, shim, memory], shown, own, trees::direct(&layout)) {
                     Ok(()) => 0,
                     Err(error) => {
                         eprintln!("mosix-agent: {error:#}");
@@ -96,13 +98,24 @@ impl Files {
                 };
                 std::process::exit(code)
             }
-            Fork::Parent(_) => drop((device, tree_device, system, home, theirs, own, fenced)),
+            Fork::Parent(_) => drop((device, tree_device, system, home, theirs, own, fenced, memory)),
         }
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = mount.map_or(Ok(Default::default()), |mount| open_all(&mount, &served, &shown))?;
         let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
-        Ok((Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout }, guest_ends))
+        let memory_link = Some(memory_link);
+        Ok((Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout, memory_link }, guest_ends))
+    }
+
+    /// The stream for calls on home's shared memory. `None`: the guest has no server.
+    pub(crate) fn take_memory_link(&mut self) -> Option<UnixStream> {
+        self.memory_link.take()
+    }
+
+    /// See [`Orders::attach`].
+    pub(crate) fn attach(&mut self, objects: Vec<nameless::Nameless>) -> Result<()> {
+        Ok(self.server.as_mut().context("no files of home are served")?.attach(objects, self.timeout)?)
     }
 
     /// Readable when a refresh is complete, or when the server has exited.
@@ -156,8 +169,18 @@ impl Files {
     }
 
     /// The guest is restored, and still: it may run only if home guards all files that it has mapped shared.
-    pub(crate) fn claim_mappings(&self, pids: &[i32]) -> Result<()> {
+    pub(crate) fn claim_mappings(&self, pids: &[i32], is_home: bool) -> Result<()> {
+        if let Some(name) = pids.iter().filter(|_| !is_home).find_map(|pid| self.unserved_memory(*pid)) {
+            bail!("it has {name} mapped, and its home does not serve /dev/shm to this node: add that to `files.home_trees`");
+        }
         Ok(self.trees_device.map_or(Ok(()), |device| mosix_files::trees::claim_mappings_of(pids, device))?)
+    }
+
+    /// The name of a mapped file in this node's own `/dev/shm`, which merely has the name of home's.
+    fn unserved_memory(&self, pid: i32) -> Option<String> {
+        let maps = mosix_sys::procfs::text(pid, "maps").ok()?;
+        let mut shared = mosix_sys::procfs::maps(&maps).filter(|entry| entry.is_shared() && entry.device() != self.trees_device);
+        shared.find(|entry| entry.name.starts_with("/dev/shm/") && !entry.name.ends_with(" (deleted)")).map(|entry| entry.name.to_owned())
     }
 
     /// See [`mosix_files::trees::misnamed_files`].
@@ -295,7 +318,7 @@ fn end_after(shim: &UnixStream) {
 fn serve(
     device: Option<OwnedFd>,
     trees: Option<ServedTrees>,
-    [home, agent, shim]: [UnixStream; 3],
+    [home, agent, shim, memory]: [UnixStream; 4],
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
     direct: Vec<String>,
@@ -303,12 +326,12 @@ fn serve(
     // Held open here, the guest's ends of its pipes would never be seen closed.
     let systems = device.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
-    sys::close_all_but(&systems.chain(files).chain([&home, &agent, &shim].map(AsRawFd::as_raw_fd)).collect::<Vec<_>>())?;
+    sys::close_all_but(&systems.chain(files).chain([&home, &agent, &shim, &memory].map(AsRawFd::as_raw_fd)).collect::<Vec<_>>())?;
     // What the guest sends to its own group or session is not for us.
     setsid()?;
     ignore_terminal_signals()?;
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
-    let hooks = Hooks::default().with_direct(direct).on_special_file(crate::recall::special::on_lookup());
+    let hooks = Hooks::default().with_direct(direct).with_memory(memory).on_special_file(crate::recall::special::on_lookup());
     Ok(Server::run_with_hooks(device, trees, home, agent, shown, own, hooks)?)
 }
 

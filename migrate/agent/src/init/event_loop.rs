@@ -27,6 +27,7 @@ struct Ready {
     proxies: bool,
     recalls: bool,
     kills: bool,
+    fence: bool,
     /// Indices of channels.
     channels: Vec<usize>,
 }
@@ -76,6 +77,9 @@ impl Agent {
         if ready.control {
             self.receive_order()?;
         }
+        if ready.fence && self.migration.is_running() {
+            self.serve_fence()?;
+        }
         // Comes last: it reads from the control socket, and the signal follows the output that precedes it.
         if ready.kills && self.migration.is_running() {
             self.serve_kill()?;
@@ -90,7 +94,7 @@ impl Agent {
         }
         let is_running = self.migration.is_running();
         let mut fds = Vec::new();
-        let [control, children, parent, terminal, files, proxies, memory, recalls, kills] = [
+        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence] = [
             Some(self.control.as_fd()),
             Some(self.sigchld.as_fd()),
             self.parent.interest(),
@@ -100,6 +104,7 @@ impl Agent {
             self.migration.interest().filter(|_| is_running),
             self.recalls.bell().filter(|_| is_running),
             self.recalls.kills().map(Requests::as_fd).filter(|_| is_running),
+            self.recalls.memory.interest().filter(|_| is_running),
         ]
         .map(|fd| Some(add(&mut fds, fd?, PollFlags::POLLIN)));
         let mut channels = Vec::new();
@@ -124,6 +129,7 @@ impl Agent {
             proxies: is_ready(proxies),
             recalls: is_ready(recalls),
             kills: is_ready(kills),
+            fence: is_ready(fence),
             channels: channels.into_iter().filter_map(|(index, slot)| is_ready(Some(slot)).then_some(index)).collect(),
         })
     }
@@ -155,6 +161,16 @@ impl Agent {
         self.restore(event)
     }
 
+    /// A thread is about to post a semaphore: see [`crate::home_memory::fence`].
+    fn serve_fence(&mut self) -> Result<()> {
+        let Some(request) = self.recalls.memory.fence().and_then(|fence| fence.take()) else {
+            return self.recalls.memory.server_has_ended(&self.freezer);
+        };
+        self.relay().drain()?;
+        let sent = self.control.outputs();
+        if self.recalls.memory.fence().is_some_and(|fence| fence.answer(request, sent)) { self.send(FromAgent::Echo(sent)) } else { Ok(()) }
+    }
+
     fn is_scan_due(&self) -> bool {
         self.migration.is_running() && self.processes.scan_due() <= Instant::now()
     }
@@ -163,6 +179,7 @@ impl Agent {
     fn scan(&mut self) -> Result<()> {
         self.listeners.take_listening().into_iter().try_for_each(|id| self.send(FromAgent::Listens { id }))?;
         self.recalls.close_backlog();
+        self.recalls.check_fifos(|| self.freezer.members());
         self.datagrams.take_closed().into_iter().try_for_each(|id| self.send(FromAgent::Eof { id }))?;
         self.migration.sample_timeouts(|| self.freezer.members());
         self.processes.scan(&mut Sender { control: &mut self.control, files: &mut self.files })

@@ -104,6 +104,12 @@ impl Agent {
                 let Relay { channels, mut shim, .. } = self.relay();
                 channels.close_output(id, &mut shim)?;
             }
+            ToAgent::ServesDescriptors { init } => self.channels.init = Some(init),
+            ToAgent::Descriptors { id } => {
+                let Relay { channels, mut shim, .. } = self.relay();
+                channels.expect_descriptors(id, &mut shim)?;
+            }
+            ToAgent::Passed { id } => self.channels.resume_output(id),
             // An older shim offers to read outputs itself. It does so only if the agent lends them.
             #[allow(deprecated)]
             ToAgent::Borrow | ToAgent::BorrowWithSockets | ToAgent::Returned { .. } => {}
@@ -121,6 +127,7 @@ impl Agent {
                 }
                 self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
             }
+            ToAgent::Echo(count) => self.recalls.memory.fence().into_iter().for_each(|fence| fence.arrived = count),
             ToAgent::ServesKill => self.recalls.is_kill_served = true,
             ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
             ToAgent::Root { pid, pgid } => {

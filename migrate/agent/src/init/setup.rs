@@ -24,7 +24,7 @@ use crate::network::{resolver, unix_address};
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
 use crate::processes::{Processes, ancestors};
-use crate::recall::{Recalls, Surroundings};
+use crate::recall::{FileLayout, Recalls, Surroundings};
 
 /// Init's main function. Several steps fork, so no thread may be started before the event loop.
 pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Trees, surroundings: Surroundings) -> Result<()> {
@@ -32,10 +32,10 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     setsid()?;
     prepare_namespaces(&setup)?;
     let sigchld = watch_children()?;
-    let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
+    let layout = FileLayout::of(&setup, &trees);
     // Before any path in home's directories is looked up.
-    let (files, file_ends) = Files::start(&mut setup, trees, home)?;
-    let (recalls, filter_socket) = Recalls::start(&setup, surroundings, is_root_served)?;
+    let (mut files, file_ends) = Files::start(&mut setup, trees, home)?;
+    let (recalls, filter_socket) = Recalls::start(&setup, surroundings, layout, files.take_memory_link())?;
     let terminal = TerminalChannel::open(setup.tty.clone())?;
     let (datagrams, mut guest_ends) = Datagrams::open(&take(&mut setup.datagrams))?;
     let channels = Channels::open(take(&mut setup.channels), &mut guest_ends)?;

@@ -9,6 +9,7 @@ use mosix_criu::images::processes_in;
 use mosix_criu::{Criu, DumpOptions, DumpRequest, GHOST_LIMIT_BYTES, Skeleton};
 use mosix_files::trees::locked_file;
 use mosix_protocol::agent::{Setup, SkeletonSpec};
+use mosix_shm::guest::Pause;
 use mosix_transfer::failure::{FirstError, classify};
 
 use crate::processes::cgroups::join_cgroups;
@@ -17,6 +18,8 @@ use crate::recall;
 
 /// In the image directory: the children of init that CRIU dumps along (patch 0027).
 const ORPHANS: &str = "orphans";
+/// In the image directory: CRIU may leave out the kernel's worker threads of io_uring (patch 0028).
+const DROP_IO_WORKERS: &str = "drop-io-workers";
 
 /// Dumps the guest into `images_dir`; it stays frozen. `beside` may veto.
 pub(crate) fn dump(
@@ -35,6 +38,8 @@ pub(crate) fn dump(
         ..DumpOptions::default()
     };
     let options = skeleton.map_or(common, |spec| without_memory(spec, common));
+    let objects = mosix_shm::departure::listed(Path::new(images_dir))?.into_iter().map(|object| object.key);
+    let external: &Vec<String> = &external.iter().cloned().chain(objects).collect();
     let request = DumpRequest { pid: setup.pid, images_dir: Path::new(images_dir), external, shell_job: setup.sid != setup.pid };
     let orphans: Vec<u8> = descendants::orphans(setup.pid, &freezer.members()).into_iter().flat_map(i32::to_ne_bytes).collect();
     if !orphans.is_empty() {
@@ -42,16 +47,26 @@ pub(crate) fn dump(
     }
     let aside: Vec<PathBuf> = setup.dump_cgroups.iter().map(PathBuf::from).collect();
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
-    let mut veto = FirstError::default();
+    let (mut veto, mut pause) = (FirstError::default(), None);
     let beside: &mut dyn FnMut(Moment) -> Result<(), String> = &mut |moment| {
         let released = if matches!(moment, Moment::Held { .. }) { recall::release(images_dir) } else { Ok(()) };
-        released.and_then(|()| beside(moment)).map_err(|error| veto.keep(classify(&error)))
+        let agreed = released.and_then(|()| beside(moment));
+        let paused = agreed.and_then(|()| if moment == Moment::Before { Ok(Pause::begin().map(|begun| pause = begun)?) } else { Ok(()) });
+        paused.map_err(|error| veto.keep(classify(&error)))
     };
     let result = dump_and_hold(&Criu::at(&setup.criu), &request, &options, freezer, &aside, deadline, beside);
     if result.is_err() {
         join_cgroups(setup, &freezer.members())?;
     }
     result.map_err(|error| veto.take(classify(&error.into())).into())
+}
+
+/// For the dump of a whole guest, whose processes are killed afterwards. One that is to become a stub must not have such a thread, which cannot be made to exit.
+pub(crate) fn drop_io_workers(freezer: &Freezer, images_dir: &str) -> Result<()> {
+    if freezer.members().into_iter().any(mosix_eligibility::io_uring::is_used_by) {
+        std::fs::write(Path::new(images_dir).join(DROP_IO_WORKERS), []).context("cannot write to the image directory")?;
+    }
+    Ok(())
 }
 
 fn without_memory<'a>(spec: &'a SkeletonSpec, common: DumpOptions<'a>) -> DumpOptions<'a> {

@@ -42,7 +42,11 @@ impl Agent {
         if let Some(error) = self.migration.dump_obstacle(self.has_root()) {
             return self.send(FromAgent::DumpFailed { why: error.encode() });
         }
-        let external = match self.check_sockets().and_then(|()| self.list_external()) {
+        let external = match self
+            .check_sockets()
+            .and_then(|()| criu_dump::drop_io_workers(&self.freezer, images_dir))
+            .and_then(|()| self.list_external())
+        {
             Ok(external) => external,
             Err(error) => return self.send(FromAgent::DumpFailed { why: classify(&error).encode() }),
         };
@@ -86,7 +90,9 @@ impl Agent {
         if !self.recalls.is_home() {
             return Ok(());
         }
+        self.channels.check_descriptors()?;
         let relayed = self.relayed_sockets().map(|(_, inode)| u64::from(inode)).collect();
+        anchors::check_rings(&self.freezer.members(), Path::new(&self.setup.criu))?;
         anchors::check(&self.freezer.members(), &relayed, self.setup.network.is_some())
     }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use mosix_criu::images::{numbers_in, sockets, written};
-use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Supply};
+use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Placed, Supply};
 use mosix_protocol::local::MoveError;
 use mosix_transfer::failure::classify;
 
@@ -34,7 +34,7 @@ impl Agent {
     /// 3. **Restore.** The images are complete. Init adapts them to this node, and CRIU restores the processes.
     /// 4. **Prepare.** The processes exist but have not run. Init does all remaining work that can fail.
     /// 5. **Commit.** Home has chosen this copy, and CRIU resumes it.
-    /// 6. **Run.** Init delivers unread input and starts to relay.
+    /// 6. **Run.** Init makes the stand-ins for semaphores fault, delivers unread input and starts to relay.
     /// 7. **Fill.** The last lazy page is in, so the guest can be dumped again.
     pub(crate) fn restore(&mut self, event: RestoreEvent) -> Result<()> {
         match event {
@@ -59,9 +59,17 @@ impl Agent {
                 Err(error) => self.parent.send(&ParentOrder::Veto(self.migration.veto.keep(classify(&error)))),
             },
             // 5. Commit
-            RestoreEvent::Commit => self.parent.commit(),
+            RestoreEvent::Commit => match self.recalls.memory.hold(&self.freezer, self.processes.with_root(self.setup.pid)) {
+                Ok(()) => self.parent.commit(),
+                Err(error) => self.parent.send(&ParentOrder::Veto(self.migration.veto.keep(classify(&error)))),
+            },
             // 6. Run
             RestoreEvent::Resumed => {
+                if let Err(error) = self.recalls.memory.arm(&self.freezer) {
+                    self.freezer.kill()?;
+                    return self.restore(RestoreEvent::Failed { error: classify(&error), never_ran: true });
+                }
+                self.recalls.memory.release(&self.freezer)?;
                 self.start_relaying()?;
                 if self.migration.lacks_memory() { Ok(()) } else { self.send(FromAgent::Filled) }
             }
@@ -94,21 +102,26 @@ impl Agent {
 
     fn start_criu(&mut self, carried: Carried) -> Result<()> {
         ancestors::reserve_numbers(&self.setup, carried.max_tid).context("cannot keep the guest's numbers free")?;
-        self.migration.begin_restore(carried.unread, carried.served);
+        self.migration.begin_restore(carried.unread, carried.served.clone());
         // Pipes are filled before anything runs, because the guest may write to them, too.
         let piped = self.migration.take_unread(|id| self.channels.is_input_pipe(id));
         self.relay().restore_unread(piped)?;
-        match self.adapt_images(&carried.sockets, &carried.callers).and_then(|()| self.migration.serve_lazy_memory(&self.setup)) {
+        match self
+            .adapt_images(&carried.sockets, &carried.callers, &carried.served)
+            .and_then(|()| self.migration.serve_lazy_memory(&self.setup))
+        {
             Ok(lazy) => self.parent.send(&ParentOrder::Restore { lazy }),
             Err(error) => self.restore(RestoreEvent::Failed { error: classify(&error), never_ran: false }),
         }
     }
 
     /// Makes the images refer to the files, sockets and terminals that init has created here.
-    fn adapt_images(&mut self, relayed: &[(u16, u32)], unaccepted: &[(u16, u16)]) -> Result<()> {
+    fn adapt_images(&mut self, relayed: &[(u16, u32)], unaccepted: &[(u16, u16)], served: &[Placed]) -> Result<()> {
         let images: &Path = &PathBuf::from(&self.setup.images_dir);
         self.reserve_pids(numbers_in(images)?);
-        self.recalls.prepare(&self.setup)?;
+        let is_home = self.recalls.is_home();
+        self.recalls.memory.provide(images, &mut self.files, is_home)?;
+        self.recalls.prepare(&self.setup, served)?;
         self.files.prepare(images)?;
         self.files.open_unnamed(images)?;
         written::accept_growth(images)?;
@@ -132,7 +145,7 @@ impl Agent {
         self.migration.begin_filling()?;
         cgroups::join_cgroups(&self.setup, &pids)?;
         cgroups::pin(&self.setup, &pids)?;
-        self.files.claim_mappings(&pids)?;
+        self.files.claim_mappings(&pids, self.recalls.is_home())?;
         self.proxies.await_names()?;
         self.datagrams.arrived(self.setup.pid);
         self.processes.begin(pids, self.setup.numbers)?;

@@ -8,8 +8,9 @@ use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_criu::freezer::{Freezer, Moment};
+use mosix_eligibility::facts::descriptor_key;
 use mosix_protocol::agent::{Carried, DumpStep, FromAgent, PartSpec, Placed, ProtocolError, ServedSpec, Setup, SkeletonSpec, ToAgent};
-use mosix_sys::procfs::{highest_thread, numbers};
+use mosix_sys::procfs::{self, highest_thread, numbers};
 use mosix_transfer::failure::classify;
 use nix::sched::setns;
 use nix::sys::prctl::set_pdeathsig;
@@ -101,8 +102,12 @@ fn served(pids: &[i32], files: &[ServedSpec]) -> Result<Vec<Placed>> {
     let mut placed = Vec::new();
     for pid in pids.iter().copied().filter(|_| !files.is_empty()) {
         for fd in numbers(&format!("/proc/{pid}/fdinfo"))? {
-            let name = name_of(&std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}"))?);
-            let Some(file) = files.iter().find(|file| Some(&file.key) == name.as_ref()) else { continue };
+            let (key, flags) = (descriptor_key(pid, fd), procfs::open_flags(&procfs::fdinfo(pid, fd)?));
+            // The two ends of a pipe have one key.
+            let is_it = |file: &&ServedSpec| {
+                Some(&file.key) == key.as_ref() && (!file.stream || flags.is_some_and(|flags| flags & libc::O_ACCMODE == file.access))
+            };
+            let Some(file) = files.iter().find(is_it) else { continue };
             let process = pidfd_open(Pid::from_raw(pid).context("it has just ended")?, PidfdFlags::empty())?;
             // What serves it settles everything with home when a descriptor is closed.
             drop(pidfd_getfd(process, fd, PidfdGetfdFlags::empty())?);
@@ -110,12 +115,6 @@ fn served(pids: &[i32], files: &[ServedSpec]) -> Result<Vec<Placed>> {
         }
     }
     Ok(placed)
-}
-
-/// CRIU's name of a file, by its `fdinfo`.
-fn name_of(info: &str) -> Option<String> {
-    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
-    Some(format!("file[{:x}:{:x}]", field("mnt_id:")?, field("ino:")?))
 }
 
 fn wait_for_word(control: &mut Control, moment: Moment) -> Result<()> {

@@ -4,17 +4,14 @@
 //! first, and the rest of its namespace ends a moment later: in between the guest would compute with zeros, and could write them to a file. With a
 //! copy elsewhere in the namespace it waits for its page until it is killed.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use mosix_sys::descriptors;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use nix::unistd::{pause, setsid};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
 
 use crate::processes::ancestors::ignore_terminal_signals;
@@ -47,16 +44,7 @@ impl Keeper {
     /// What gives it a copy of a descriptor.
     pub(crate) fn keep(&self) -> impl FnMut(BorrowedFd<'_>) -> io::Result<()> + Send + use<> {
         let socket = self.socket.clone();
-        move |descriptor| {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            let descriptors = [descriptor];
-            if !control.push(SendAncillaryMessage::ScmRights(&descriptors)) {
-                return Err(io::Error::other("no room for a descriptor"));
-            }
-            sendmsg(&*socket, &[IoSlice::new(&[1])], &mut control, SendFlags::NOSIGNAL)?;
-            Ok(())
-        }
+        move |descriptor| descriptors::send(socket.as_fd(), descriptor)
     }
 
     /// All copies are closed when this returns.
@@ -74,27 +62,10 @@ fn hold(socket: &OwnedFd) -> Result<std::convert::Infallible> {
     setsid()?;
     ignore_terminal_signals()?;
     let mut held = Vec::new();
-    while let Some(descriptor) = receive(socket) {
+    while let Ok(Some(descriptor)) = descriptors::receive(socket.as_fd()) {
         held.push(descriptor);
     }
     loop {
         pause();
     }
-}
-
-fn receive(socket: &OwnedFd) -> Option<OwnedFd> {
-    let mut byte = [0];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    loop {
-        match recvmsg(socket, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC) {
-            Ok(_) => break,
-            Err(rustix::io::Errno::INTR) => {}
-            Err(_) => return None,
-        }
-    }
-    control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-        _ => None,
-    })
 }

@@ -66,7 +66,12 @@ impl Processes {
     /// Watches the processes that CRIU has restored, and returns their PIDs.
     pub(crate) fn watch_restored(&mut self, setup: &Setup) -> Result<Vec<i32>> {
         self.descendants = Tree::restored(setup.pid, &setup.images_dir)?;
-        Ok(self.descendants.pids().chain([setup.pid]).collect())
+        Ok(self.with_root(setup.pid).collect())
+    }
+
+    /// The reported processes, and `root`.
+    pub(crate) fn with_root(&self, root: i32) -> impl Iterator<Item = i32> {
+        self.descendants.pids().chain([root])
     }
 
     /// Home knows `pids`. New processes get their PIDs from `range`.

@@ -2,7 +2,7 @@
 //!
 //! It tells init each step over a packet socket and obeys its answers. If that socket ends, init has ended, and the kernel ends this process too.
 
-use std::io::{IoSlice, IoSliceMut};
+use std::io::IoSliceMut;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::SigSet;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::socket::{MsgFlags, recvmsg, sendmsg};
+use nix::sys::socket::{MsgFlags, recvmsg, send};
 use nix::unistd::{Uid, setresuid};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -90,7 +90,7 @@ impl Link {
 
     pub(crate) fn send<T: Serialize>(&self, message: &T) -> Result<()> {
         let bytes = postcard::to_stdvec(message)?;
-        sendmsg::<()>(self.0.as_raw_fd(), &[IoSlice::new(&bytes)], &[], MsgFlags::MSG_NOSIGNAL, None)?;
+        send(self.0.as_raw_fd(), &bytes, MsgFlags::MSG_NOSIGNAL)?;
         Ok(())
     }
 
@@ -112,7 +112,10 @@ pub(crate) fn run(setup: &Setup, link: Link, ends: Ends, group: Option<i32>) -> 
         Err(error) => {
             // CRIU kills what it has made, and then says that it failed. Of one that just ended something may have escaped.
             let is_killed = matches!(error.downcast_ref(), Some(CriuError::Refused { .. } | CriuError::Vetoed(_)));
-            return link.send(&ParentNews::Failed { why: classify(&error).encode(), never_ran: is_killed && !resumes });
+            let told = link.send(&ParentNews::Failed { why: classify(&error).encode(), never_ran: is_killed && !resumes });
+            // Init closes its end when a move is aborted, and that is then the cause of this failure.
+            return told
+                .or_else(|error| if matches!(error.downcast_ref(), Some(Errno::EPIPE | Errno::ECONNRESET)) { Ok(()) } else { Err(error) });
         }
     }
     drop(ends.pipes);

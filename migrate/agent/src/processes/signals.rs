@@ -1,4 +1,6 @@
 //! Delivers signals from home to a process or a process group of the guest.
+//!
+//! Signals from home appear to come from PID 1: the kernel forbids naming another sender.
 
 use mosix_protocol::agent::Reach;
 use nix::sys::signal::{Signal, kill, killpg};

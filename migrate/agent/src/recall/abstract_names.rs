@@ -12,17 +12,22 @@ use rustix::net::sockopt::{socket_domain, socket_type};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, getpeername, getsockname, socket_with};
 
 use super::examine::{self, Name};
+use super::messages;
 use super::notifier::{Held, Notifier};
 
-/// Answers connect(2), bind(2) or sendto(2).
+/// Answers connect(2), bind(2), sendto(2), sendmsg(2) or sendmmsg(2).
 pub(super) fn answer(notifier: &Notifier, call: &Held) {
-    let sends = i64::from(call.number) == libc::SYS_sendto;
-    let (fd, address, length) = match call.arguments {
-        [fd, .., address, length] if sends => (fd, address, length),
-        [fd, address, length, ..] => (fd, address, length),
+    let [fd, second, third, _, fifth, sixth] = call.arguments;
+    let (sends, addresses) = match i64::from(call.number) {
+        _ if messages::is_one(call) => (true, messages::contents(call).addresses),
+        libc::SYS_sendto => (true, vec![(fifth, sixth)]),
+        _ => (false, vec![(second, third)]),
     };
-    if let Some(name @ Name::Abstract(_)) = examine::socket_name(call.tid, address, length)
-        && (!sends || examine::datagram(call.tid, address, length, true).is_some())
+    let mut foreign =
+        addresses.into_iter().filter(|(address, length)| !sends || examine::datagram(call.tid, *address, *length, true).is_some());
+    let name = foreign
+        .find_map(|(address, length)| examine::socket_name(call.tid, address, length).filter(|name| matches!(name, Name::Abstract(_))));
+    if let Some(name) = name
         && let Err(error) = replace(notifier, call, fd as i32)
     {
         eprintln!("mosix-agent: cannot reach the socket {name} of this node: {error:#}");

@@ -8,6 +8,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use anyhow::{Result, bail};
+use mosix_criu::Criu;
+use mosix_eligibility::io_uring;
 use mosix_sys::{procfs, sys};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::getsockopt;
@@ -17,8 +19,8 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, getpeername, getsoc
 
 use super::examine::Keeper;
 
-/// Kernel objects that CRIU carries exactly.
-const CARRIED: [&str; 5] = ["[eventfd]", "[eventpoll]", "[timerfd]", "[signalfd]", "[pidfd]"];
+/// Kernel objects that CRIU carries exactly; for rings see [`check_rings`].
+const CARRIED: [&str; 6] = ["[eventfd]", "[eventpoll]", "[timerfd]", "[signalfd]", "[pidfd]", "[io_uring]"];
 
 /// Checks the processes of a guest. `relayed` are the inodes of the sockets that stand for those at home.
 pub(crate) fn check(pids: &[i32], relayed: &BTreeSet<u64>, has_network: bool) -> Result<()> {
@@ -27,6 +29,19 @@ pub(crate) fn check(pids: &[i32], relayed: &BTreeSet<u64>, has_network: bool) ->
         let open = descriptors.find_map(|fd| descriptor(pid, fd, relayed, has_network));
         if let Some(what) = open.or_else(|| procfs::maps(&procfs::text(pid, "maps").ok()?).find_map(|entry| mapping(pid, entry))) {
             bail!("process {pid} has {what}, which belongs to its home: the process can move when it has closed that");
+        }
+    }
+    Ok(())
+}
+
+/// Checks the io_uring instances of a guest that the program `criu` is to dump.
+pub(crate) fn check_rings(pids: &[i32], criu: &Path) -> Result<()> {
+    for &pid in pids.iter().filter(|pid| io_uring::is_used_by(**pid)) {
+        if let Some(refusal) = io_uring::refusal(pid) {
+            bail!("process {pid} stays at home: {refusal}");
+        }
+        if !Criu::at(criu).features()?.io_uring() {
+            bail!("process {pid} has an io_uring, and this node's CRIU lacks the patch for it");
         }
     }
     Ok(())
@@ -88,8 +103,7 @@ fn mapping(pid: i32, entry: procfs::MapEntry<'_>) -> Option<String> {
     let is_on_server = || entry.is_writable() && Keeper::of(Path::new(&file)) == Some(Keeper::FileServer);
     // Elsewhere nothing would keep the mapping and home's file coherent.
     let is_served = mosix_files::is_served_file(Path::new(name));
-    (is_served || name.starts_with("/SYSV") || (name.starts_with("/dev/shm/") || is_on_server()) && has_name())
-        .then(|| format!("{name} mapped"))
+    (is_served || name.starts_with("/SYSV") || is_on_server() && has_name()).then(|| format!("{name} mapped"))
 }
 
 #[cfg(test)]

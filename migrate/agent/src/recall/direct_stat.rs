@@ -33,10 +33,14 @@ pub(super) fn is_one(call: &Held) -> bool {
     filter::STAT_CALLS.contains(&call.number.into())
 }
 
+/// The device numbers of this node, each with home's.
+pub(super) fn devices() -> &'static [(u64, u64)] {
+    static DEVICES: OnceLock<Vec<(u64, u64)>> = OnceLock::new();
+    DEVICES.get_or_init(|| devices_of(std::process::id().cast_signed()))
+}
+
 /// Answers the call, or returns it as a recall.
 pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
-    static DEVICES: OnceLock<Vec<(u64, u64)>> = OnceLock::new();
-    let devices = DEVICES.get_or_init(|| devices_of(std::process::id().cast_signed()));
     let [first, second, third, fourth, fifth, _] = call.arguments;
     let (path, flags, buffer, form) = match i64::from(call.number) {
         libc::SYS_fstat => (0, libc::AT_EMPTY_PATH, second, Form::Stat),
@@ -50,7 +54,7 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
     let is_for_descriptor = path.is_empty() && flags & libc::AT_EMPTY_PATH != 0 && fd >= 0;
     // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
     if is_for_descriptor && procfs::hex(&status, "SigCgt").is_some_and(restarts_calls) {
-        let found = direct::status(&format!("/proc/{}/fd/{fd}", call.tid), form, devices).map_err(|error| match error.raw_os_error() {
+        let found = direct::status(&format!("/proc/{}/fd/{fd}", call.tid), form, devices()).map_err(|error| match error.raw_os_error() {
             Some(libc::ENOENT) | None => libc::EBADF,
             Some(errno) => errno,
         });

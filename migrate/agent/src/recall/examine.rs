@@ -47,7 +47,7 @@ impl Keeper {
     }
 }
 
-fn link(tid: i32, fd: i32) -> PathBuf {
+pub(super) fn link(tid: i32, fd: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{tid}/fd/{fd}"))
 }
 
@@ -73,8 +73,8 @@ pub(super) fn mapping(tid: i32, fd: i32) -> Option<String> {
     let is_writable = || flags(tid, fd).is_none_or(|flags| flags & libc::O_ACCMODE == libc::O_RDWR);
     let claim = || duplicate(tid, fd).and_then(|file| mosix_files::trees::claim_mapping(file.as_fd(), is_writable()));
     let may_run = match Keeper::of(&link)? {
-        // Semaphores and shared memory are made to be opened by others, and no move carries them.
-        _ if path.starts_with("/dev/shm") => false,
+        // Others are about to open such memory, unless it is an input.
+        keeper if path.starts_with("/dev/shm") && (keeper != Keeper::Fuse || is_writable()) => false,
         Keeper::Fuse => claim().unwrap_or(false),
         Keeper::Kernel => true,
         Keeper::FileServer => !path.is_absolute() || !is_writable(),

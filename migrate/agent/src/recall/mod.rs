@@ -9,7 +9,8 @@
 //! ```
 //!
 //! [`supervisor`] gets the calls that the seccomp filter holds (`mosix_eligibility::calls`), [`special`] those that open a FIFO or device in a served
-//! directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). A guest that is at home is never recalled;
+//! directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). [`starts`] and [`positions`]
+//! prepare calls that then run here. A guest that is at home is never recalled;
 //! [`anchors`] keeps it there while it holds something that only home has.
 //!
 //! A held call is cancelled before it takes effect, and the call and the signal mask are written back into the images. The rest of the group runs
@@ -21,28 +22,37 @@ pub(crate) mod anchors;
 mod backlog;
 mod direct_stat;
 mod examine;
+mod fifos;
+mod handover;
 pub(crate) mod kills;
 mod listening;
-mod notifier;
-mod register;
+mod messages;
+pub(crate) mod notifier;
+mod positions;
+pub(crate) mod register;
 pub(crate) mod special;
+mod starts;
 pub(crate) mod supervisor;
 
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use mosix_attributes::file_identity::direct;
 use mosix_criu::images::{processes_in, supervised};
 use mosix_eligibility::calls::filter;
-use mosix_protocol::agent::{HeldCall, Setup, Site};
+use mosix_files::protocol::WRITE_BEHIND;
+use mosix_protocol::agent::{HeldCall, Placed, Setup, Site, Trees};
 use mosix_sys::park;
 
 use crate::files::Replacements;
+use crate::home_memory::HomeMemory;
 use backlog::Backlog;
+use supervisor::Helpers;
 
 /// Time limit for stopping one thread.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
@@ -61,6 +71,24 @@ impl Surroundings {
     }
 }
 
+/// Where the guest's files are.
+pub(crate) struct FileLayout {
+    /// Files have other device numbers than at home.
+    is_root_served: bool,
+    /// Home does not serve all directories.
+    has_direct: bool,
+    /// The served files that are shared outputs.
+    outputs: Vec<u16>,
+}
+
+impl FileLayout {
+    pub(crate) fn of(setup: &Setup, trees: &Trees) -> Self {
+        let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
+        let outputs = setup.served.iter().filter(|file| file.access & WRITE_BEHIND != 0).map(|file| file.id).collect();
+        Self { is_root_served, has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served), outputs }
+    }
+}
+
 /// Init's part.
 #[derive(Default)]
 pub(crate) struct Recalls {
@@ -75,13 +103,22 @@ pub(crate) struct Recalls {
     /// Until the images are complete.
     program: Option<supervisor::PendingProgram>,
     kills: Option<kills::Requests>,
+    /// Set for a guest that is away, and uses directories that home does not serve.
+    fifos: Option<fifos::Watch>,
     /// The shim passes held signals to home.
     pub(crate) is_kill_served: bool,
+    /// Its accesses go to the supervisor, too.
+    pub(crate) memory: HomeMemory,
 }
 
 impl Recalls {
     /// Starts the supervisor if the guest needs one. The caller must have one thread. Also returns the socket by which the filter is installed.
-    pub(crate) fn start(setup: &Setup, surroundings: Surroundings, is_root_served: bool) -> Result<(Self, Replacements)> {
+    pub(crate) fn start(
+        setup: &Setup,
+        surroundings: Surroundings,
+        files: FileLayout,
+        memory_link: Option<UnixStream>,
+    ) -> Result<(Self, Replacements)> {
         let is_home = surroundings.is_home();
         // The way home must stay open. A filter that CRIU inherits can fail the restore, so signals alone do not justify one.
         let is_harmless = |site: &Site| site.criu_installs_filter && park::own_filters("self") == 0;
@@ -91,12 +128,27 @@ impl Recalls {
         if park::own_filters("self") > 0 {
             bail!("mosix-shim runs under a seccomp filter, so it could not send a guest on: remove the filter from its service");
         }
+        let fifos = (!is_home && files.has_direct).then(fifos::Watch::new);
         let bell = register::create().context("cannot create the register of held calls")?;
         let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
         let (kills, forwarder) = kills::pair(setup.ppid).context("cannot create a socket to the supervisor of system calls")?;
-        let (socket, program) = supervisor::start(setup, site, surroundings.network, waiting, forwarder, is_root_served)
-            .context("cannot start the supervisor of system calls")?;
-        Ok((Self { is_home, bell: Some(bell), backlog, program, kills: Some(kills), ..Self::default() }, vec![socket]))
+        let (memory, server) = memory_link.filter(|_| !is_home).map(HomeMemory::with_server).transpose()?.unzip();
+        let (socket, program) =
+            supervisor::start(setup, site, surroundings.network, Helpers { waiting, kills: forwarder, memory: server }, files)
+                .context("cannot start the supervisor of system calls")?;
+        Ok((
+            Self {
+                is_home,
+                bell: Some(bell),
+                backlog,
+                program,
+                fifos,
+                kills: Some(kills),
+                memory: memory.unwrap_or_default(),
+                ..Self::default()
+            },
+            vec![socket],
+        ))
     }
 
     pub(crate) fn is_home(&self) -> bool {
@@ -113,10 +165,14 @@ impl Recalls {
     }
 
     /// The images are complete, and CRIU has not begun: gives it the filter's program.
-    pub(crate) fn prepare(&mut self, setup: &Setup) -> Result<()> {
-        let Some(program) = self.program.take() else { return Ok(()) };
+    pub(crate) fn prepare(&mut self, setup: &Setup, placed: &[Placed]) -> Result<()> {
+        let Some(program) = self.program.take() else {
+            ensure!(!self.memory.has_stand_ins(), "it shares semaphores with its home, which needs the patched CRIU on this node");
+            return Ok(());
+        };
         let images = Path::new(&setup.images_dir);
-        program.send(setup, &processes_in(images)?, &direct::code_in(images).context("cannot read the addresses of direct stat calls")?)
+        let code = direct::code_in(images).context("cannot read the addresses of direct stat calls")?;
+        program.send(setup, &processes_in(images)?, &code, placed, &self.memory)
     }
 
     /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].
@@ -141,6 +197,13 @@ impl Recalls {
     pub(crate) fn close_backlog(&mut self) {
         if !self.is_asked {
             self.backlog.close();
+        }
+    }
+
+    /// Call this from time to time, too: parks the threads of `members` that wait for the other end of a FIFO.
+    pub(crate) fn check_fifos(&mut self, members: impl FnOnce() -> Vec<i32>) {
+        if let Some(fifos) = &mut self.fifos {
+            fifos.check(members);
         }
     }
 

@@ -18,15 +18,15 @@ pub(super) const ERESTARTNOINTR: i32 = 513;
 
 /// A call that waits for its answer. Only SIGKILL interrupts it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Held {
+pub(crate) struct Held {
     id: u64,
-    pub(super) tid: i32,
+    pub(crate) tid: i32,
     pub(super) arch: u32,
-    pub(super) number: u32,
-    pub(super) arguments: [u64; 6],
+    pub(crate) number: u32,
+    pub(crate) arguments: [u64; 6],
 }
 
-pub(super) struct Notifier(pub(super) OwnedFd);
+pub(crate) struct Notifier(pub(super) OwnedFd);
 
 impl Notifier {
     /// Installs a program on the calling thread and all its future children. Patch 0024 of CRIU does the same.
@@ -70,12 +70,12 @@ impl Notifier {
     }
 
     /// Lets the call fail without running.
-    pub(super) fn fail(&self, call: &Held, errno: i32) {
+    pub(crate) fn fail(&self, call: &Held, errno: i32) {
         self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: -errno, flags: 0 });
     }
 
     /// Lets the call return 0 without running.
-    pub(super) fn succeed(&self, call: &Held) {
+    pub(crate) fn succeed(&self, call: &Held) {
         self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: 0, flags: 0 });
     }
 

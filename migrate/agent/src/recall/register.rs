@@ -76,8 +76,7 @@ pub(super) fn hold(tid: i32, call: HeldCall, errno: i32, end: impl FnOnce(Ending
     // Should parking fail after this, the thread sees the error.
     let parked = park::park(tid, STOP_LIMIT, || end.take().map_or((), |end| end(Ending::Failed(errno))), record);
     match (parked, end) {
-        // A full FIFO is readable already.
-        (Ok(()), _) => drop(open_bell().and_then(|mut bell| bell.write(&[0]))),
+        (Ok(()), _) => ring(),
         (Err(_), Some(end)) if is_traced_by_us(tid) => {
             std::thread::sleep(INTERRUPT_DELAY);
             end(Ending::Interrupted);
@@ -87,6 +86,33 @@ pub(super) fn hold(tid: i32, call: HeldCall, errno: i32, end: impl FnOnce(Ending
             end.into_iter().for_each(|end| end(Ending::Failed(errno)));
         }
     }
+}
+
+/// Parks a thread that waits in open(2). A thread that has another tracer keeps waiting.
+pub(super) fn hold_open(tid: i32, call: HeldCall) {
+    let call = HeldCall { caller: process_of(tid), ..call };
+    let record =
+        |Parked { call: number, blocked, address }| write(tid, &Entry { call, errno: libc::EIO, state: [number, blocked, address] });
+    if park::park_open(tid, STOP_LIMIT, record).is_ok() {
+        ring();
+    }
+}
+
+/// Asks for a recall for a thread that sleeps in a page fault. It repeats its instruction after any stop, and so is not parked.
+pub(crate) fn note_fault(tid: i32, call: HeldCall) {
+    let entry = Entry { call: HeldCall { caller: process_of(tid), ..call }, errno: 0, state: [0; 3] };
+    if write(tid, &entry).is_ok() {
+        ring();
+    }
+}
+
+pub(crate) fn has(tid: i32) -> bool {
+    path(tid).exists()
+}
+
+fn ring() {
+    // A full FIFO is readable already.
+    let _ = open_bell().and_then(|mut bell| bell.write(&[0]));
 }
 
 /// Whether the tracer of a thread is CRIU, or the shim, which is outside this PID namespace.

@@ -3,36 +3,41 @@
 //! A packet socket connects it with the restore. The filter's program waits there. The guest's first process installs it before it has children
 //! (patch 0024 of CRIU), and sends the listener back. All calls run until a second packet says that CRIU lets the guest go.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::mpsc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use mosix_attributes::file_identity::started::{self, Patcher};
 use mosix_eligibility::calls::{self, Class, Decision, filter};
-use mosix_protocol::agent::{HeldCall, Numbers, Setup, Site, Stay};
+use mosix_eligibility::io_uring;
+use mosix_protocol::agent::{HeldCall, Numbers, Placed, Setup, Site, Stay};
+use mosix_protocol::shared_memory::Kind;
+use mosix_sys::descriptors;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns};
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags,
-    SocketType, recv, recvmsg, send, sendmsg, socketpair,
-};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
 
 use super::backlog::Waiting;
+use super::handover::Handover;
 use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{abstract_names, direct_stat, examine};
-use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
+use super::{FileLayout, abstract_names, direct_stat, examine, messages, positions, starts};
+use crate::home_memory::{HomeMemory, buffers, server};
+use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
 use crate::sys::{self, Fork};
 
 /// Name of the socket for a CRIU that installs the filter, and for one that must inherit it.
 const FOR_CRIU: &str = "mosix-filter";
 const FOR_PARENT: &str = "mosix-inherited-filter";
+/// The packet that says that CRIU lets the guest go.
+const RESUMED: [u8; 1] = [1];
 /// `BPF_MAXINSNS` instructions.
 const MAX_PROGRAM_BYTES: usize = 4096 * 8;
 
@@ -40,16 +45,15 @@ const MAX_PROGRAM_BYTES: usize = 4096 * 8;
 pub(super) struct PendingProgram {
     socket: OwnedFd,
     site: Site,
-    /// Files have other device numbers than at home.
-    is_root_served: bool,
+    files: FileLayout,
 }
 
 impl PendingProgram {
-    /// `pids` are the guest's processes; `code` is where they make `stat` calls that no patch corrects.
-    pub(super) fn send(self, setup: &Setup, pids: &[i32], code: &[Range<u64>]) -> Result<()> {
+    /// `pids` are the guest's processes; `code` is where they make `stat` calls that no patch corrects; `placed` are their served files.
+    pub(super) fn send(self, setup: &Setup, pids: &[i32], code: &[Range<u64>], placed: &[Placed], memory: &HomeMemory) -> Result<()> {
         let has_network = setup.network.is_some();
         let program = match (self.site.is_home, has_network) {
-            (false, _) if self.is_root_served => filter::away_with_stat_calls(code),
+            (false, _) if self.files.is_root_served => filter::away_with_stat_calls(code),
             (false, _) => filter::away(),
             (true, true) => filter::at_home(),
             (true, false) => filter::only_signals(),
@@ -59,9 +63,28 @@ impl PendingProgram {
         let end = first.saturating_add(count);
         let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
         let program = filter::with_exemptions(&program, &own, has_network);
+        let has_starts = !self.site.is_home && self.files.is_root_served && started::is_allowed(Path::new(&setup.images_dir));
+        let program = filter::with_preparations(&program, has_starts, &shared_outputs(&self.files.outputs, placed));
+        let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.addresses(Kind::Values));
+        ensure!(program.len() <= MAX_PROGRAM_BYTES, "it has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
         Ok(())
     }
+}
+
+/// The file descriptors that are shared outputs, or that programs commonly make duplicates of them.
+fn shared_outputs(outputs: &[u16], placed: &[Placed]) -> Vec<i32> {
+    let standard = [libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().filter(|_| !outputs.is_empty());
+    let fds: BTreeSet<i32> =
+        placed.iter().filter(|placed| outputs.contains(&placed.file)).map(|placed| placed.fd).chain(standard).collect();
+    fds.into_iter().collect()
+}
+
+/// The supervisor's ends of its connections with init and the file server.
+pub(super) struct Helpers {
+    pub(super) waiting: Waiting,
+    pub(super) kills: Forwarder,
+    pub(super) memory: Option<server::Ends>,
 }
 
 /// Forks the supervisor, and returns the other end of its socket with CRIU's key for it.
@@ -69,22 +92,22 @@ pub(super) fn start(
     setup: &Setup,
     site: Site,
     network: File,
-    waiting: Waiting,
-    kills: Forwarder,
-    is_root_served: bool,
+    helpers: Helpers,
+    files: FileLayout,
 ) -> Result<((String, OwnedFd), Option<PendingProgram>)> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+    let handover = Handover::new(&ours, if site.criu_installs_filter { setup.pid } else { parent_number(setup)? })?;
     if let Fork::Child = sys::fork()? {
-        let served = serve(setup, site, &ours, &network, waiting, &kills);
+        let served = serve(setup, site, &ours, handover, &network, helpers);
         std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }
-    let program = PendingProgram { socket: ours, site, is_root_served };
+    let program = PendingProgram { socket: ours, site, files };
     if site.criu_installs_filter {
         return Ok(((FOR_CRIU.to_owned(), theirs), Some(program)));
     }
     // CRIU starts before the images arrive.
-    program.send(setup, &[setup.pid], &[])?;
+    program.send(setup, &[setup.pid], &[], &[], &HomeMemory::default())?;
     Ok(((FOR_PARENT.to_owned(), theirs), None))
 }
 
@@ -95,24 +118,24 @@ pub(crate) fn before_restore(ends: &[(String, OwnedFd)]) -> Result<()> {
     let (length, _) = recv(socket, &mut program[..], RecvFlags::DONTWAIT)?;
     program.truncate(length);
     let Notifier(listener) = Notifier::install(&program).context("cannot install the guest's seccomp filter")?;
-    let (listeners, mut space) = ([listener.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&listeners));
-    sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
-    Ok(())
+    Ok(descriptors::send(socket.as_fd(), listener.as_fd())?)
 }
 
 /// For the same process, before CRIU lets the guest go: all later calls are the guest's own.
 pub(crate) fn before_resume(ends: &[(String, OwnedFd)]) -> Result<()> {
     for (_, socket) in ends.iter().filter(|(key, _)| key == FOR_CRIU || key == FOR_PARENT) {
         register::open().context("cannot open the register of held calls")?;
-        send(socket, &[1], SendFlags::NOSIGNAL).context("the supervisor of system calls has ended")?;
+        send(socket, &RESUMED, SendFlags::NOSIGNAL).context("the supervisor of system calls has ended")?;
     }
     Ok(())
 }
 
-fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waiting: Waiting, kills: &Forwarder) -> Result<()> {
-    sys::close_all_but(&[&[socket.as_raw_fd(), network.as_raw_fd(), waiting.socket().as_raw_fd()], &kills.descriptors()[..]].concat())?;
+fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, network: &File, helpers: Helpers) -> Result<()> {
+    let Helpers { mut waiting, kills, memory } = helpers;
+    let own = [socket.as_raw_fd(), network.as_raw_fd(), waiting.socket().as_raw_fd(), handover.program_read.0.as_raw_fd()];
+    sys::close_all_but(
+        &own.into_iter().chain(kills.descriptors()).chain(memory.iter().flat_map(server::Ends::descriptors)).collect::<Vec<_>>(),
+    )?;
     // What the guest sends to its own group or session is not for us.
     nix::unistd::setsid()?;
     ignore_terminal_signals()?;
@@ -129,10 +152,14 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
         // A decision may wait for home. Meanwhile further calls must be read, because signals can interrupt them until then. This thread starts
         // now, while new threads get numbers that the guest does not need.
         scope.spawn(|| {
+            let mut patcher = Patcher::default();
+            let is = |call: &Held, number: i64| call.arch == filter::NATIVE_ARCH && i64::from(call.number) == number;
             for (call, notifier) in queued.into_iter().filter_map(|call| Some((call, notifier.get()?))) {
                 match site.is_home {
                     _ if is_restorer(call.tid) => Notifier::run(notifier, &call),
-                    _ if has_network && call.arch == filter::NATIVE_ARCH && i64::from(call.number) == libc::SYS_listen => {
+                    _ if is(&call, libc::SYS_arch_prctl) => starts::answer(notifier, &call, &mut patcher),
+                    _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),
+                    _ if has_network && is(&call, libc::SYS_listen) => {
                         listening::wait_for_home(&call, &namespaces);
                         notifier.run(&call);
                     }
@@ -148,9 +175,11 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
                 kills.serve(notifier, first, &queued_signals);
             }
         });
+        let (semaphores, server) = memory.map(|ends| ends.into_server(notifier)).unzip();
+        server.into_iter().for_each(|server| drop(scope.spawn(server)));
         // Dropped at the end of this closure, which ends these threads.
         let (queue, signals) = (queue, signals);
-        let Some(listener) = take_listener(socket)? else { return Ok(()) };
+        let Some(listener) = handover.listener(socket)? else { return Ok(()) };
         let notifier = notifier.get_or_init(|| Notifier(listener));
         notifier.read_promptly();
         let mut is_resumed = false;
@@ -161,11 +190,16 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
                 }
                 continue;
             };
-            is_resumed = is_resumed || recv(socket, &mut [0][..], RecvFlags::DONTWAIT).is_ok();
+            is_resumed = is_resumed || has_resumed(socket);
             match (call.arch == filter::NATIVE_ARCH).then(|| calls::decide(call.number, &call.arguments, has_network)) {
                 _ if !is_resumed => notifier.run(&call),
+                Some(_) if semaphores.as_ref().is_some_and(|semaphores| semaphores.take(&call)) => {}
+                Some(_) if buffers::touches_values(call.tid, call.number.into(), &call.arguments) => queue.send(call)?,
                 // New threads must not wait behind other calls.
                 Some(Decision::Clone) if examine::clone(call.tid, call.arguments[0]).is_none() => notifier.run(&call),
+                Some(Decision::Datagram) if messages::is_one(&call) && messages::contents(&call) == messages::Contents::default() => {
+                    notifier.run(&call);
+                }
                 Some(Decision::Signal) if !is_restorer(call.tid) => signals.send(call)?,
                 _ => queue.send(call)?,
             }
@@ -173,15 +207,11 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, network: &File, mut waitin
     })
 }
 
-/// `None`: the restore was given up before.
-fn take_listener(socket: &OwnedFd) -> Result<Option<OwnedFd>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    match recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC) {
-        Err(rustix::io::Errno::CONNRESET) => return Ok(None),
-        result => result?,
-    };
-    Ok(control.drain().find_map(|message| if let RecvAncillaryMessage::ScmRights(mut all) = message { all.next() } else { None }))
+/// Whether the packet of [`before_resume`] has arrived. The listener's may precede it.
+fn has_resumed(socket: &OwnedFd) -> bool {
+    let mut packet = [0];
+    while recv(socket, &mut packet[..], RecvFlags::DONTWAIT).is_ok_and(|(length, _)| length > 0) {}
+    packet == RESUMED
 }
 
 /// Whether all processes with the filter have ended.
@@ -200,14 +230,19 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     }
     let [first, second, third, _, fifth, sixth] = call.arguments;
     let (tid, name) = (call.tid, calls::name(call.number));
+    if buffers::touches_values(tid, call.number.into(), &call.arguments) {
+        return recall(notifier, call, HeldCall::new(&name, "a shared value", false), libc::EIO);
+    }
     let object = match calls::decide(call.number, &call.arguments, has_network) {
         Decision::Run | Decision::Listen | Decision::Signal => return notifier.run(call),
         Decision::Recall | Decision::Socket => Some(String::new()),
         Decision::SharedMapping => examine::mapping(tid, fifth as i32),
         Decision::Lock => examine::lock(tid, first as i32),
         Decision::Connect => examine::connection(tid, second, third),
+        Decision::Datagram if messages::is_one(call) => messages::object(call, has_network),
         Decision::Datagram => examine::datagram(tid, fifth, sixth, has_network),
         Decision::Clone => examine::clone(tid, first),
+        Decision::Ring => (!io_uring::may_enter(tid, call.arguments)).then(String::new),
         Decision::Bind => examine::socket_name(tid, second, third).map(|name| name.to_string()),
     };
     let Some(object) = object else { return notifier.run(call) };
@@ -215,8 +250,12 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     // Programs have a way around a call that the kernel lacks; other errors they report.
     let errno = if matches!(class, Some(Class::RecallIf(_))) { libc::EIO } else { libc::ENOSYS };
     let mut held = HeldCall::new(&name, &object, calls::is_for_good(call.number, &call.arguments));
-    // A pool that is made by fork(2) removes the names of its semaphores at once, and can then move as a whole.
-    if object.starts_with("/dev/shm/sem.") {
+    // A worker maps its pool's semaphores when it starts, and can then leave with them.
+    if Kind::of(&object, 0).is_some() {
+        held.stay = Stay::IfRepeated;
+    }
+    // libuv creates its rings when it starts, and they can move.
+    if i64::from(call.number) == libc::SYS_io_uring_setup {
         held.stay = Stay::IfRepeated;
     }
     recall(notifier, call, held, errno);

@@ -1,4 +1,4 @@
-//! The device numbers of a program that was started away. Nothing corrects them until its first move, so from then on it keeps those that it has seen.
+//! The device numbers of a program that was started away without a [patch](super::started). Nothing corrects them until its first move, so from then on it keeps those that it has seen.
 //!
 //! All pairs are a number on this node and the number that stands for it. Those of `devices` are this node's and home's, the served file system first; at
 //! home there are none.

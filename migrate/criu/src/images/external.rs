@@ -20,7 +20,7 @@ const FLAGS: u32 = 2;
 const POS: u32 = 3;
 const NAME: u32 = 6;
 pub(super) const SIZE: u32 = 8;
-const MODE: u32 = 10;
+pub(super) const MODE: u32 = 10;
 /// CRIU leaves the position alone.
 const NO_POSITION: u64 = u64::MAX;
 /// No pipe's number: a kernel would have to make as many inodes.

@@ -48,7 +48,7 @@ fn edited(record: &[u8], paths: &BTreeMap<String, PathBuf>) -> Option<Vec<u8>> {
 }
 
 /// `None` if it is another file.
-fn named(file: &[u8], paths: &BTreeMap<String, PathBuf>) -> Option<Vec<u8>> {
+pub(super) fn named(file: &[u8], paths: &BTreeMap<String, PathBuf>) -> Option<Vec<u8>> {
     let fields = fields(file)?;
     let path = paths.get(std::str::from_utf8(fields.iter().find(|field| field.tag == NAME)?.payload).ok()?)?;
     let mut new: Vec<u8> =

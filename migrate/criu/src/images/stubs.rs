@@ -5,10 +5,12 @@ use std::path::Path;
 
 use super::ImageError;
 use super::file::{Builder, Image, Kind};
-use super::messages::{Core, File, Mm, OpenFile, PstreeItem};
+use super::messages::{File, KobjIds, Mm, OpenFile, PstreeItem};
 
 /// Regular files may also be programs, folders or mapped.
 const REGULAR: i32 = 1;
+/// The record of a Unix socket names its peer, so it cannot be taken out alone.
+const UNIX_SOCKET: i32 = 5;
 
 /// Prepares the images in the folder `dir` of those of the processes `stubs` that are there.
 ///
@@ -40,15 +42,32 @@ fn lend_program(dir: &Path, stubs: &[i32]) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// A stub that is stopped could not close what its process had open. CRIU wants somebody for each file that is in the images, so those that only stubs had are taken out.
+/// A stub may still have descriptors of its process, whose files exist only at home. CRIU needs an owner for each file in the images, so the files that only
+/// stubs had are taken out, too.
 fn close_files(dir: &Path, stubs: &[i32]) -> Result<(), ImageError> {
+    let (mut files, mut kept) = (Image::open(&dir.join("files.img"), Kind::Files)?, BTreeSet::new());
+    while let Some(file) = files.record::<File>()? {
+        kept.extend((file.kind == UNIX_SOCKET).then_some(file.id));
+    }
     let mut closed = BTreeSet::new();
     for pid in stubs {
-        let core = Image::open(&dir.join(format!("core-{pid}.img")), Kind::Core)?.only::<Core>()?;
-        let Some(ids) = core.ids else { continue };
-        let path = dir.join(format!("fdinfo-{}.img", ids.files_id));
-        closed.extend(open_files(&path)?);
-        Builder::new(Kind::Fdinfo).write(&path)?;
+        let KobjIds { files_id, .. } = Image::open(&dir.join(format!("ids-{pid}.img")), Kind::Ids)?.only()?;
+        let path = dir.join(format!("fdinfo-{files_id}.img"));
+        // CRIU writes no empty image.
+        if !path.exists() {
+            continue;
+        }
+        let (mut image, mut left) = (Image::open(&path, Kind::Fdinfo)?, Builder::new(Kind::Fdinfo));
+        while let Some(record) = image.raw_record()? {
+            let record = record.to_vec();
+            let open = <OpenFile as prost::Message>::decode(record.as_slice()).map_err(|error| image.malformed(error.to_string()))?;
+            if kept.contains(&open.id) {
+                left.add_raw(&record);
+            } else {
+                closed.insert(open.id);
+            }
+        }
+        left.write(&path)?;
     }
     if closed.is_empty() {
         return Ok(());
@@ -84,7 +103,6 @@ fn open_files(path: &Path) -> Result<Vec<u32>, ImageError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::messages::KobjIds;
     use super::*;
 
     fn write<M: prost::Message>(path: &Path, kind: Kind, records: &[M]) {
@@ -102,7 +120,7 @@ mod tests {
         for (pid, open) in (7..10).zip(open) {
             write(&path(format!("mm-{pid}.img")), Kind::Mm, &[Mm { exe_file_id: pid * 10, ..Mm::default() }]);
             let ids = KobjIds { files_id: pid * 10, ..KobjIds::default() };
-            write(&path(format!("core-{pid}.img")), Kind::Core, &[Core { tc: None, ids: Some(ids) }]);
+            write(&path(format!("ids-{pid}.img")), Kind::Ids, &[ids]);
             let open: Vec<OpenFile> = open.iter().map(|id| OpenFile { id: *id, fd: 3 }).collect();
             write(&path(format!("fdinfo-{}.img", pid * 10)), Kind::Fdinfo, &open);
         }
@@ -122,14 +140,15 @@ mod tests {
     }
 
     #[test]
-    fn what_only_stubs_have_open_is_taken_out_but_for_regular_files() {
+    fn what_only_stubs_have_open_is_taken_out_but_for_regular_files_and_unix_sockets() {
         const PIPE: i32 = 2;
-        let dir = images([&[1, 2], &[2, 3, 4], &[4, 5]], &[(PIPE, 1), (PIPE, 2), (PIPE, 3), (PIPE, 4), (REGULAR, 5), (PIPE, 6)]);
+        let files = [(PIPE, 1), (PIPE, 2), (PIPE, 3), (PIPE, 4), (REGULAR, 5), (PIPE, 6), (UNIX_SOCKET, 7)];
+        let dir = images([&[1, 2], &[2, 3, 4], &[4, 5, 7]], &files);
         prepare(dir.path(), &[8, 9]).unwrap();
         let open = [70, 80, 90].map(|table| open_files(&dir.path().join(format!("fdinfo-{table}.img"))).unwrap());
-        assert_eq!(open, [vec![1, 2], vec![], vec![]]);
+        assert_eq!(open, [vec![1, 2], vec![], vec![7]]);
         let mut files = Image::open(&dir.path().join("files.img"), Kind::Files).unwrap();
         let left: Vec<u32> = std::iter::from_fn(|| files.record::<File>().unwrap()).map(|file| file.id).collect();
-        assert_eq!(left, [1, 2, 5, 6]);
+        assert_eq!(left, [1, 2, 5, 6, 7]);
     }
 }

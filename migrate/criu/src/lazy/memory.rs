@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use nix::fcntl::{FallocateFlags, fallocate};
 
+use mosix_sys::userfaultfd::{self, Event, Placed};
+
 use super::Report;
 use super::missing::{Missing, Piece};
-use super::sys::{self, Event, Placed};
 use crate::images::PAGE_BYTES;
 
 /// Copied at once in the background. A fault that comes meanwhile waits for it, about 60 us.
@@ -103,9 +104,9 @@ impl Memory {
     /// The kernel hands out faults before changes of the mappings that happened earlier. So faults are only noted here, and as long as changes are unread
     /// the kernel refuses to place pages.
     pub(super) fn read_events(&mut self, work: &mut Work, children: &mut Vec<Self>) -> io::Result<()> {
-        while let Some(event) = sys::next_event(self.uffd.as_fd())? {
+        while let Some(event) = userfaultfd::next_event(self.uffd.as_fd())? {
             match event {
-                Event::Fault(address) => {
+                Event::Fault { address, .. } => {
                     work.report.faults += 1;
                     self.faults.push_back(address - address % PAGE_BYTES);
                 }
@@ -161,7 +162,7 @@ impl Memory {
         let bytes = work.buffer.get_mut(..length).unwrap_or_default();
         self.store.file.read_exact_at(bytes, piece.source)?;
         loop {
-            match sys::copy(self.uffd.as_fd(), piece.start, bytes.get(..length).unwrap_or_default())? {
+            match userfaultfd::copy(self.uffd.as_fd(), piece.start, bytes.get(..length).unwrap_or_default())? {
                 Placed::Bytes(done) => {
                     work.report.copied_pages += done / PAGE_BYTES;
                     drop(self.missing.take(piece.start, piece.start + done));
@@ -178,7 +179,7 @@ impl Memory {
                     self.settle(piece.start)?;
                 }
                 // CRIU is still moving things: who waits for it will ask again.
-                Placed::Nowhere => sys::wake(self.uffd.as_fd(), piece.start, PAGE_BYTES)?,
+                Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), piece.start, PAGE_BYTES)?,
                 Placed::Ended => self.end(),
             }
             return Ok(Step::Done);
@@ -187,10 +188,10 @@ impl Memory {
 
     /// A page that never was: a hole.
     fn place_zeros(&mut self, page: u64, work: &mut Work) -> io::Result<Step> {
-        match sys::zero(self.uffd.as_fd(), page, PAGE_BYTES)? {
+        match userfaultfd::zero(self.uffd.as_fd(), page, PAGE_BYTES)? {
             Placed::Bytes(_) => work.report.zero_pages += 1,
             // Another thread asked for it, too; or it is not ours any more.
-            Placed::There | Placed::Nowhere => sys::wake(self.uffd.as_fd(), page, PAGE_BYTES)?,
+            Placed::There | Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), page, PAGE_BYTES)?,
             Placed::Changing => return Ok(Step::Later),
             Placed::Ended => self.end(),
         }
@@ -200,7 +201,7 @@ impl Memory {
     /// Nothing is to be placed at this page; who waits for it may try again.
     fn settle(&mut self, page: u64) -> io::Result<()> {
         drop(self.missing.take(page, page + PAGE_BYTES));
-        sys::wake(self.uffd.as_fd(), page, PAGE_BYTES)
+        userfaultfd::wake(self.uffd.as_fd(), page, PAGE_BYTES)
     }
 
     fn end(&mut self) {

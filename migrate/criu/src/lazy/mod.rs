@@ -5,7 +5,7 @@
 //! 20 us, and the rest follows as fast as memory can be copied. Pages never come over the network: a process that has started can always go on.
 //!
 //! `plan` decides which pages come later ([`mark`]), `missing` keeps the account of them, `memory` serves one process, `socket` speaks with CRIU, `server`
-//! is the loop, `sys` the system calls.
+//! is the loop.
 //!
 //! # Use
 //!
@@ -57,7 +57,6 @@ mod missing;
 mod plan;
 mod server;
 mod socket;
-mod sys;
 
 use std::fmt;
 use std::io::{self, Write};

@@ -5,15 +5,13 @@
 
 use std::fs::File;
 use std::io::{self, IoSliceMut};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
-use nix::errno::Errno;
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
-
-use super::sys;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
 /// CRIU's name for the socket, in its working folder, which is that of the images.
 const NAME: &str = "lazy-pages.socket";
@@ -87,18 +85,13 @@ fn malformed(what: &str) -> io::Error {
 
 /// Receives bytes, and one descriptor at most. A connection that was broken off has ended, too.
 fn receive(stream: &UnixStream, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
-    let mut space = nix::cmsg_space!(RawFd);
-    let mut parts = [IoSliceMut::new(buffer)];
-    let received = match recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC) {
-        Ok(received) => received,
-        Err(Errno::ECONNRESET) => return Ok((0, None)),
-        Err(errno) => return Err(errno.into()),
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = match recvmsg(stream, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC) {
+        Err(rustix::io::Errno::CONNRESET) => return Ok((0, None)),
+        result => result?,
     };
-    let mut descriptor = None;
-    for message in received.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(numbers) = message {
-            descriptor = sys::own_received(&numbers);
-        }
-    }
+    let descriptor =
+        control.drain().find_map(|message| if let RecvAncillaryMessage::ScmRights(mut all) = message { all.next() } else { None });
     Ok((received.bytes, descriptor))
 }

@@ -3,6 +3,9 @@
 //! The kernel skips a filter for calls that it always allows, so only the few calls with a condition pay for running it.
 
 mod direct_stat;
+mod home_memory;
+#[cfg(test)]
+mod interpreter;
 
 use std::ops::Range;
 
@@ -10,6 +13,7 @@ use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
 pub use direct_stat::{STAT_CALLS, away_with_stat_calls};
+pub use home_memory::{MESSAGE_CALLS, VECTOR_CALLS, pointer_arguments, with_home_memory};
 
 /// `AUDIT_ARCH_X86_64`.
 pub const NATIVE_ARCH: u32 = 0xc000_003e;
@@ -30,6 +34,9 @@ const RETURN: u16 = 0x06;
 
 /// Maximum number of ranges of PIDs in a program; each takes three of its 4096 instructions.
 const MAX_PID_RANGES: usize = 512;
+/// Maximum number of shared outputs in a program; a conditional jump skips at most 255 instructions.
+const MAX_OUTPUTS: usize = 100;
+const ARCH_SET_FS: u32 = 0x1002;
 /// Sizes of `sockaddr_nl`, `sockaddr_in`, `sockaddr_in6` and `sockaddr_storage`.
 const NETWORK_ADDRESS_BYTES: [u32; 4] = [12, 16, 28, 128];
 
@@ -64,7 +71,8 @@ pub fn away() -> Vec<u8> {
 #[must_use]
 pub fn at_home() -> Vec<u8> {
     let mut program = by_architecture(vec![ALLOW]);
-    let held = [libc::SYS_connect, libc::SYS_bind, libc::SYS_listen, libc::SYS_accept, libc::SYS_accept4];
+    let held =
+        [libc::SYS_connect, libc::SYS_bind, libc::SYS_listen, libc::SYS_accept, libc::SYS_accept4, libc::SYS_sendmsg, libc::SYS_sendmmsg];
     program.extend(held.into_iter().flat_map(|number| for_call(number as u32, Test::Any)));
     program.extend(for_call(libc::SYS_sendto as u32, ADDRESSED));
     program.extend(signals());
@@ -105,6 +113,26 @@ pub fn with_exemptions(program: &[u8], own: &[Range<i32>], has_network: bool) ->
     head.into_iter().chain(native).flat_map(bytes).chain(program.iter().copied()).collect()
 }
 
+/// Makes `program` hold calls that are no recalls, but need the supervisor before they run: if `has_starts`, the one with which a new program sets
+/// its thread pointer, and lseek(2) with `SEEK_CUR` on the first `MAX_OUTPUTS` file descriptors of `outputs`.
+#[must_use]
+pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> Vec<u8> {
+    let call = |number: i64, body: Vec<Instruction>| {
+        [vec![Instruction(LOAD, 0, 0, NUMBER), Instruction(IF_EQUAL, 0, body.len() as u8, number as u32)], body].concat()
+    };
+    let mut native = Vec::new();
+    if has_starts {
+        native.extend(call(libc::SYS_arch_prctl, vec![load(0), Instruction(IF_EQUAL, 0, 1, ARCH_SET_FS), HOLD]));
+    }
+    if !outputs.is_empty() {
+        let fds: Vec<_> = outputs.iter().take(MAX_OUTPUTS).flat_map(|fd| [Instruction(IF_EQUAL, 0, 1, fd.cast_unsigned()), HOLD]).collect();
+        let head = [load(2), Instruction(IF_EQUAL, 0, fds.len() as u8 + 1, libc::SEEK_CUR as u32), load(0)];
+        native.extend(call(libc::SYS_lseek, [&head[..], &fds].concat()));
+    }
+    let head = [Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 0, native.len() as u8, NATIVE_ARCH)];
+    head.into_iter().chain(native).flat_map(bytes).chain(program.iter().copied()).collect()
+}
+
 /// Whether this program is one of ours, of whichever version.
 #[must_use]
 pub fn is_ours(program: &[u8]) -> bool {
@@ -119,6 +147,12 @@ fn by_architecture(compat: Vec<Instruction>) -> Vec<Instruction> {
 
 fn within((first, last): (u32, u32), action: Instruction) -> [Instruction; 3] {
     [Instruction(IF_AT_LEAST, 0, 2, first), Instruction(IF_ABOVE, 1, 0, last), action]
+}
+
+/// The addresses from `first` to `last`, cut where their upper half changes: that half, with the first and last lower one.
+fn halves(first: u64, last: u64) -> impl Iterator<Item = (u32, (u32, u32))> {
+    let [(from, start), (to, end)] = [first, last].map(|address| ((address >> 32) as u32, address as u32));
+    (from..=to).map(move |high| (high, (if high == from { start } else { 0 }, if high == to { end } else { u32::MAX })))
 }
 
 fn load(argument: usize) -> Instruction {
@@ -163,25 +197,8 @@ mod tests {
     use super::*;
     use crate::calls::{Decision, decide};
 
-    /// Interprets a program as the kernel does.
     fn is_held(program: &[u8], arch: u32, number: u32, argument: u32) -> bool {
-        let (mut next, mut value) = (0, 0);
-        loop {
-            let [low, high, yes, no, constant @ ..]: [u8; 8] = program[next * 8..][..8].try_into().unwrap();
-            let constant = u32::from_ne_bytes(constant);
-            let skip = |holds| usize::from(if holds { yes } else { no });
-            next += 1;
-            match u16::from_ne_bytes([low, high]) {
-                LOAD => value = [(NUMBER, number), (ARCH, arch)].iter().find(|(at, _)| *at == constant).map_or(argument, |found| found.1),
-                JUMP => next += constant as usize,
-                AND => value &= constant,
-                IF_EQUAL => next += skip(value == constant),
-                IF_ABOVE => next += skip(value > constant),
-                IF_AT_LEAST => next += skip(value >= constant),
-                IF_ANY_BIT => next += skip(value & constant != 0),
-                _ => return constant != libc::SECCOMP_RET_ALLOW,
-            }
-        }
+        interpreter::holds(program, arch, number, 0, argument)
     }
 
     #[test]
@@ -226,13 +243,45 @@ mod tests {
     }
 
     #[test]
+    fn preparations_add_only_their_own_calls() {
+        let many: Vec<i32> = (0..1000).rev().chain([1]).collect();
+        for (has_starts, outputs, has_output) in [(true, &[][..], false), (false, &[7, 1], true), (true, &many, false)] {
+            let (base, program) = (away(), with_preparations(&away(), has_starts, outputs));
+            for (number, argument) in (0..600).flat_map(|number| [0, 1, 7, ARCH_SET_FS].map(|argument| (number, argument))) {
+                let is_added = match i64::from(number) {
+                    libc::SYS_arch_prctl => has_starts && argument == ARCH_SET_FS,
+                    libc::SYS_lseek => has_output && argument == 1,
+                    _ => false,
+                };
+                let expected = is_added || is_held(&base, NATIVE_ARCH, number, argument);
+                assert_eq!(is_held(&program, NATIVE_ARCH, number, argument), expected, "call {number} with {argument}");
+                assert_eq!(is_held(&program, 3, number, argument), is_held(&base, 3, number, argument));
+            }
+        }
+    }
+
+    #[test]
     fn at_home_only_signals_and_calls_that_name_sockets_are_held() {
-        use libc::{SYS_accept, SYS_accept4, SYS_bind, SYS_connect, SYS_kill, SYS_listen, SYS_rt_sigqueueinfo, SYS_sendto};
+        use libc::{
+            SYS_accept, SYS_accept4, SYS_bind, SYS_connect, SYS_kill, SYS_listen, SYS_rt_sigqueueinfo, SYS_sendmmsg, SYS_sendmsg,
+            SYS_sendto,
+        };
         let held =
             |program: Vec<u8>| (0..600).filter(|number| is_held(&program, NATIVE_ARCH, *number, 1)).map(i64::from).collect::<Vec<_>>();
         assert_eq!(
             held(at_home()),
-            [SYS_connect, SYS_accept, SYS_sendto, SYS_bind, SYS_listen, SYS_kill, SYS_rt_sigqueueinfo, SYS_accept4]
+            [
+                SYS_connect,
+                SYS_accept,
+                SYS_sendto,
+                SYS_sendmsg,
+                SYS_bind,
+                SYS_listen,
+                SYS_kill,
+                SYS_rt_sigqueueinfo,
+                SYS_accept4,
+                SYS_sendmmsg
+            ]
         );
         assert_eq!(held(only_signals()), [SYS_kill, SYS_rt_sigqueueinfo]);
         assert!(is_ours(&at_home()) && is_ours(&away()) && !is_ours(&away()[..64]));

@@ -85,12 +85,15 @@ pub enum Decision {
     Bind,
     /// listen(2): it runs when home steers the port.
     Listen,
-    /// sendto(2) with an address: it runs unless that is of a Unix socket of home for which the agent has no relay.
+    /// sendto(2) with an address, sendmsg(2) and sendmmsg(2): the call runs unless it passes file descriptors, or names a Unix socket of home for
+    /// which the agent has no relay.
     Datagram,
     /// clone3(2): it runs unless it has one of [`CLONE3_RECALLS`].
     Clone,
     /// kill(2) and its relatives: home sends the signal to receivers outside the guest.
     Signal,
+    /// io_uring_enter(2): it runs if it submits only epoll_ctl(2) operations.
+    Ring,
 }
 
 /// A row of [`TABLE`].

@@ -43,6 +43,8 @@ pub const TABLE: &[Call] = table! {
     when(Test::Any, Decision::Bind) => { bind = 49 }
     when(Test::Any, Decision::Listen) => { listen = 50 }
     when(ADDRESSED, Decision::Datagram) => { sendto = 44 }
+    // Their addresses and file descriptors are in memory. Any descriptor number can become that of a Unix socket.
+    when(Test::Any, Decision::Datagram) => { sendmsg = 46, sendmmsg = 307 }
     // FUSE and NFS keep the locks of directories in the local kernel.
     when(Test::HasBit(1, (libc::LOCK_SH | libc::LOCK_EX) as u32), Decision::Lock) => { flock = 73 }
     when(Test::Is(1, &[libc::F_SETLEASE as u32, libc::F_NOTIFY as u32]), Decision::Recall) => { fcntl = 72 }
@@ -50,6 +52,8 @@ pub const TABLE: &[Call] = table! {
     when(Test::HasBit(0, NEW_NAMESPACES), Decision::Recall) => { clone = 56 }
     // Its flags are in memory, which a filter cannot read.
     when(Test::Any, Decision::Clone) => { clone3 = 435 }
+    // A guest can have only the rings that have moved with it, and their entries are in memory.
+    when(Test::Any, Decision::Ring) => { io_uring_enter = 426 }
     when(Test::HasBit(0, NEW_NAMESPACES | NEW_CLOCKS), Decision::Recall) => { unshare = 272 }
     // CRIU makes a plain eventfd of a semaphore.
     when(Test::HasBit(1, libc::EFD_SEMAPHORE as u32), Decision::Recall) => { eventfd2 = 290 }
@@ -133,7 +137,7 @@ pub const TABLE: &[Call] = table! {
 
     // Existing sockets: home relays their data or steers their packets.
     Served => {
-        accept = 43, accept4 = 288, shutdown = 48, sendmsg = 46, sendmmsg = 307, recvfrom = 45,
+        accept = 43, accept4 = 288, shutdown = 48, recvfrom = 45,
         recvmsg = 47, recvmmsg = 299, getsockname = 51, getpeername = 52, getsockopt = 55, setsockopt = 54,
     }
 
@@ -153,10 +157,10 @@ pub const TABLE: &[Call] = table! {
         semget = 64, semop = 65, semtimedop = 220, semctl = 66,
     }
 
-    // Objects of one kernel. No move carries them, so the process goes home before it has one.
+    // Objects of one kernel. A move may be unable to carry them, so the process goes home before it has one.
     Recall => {
         inotify_init = 253, inotify_init1 = 294, inotify_add_watch = 254, inotify_rm_watch = 255, fanotify_init = 300,
-        fanotify_mark = 301, io_uring_setup = 425, io_uring_enter = 426, io_uring_register = 427, perf_event_open = 298, bpf = 321,
+        fanotify_mark = 301, io_uring_setup = 425, io_uring_register = 427, perf_event_open = 298, bpf = 321,
         userfaultfd = 323, memfd_secret = 447, mknod = 133, mknodat = 259,
     }
 

@@ -36,7 +36,8 @@ pub(super) fn channels(group: &Group, fds: &[(Held<'_>, Need)], before: Option<C
     }
     let is_used = |path: &str| {
         let of_member = |member: &crate::facts::Facts| {
-            [&member.exe.path, &member.cwd.path].into_iter().any(|used| used == path) || member.maps.iter().any(|map| map.name == path)
+            [&member.exe.path, &member.cwd.path].into_iter().any(|used| used == path)
+                || member.maps.iter().any(|map| map.name == path && !map.stays_at_home())
         };
         group.members().any(of_member)
     };

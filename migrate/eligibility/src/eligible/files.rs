@@ -75,13 +75,14 @@ pub(super) fn judge(
         let both = |held: Held<'_>| refusals.add(held.facts, [Refusal::GeneralTerminal { fd: held.fd.fd }]);
         inner_general.into_iter().for_each(both);
     }
-    let mut channels: Vec<Channel> = pipes.values().flat_map(|ends| pipe(ends)).collect();
+    let has_semaphores = outside.members().flat_map(|member| &member.maps).any(|map| map.is_servable() && map.stays_at_home());
+    let mut channels: Vec<Channel> = pipes.values().flat_map(|ends| pipe(ends, has_semaphores)).collect();
     channels.extend(named_pipes.values().flat_map(|ends| named_pipe(ends)));
     for fds in files.values() {
         let served = |channel: &Channel| {
             channel.kind.is_served() && channel.external == fds.first().map(|(held, _)| descriptions::external_name(held.fd))
         };
-        match descriptions::channels(group, fds, before.iter().find(|channel| served(channel)).map(|channel| channel.kind)) {
+        match descriptions::channels(outside, fds, before.iter().find(|channel| served(channel)).map(|channel| channel.kind)) {
             Ok(found) => channels.extend(found),
             Err(refusal) => refusals.add(fds.first().map_or(&group.root, |(held, _)| held.facts), [refusal]),
         }
@@ -261,7 +262,7 @@ fn anonymous(fd: &Fd) -> Result<Use, Refusal> {
     let carried = match kind.as_str() {
         // A handle on one of the group, or on a process that is no more.
         "pidfd" => fd.handle_of == Some(-1),
-        "eventfd" | "timerfd" | "signalfd" | "eventpoll" => fd.link.starts_with("anon_inode:"),
+        "eventfd" | "timerfd" | "signalfd" | "eventpoll" | "io_uring" => fd.link.starts_with("anon_inode:"),
         _ => false,
     };
     if !carried {
@@ -332,7 +333,8 @@ pub(super) fn sharer(fd: &Fd) -> Option<&Holder> {
     fd.holders.iter().find(|holder| holder.same_description)
 }
 
-fn pipe(ends: &[Held<'_>]) -> Vec<Channel> {
+/// A semaphore may order the writes of several processes, so that each must be complete when it returns.
+fn pipe(ends: &[Held<'_>], has_semaphores: bool) -> Vec<Channel> {
     let Some(Held { fd: first, .. }) = ends.first() else { return Vec::new() };
     let access = |end: &Held<'_>| end.fd.flags & libc::O_ACCMODE;
     let can = |wanted: i32| ends.iter().any(|end| [wanted, libc::O_RDWR].contains(&access(end)));
@@ -345,7 +347,7 @@ fn pipe(ends: &[Held<'_>]) -> Vec<Channel> {
     // `pipe_d_name()` of CRIU's pipes.c: the inode in decimal, like the link itself.
     let key = format!("pipe:[{}]", first.inode);
     // What is taken from it must be what the guest asks for, at the moment when it does.
-    if reads && (writes || holders.any(|holder| holder.reads)) {
+    if reads && (writes || holders.any(|holder| holder.reads)) || writes && !alone && has_semaphores {
         return served_ends(ends, &key, None);
     }
     let kind = if reads { ChannelKind::PipeIn } else { ChannelKind::PipeOut { alone } };

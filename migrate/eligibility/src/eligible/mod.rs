@@ -31,7 +31,9 @@
 //! | a handle on a namespace of its own | CRIU makes one on the guest's |
 //! | null, zero, full, random, urandom | opened at the guest |
 //! | eventfd (but for semaphores), timerfd, signalfd, epoll, not shared | CRIU carries it |
+//! | an idle [`io_uring`](crate::io_uring) of libuv, not shared | CRIU creates it again |
 //! | shared memory without a path (anonymous, or a deleted file of /dev/shm) that no other has | CRIU carries it |
+//! | a semaphore or a small heap of Python values that others have or can open | stays at home (`mosix-shm`); then pipes that others write to are [`ChannelKind::Served`] |
 //! | anything else | refused |
 
 mod auto_rules;
@@ -257,7 +259,7 @@ fn mapping(map: &Mapping) -> Option<Refusal> {
     let name = map.name.clone();
     let deleted = map.is_deleted();
     // What the kernel makes for the contexts of asynchronous I/O is the address space's own.
-    if name == "/[aio] (deleted)" {
+    if name == "/[aio] (deleted)" || map.stays_at_home() {
         return None;
     }
     if is_silly_rename(&name) {
@@ -270,8 +272,7 @@ fn mapping(map: &Mapping) -> Option<Refusal> {
         return Some(Refusal::SystemVMemory);
     }
     let of_memory = name == "/dev/zero (deleted)" || name.starts_with("/memfd:") || name.is_empty();
-    // A deleted file of `/dev/shm` (a semaphore of Python's) is like any other; one with a name is this machine's.
-    let of_file = name.starts_with('/') && (!name.starts_with("/dev/") || name.starts_with("/dev/shm/") && deleted);
+    let of_file = name.starts_with('/') && (!name.starts_with("/dev/") || name.starts_with("/dev/shm/"));
     if !of_memory && !of_file {
         return if map.shared { Some(Refusal::SharedMapping { name, pid: 0 }) } else { plain_device(map) };
     }

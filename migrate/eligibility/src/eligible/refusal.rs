@@ -408,16 +408,15 @@ fn counted(count: usize, one: &str, many: &str) -> String {
 }
 
 fn shared_memory(name: &str, pid: i32) -> String {
-    let shown = if name.is_empty() { "a nameless mapping" } else { name };
+    let shown = match name {
+        "" => "a nameless mapping",
+        _ if name.starts_with("/dev/shm/pym-") => "more than 64 KiB of `multiprocessing.Value` and `Array`",
+        _ => name,
+    };
     match pid {
-        0 if name.starts_with("/dev/shm/") => {
-            format!(
-                "it has {name} mapped, memory that programs here can open by this name: it can move when the name is removed (shm_unlink)"
-            )
-        }
         0 => format!("it shares memory with this machine's kernel through {name}: it can move when it has unmapped that"),
         _ => format!(
-            "it shares memory with process {pid} through {shown}: each would see only its own changes. Move their common parent instead, which takes both along"
+            "it shares {shown} with process {pid}, and such memory cannot span nodes: they stay together, and can move with their common parent"
         ),
     }
 }
@@ -433,7 +432,12 @@ fn kind_in_words(kind: &str) -> String {
     let words = match kind {
         "inotify" | "fanotify" => "a watch on files",
         "pidfd" => "a handle on a process",
-        "io_uring" => "an io_uring",
+        "io_uring" => "an io_uring that is not known to be libuv's",
+        "io_uring-sqpoll" => "an io_uring with a polling thread",
+        "io_uring-worker" => "an io_uring for which the kernel has started a worker thread",
+        "io_uring-registered" => "an io_uring with registered files, buffers or credentials",
+        "io_uring-busy" => "an io_uring with operations in flight",
+        "io_uring-count" => "an io_uring that has run more than a million operations",
         "mqueue" => "a message queue",
         "eventfd-semaphore" => "a counter that gives out one at a time",
         "eventfd-count" => "a counter that is beyond 32 bits",

@@ -428,7 +428,7 @@ fn a_member_that_cannot_move_keeps_its_tree() {
 
 #[test]
 fn nameless_memory_moves_with_all_who_have_it_or_stays() {
-    for name in ["/dev/zero (deleted)", "/dev/shm/sem.x (deleted)"] {
+    for name in ["/dev/zero (deleted)", "/dev/shm/x (deleted)"] {
         let map = |holder| Mapping { name: name.into(), shared: true, writable: true, holders: vec![holder], ..Mapping::default() };
         let root = |holder| Facts { maps: vec![map(holder)], ..plain() };
         let Verdict::Movable(_) = tree(root(101), Facts { maps: vec![map(100)], ..child(vec![]) }) else { panic!("{name} stays") };
@@ -482,11 +482,13 @@ fn a_terminal_moves_by_any_name_and_with_its_program() {
 
 #[test]
 fn kernel_objects() {
-    let carried = ["[eventfd]", "[timerfd]", "[signalfd]", "[eventpoll]"];
+    let carried = ["[eventfd]", "[timerfd]", "[signalfd]", "[eventpoll]", "[io_uring]"];
     let fds = carried.iter().zip(3..).map(|(kind, fd)| anonymous(fd, kind)).collect();
     assert_eq!(plan(&with(fds)).channels, []);
     fd_refused(shared(anonymous(3, "[eventpoll]")), &Refusal::SharedObject { fd: 3, kind: "eventpoll".into(), pid: 50 });
-    for kind in ["inotify", "[fanotify]", "[pidfd]", "[io_uring]", "[perf_event]", "bpf-map", "[userfaultfd]"] {
+    let ring = Fd { odd: Some("io_uring".into()), ..anonymous(3, "[io_uring]") };
+    fd_refused(ring, &Refusal::KernelObject { fd: 3, kind: "io_uring".into() });
+    for kind in ["inotify", "[fanotify]", "[pidfd]", "[perf_event]", "bpf-map", "[userfaultfd]"] {
         let bare = kind.trim_matches(['[', ']']).to_owned();
         fd_refused(anonymous(3, kind), &Refusal::KernelObject { fd: 3, kind: bare });
     }

@@ -22,6 +22,7 @@ mod objects;
 mod own;
 mod parse;
 mod program;
+mod semaphores;
 mod share;
 mod sys;
 mod system_v;
@@ -46,6 +47,7 @@ pub use mounts::Mount;
 pub use named::{NamedFile, is_network_file_system, named_files};
 pub use own::Own;
 pub use parse::{Device, Mapping, is_silly_rename};
+pub use semaphores::has_semaphores;
 pub use threads::{Thread, usable_cpus};
 pub use unix::{Connections, UnixSocket, connections, datagram_names};
 
@@ -304,6 +306,17 @@ pub fn collect(pid: i32) -> Result<Facts, FactsError> {
     Ok(facts)
 }
 
+/// CRIU's name of the pipe or file behind a descriptor, as in [`Channel::key`](crate::eligible::Channel::key).
+#[must_use]
+pub fn descriptor_key(pid: i32, fd: i32) -> Option<String> {
+    let link = Proc { pid }.link(&format!("fd/{fd}")).ok()?;
+    if link.starts_with("pipe:") {
+        return Some(link);
+    }
+    let info = procfs::fdinfo(pid, fd).ok()?;
+    Some(format!("file[{:x}:{:x}]", procfs::number::<u64>(&info, "mnt_id")?, procfs::number::<u64>(&info, "ino")?))
+}
+
 /// What the process itself tells, and nobody else.
 fn alone(pid: i32) -> Result<Facts, FactsError> {
     let proc = Proc { pid };
@@ -335,8 +348,7 @@ fn read_stat(proc: &Proc) -> Result<Facts, FactsError> {
     let text = proc.text("stat")?;
     let mut facts = parse::stat(&text).ok_or_else(|| proc.odd("stat", &text))?;
     let uptime_ticks = own::uptime_ticks().map_err(|source| proc.io("the clock", source))?;
-    let ticks_per_s = own::ticks_per_s();
-    facts.age_ms = uptime_ticks.saturating_sub(facts.start_time_ticks).saturating_mul(1000) / ticks_per_s;
+    facts.age_ms = uptime_ticks.saturating_sub(facts.start_time_ticks).saturating_mul(1000) / mosix_sys::procfs::TICKS_PER_S;
     Ok(facts)
 }
 
@@ -358,6 +370,7 @@ fn own_facts(proc: &Proc, facts: &mut Facts) -> Result<(), FactsError> {
     facts.children = children(proc, &facts.threads)?;
     facts.maps = parse::maps(&proc.text("maps")?);
     facts.fds = fds::read(proc)?;
+    crate::io_uring::examine(facts);
     unix::read(proc, &mut facts.fds)?;
     inet::read(proc, &mut facts.fds)?;
     facts.waits_for_lock = waits_for_lock(proc, &facts.threads)?;

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use mosix_sys::procfs::TICKS_PER_S;
 use serde::{Deserialize, Serialize};
 
 use super::{FactsError, Namespaces, Proc, parse};
@@ -53,13 +54,7 @@ pub(super) fn uptime_ticks() -> io::Result<u64> {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME)?;
     let seconds = u64::try_from(now.tv_sec()).unwrap_or(0);
     let nanoseconds = u64::try_from(now.tv_nsec()).unwrap_or(0);
-    Ok(seconds * ticks_per_s() + nanoseconds * ticks_per_s() / 1_000_000_000)
-}
-
-/// Clock ticks in a second; 100 wherever it cannot be asked.
-pub(super) fn ticks_per_s() -> u64 {
-    let asked = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK);
-    asked.ok().flatten().and_then(|ticks| u64::try_from(ticks).ok()).filter(|&ticks| ticks > 0).unwrap_or(100)
+    Ok(seconds * TICKS_PER_S + nanoseconds * TICKS_PER_S / 1_000_000_000)
 }
 
 /// Our host name, empty if there is none.

@@ -1,5 +1,6 @@
 //! The texts of `/proc`, as pure functions. None panics, whatever the text.
 
+use mosix_protocol::shared_memory::{Kind, StandIn};
 use mosix_sys::procfs::{self, MapEntry, Stat, field, hex, list, number};
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +62,18 @@ impl Mapping {
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.looks_deleted() && !self.leads_there
+    }
+
+    /// Whether it is a semaphore, or other memory of a kind that home can serve (`mosix-shm`).
+    pub(crate) fn is_servable(&self) -> bool {
+        let address = |text| u64::from_str_radix(text, 16).ok();
+        let addresses = self.range.split_once('-').and_then(|(start, end)| Some(address(start)?..address(end)?));
+        self.shared && self.writable && Kind::of_mapping(&self.name, addresses).is_some()
+    }
+
+    /// Whether home serves it after a move, because others have it or can open it. `holders` must be those outside the group.
+    pub(crate) fn stays_at_home(&self) -> bool {
+        StandIn::at(&self.name).is_some() || self.is_servable() && (self.links > 0 || !self.holders.is_empty())
     }
 
     pub(super) fn looks_deleted(&self) -> bool {

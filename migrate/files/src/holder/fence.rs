@@ -11,7 +11,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 /// The agent's end.
 #[derive(Debug)]
 pub struct Fence {
-    /// Readable while home lacks something.
+    /// Readable while home lacks something. It counts the trees and each output.
     behind: OwnedFd,
     socket: UnixStream,
 }
@@ -33,7 +33,7 @@ impl Fence {
     /// # Errors
     /// There can be no more descriptors.
     pub fn new() -> io::Result<(Self, Fenced)> {
-        let behind = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+        let behind = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_SEMAPHORE)?;
         let (socket, theirs) = UnixStream::pair()?;
         Ok((Self { behind: behind.as_fd().try_clone_to_owned()?, socket }, Fenced { behind, socket: theirs }))
     }

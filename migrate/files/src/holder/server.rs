@@ -24,6 +24,7 @@ use super::fence::Fenced;
 use super::kernel::Kernel;
 use super::shared::Shared;
 use crate::protocol::{Placed, receive, send};
+use crate::trees::nameless::Nameless;
 use crate::trees::{Descriptor, Guest, OnSpecialFile, TreeSystem, locked_descriptors, locked_file, locked_mapping};
 
 /// Requests of the guest that are worked on at a time, but for those that wait for somebody.
@@ -64,6 +65,8 @@ enum Order {
     Refresh,
     /// It is frozen, and its copy needs the locks of these descriptors.
     HandOver { descriptors: Vec<Descriptor>, is_mapped: bool },
+    /// Home is to keep these objects of shared memory, and the supervisor will use them.
+    Attach(Vec<Nameless>),
 }
 
 /// To the agent.
@@ -139,6 +142,17 @@ impl Orders {
         Err(io::Error::other(MoveError::decode(&why).context(context)))
     }
 
+    /// Makes home keep these objects of [shared memory](crate::memory), and serves the calls on them that come by [`Hooks::with_memory`].
+    ///
+    /// # Errors
+    /// Home refuses one, or has not answered within `patience`.
+    pub fn attach(&mut self, objects: Vec<Nameless>, patience: Duration) -> io::Result<()> {
+        self.socket.set_read_timeout(Some(patience))?;
+        let report = self.order(&Order::Attach(objects));
+        self.socket.set_read_timeout(None)?;
+        if let Report::Refused(why) = report? { Err(io::Error::other(why)) } else { Ok(()) }
+    }
+
     /// Has the guest see all changes that others have made until now. Does not wait: the answer makes this readable, and [`Self::is_refreshed`] takes it.
     ///
     /// # Errors
@@ -196,6 +210,7 @@ pub struct ServedTrees {
 pub struct Hooks {
     on_special_file: Option<OnSpecialFile>,
     direct: Vec<String>,
+    memory: Option<Arc<UnixStream>>,
 }
 
 impl Hooks {
@@ -203,6 +218,13 @@ impl Hooks {
     #[must_use]
     pub fn with_direct(mut self, directories: Vec<String>) -> Self {
         self.direct = directories;
+        self
+    }
+
+    /// Gives the server the stream on which [`Ask`](crate::Ask)s about shared memory come, after [`Orders::attach`].
+    #[must_use]
+    pub fn with_memory(mut self, link: UnixStream) -> Self {
+        self.memory = Some(Arc::new(link));
         self
     }
 
@@ -272,6 +294,7 @@ impl Server {
         if let Some(device) = device {
             serve_files(device, &shared)?;
         }
+        let memory = hooks.memory.clone();
         let trees = trees.map(|trees| serve_trees(trees, hooks, &shared)).transpose()?;
         while let Ok(order) = receive(&mut agent) {
             let report = match order {
@@ -299,6 +322,8 @@ impl Server {
                     }
                     told.recv().unwrap_or_else(|_| Err("its home does not answer".into())).map_or_else(Report::Refused, |()| Report::Done)
                 }
+                Order::Attach(objects) => super::memory::attach(&shared, objects, memory.clone())
+                    .map_or_else(|error| Report::Refused(error.to_string()), |()| Report::Done),
                 Order::List => {
                     shared.write_back();
                     shared.delegations.return_all();
@@ -330,6 +355,7 @@ fn serve_trees(
     shared: &Arc<Shared>,
 ) -> io::Result<Arc<Guest>> {
     let kernel = Kernel::open(device.as_fd(), Some(system))?;
+    shared.outputs.count_in(fence.behind.as_fd().try_clone_to_owned()?);
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
     let _ = trees.kernel.set(Kernel::open(device.as_fd(), None)?);
     if let Some(callback) = hooks.on_special_file {

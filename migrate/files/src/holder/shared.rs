@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -99,9 +100,10 @@ impl Shared {
         }
     }
 
-    /// What the kernel is to use itself for a file that it would cache otherwise: home's own, if that is at hand. The first handle decides.
+    /// What the kernel is to use itself for a file: home's own, if that is at hand. The first handle decides. A file that is not cached needs it
+    /// only for mmap(2).
     pub(crate) fn backing(&self, shown: Shown, open: impl Fn(&File) -> io::Result<BackingId>) -> Option<Arc<BackingId>> {
-        if !shown.cached {
+        if shown.stream {
             return None;
         }
         let mut backings = lock(&self.backings);
@@ -109,9 +111,12 @@ impl Shared {
             // The kernel would refuse to read an output: see `is_output`.
             let own = |file: &Shown| self.home.own(file.file).filter(|_| !self.is_output(file.file));
             let all = self.files.iter().filter(|file| file.node == shown.node).map(own);
+            let all = all.collect::<Option<Vec<_>>>()?;
             // An older kernel cannot.
-            let backing = open(all.collect::<Option<Vec<_>>>()?.first()?).ok()?;
-            self.cache.leave_out(shown.node);
+            let backing = open(all.first().filter(|file| shown.cached || can_be_mapped(file))?).ok()?;
+            if shown.cached {
+                self.cache.leave_out(shown.node);
+            }
             Some(Arc::new(backing))
         };
         backings.entry(shown.node).or_insert_with(first).clone()
@@ -564,4 +569,11 @@ pub(crate) type Then = Box<dyn FnOnce(&Shared, Result<Done, i32>) + Send>;
 pub(crate) struct Patience {
     pub(crate) tid: u32,
     pub(crate) events: Option<i16>,
+}
+
+/// Whether a description allows mmap(2). Opening a file of the kernel again, as passthrough does, could fail or have effects.
+fn can_be_mapped(file: &File) -> bool {
+    let is_readable = rustix::fs::fcntl_getfl(file).is_ok_and(|flags| !flags.contains(rustix::fs::OFlags::WRONLY));
+    let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    is_readable && path.is_ok_and(|path| !path.starts_with("/proc") && !path.starts_with("/sys"))
 }

@@ -34,7 +34,7 @@ const DELETED: &str = "deleted-files";
 const UNLINKED: &str = "unlinked-files";
 
 /// An open file whose name does not lead to it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nameless {
     /// Its inode number at the source.
     pub inode: u64,
@@ -82,7 +82,10 @@ fn open_path(path: impl AsRef<Path>) -> io::Result<OwnedFd> {
 
 impl Nameless {
     /// The file behind a link in `/proc`.
-    pub(crate) fn at(link: &str, key: Option<String>) -> io::Result<Self> {
+    ///
+    /// # Errors
+    /// It has gone, or its file system has no handles.
+    pub fn at(link: &str, key: Option<String>) -> io::Result<Self> {
         let mut value = [0; MAX_REFERENCE_BYTES];
         let file = open_path(link)?;
         let reference = Reference::of(file.as_fd()).or_else(|_| {
@@ -94,7 +97,7 @@ impl Nameless {
         Ok(Self { inode: id_of(&file)?.1, path, key, reference })
     }
 
-    /// Opens the original. The caller must be the agent's init. `trees` is the device of home's trees, if these are served.
+    /// Opens the original. `trees` is the device of home's trees, if these are served; then the caller must be the agent's init.
     ///
     /// # Errors
     /// This node cannot reach it.

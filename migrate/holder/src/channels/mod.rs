@@ -8,6 +8,7 @@ mod input;
 pub(crate) mod links;
 pub(crate) mod peer_channel;
 pub(crate) mod peer_connection;
+pub(crate) mod sharers;
 
 use std::rc::Rc;
 

@@ -354,7 +354,7 @@ impl<E: From<PeerChannelEvent> + 'static> PeerChannels<E> {
             other => other,
         };
         match &news {
-            FromAgent::WroteAll { id } => self.end(*id, false),
+            FromAgent::WroteAll { id } | FromAgent::HasDescriptors { id, .. } => self.end(*id, false),
             FromAgent::Eof { id } | FromAgent::Uncarried { id, .. } => self.end(*id, true),
             FromAgent::Empty => self.forbid(),
             _ => {}

@@ -290,6 +290,9 @@ impl GuestTask {
                 FailPoint::Received.reach();
                 self.placeholders.register_detached(&carried.placeholders);
                 self.links.tell_agent(ToAgent::ServesKill).await;
+                if let Some(init) = self.links.init().filter(|_| self.group.is_at_home()) {
+                    self.links.tell_agent(ToAgent::ServesDescriptors { init }).await;
+                }
                 self.links.tell_agent(ToAgent::Restore { carried }).await;
             }
             Err(error) => self.restore_failed(error.context("cannot receive the process")).await,

@@ -1,5 +1,6 @@
 //! End of a guest on this node: it has exited, has moved on, or never arrived.
 
+use mosix_criu::freezer::{Freezer, WAITING_ROOM};
 use mosix_runtime::agent::Ending;
 use mosix_runtime::cgroups::remove_when_empty;
 use mosix_transfer::files;
@@ -62,6 +63,7 @@ impl GuestTask {
             for dir in std::iter::once(images_dir).chain(hop_dir) {
                 files::discard(&dir);
             }
+            remove_when_empty(&Freezer::known(freezer.dir().join(WAITING_ROOM)));
             remove_when_empty(&freezer);
         });
         if let Some(network) = network.filter(|_| must_drain_network) {

@@ -195,6 +195,11 @@ fn check_calls(guest: Option<&Freezer>) -> Result<()> {
 impl Check for HopCheck {
     fn beforehand(&self) -> Result<()> {
         self.needs.inspect_libraries(self.asked);
+        // What a process shares that is split off has become its channels.
+        let whole_at_home = self.at_home.as_ref().filter(|_| self.part.is_none());
+        if let Some(pid) = whole_at_home.and_then(|freezer| crate::channels::sharers::find(&freezer.members())) {
+            bail!("the process shares a pipe or open file with PID {pid} since it came home: it can move when one of them has closed that");
+        }
         check_calls(self.leaves.as_ref())
     }
 
@@ -205,7 +210,9 @@ impl Check for HopCheck {
                 "the process has started a program or loaded a library, which may use CPU features that the destination lacks; try again"
             ));
         }
-        if let Some((name, pid)) = self.at_home.as_ref().and_then(|freezer| shared_deleted_file(&freezer.members())) {
+        if let Some((name, pid)) =
+            self.at_home.as_ref().filter(|_| self.part.is_none()).and_then(|freezer| shared_deleted_file(&freezer.members()))
+        {
             bail!("it shares the deleted file {name} with PID {pid}: it can move when one of them has closed that");
         }
         check_calls(self.leaves.as_ref())

@@ -13,7 +13,7 @@
 //!
 //! For placeholders see [`crate::processes::placeholder`]. Until the release the process fully belongs to the old group, and it returns there if the
 //! move fails. Its open descriptors may refer to files, to home through the group's channels, or to the rest of the guest through pipes and
-//! sockets. The latter become channels of both groups, which home connects.
+//! sockets. The latter become channels of both groups, which home connects. What a guest at home shares in other ways, home serves in place.
 //!
 //! A second deputy on the node that the process leaves would be simpler, but would tie the process and all its packets to that node for
 //! life.
@@ -57,7 +57,7 @@ pub(crate) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order
         guest.map(|guest| guest.events.clone())
     };
     let Some(whole) = whole else { return fail(&mut stream, MoveError::transient(GONE)).await };
-    let result = match find(host, &whole, &order).await {
+    let result = match find(host, &whole, &order, home == host.node.identity.name()).await {
         Ok((part, origin)) => {
             let offer = offer(host, &order, &part, origin.whole());
             let told = frame::write_frame(&mut stream, &FromHolder::Part(Box::new(part))).await;
@@ -77,13 +77,13 @@ async fn fail(stream: &mut Stream, error: MoveError) -> Result<()> {
     Ok(frame::write_frame(stream, &FromHolder::Failed { why: error.encode() }).await?)
 }
 
-async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder) -> Result<(Part, Origin)> {
+async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder, is_at_home: bool) -> Result<(Part, Origin)> {
     let (reply, answer) = oneshot::channel();
     let _ = whole.send(Event::Whole(reply)).await;
     let whole = answer.await.map_err(|_| MoveError::transient(GONE))?;
     let outer = whole.freezer.members().into_iter().find(|pid| innermost_pid(*pid) == Some(order.pid)).context("it has just ended")?;
     let init = whole.init;
-    let known = Known::of(&whole);
+    let known = Known::of(&whole, is_at_home);
     let judging = tokio::task::spawn_blocking(move || {
         let plan = judge_guest(outer, init)?;
         let (keys, crossing) = channels(&plan, &known)?;
@@ -108,7 +108,8 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder) -> Re
     let inode = |key: &str| key.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u32>().ok();
     let sockets: Vec<(u16, u32)> = crossing.iter().filter_map(|crossing| Some((crossing.id, inode(&crossing.key)?))).collect();
     let names = plan.external_terminals().into_iter().chain(sockets.iter().map(|(_, inode)| format!("unix[{inode}]")));
-    let external = names.chain(served(&keys, &whole.process).map(|spec| spec.key)).collect();
+    let in_place = crossing.iter().filter_map(served_in_place).filter(|spec| !spec.stream);
+    let external = names.chain(served(&keys, &whole.process).chain(in_place).map(|spec| spec.key)).collect();
     let part = Part { root: members.remove(0), others: members, keys, crossing, needs: whole.needs };
     let others = part.others.iter().map(|member| member.pid).collect();
     // All that was written to a served file is at home before the process leaves.
@@ -154,19 +155,21 @@ struct Known {
     keys: Keys,
     /// Output pipes, and served files with write-behind.
     outputs: BTreeSet<u16>,
+    /// Its own pipes and open files are in the kernel of its home, which can serve them.
+    is_at_home: bool,
 }
 
 impl Known {
-    fn of(whole: &Whole) -> Self {
+    fn of(whole: &Whole, is_at_home: bool) -> Self {
         let pipes = whole.process.channels.iter().filter(|channel| channel.direction == Direction::Output).map(|channel| channel.id);
         let files = whole.process.served.iter().filter(|file| file.access & WRITE_BEHIND != 0).map(|file| file.id);
-        Self { keys: whole.keys.clone(), outputs: pipes.chain(files).collect() }
+        Self { keys: whole.keys.clone(), outputs: pipes.chain(files).collect(), is_at_home }
     }
 }
 
 /// Returns the group's channels that the process uses, and the pipes and sockets that connect it with the rest of the guest. Pipes without
 /// data and writers move with the process as they are.
-fn channels(plan: &Plan, Known { keys: known, outputs }: &Known) -> Result<(Keys, Vec<Crossing>), SplitError> {
+fn channels(plan: &Plan, Known { keys: known, outputs, is_at_home }: &Known) -> Result<(Keys, Vec<Crossing>), SplitError> {
     if plan.has_network {
         return Err(SplitError::SharedDescriptor("a network socket".to_owned()));
     }
@@ -175,14 +178,21 @@ fn channels(plan: &Plan, Known { keys: known, outputs }: &Known) -> Result<(Keys
     for channel in &plan.channels {
         // Several channels may have this key: home may use one of them to write the output of earlier split-off processes into the same pipe.
         let mut found = known.iter().filter(|(_, key)| *key == channel.key);
-        let writes = matches!(channel.kind, ChannelKind::PipeOut { .. } | ChannelKind::Served { write_behind: true, .. });
+        let is_served_pipe = matches!(channel.kind, ChannelKind::Served { stream: true, .. }) && channel.key.starts_with("pipe:");
+        let writes = match channel.kind {
+            ChannelKind::Served { write_behind, access, .. } => write_behind || is_served_pipe && access == libc::O_WRONLY,
+            kind => matches!(kind, ChannelKind::PipeOut { .. }),
+        };
         let common = if writes { found.find(|(id, _)| outputs.contains(id)) } else { found.next() };
         match (common, channel.kind) {
             (Some(common), _) if writes => keys.push(common.clone()),
             _ if is_drained_pipe(channel) => {}
             // `make` gives its stdin only to the first of its parallel jobs; the others can move.
             (Some(_), kind) if kind != ChannelKind::PipeIn => return Err(SplitError::SharedInput),
-            (_, kind @ (ChannelKind::PipeIn | ChannelKind::PipeOut { .. } | ChannelKind::Socket(_))) => {
+            (_, kind)
+                if *is_at_home && (is_served_pipe || is_plain_file(channel, plan))
+                    || matches!(kind, ChannelKind::PipeIn | ChannelKind::PipeOut { .. } | ChannelKind::Socket(_)) =>
+            {
                 crossing.push(Crossing { id: numbers.next().context("too many channels")?, kind, key: channel.key.clone() });
             }
             _ => return Err(SplitError::SharedDescriptor(channel.external.clone().unwrap_or_else(|| channel.key.clone()))),
@@ -198,6 +208,18 @@ fn channels(plan: &Plan, Known { keys: known, outputs }: &Known) -> Result<(Keys
 fn served<'a>(keys: &'a [(u16, String)], process: &'a Process) -> impl Iterator<Item = ServedSpec> + 'a {
     let key_of = |id: u16| keys.iter().find(|(own, _)| *own == id).map(|(_, key)| key.clone());
     process.served.iter().filter_map(move |spec| Some(ServedSpec { key: key_of(spec.id)?, ..spec.clone() }))
+}
+
+/// Whether this is the process's only description of a regular file, and has no locks, which would have to change their owner.
+fn is_plain_file(channel: &Channel, plan: &Plan) -> bool {
+    matches!(channel.kind, ChannelKind::Served { stream: false, locks: false, cached: false, .. })
+        && plan.channels.iter().filter(|other| other.key == channel.key).count() == 1
+}
+
+/// A pipe or file that the process shares with the rest of a guest at home, as the workers of a pool do.
+fn served_in_place(crossing: &Crossing) -> Option<ServedSpec> {
+    let ChannelKind::Served { stream, access, write_behind, .. } = crossing.kind else { return None };
+    Some(ServedSpec { id: crossing.id, key: crossing.key.clone(), stream, access: access | if write_behind { WRITE_BEHIND } else { 0 } })
 }
 
 /// Whether this is the read end of an empty pipe without writers.
@@ -231,7 +253,7 @@ fn offer(host: &Host, order: &PartOrder, part: &Part, whole: &Whole) -> Offer {
         uid: root.uid,
         comm: root.comm.clone(),
         channels: Vec::new(),
-        served: served(&part.keys, whole_process).collect(),
+        served: served(&part.keys, whole_process).chain(part.crossing.iter().filter_map(served_in_place)).collect(),
         listeners: Vec::new(),
         tty: None,
         network: None,

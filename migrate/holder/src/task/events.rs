@@ -233,6 +233,7 @@ impl GuestTask {
                 self.group.replace_root(pid, pgid);
                 self.deliver_or_queue(order).await;
             }
+            ToHolder::Agent(echo @ ToAgent::Echo(_)) => links.tell_agent(echo).await,
             ToHolder::Agent(order) if order.is_daily() => self.deliver_or_queue(order).await,
             ToHolder::Agent(order) => tracing::warn!("home may not order {order:?} directly"),
         }

@@ -21,10 +21,12 @@ pub enum Input {
     End,
     /// No data: another process has read it, or another job is in the foreground of the terminal.
     Nothing,
-    /// Content that cannot be relayed, such as file descriptors.
+    /// Content that cannot be relayed, such as a packet that is too long.
     Uncarried(&'static str),
     /// A datagram that cannot be relayed. The socket remains usable.
     Lost(&'static str),
+    /// File descriptors are queued, and nothing was read.
+    Descriptors,
 }
 
 /// Home's end of a pipe or socket from which the guest reads.
@@ -68,7 +70,8 @@ pub(super) async fn forward_input(id: u16, source: &Source, shortcut: &DataPath)
 }
 
 pub(super) fn read_socket(socket: &Socket, most: usize) -> Input {
-    match socket.receive(most) {
+    let Some(received) = socket.receive(most) else { return Input::Descriptors };
+    match received {
         Received::Bytes(bytes) => Input::Bytes(bytes),
         Received::End => Input::End,
         Received::Nothing => Input::Nothing,

@@ -11,6 +11,7 @@ use serde_bytes::ByteBuf;
 use tokio::sync::mpsc;
 
 use super::ChannelEvent;
+use super::descriptors::Flow;
 use super::peer_channel::{End, PeerMessage, Reader, ends, post};
 use crate::Event;
 use crate::deputy::DeputyTask;
@@ -107,7 +108,7 @@ impl DeputyTask {
 
     /// The reader can switch when all data that came through home is in home's pipe.
     pub(super) fn follow(&mut self, id: u16) {
-        if self.channels.stdio().is_some_and(|stdio| stdio.writers.is_written(id)) {
+        if self.channels.stdio().is_some_and(|stdio| stdio.writers.is_written(id) && !stdio.pauses.has(id, Flow::Output)) {
             self.channels.peers.follow(id, self.info.borrow().node, &self.events);
         }
     }

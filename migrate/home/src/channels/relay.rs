@@ -3,6 +3,7 @@
 use mosix_protocol::agent::{ToAgent, message_cost};
 
 use super::ChannelEvent;
+use super::descriptors::Flow;
 use super::input::Input;
 use super::stdio::{Stdio, TERMINAL};
 use crate::deputy::DeputyTask;
@@ -17,12 +18,16 @@ impl DeputyTask {
             }
             ChannelEvent::Written(id, bytes) => self.written(id, bytes),
             ChannelEvent::Broken(id) => {
-                self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.close_output(id));
+                if let Some(stdio) = self.channels.stdio_mut() {
+                    stdio.writers.close_output(id);
+                    stdio.pauses.end(id, Flow::Output);
+                }
                 self.splits.output_closed(id);
                 self.tell_guest(ToAgent::Closed { id });
             }
             ChannelEvent::ClientWaiting(listener) => self.accept_client(listener),
             ChannelEvent::Peer(message) => self.peer_message(message),
+            ChannelEvent::Resumed(id, flow, is_usable) => self.resume(id, flow, is_usable).await,
         }
     }
 
@@ -63,6 +68,7 @@ impl DeputyTask {
             self.tell_guest(ToAgent::Credit { id, bytes: u32::try_from(bytes).unwrap_or(u32::MAX) });
         }
         self.splits.output_written(id, bytes);
+        self.pass_output_if_due(id);
         self.follow(id);
     }
 
@@ -140,7 +146,7 @@ impl DeputyTask {
     }
 
     /// Passes to the guest what was read from an input.
-    async fn take_input(&mut self, id: u16, input: Input) {
+    pub(super) async fn take_input(&mut self, id: u16, input: Input) {
         let Some(stdio) = self.channels.stdio_mut() else { return };
         match input {
             Input::Bytes(bytes) => {
@@ -160,6 +166,7 @@ impl DeputyTask {
                 }
             }
             Input::Nothing => stdio.watch_input(id),
+            Input::Descriptors => self.descriptors_arrived(id),
             Input::Lost(what) => {
                 stdio.watch_input(id);
                 self.cannot_carry("a datagram was lost", what);

@@ -98,6 +98,10 @@ impl Socket {
         name_of(self.file.get_ref()).unwrap_or_default()
     }
 
+    pub(super) fn owner(&self) -> &UnixCredentials {
+        &self.owner
+    }
+
     /// User and group of the owner.
     pub(super) fn user(&self) -> (u32, u32) {
         (self.owner.uid(), self.owner.gid())
@@ -117,17 +121,18 @@ impl Socket {
         self.file.readable().await.map(drop)
     }
 
-    pub(super) fn receive(&self, most: usize) -> Received {
+    /// `None`: file descriptors are queued on a connection.
+    pub(super) fn receive(&self, most: usize) -> Option<Received> {
         let socket = self.file.get_ref().as_fd();
         let received = match &self.destination {
             Destination::UnixDatagrams(datagrams) => datagrams.receive(self.kind, socket),
-            Destination::Connection | Destination::Place(_) => self.kind.receive(socket, most),
+            Destination::Connection | Destination::Place(_) => self.kind.receive_plain(socket, most)?,
         };
         if received == Received::Nothing {
             // Clears tokio's readiness.
             let _ = self.file.try_io(Interest::READABLE, |_| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
-        received
+        Some(received)
     }
 
     /// Writes as much as the connected peer accepts at once.
@@ -157,7 +162,7 @@ impl Socket {
         loop {
             let count = match send(self.as_fd(), bytes, Some(&self.owner)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.writable().await;
+                    writable(self.as_fd()).await;
                     continue;
                 }
                 sent => sent?,
@@ -169,14 +174,6 @@ impl Socket {
         }
     }
 
-    /// Waits until there may be space for output.
-    async fn writable(&self) {
-        match self.file.get_ref().try_clone().and_then(|file| sys::watch_for(file, Interest::WRITABLE)) {
-            Ok(file) => drop(file.writable().await),
-            Err(_) => tokio::time::sleep(SHORTAGE_PAUSE).await,
-        }
-    }
-
     /// Whether the other end is closed, and not just shut down for writing.
     pub(super) fn has_hung_up(&self) -> bool {
         shows(self.file.get_ref(), PollFlags::POLLHUP)
@@ -185,6 +182,14 @@ impl Socket {
     /// Shuts the socket down for writing, as the process has done.
     pub(super) fn end_output(&self) {
         let _ = shutdown(self.file.get_ref().as_raw_fd(), Shutdown::Write);
+    }
+}
+
+/// Waits until there may be space for output.
+pub(super) async fn writable(socket: BorrowedFd<'_>) {
+    match socket.try_clone_to_owned().and_then(|socket| sys::watch_for(socket.into(), Interest::WRITABLE)) {
+        Ok(file) => drop(file.writable().await),
+        Err(_) => tokio::time::sleep(SHORTAGE_PAUSE).await,
     }
 }
 

@@ -5,7 +5,10 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_eligibility::facts::descriptor_key;
+use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Crossing;
+use mosix_sys::procfs;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 /// The remaining group's end of a replacement pipe or socket pair.
@@ -40,6 +43,19 @@ pub(crate) fn make(crossing: &Crossing, peer: (u32, u32)) -> Result<(Channel, Ow
         _ => bail!("its holder tells of a channel that cannot be made"),
     };
     Ok((channel(crossing.id, crossing.kind, &own)?, own, SplitChannel { key: crossing.key.clone(), kind, end, peer }))
+}
+
+/// Finds a pipe or open file of a guest at home, which stays in place and is served to the split-off `members`. Also returns the descriptor of that
+/// channel.
+pub(crate) fn share(crossing: &Crossing, members: &[i32]) -> Result<(Channel, OwnedFd)> {
+    // The stubs have these PIDs, and the guest's processes have them in their own namespace.
+    let is_member = |outer: &i32| procfs::innermost_pid(*outer).is_some_and(|inner| inner != *outer && members.contains(&inner));
+    let descriptors = |pid: i32| procfs::fds(pid).unwrap_or_default().into_iter().map(move |fd| (pid, fd));
+    let mut all = procfs::pids()?.into_iter().rev().filter(is_member).flat_map(descriptors);
+    let found = all.find(|(pid, fd)| descriptor_key(*pid, *fd).is_some_and(|key| key == crossing.key));
+    let file = found.and_then(|(pid, fd)| mosix_sys::sys::fd_of(pid, fd).ok());
+    let file = file.ok_or_else(|| MoveError::transient("the process has just closed a file; try again"))?;
+    Ok((Channel { key: crossing.key.clone(), ..channel(crossing.id, crossing.kind, &file)? }, file))
 }
 
 /// A channel that is reached through a descriptor of this shim.

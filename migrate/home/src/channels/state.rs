@@ -13,6 +13,7 @@ use mosix_runtime::shortcut::Shortcut;
 use tokio::sync::mpsc;
 
 use super::data_path::{DataPath, Direct};
+use super::descriptors::Flow;
 use super::input::Input;
 use super::peer_channel::{PeerChannels, PeerMessage};
 use super::split_channels::SplitChannel;
@@ -36,6 +37,8 @@ pub enum ChannelEvent {
     ClientWaiting(u16),
     /// Message about a peer channel.
     Peer(PeerMessage),
+    /// A pause for file descriptors has ended. False: they are lost, so the connection must end.
+    Resumed(u16, Flow, bool),
 }
 
 pub(crate) struct Channels {

@@ -23,6 +23,7 @@ use tokio::task::JoinHandle;
 
 use super::ChannelEvent;
 use super::data_path::{DataPath, Direct};
+use super::descriptors::{Flow, Pauses};
 use super::flow_control::FlowControl;
 use super::input::{Input, Source, forward_input, read_pipe, read_socket};
 use super::output::Output;
@@ -49,6 +50,7 @@ pub(crate) struct Stdio {
     listeners: BTreeMap<u16, Rc<Listener>>,
     places: BTreeMap<u16, PathBuf>,
     pub(super) flow_control: Rc<FlowControl>,
+    pub(super) pauses: Pauses,
     terminal: Option<Rc<Terminal>>,
     events: mpsc::Sender<Event>,
     shortcut: Rc<DataPath>,
@@ -66,6 +68,7 @@ impl Stdio {
             listeners: BTreeMap::new(),
             places: BTreeMap::new(),
             flow_control: Rc::default(),
+            pauses: Pauses::default(),
             terminal: None,
             events,
             shortcut,
@@ -216,7 +219,7 @@ impl Stdio {
     /// Forwards the input of this channel while the holder's receive window is open; reports it when the deputy has to handle it.
     pub(crate) fn watch_input(&mut self, id: u16) {
         let is_watched = self.watchers.get(&id).is_some_and(|watcher| !watcher.is_finished());
-        if is_watched || id != TERMINAL && self.flow_control.room(id) == 0 {
+        if is_watched || self.pauses.has(id, Flow::Input) || id != TERMINAL && self.flow_control.room(id) == 0 {
             return;
         }
         let events = self.events.clone();
@@ -247,6 +250,11 @@ impl Stdio {
         }
     }
 
+    /// A socket that the guest has not closed.
+    pub(super) fn real_socket(&self, id: u16) -> Option<Rc<Socket>> {
+        self.sockets.get(&id).cloned()
+    }
+
     /// Type of a socket; `None` for other channels.
     pub(crate) fn socket(&self, id: u16) -> Option<mosix_protocol::agent::Socket> {
         self.kinds.get(&id).copied()
@@ -265,7 +273,7 @@ impl Stdio {
     /// Reads at most `most` bytes of an input; from a pipe possibly more.
     pub(crate) fn read(&mut self, id: u16, most: usize) -> Input {
         if let Some(socket) = self.sockets.get(&id) {
-            return read_socket(socket, most);
+            return if self.pauses.has(id, Flow::Input) { Input::Nothing } else { read_socket(socket, most) };
         }
         let Some(file) = self.inputs.get(&id) else { return Input::End };
         let Some(terminal) = self.terminal.as_ref().filter(|_| id == TERMINAL) else { return read_pipe(file) };
@@ -306,7 +314,7 @@ impl Stdio {
     /// Whether this input has neither data nor end-of-file at present.
     pub(crate) fn is_drained(&self, id: u16) -> bool {
         let file = self.inputs.get(&id).map(|file| file.get_ref().as_fd());
-        file.or_else(|| Some(self.sockets.get(&id)?.as_fd())).is_some_and(|file| !sys::has_input(file))
+        file.or_else(|| Some(self.sockets.get(&id)?.as_fd())).is_some_and(|file| !sys::has_input(file)) && !self.pauses.has(id, Flow::Input)
     }
 
     /// The guest has closed this channel. Queued output is still written; input is no longer read.
@@ -316,6 +324,12 @@ impl Stdio {
         self.sockets.remove(&id);
         self.listeners.remove(&id);
         self.flow_control.close(id);
+        self.pauses.end(id, Flow::Input);
+        self.pauses.end(id, Flow::Output);
+        self.stop_watching(id);
+    }
+
+    pub(super) fn stop_watching(&mut self, id: u16) {
         if let Some(watcher) = self.watchers.remove(&id) {
             watcher.abort();
         }

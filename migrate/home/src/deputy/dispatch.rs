@@ -2,10 +2,11 @@
 
 use mosix_commit::{Event as On, Input, MigrationId, State};
 use mosix_model::NodeId;
-use mosix_protocol::agent::FromAgent;
+use mosix_protocol::agent::{FromAgent, ToAgent};
 use mosix_protocol::peer::{FromHolder, Share, ToHolder};
 
 use super::{DeputyTask, Event};
+use crate::channels::descriptors::Flow;
 use crate::channels::stdio::Stdio;
 use crate::migration::link::LinkNews;
 use crate::processes::MemberEvent;
@@ -136,6 +137,8 @@ impl DeputyTask {
             FromAgent::WroteAll { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.end_output(id)),
             FromAgent::Eof { id } => self.end_channel(id).await,
             FromAgent::Uncarried { id, what } => self.uncarried(id, &what).await,
+            FromAgent::HasDescriptors { id, end } => self.agent_is_ready(id, Flow::Output, end).await,
+            FromAgent::TakesDescriptors { id, end } => self.agent_is_ready(id, Flow::Input, end).await,
             FromAgent::Modes(modes) => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.set_modes(modes)),
             FromAgent::InputFlushed => self.channels.stdio().into_iter().for_each(Stdio::flush_input),
             FromAgent::Wants { id, bytes } => {
@@ -154,6 +157,7 @@ impl DeputyTask {
             FromAgent::Emptied { pid, id } => {
                 self.splits.output_received(pid, id, self.channels.stdio().map_or(0, |stdio| stdio.writers.unwritten(id)));
             }
+            FromAgent::Echo(count) => self.holder.send(ToHolder::Agent(ToAgent::Echo(count))),
             FromAgent::Empty => {
                 self.members.set_empty();
                 self.splits.kill_all();

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 
 use mosix_eligibility::eligible::Channel;
 
+use super::libraries::Libraries;
+
 /// Request counts of one group, with at most one entry per channel.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
     total: Cell<u64>,
     /// Requests by channel since the last call of [`Self::busiest`].
     recent: RefCell<BTreeMap<u16, u64>>,
+    pub(super) libraries: RefCell<Libraries>,
 }
 
 impl Calls {
@@ -30,9 +33,14 @@ impl Calls {
         self.total.get()
     }
 
-    /// The channel with the most requests since the last call, named as in a stub's `/proc/PID/fd`: a path, or `pipe:[5]`.
+    /// The channel with the most requests since the last call, named as in a stub's `/proc/PID/fd`: a path, or `pipe:[5]`. A library, if the
+    /// group was loading some.
     pub(crate) fn busiest(&self, channels: &[Channel]) -> Option<String> {
-        let (id, _) = self.recent.take().into_iter().max_by_key(|(_, count)| *count)?;
+        let recent = self.recent.take();
+        if let Some(library) = self.libraries.borrow_mut().take_recent(recent.values().sum()) {
+            return Some(library);
+        }
+        let (id, _) = recent.into_iter().max_by_key(|(_, count)| *count)?;
         let end = channels.iter().find(|channel| channel.id == id)?.fds.first()?;
         let link = std::fs::read_link(format!("/proc/{}/fd/{}", end.pid, end.fd)).ok()?;
         Some(link.to_string_lossy().into_owned())

@@ -7,6 +7,7 @@
 mod calls;
 mod handlers;
 mod home_trees;
+mod libraries;
 mod lock_delegations;
 mod lock_turns;
 pub(crate) mod open_files;

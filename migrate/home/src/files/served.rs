@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_files::memory::MemoryCall;
 use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, Versions};
 use mosix_files::trees::protocol::Call;
 use mosix_files::{Answer, Ask, Originals, What, execute, is_same_file};
@@ -24,6 +25,7 @@ use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::deferred_drop::{CLOSING, Shared};
 use mosix_runtime::sys::has_ended;
 use mosix_runtime::{Node, sys};
+use mosix_shm::home::Objects;
 use mosix_stub::{RecordLock, StubError, Watcher};
 use mosix_wire::frame;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, WriteHalf};
@@ -64,6 +66,8 @@ pub(crate) struct Served {
     calls: Rc<Calls>,
     trees: HomeTrees,
     turns: Turns,
+    /// User and group of the first process.
+    user: (u32, u32),
 }
 
 struct Description {
@@ -114,8 +118,8 @@ impl Served {
         let originals = if watched.is_empty() { None } else { Some(Originals::watch(&watched).context("cannot watch its files")?) };
         let trees = HomeTrees::new(plan, events.clone(), node.config.files.served_roots());
         let originals = RefCell::new(originals.map(Shared::new));
-        let turns = Turns::default();
-        Ok(Self { files: RefCell::new(files), originals, watcher: node.watcher.clone(), events, calls, trees, turns })
+        let (turns, user) = (Turns::default(), (plan.root.uid, plan.root.gid));
+        Ok(Self { files: RefCell::new(files), originals, watcher: node.watcher.clone(), events, calls, trees, turns, user })
     }
 
     /// Updates the stubs' descriptors from a new plan: some may have been opened or closed.
@@ -202,10 +206,24 @@ impl Served {
         let writing = tokio::task::spawn_local(write_answers(writer, queue));
         let open = Arc::new(Semaphore::new(MAX_OPEN));
         let (trees, delegations) = (self.trees.connected(), Rc::new(Delegations::default()));
+        let mut objects = Objects::new(self.user);
         while let Ok(Ask { id, file, what }) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await {
             let Ok(permit) = open.clone().acquire_owned().await else { break };
             if blocks_guest(&what) {
                 self.calls.note(file);
+            }
+            if let What::Tree(_, call) = &what {
+                self.calls.libraries.borrow_mut().note(call);
+            }
+            if let What::Memory(call) = what {
+                // At once: the next question may check for changes that precede this call.
+                let ((tell, told), answers) = (oneshot::channel(), answers.clone());
+                objects.call(*call, move |result| drop(tell.send(result)));
+                tokio::task::spawn_local(async move {
+                    let _ = answers.send(Answer { id, result: told.await.unwrap_or(Err(libc::EAGAIN)) }).await;
+                    drop(permit);
+                });
+                continue;
             }
             let (served, answers, trees, delegations) = (self.clone(), answers.clone(), trees.clone(), delegations.clone());
             tokio::task::spawn_local(async move {
@@ -214,6 +232,7 @@ impl Served {
                 drop(permit);
             });
         }
+        drop(objects);
         delegations.abandon();
         trees.end_claims();
         drop(answers);
@@ -418,6 +437,7 @@ fn blocks_guest(what: &What) -> bool {
     match what {
         What::Await { .. } | What::AwaitChange { .. } | What::Delegation(_, Delegation::AwaitRecall | Delegation::Used(_)) => false,
         What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Close(_)),
+        What::Memory(call) => matches!(**call, MemoryCall::Exchange(_)),
         _ => true,
     }
 }

@@ -1,6 +1,7 @@
 //! Checks an order, and prepares home for the move before anything is frozen.
 
 use mosix_commit::{Event as On, Input, MigrationId};
+use mosix_eligibility::facts::{Sockets, has_semaphores};
 use mosix_protocol::local::MoveError;
 use mosix_runtime::sys;
 use mosix_transfer::failure::classify;
@@ -20,7 +21,7 @@ impl DeputyTask {
             order.request.source.node = self.info.borrow().node;
         }
         let obstacle = match self.obstacle(&order) {
-            None => self.prepare().await.err(),
+            None => self.prepare(order.is_checkpoint()).await.err(),
             obstacle => obstacle,
         };
         if let Some(error) = obstacle {
@@ -104,7 +105,7 @@ impl DeputyTask {
     }
 
     /// Opens home's ends of the channels, before anything is frozen.
-    async fn prepare(&mut self) -> Result<(), MoveError> {
+    async fn prepare(&mut self, is_checkpoint: bool) -> Result<(), MoveError> {
         if self.channels.stdio().is_none() {
             let failed = |error: anyhow::Error| {
                 if is_closed(&error) { changed() } else { classify(&error).context("cannot open the file descriptors of the process") }
@@ -113,16 +114,23 @@ impl DeputyTask {
             self.files.open(&self.plan, &self.node, self.events.clone()).map_err(failed)?;
             self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
         }
-        if self.network.is_none()
-            && (self.plan.has_network || (self.body.is_some() || self.splits.is_splitting()) && self.node.config.moving.home_network)
-        {
+        let is_first_move = self.body.is_some() || self.splits.is_splitting();
+        if self.network.is_none() && (self.plan.has_network || is_first_move && self.node.config.moving.home_network) {
             let network = Network::open(&self.node, self.events.clone()).await;
             self.network = Some(network.map_err(|error| classify(&error).context("cannot prepare the network of the process"))?);
+        } else if self.network.is_none() && self.body.is_some() && !is_checkpoint && is_pool_with_sockets(self.plan.root.ppid) {
+            // Without the network, the worker's first socket is a recall.
+            self.network = Network::open(&self.node, self.events.clone()).await.ok();
         } else if let Some(network) = &mut self.network {
             network.refresh_identity().await.map_err(|error| classify(&error).context("cannot read the addresses of home"))?;
         }
         Ok(())
     }
+}
+
+/// Whether the children of this process are workers that will probably open sockets, as those of dask do.
+fn is_pool_with_sockets(pid: i32) -> bool {
+    has_semaphores(pid) && Sockets::of(&[pid]).is_ok_and(|sockets| !sockets.own.is_empty())
 }
 
 /// Whether the process has just closed the descriptor that was to be duplicated.

@@ -212,6 +212,7 @@ struct SourceDumper<'a> {
 impl Dumper for SourceDumper<'_> {
     fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
         let body = self.body;
+        let objects = mosix_shm::departure::listed(self.dir)?;
         body.stubs.borrow().inspect_err(|_| body.stubs.give_back())?;
         let freezer = Freezer::create(&body.freezer.dir)?;
         let stubs: Vec<i32> = body.borrowed().into_iter().map(|(pid, _)| pid).collect();
@@ -220,20 +221,22 @@ impl Dumper for SourceDumper<'_> {
             return Err(error);
         }
         let mut external = body.stubs.external();
-        external.extend(body.external.iter().cloned());
+        external.extend(body.external.iter().cloned().chain(objects.into_iter().map(|object| object.key)));
         let external: Vec<String> = external.into_iter().collect();
         let request = DumpRequest { pid: body.pid, images_dir: self.dir, external: &external, shell_job: body.shell_job };
         let mut veto = FirstError::default();
         let mut text = |error: anyhow::Error| veto.keep(classify(&error));
+        // The ports of a stub belong to its own deputy.
+        let socket_owners = || freezer.members().into_iter().filter(|pid| !stubs.contains(pid)).collect::<Vec<_>>();
         let mut at = |moment| {
             let stage = match moment {
                 Moment::Before => {
                     on_stage(DumpStage::Ready)?;
-                    body.gate.iter().try_for_each(|gate| gate.close(&freezer.members())).map_err(&mut text)?;
+                    body.gate.iter().try_for_each(|gate| gate.close(&socket_owners())).map_err(&mut text)?;
                     DumpStage::Quiet
                 }
                 Moment::Stopped => {
-                    body.gate.iter().try_for_each(|gate| gate.shut(&freezer.members())).map_err(&mut text)?;
+                    body.gate.iter().try_for_each(|gate| gate.shut(&socket_owners())).map_err(&mut text)?;
                     DumpStage::Stopped
                 }
                 Moment::Held { since } => {

@@ -160,6 +160,10 @@ pub fn keep(dir: &Path, staged: &Path, carried: &Carried) -> anyhow::Error {
     if !carried.placeholders.is_empty() {
         return anyhow!("some of its children run elsewhere");
     }
+    if let Some(object) = mosix_shm::departure::listed(dir).unwrap_or_default().first() {
+        let name = String::from_utf8_lossy(&object.original.path);
+        return anyhow!("it has {name} mapped, which other processes share or can open, so it could not be restored");
+    }
     if let Err(error) = mosix_files::trees::nameless::forget(dir) {
         return anyhow!("its images cannot be kept: {error}");
     }

@@ -22,7 +22,7 @@ use mosix_protocol::agent::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES,
 use mosix_protocol::local::sessions_dir;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
 use mosix_runtime::routes;
-use mosix_sys::procfs::{Stat, field, list, numbers, status, text, threads};
+use mosix_sys::procfs::{Stat, TICKS_PER_S, field, list, numbers, status, text, threads};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use nix::errno::Errno;
@@ -171,7 +171,7 @@ impl ProcessEntry {
             return None;
         }
         let process = HomeProcess { pid, pgid, uids: three("Uid")?, gids: three("Gid")?, comm, ..HomeProcess::default() };
-        Some(Self { process, session, started: Duration::from_millis(stat.start_ticks()? * 1000 / ticks_per_s()) })
+        Some(Self { process, session, started: Duration::from_millis(stat.start_ticks()? * 1000 / TICKS_PER_S) })
     }
 }
 
@@ -187,17 +187,12 @@ pub(crate) fn is_cpu_bound(pid: i32) -> bool {
     let threads = threads(pid).unwrap_or_default();
     let wanted: Duration = threads.iter().filter_map(of_thread).sum();
     let start = Stat::read(pid).ok().and_then(|stat| stat.start_ticks());
-    let age = start.map(|start| uptime().saturating_sub(Duration::from_millis(start * 1000 / ticks_per_s())));
+    let age = start.map(|start| uptime().saturating_sub(Duration::from_millis(start * 1000 / TICKS_PER_S)));
     wanted >= START_UP && age.is_some_and(|age| wanted * 2 > age) && threads.iter().any(|tid| status(*tid).is_ok_and(|it| it.state != 'S'))
 }
 
 fn uptime() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
-}
-
-fn ticks_per_s() -> u64 {
-    let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK).ok().flatten();
-    ticks.and_then(|ticks| u64::try_from(ticks).ok()).filter(|ticks| *ticks > 0).unwrap_or(100)
 }
 
 /// A group that is about to be held by a node.

@@ -73,11 +73,18 @@ async fn begin(home: &Rc<Home>, old_group: OldGroup, pid: i32) -> Result<mpsc::S
     let (part, stream) = ask(home, &old_group, stamp, pid).await.inspect_err(forget)?;
     let (mut keys, mut channels, mut files, mut split_channels) = (part.keys.clone(), Vec::new(), Vec::new(), Vec::new());
     for crossing in &part.crossing {
-        let (channel, file, end) = split_channels::make(crossing, (part.root.uid, part.root.gid)).inspect_err(forget)?;
+        let (channel, file) = if crossing.kind.is_served() && old_group.node == home.node.id() {
+            let (crossing, members) =
+                (crossing.clone(), part.others.iter().chain([&part.root]).map(|member| member.pid).collect::<Vec<_>>());
+            tokio::task::spawn_blocking(move || split_channels::share(&crossing, &members)).await?.inspect_err(forget)?
+        } else {
+            let (channel, file, end) = split_channels::make(crossing, (part.root.uid, part.root.gid)).inspect_err(forget)?;
+            split_channels.push(end);
+            (channel, file)
+        };
         keys.push((crossing.id, crossing.key.clone()));
         channels.push(channel);
         files.push(file);
-        split_channels.push(end);
     }
     let is_pumped = |id: &u16| old_group.plan.channels.iter().any(|channel| channel.id == *id && !channel.kind.is_served());
     let common = part.keys.iter().map(|(id, _)| *id).filter(is_pumped).collect();

@@ -42,36 +42,16 @@ pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
 /// A range, cut where the upper half of its addresses changes: that half, with the first and last lower one. Its end is included, because the
 /// kernel reports the address behind the instruction.
 fn pieces(range: &Range<u64>) -> impl Iterator<Item = (u32, (u32, u32))> {
-    let halves = |address: u64| ((address >> 32) as u32, address as u32);
-    let ((first, start), (last, end)) = (halves(range.start), halves(range.end));
-    let others = (first..=last).filter(|high| !PROGRAMS.iter().any(|(from, to)| (from..=to).contains(&high)));
-    others.map(move |high| (high, (if high == first { start } else { 0 }, if high == last { end } else { u32::MAX })))
+    super::halves(range.start, range.end).filter(|(high, _)| !PROGRAMS.iter().any(|(from, to)| (from..=to).contains(&high)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ARGUMENTS, IF_ABOVE, IF_AT_LEAST, RETURN, is_ours};
+    use super::super::{interpreter, is_ours};
     use super::*;
 
-    /// Interprets a program as the kernel does, for a call without arguments.
     fn is_held(program: &[u8], number: i64, address: u64) -> bool {
-        let data = [number as u32, NATIVE_ARCH, address as u32, (address >> 32) as u32];
-        let (mut next, mut value) = (0, 0);
-        loop {
-            let [low, high, yes, no, constant @ ..]: [u8; 8] = program[next * 8..][..8].try_into().unwrap();
-            let constant = u32::from_ne_bytes(constant);
-            let skip = |holds| usize::from(if holds { yes } else { no });
-            next += 1;
-            match u16::from_ne_bytes([low, high]) {
-                LOAD if constant < ARGUMENTS => value = data[constant as usize / 4],
-                JUMP => next += constant as usize,
-                IF_EQUAL => next += skip(value == constant),
-                IF_ABOVE => next += skip(value > constant),
-                IF_AT_LEAST => next += skip(value >= constant),
-                RETURN if [ALLOW.3, HOLD.3].contains(&constant) => return constant == HOLD.3,
-                code => panic!("instruction {code:#x} with {constant:#x}"),
-            }
-        }
+        interpreter::holds(program, NATIVE_ARCH, number as u32, address, 0)
     }
 
     #[test]

@@ -23,14 +23,23 @@ fn shared_memory() {
     }
     // Reading what others only read, too.
     plan(&with_map(Mapping { holders: vec![7], ..map("/usr/lib/gconv-modules.cache", true, false) }));
-    for name in ["/dev/shm/x", "anon_inode:[io_uring]"] {
-        only(&with_map(map(name, true, true)), &Refusal::SharedMapping { name: name.into(), pid: 0 });
-    }
+    plan(&with_map(map("/dev/shm/x", true, true)));
+    let name = "anon_inode:[io_uring]";
+    only(&with_map(map(name, true, true)), &Refusal::SharedMapping { name: name.into(), pid: 0 });
     only(&with_map(map("/SYSV00000000 (deleted)", true, true)), &Refusal::SystemVMemory);
-    // Nobody's parent could take along what everybody can open.
     let by = |pid| Refusal::SharedMapping { name: "/dev/shm/x".into(), pid };
     assert_eq!([by(0), by(7)].map(|refusal| refusal.is_for_the_parent()), [false, true]);
-    assert!(by(0).to_string().contains("shm_unlink") && by(7).to_string().contains("process 7"));
+    assert!(by(7).to_string().contains("process 7"));
+}
+
+#[test]
+fn only_semaphores_and_small_values_can_be_shared_with_a_process_that_stays() {
+    let shared = |name: &str, range: &str| with_map(Mapping { holders: vec![7], range: range.into(), ..map(name, true, true) });
+    plan(&shared("/dev/shm/sem.mp-a (deleted)", "1000-2000"));
+    plan(&shared("/dev/shm/pym-7-a (deleted)", "1000-11000"));
+    for (name, range) in [("/dev/shm/pym-7-a (deleted)", "1000-12000"), ("/dev/shm/vader_segment", "1000-2000")] {
+        only(&shared(name, range), &Refusal::SharedMapping { name: name.into(), pid: 7 });
+    }
 }
 
 #[test]

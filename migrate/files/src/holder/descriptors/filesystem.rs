@@ -15,12 +15,12 @@ use fuser::{
 };
 
 use super::delegation::{Key, LockCall};
-use super::handles::{Bound, node_of};
+use super::handles::{Bound, UPDATE, node_of};
 use crate::holder::call::Call;
 use crate::holder::server::Shown;
 use crate::holder::shared::{Patience, Shared};
 use crate::lock;
-use crate::protocol::{CHUNK_BYTES, Done, Lock, NO_FILE, Place, Stat, What};
+use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, NO_FILE, Place, Stat, What};
 use crate::trees::protocol::{Call as TreeCall, Changes, Outcome, SETS_SERVED, User, Value};
 use crate::trees::{time, user_of};
 
@@ -113,7 +113,9 @@ impl Filesystem for FileSystem {
         let bound = self.0.is_running().then(|| Bound::new(allowed.unwrap_or(shown.file), true, None));
         let handle = FileHandle(self.0.handles.add(shown.node, bound));
         if let Some(backing) = backing {
-            return reply.opened_passthrough(handle, FopenFlags::empty(), &backing);
+            // With direct I/O only mmap(2) uses the backing file (the kernel's fs/fuse/iomode.c).
+            let way = if shown.cached { FopenFlags::empty() } else { FopenFlags::FOPEN_DIRECT_IO };
+            return reply.opened_passthrough(handle, way, &backing);
         }
         // Programs go back in a file that they can go back in, and take what they need from a pipe.
         // It has no position, either, for which those who share the description would wait for each other.
@@ -204,8 +206,8 @@ impl Filesystem for FileSystem {
         let (tid, appends) = (request.pid(), flags.0 & libc::O_APPEND != 0 && !self.0.is_stream(file));
         let then = move |shared: &Shared, result: Result<Done, i32>| match result {
             Ok(Done::Count(count)) => {
-                if appends {
-                    // Only home knows the end.
+                if appends && !shared.is_output(file) {
+                    // Only home knows the end, and a read may follow.
                     let _ = shared.with(handle, Bound::lost_track);
                 } else if matches!(at, Place::Here(_)) {
                     let _ = shared.with(handle, |bound| bound.went_on(offset, count.into()));
@@ -230,6 +232,9 @@ impl Filesystem for FileSystem {
     fn flush(&self, request: &Request, _node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
         // The agent closes its copies when it ends: with it all ends, and home may be lost.
         let Some(handle) = self.0.handles.get(handle.0).filter(|_| request.pid() != 1 && self.0.is_running()) else { return reply.ok() };
+        if lock(&handle.bound).as_ref().is_some_and(|bound| bound.updater == Some(request.pid())) {
+            return reply.ok();
+        }
         let (shared, process) = (self.0.clone(), process_of(request.pid()));
         self.0.delegations.route(Key::Served(handle.node), LockCall::Close, move |ticket| {
             shared.closed(&handle, process);
@@ -364,9 +369,12 @@ impl Filesystem for FileSystem {
         }
     }
 
-    fn lseek(&self, _request: &Request, _node: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, request: &Request, _node: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         let find = What::Find { offset: offset.max(0).cast_unsigned(), hole: whence == libc::SEEK_HOLE };
-        let result = self.0.with(handle, |bound| bound.file).and_then(|file| self.0.ask(file, &find).map_err(Errno::from_i32));
+        let result = match offset {
+            UPDATE => self.position_at_home(handle, request.pid()),
+            _ => self.0.with(handle, |bound| bound.file).and_then(|file| self.0.ask(file, &find).map_err(Errno::from_i32)),
+        };
         match result {
             Ok(Done::Offset(offset)) => reply.offset(offset.cast_signed()),
             Ok(_) => reply.error(Errno::EIO),
@@ -376,6 +384,23 @@ impl Filesystem for FileSystem {
 }
 
 impl FileSystem {
+    /// Answers [`update_position`](super::handles::update_position) of the thread `updater`.
+    fn position_at_home(&self, handle: FileHandle, updater: u32) -> Result<Done, Errno> {
+        let (file, anew) = self.0.with(handle, |bound| {
+            bound.updater = Some(updater);
+            (bound.file, bound.anew)
+        })?;
+        if anew || !self.0.is_output(file) || self.0.is_stream(file) || self.0.is_cached(file) {
+            return Err(Errno::EINVAL);
+        }
+        self.0.catch_up(self.0.handles.get(handle.0).as_ref().ok_or(Errno::EBADF)?);
+        let done = self.0.ask(file, &What::Move(Jump::By(0))).map_err(Errno::from_i32)?;
+        if let Done::Offset(at) = done {
+            self.0.with(handle, |bound| bound.follow_home(at))?;
+        }
+        Ok(done)
+    }
+
     /// Changes attributes with the user's rights at home.
     fn set(&self, user: User, node: INodeNo, changes: Changes) -> Result<FileAttr, Errno> {
         let shown = self.0.shown(node).filter(|shown| !shown.stream && self.0.is_running()).ok_or(Errno::EPERM)?;

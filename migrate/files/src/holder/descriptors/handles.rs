@@ -1,6 +1,7 @@
 //! The open files of the guest, as the server knows them.
 
 use std::collections::BTreeMap;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -21,6 +22,18 @@ pub(crate) struct Bound {
     pub(crate) copy: Option<Copy>,
     /// Where the last piece that moved home's position lay, in the guest's count.
     last: (u64, u64),
+    /// The position that the kernel is about to replace by home's.
+    outdated: Option<u64>,
+    /// The thread that has asked for that. Closing its duplicate is no close of the guest's.
+    pub(crate) updater: Option<u32>,
+}
+
+/// The offset of `SEEK_DATA` that asks for home's position. The kernel stores the answer, and excludes writes meanwhile.
+pub(crate) const UPDATE: i64 = -0x4d4f_5358;
+
+/// Gives a shared output the position that it has at home, where others write to it, too. Changes no other file.
+pub fn update_position(file: BorrowedFd<'_>) {
+    let _ = rustix::fs::seek(file, rustix::fs::SeekFrom::Data(UPDATE.cast_unsigned()));
 }
 
 /// A descriptor of the agent. This process must have none on its own files: at its end it would wait for itself to close them.
@@ -49,7 +62,7 @@ impl Copy {
 impl Bound {
     pub(crate) fn new(file: u16, anew: bool, copy: Option<Copy>) -> Self {
         let at = copy.map_or(0, Copy::position);
-        Self { file, anew, copy, last: (at, at) }
+        Self { file, anew, copy, last: (at, at), outdated: None, updater: None }
     }
 
     /// Where to read or write for a call at `offset` that moves the position on.
@@ -59,7 +72,12 @@ impl Bound {
 
     /// So much was read or written there.
     pub(crate) fn went_on(&mut self, offset: u64, bytes: u64) {
-        self.last = (offset, offset + bytes);
+        (self.last, self.outdated) = ((offset, offset + bytes), None);
+    }
+
+    /// The guest's position, which home knows, becomes `at`.
+    pub(crate) fn follow_home(&mut self, at: u64) {
+        (self.outdated, self.last) = (Some(self.last.1).filter(|old| *old != at), (at, at));
     }
 
     /// Home's position is not where the guest's writes have led it.
@@ -76,10 +94,10 @@ impl Bound {
 
     fn go_to(&mut self, at: u64, is_final: bool) -> Result<Option<Jump>, Unsettled> {
         let (from, end) = self.last;
-        if at == from && from != end && !is_final {
+        if (at == from && from != end || self.outdated == Some(at)) && !is_final {
             return Err(Unsettled);
         }
-        self.last = (at, at);
+        (self.last, self.outdated) = ((at, at), None);
         Ok(jump((from, end), at))
     }
 }
@@ -210,6 +228,8 @@ mod tests {
         assert_eq!(bound.go_to(108, false), Ok(None));
         bound.went_on(108, 8);
         assert_eq!(bound.go_to(108, true), Ok(Some(Jump::By(-8))), "it was moved back");
+        bound.follow_home(500);
+        assert_eq!((bound.go_to(108, false), bound.go_to(500, false)), (Err(Unsettled), Ok(None)), "home's position is no jump");
         bound.lost_track();
         assert_eq!(bound.place(0), Place::Here(Some(Jump::To(0))));
     }

@@ -2,11 +2,13 @@
 //!
 //! Of each file one write is under way at a time. What comes meanwhile goes with the next one, in the order in which it was written. Whoever may see the file by
 //! another way waits until home has all of it ([`WriteBehind::finish`]): who asks for its size, closes it, or takes or releases any lock, and so also who waits for a process to end.
+//! So does each message of the guest to home ([`Fence`](crate::Fence)).
 //! If home cannot write, the rest is dropped, and the next call on the file tells why.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::OwnedFd;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::holder::connection::Home;
 use crate::holder::server::Shown;
@@ -27,6 +29,8 @@ pub(crate) struct WriteBehind {
 struct Output {
     file: u16,
     state: Mutex<State>,
+    /// The fence's eventfd, which counts this output while it has unwritten bytes.
+    counter: OnceLock<Arc<OwnedFd>>,
 }
 
 #[derive(Default)]
@@ -41,8 +45,8 @@ struct State {
     error: Option<i32>,
     /// A write has been answered with it. The kernel may have hidden that: of a long one it tells how much was written before. So the next one is, too.
     is_told: bool,
-    /// Those who wait until all is written.
-    waiting: Vec<SyncSender<()>>,
+    /// Those who wait, each with the number of bytes that precede it. Later writes must not starve them.
+    waiting: Vec<(usize, SyncSender<()>)>,
 }
 
 struct Piece {
@@ -76,11 +80,25 @@ impl Piece {
 impl WriteBehind {
     pub(crate) fn new(files: &[Shown], home: Arc<Home>) -> Self {
         let outputs = files.iter().filter(|file| file.write_behind).map(|file| file.file);
-        Self { home, outputs: outputs.map(|file| (file, Arc::new(Output { file, state: Mutex::default() }))).collect() }
+        Self {
+            home,
+            outputs: outputs.map(|file| (file, Arc::new(Output { file, state: Mutex::default(), counter: OnceLock::new() }))).collect(),
+        }
     }
 
     pub(crate) fn has(&self, file: u16) -> bool {
         self.outputs.contains_key(&file)
+    }
+
+    /// Call this before the first write.
+    pub(crate) fn count_in(&self, counter: OwnedFd) {
+        let counter = Arc::new(counter);
+        self.outputs.values().for_each(|output| drop(output.counter.set(counter.clone())));
+    }
+
+    /// Whether home lacks a write.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.outputs.values().any(|output| lock(&output.state).bytes > 0)
     }
 
     /// Takes what the guest writes; `then` learns when it may go on.
@@ -94,7 +112,8 @@ impl WriteBehind {
             drop(state);
             return then(Err(error));
         }
-        state.bytes += bytes.len();
+        let unwritten = state.bytes + bytes.len();
+        output.set_unwritten(&mut state, unwritten);
         if state.bytes > MAX_UNWRITTEN_BYTES {
             state.pieces.push_back(Piece { at, bytes, writer: Some(Box::new(then)) });
             drop(state);
@@ -109,11 +128,14 @@ impl WriteBehind {
         output.go_on(&self.home);
     }
 
-    /// Waits until home has written all that the guest has.
+    /// Waits until home has written all that the guest has until now.
     pub(crate) fn finish(&self, file: u16) {
         let Some(output) = self.outputs.get(&file) else { return };
         let (tell, done) = sync_channel(1);
-        lock(&output.state).waiting.push(tell);
+        let mut state = lock(&output.state);
+        let unwritten = state.bytes;
+        state.waiting.push((unwritten, tell));
+        drop(state);
         output.go_on(&self.home);
         let _ = done.recv();
     }
@@ -130,6 +152,15 @@ impl WriteBehind {
 }
 
 impl Output {
+    fn set_unwritten(&self, state: &mut State, bytes: usize) {
+        let before = std::mem::replace(&mut state.bytes, bytes);
+        let _ = match (self.counter.get(), before, bytes) {
+            (Some(counter), 0, 1..) => rustix::io::write(counter, &1_u64.to_ne_bytes()),
+            (Some(counter), 1.., 0) => rustix::io::read(counter, &mut [0; 8]),
+            _ => Ok(0),
+        };
+    }
+
     /// Has home write the next piece, if it has nothing to do.
     fn go_on(self: &Arc<Self>, home: &Arc<Home>) {
         let mut state = lock(&self.state);
@@ -139,7 +170,7 @@ impl Output {
         let Some(piece) = state.pieces.pop_front() else {
             let waiting = std::mem::take(&mut state.waiting);
             drop(state);
-            for waits in waiting {
+            for (_, waits) in waiting {
                 let _ = waits.try_send(());
             }
             return;
@@ -164,7 +195,12 @@ impl Output {
         };
         match written {
             Ok(count) => {
-                state.bytes -= count;
+                let unwritten = state.bytes - count;
+                self.set_unwritten(&mut state, unwritten);
+                state.waiting.iter_mut().for_each(|(before, _)| *before = before.saturating_sub(count));
+                for (_, waits) in state.waiting.extract_if(.., |(before, _)| *before == 0) {
+                    let _ = waits.try_send(());
+                }
                 piece.skip(count);
                 if !piece.bytes.is_empty() {
                     return state.pieces.push_front(piece);
@@ -176,7 +212,7 @@ impl Output {
                 // What follows was meant for the place behind it.
                 let lost = std::iter::once(piece).chain(state.pieces.drain(..));
                 let writers: Vec<Then> = lost.filter_map(|piece| piece.writer).collect();
-                state.bytes = 0;
+                self.set_unwritten(&mut state, 0);
                 state.error = Some(error);
                 state.is_told = !writers.is_empty();
                 drop(state);

@@ -19,7 +19,7 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
     let result = match what {
         What::Read { at, bytes } => read(file, *at, (*bytes).min(CHUNK_BYTES)),
         What::Write { at, bytes } => write(file, *at, bytes),
-        What::Move(jump) => go_to(file, *jump).map(|()| Done::Nothing),
+        What::Move(jump) => go_to(file, *jump).map(Done::Offset),
         What::Stat => rustix::fs::fstat(file).map(|stat| Done::Stat(shown(&stat))),
         What::Truncate { bytes } => rustix::fs::ftruncate(file, *bytes).map(|()| Done::Nothing),
         What::Sync { data_only: true } => rustix::fs::fdatasync(file).map(|()| Done::Nothing),
@@ -34,6 +34,7 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         | What::Check
         | What::AwaitChange { .. }
         | What::Tree(..)
+        | What::Memory(_)
         | What::Delegation(..) => {
             return Err(libc::ENOSYS);
         }
@@ -46,7 +47,7 @@ fn read(file: &File, at: Place, most: u32) -> rustix::io::Result<Done> {
     let count = match at {
         Place::At(offset) => read_all(file, &mut bytes, offset)?,
         Place::Here(jump) => {
-            jump.map_or(Ok(()), |jump| go_to(file, jump))?;
+            jump.map(|jump| go_to(file, jump)).transpose()?;
             rustix::io::read(file, &mut bytes)?
         }
     };
@@ -72,19 +73,19 @@ fn write(file: &File, at: Place, bytes: &[u8]) -> rustix::io::Result<Done> {
     let count = match at {
         Place::At(offset) => rustix::io::pwrite(file, bytes, offset)?,
         Place::Here(jump) => {
-            jump.map_or(Ok(()), |jump| go_to(file, jump))?;
+            jump.map(|jump| go_to(file, jump)).transpose()?;
             rustix::io::write(file, bytes)?
         }
     };
     Ok(Done::Count(count as u32))
 }
 
-fn go_to(file: &File, jump: Jump) -> rustix::io::Result<()> {
+fn go_to(file: &File, jump: Jump) -> rustix::io::Result<u64> {
     let to = match jump {
         Jump::To(offset) => SeekFrom::Start(offset),
         Jump::By(bytes) => SeekFrom::Current(bytes),
     };
-    rustix::fs::seek(file, to).map(drop)
+    rustix::fs::seek(file, to)
 }
 
 /// Whether two descriptions are of one file. No file server is asked.
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(read_text(&file, Place::Here(None), 4), "one ");
         assert_eq!(read_text(&file, Place::At(8), 5), "three");
         assert_eq!(read_text(&file, Place::Here(Some(Jump::By(-2))), 1), "e");
-        execute(&file, &What::Move(Jump::To(4))).unwrap();
+        assert_eq!(execute(&file, &What::Move(Jump::To(4))), Ok(Done::Offset(4)));
         let mut rest = String::new();
         file.read_to_string(&mut rest).unwrap();
         assert_eq!(rest, "two three");

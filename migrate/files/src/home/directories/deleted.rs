@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
+use mosix_protocol::shared_memory::Kind;
 use mosix_sys::procfs;
 
 use super::rivals::is_stub;
@@ -28,6 +29,8 @@ fn deleted_files(pid: i32) -> Vec<(FileId, String)> {
     let maps = procfs::text(pid, "maps").unwrap_or_default();
     let mapped =
         maps.lines().filter(|line| line.ends_with(DELETED)).filter_map(procfs::MapEntry::parse).filter(|mapping| mapping.is_shared());
+    // These stay at home, and are not copied.
+    let mapped = mapped.filter(|mapping| !mapping.is_writable() || Kind::of_mapping(mapping.name, mapping.addresses()).is_none());
     let open = procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}"));
     let deleted = |link: String| {
         let name = std::fs::read_link(&link).ok()?.to_string_lossy().strip_suffix(DELETED)?.to_owned();

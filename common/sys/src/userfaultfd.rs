@@ -1,13 +1,16 @@
-//! The requests of userfaultfd(2) that the server makes, each wrapped once. All `unsafe` of the module is here.
+//! The requests of userfaultfd(2) that serve page faults, each wrapped once.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use nix::errno::Errno;
 
+/// Flags of userfaultfd(2) that any user may pass: `O_CLOEXEC`, `O_NONBLOCK` and `UFFD_USER_MODE_ONLY`.
+pub const FOR_USER_FAULTS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK | 1) as u64;
+
 /// What became of a request to put pages somewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Placed {
+pub enum Placed {
     /// So many bytes from the start are in place, and who waited for them runs.
     Bytes(u64),
     /// The first page is there already. Nobody was woken.
@@ -22,15 +25,32 @@ pub(super) enum Placed {
 
 /// What the kernel tells. Addresses are multiples of the page size except for [`Event::Fault`].
 #[derive(Debug)]
-pub(super) enum Event {
-    /// A thread waits for the page that holds this address.
-    Fault(u64),
+pub enum Event {
+    /// A thread waits for a page.
+    Fault {
+        /// An address in the page.
+        address: u64,
+        /// The thread in its own PID namespace; 0 without [`follow_threads`].
+        thread: i32,
+    },
     /// The process has forked, and the child has this descriptor of its own. The parent waited for the event to be read.
     Fork(OwnedFd),
     /// mremap(2): what was at `from` is at `to`.
-    Moved { from: u64, to: u64, length_bytes: u64 },
+    Moved {
+        /// Old address.
+        from: u64,
+        /// New address.
+        to: u64,
+        /// Length.
+        length_bytes: u64,
+    },
     /// The contents are, or are going to be, dropped.
-    Dropped { start: u64, end: u64 },
+    Dropped {
+        /// First address.
+        start: u64,
+        /// First address behind them.
+        end: u64,
+    },
 }
 
 #[repr(C)]
@@ -58,13 +78,45 @@ struct WakeRequest {
 
 /// The ioctl numbers of `linux/userfaultfd.h`.
 mod request {
+    nix::ioctl_readwrite!(api, 0xaa, 0x3f, [u64; 3]);
+    nix::ioctl_readwrite!(register, 0xaa, 0x00, [u64; 4]);
+    nix::ioctl_readwrite!(map, 0xaa, 0x07, super::ZeroRequest);
     nix::ioctl_read!(wake, 0xaa, 0x02, super::WakeRequest);
     nix::ioctl_readwrite!(copy, 0xaa, 0x03, super::CopyRequest);
     nix::ioctl_readwrite!(zero, 0xaa, 0x04, super::ZeroRequest);
 }
 
+/// Sets a new userfaultfd up to name the thread of each fault, and to follow fork(2) and mremap(2). Needs `CAP_SYS_PTRACE`.
+pub fn follow_threads(uffd: BorrowedFd<'_>) -> io::Result<()> {
+    // `UFFD_FEATURE_` `EVENT_FORK`, `EVENT_REMAP`, `MISSING_SHMEM`, `THREAD_ID` and `MINOR_SHMEM`.
+    const FEATURES: u64 = 1 << 1 | 1 << 2 | 1 << 5 | 1 << 8 | 1 << 10;
+    let mut order = [0xaa, FEATURES, 0];
+    // SAFETY: the array is the kernel's uffdio_api; no memory of ours besides it is used.
+    unsafe { request::api(uffd.as_raw_fd(), &raw mut order) }?;
+    Ok(())
+}
+
+/// Makes the first access to each page of a shared mapping of tmpfs fault, whether or not the file has the page.
+pub fn trap_shared(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
+    // `UFFDIO_REGISTER_MODE_` `MISSING` and `MINOR`.
+    const MODES: u64 = 1 | 1 << 2;
+    let mut order = [start, length_bytes, MODES, 0];
+    // SAFETY: the array is the kernel's uffdio_register; no memory of ours besides it is used.
+    unsafe { request::register(uffd.as_raw_fd(), &raw mut order) }?;
+    Ok(())
+}
+
+/// Whether the process has ended, or runs another program.
+#[must_use]
+pub fn has_ended(uffd: BorrowedFd<'_>) -> bool {
+    // `UFFDIO_CONTINUE` at an address that the kernel never chooses for a mapping: a living process makes it fail with another error.
+    let mut order = ZeroRequest { start: 0x10_0000, length_bytes: 4096, mode: 0, done: 0 };
+    // SAFETY: the structure is the kernel's uffdio_continue; no memory of ours besides it is used.
+    (unsafe { request::map(uffd.as_raw_fd(), &raw mut order) }) == Err(Errno::ESRCH)
+}
+
 /// Puts copies of `bytes` (whole pages) at `to`.
-pub(super) fn copy(uffd: BorrowedFd<'_>, to: u64, bytes: &[u8]) -> io::Result<Placed> {
+pub fn copy(uffd: BorrowedFd<'_>, to: u64, bytes: &[u8]) -> io::Result<Placed> {
     let mut order = CopyRequest { to, from: bytes.as_ptr() as u64, length_bytes: bytes.len() as u64, mode: 0, done: 0 };
     // SAFETY: the structure is the kernel's uffdio_copy. It reads `bytes`, which outlive the call, and writes to the other process only.
     let result = unsafe { request::copy(uffd.as_raw_fd(), &raw mut order) };
@@ -72,7 +124,7 @@ pub(super) fn copy(uffd: BorrowedFd<'_>, to: u64, bytes: &[u8]) -> io::Result<Pl
 }
 
 /// Puts pages of zeros there.
-pub(super) fn zero(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<Placed> {
+pub fn zero(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<Placed> {
     let mut order = ZeroRequest { start, length_bytes, mode: 0, done: 0 };
     // SAFETY: the structure is the kernel's uffdio_zeropage; no memory of ours besides it is used.
     let result = unsafe { request::zero(uffd.as_raw_fd(), &raw mut order) };
@@ -80,7 +132,7 @@ pub(super) fn zero(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::R
 }
 
 /// Lets threads that wait for pages of this range try again.
-pub(super) fn wake(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
+pub fn wake(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
     let mut order = WakeRequest { start, length_bytes };
     // SAFETY: the structure is the kernel's uffdio_range; no memory of ours besides it is used.
     unsafe { request::wake(uffd.as_raw_fd(), &raw mut order) }?;
@@ -104,15 +156,8 @@ fn placed(result: nix::Result<i32>, done: i64, length_bytes: u64) -> io::Result<
 
 const MESSAGE_BYTES: usize = 32;
 
-/// Takes over the descriptors of one SCM_RIGHTS message, which must have been received just now and be used nowhere else. Returns the last;
-/// others are closed.
-pub(super) fn own_received(numbers: &[RawFd]) -> Option<OwnedFd> {
-    // SAFETY: the kernel made these descriptors in our table for this message, and the caller gives them away.
-    numbers.iter().fold(None, |_, number| Some(unsafe { OwnedFd::from_raw_fd(*number) }))
-}
-
 /// The next event, if there is one.
-pub(super) fn next_event(uffd: BorrowedFd<'_>) -> io::Result<Option<Event>> {
+pub fn next_event(uffd: BorrowedFd<'_>) -> io::Result<Option<Event>> {
     let mut message = [0; MESSAGE_BYTES];
     match nix::unistd::read(uffd, &mut message) {
         Ok(MESSAGE_BYTES) => {}
@@ -124,7 +169,7 @@ pub(super) fn next_event(uffd: BorrowedFd<'_>) -> io::Result<Option<Event>> {
     let (first, second, third) = (word(8), word(16), word(24));
     // Numbers and layouts of `struct uffd_msg`.
     match message.first() {
-        Some(0x12) => Ok(Some(Event::Fault(second))),
+        Some(0x12) => Ok(Some(Event::Fault { address: second, thread: third as i32 })),
         Some(0x13) => {
             // The union's 32-bit member, in the first bytes.
             let number = message.get(8..).and_then(<[u8]>::first_chunk).map_or(-1, |bytes| i32::from_ne_bytes(*bytes));

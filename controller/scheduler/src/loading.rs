@@ -1,0 +1,25 @@
+//! Recognises a process that loads its libraries from home. It waits for many round trips then, which says nothing about its later speed.
+
+use std::time::{Duration, Instant};
+
+use mosix_protocol::local::{Process, is_library};
+
+/// Loading has ended after this time without a library. In between, a process searches for the next one and initialises the last.
+const QUIET: Duration = Duration::from_secs(3);
+/// Maximum duration of a start-up. For a process that goes on longer, such as a linter, reading these files is the job.
+const MAX_DURATION: Duration = Duration::from_secs(30);
+
+/// The times of the first and the last report of the current phase of loading.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Loading(Option<(Instant, Instant)>);
+
+impl Loading {
+    /// Processes a report about the process. Returns true if it is starting up.
+    pub(crate) fn on_report(&mut self, process: &Process, now: Instant) -> bool {
+        self.0 = self.0.filter(|(_, last)| now.saturating_duration_since(*last) < QUIET);
+        if process.busiest.as_deref().is_some_and(is_library) {
+            self.0 = Some((self.0.map_or(now, |(first, _)| first), now));
+        }
+        self.0.is_some_and(|(first, _)| now.saturating_duration_since(first) < MAX_DURATION)
+    }
+}

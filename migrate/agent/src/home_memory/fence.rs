@@ -1,0 +1,127 @@
+//! Delays a post until home has the guest's earlier output: another process may write to the same terminal next, or poll the pipe.
+//!
+//! Output travels on the group stream, and posts on the file stream. Init counts its messages with output, and home echoes that count behind them.
+//! Home may still be waiting for a slow reader then, which may itself be waiting for the post. So pipes with several writers are served instead.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
+
+use nix::poll::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
+
+/// Init answers nothing during a dump, which must be able to stop the thread.
+const ANSWER_LIMIT_MS: u8 = 20;
+/// Pause before a thread asks again.
+const PAUSE: Duration = Duration::from_micros(200);
+/// Maximum number of waiting threads. Beyond it, entries of threads that have ended are dropped with all others.
+const MAX_WAITING: usize = 4096;
+
+/// Init's end.
+pub(crate) struct Requests {
+    socket: OwnedFd,
+    /// The counts of output messages that were last sent to home for an echo, and that have come back.
+    asked: u64,
+    pub(crate) arrived: u64,
+}
+
+/// The supervisor's end.
+pub(crate) struct Fence {
+    socket: OwnedFd,
+    requests: u64,
+    /// The count for which each thread waits.
+    waiting: BTreeMap<i32, u64>,
+}
+
+pub(super) fn pair() -> io::Result<(Requests, Fence)> {
+    let (inits, socket) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+    Ok((Requests { socket: inits, asked: 0, arrived: 0 }, Fence { socket, requests: 0, waiting: BTreeMap::new() }))
+}
+
+impl AsFd for Requests {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl AsFd for Fence {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl Requests {
+    /// The number of the next request. `None`: the supervisor has ended.
+    pub(crate) fn take(&self) -> Option<u64> {
+        receive(&self.socket).map(|[number]| number)
+    }
+
+    /// Answers a request when all output has been read, and `sent` messages of it are on their way. Returns whether home must echo that count.
+    pub(crate) fn answer(&mut self, request: u64, sent: u64) -> bool {
+        transmit(&self.socket, [request, sent, self.arrived]);
+        std::mem::replace(&mut self.asked, sent) < sent
+    }
+}
+
+impl Fence {
+    /// See [`mosix_shm::guest::Surroundings::has_output_arrived`].
+    pub(super) fn has_output_arrived(&mut self, tid: i32) -> bool {
+        let Some([sent, arrived]) = self.ask() else { return false };
+        let needed = self.waiting.remove(&tid).unwrap_or(sent);
+        if arrived < needed {
+            if self.waiting.len() >= MAX_WAITING {
+                self.waiting.clear();
+            }
+            self.waiting.insert(tid, needed);
+            std::thread::sleep(PAUSE);
+        }
+        arrived >= needed
+    }
+
+    fn ask(&mut self) -> Option<[u64; 2]> {
+        self.requests += 1;
+        transmit(&self.socket, [self.requests]);
+        while poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], ANSWER_LIMIT_MS) == Ok(1) {
+            let [request, sent, arrived] = receive(&self.socket)?;
+            if request == self.requests {
+                return Some([sent, arrived]);
+            }
+        }
+        None
+    }
+}
+
+/// A packet for which the socket has no room is dropped: the supervisor asks again.
+fn transmit<const N: usize>(socket: &OwnedFd, numbers: [u64; N]) {
+    let _ = send(socket, numbers.map(u64::to_ne_bytes).as_flattened(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+}
+
+fn receive<const N: usize>(socket: &OwnedFd) -> Option<[u64; N]> {
+    let mut numbers = [[0; 8]; N];
+    loop {
+        match recv(socket, numbers.as_flattened_mut(), RecvFlags::empty()) {
+            Err(Errno::INTR) => {}
+            result => return result.is_ok_and(|(length, _)| length == 8 * N).then(|| numbers.map(u64::from_ne_bytes)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_waits_only_for_the_output_before_its_first_request() {
+        let (mut requests, mut fence) = pair().unwrap();
+        // Each answer is queued before its request, so that no thread is needed.
+        let mut passes = |tid, sent, arrived| {
+            requests.arrived = arrived;
+            (requests.answer(fence.requests + 1, sent), fence.has_output_arrived(tid))
+        };
+        assert_eq!(passes(7, 0, 0), (false, true));
+        assert_eq!([passes(7, 2, 0), passes(7, 2, 0)], [(true, false), (false, false)]);
+        assert_eq!([passes(7, 5, 2), passes(7, 5, 2)], [(true, true), (false, false)]);
+    }
+}

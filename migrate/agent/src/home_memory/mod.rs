@@ -1,0 +1,168 @@
+//! The guest's semaphores and shared values that stay at home ([`mosix_shm`]).
+//!
+//! [`HomeMemory`] is init's part: it gives the restored processes stand-ins, or at home the originals. The supervisor emulates the accesses
+//! ([`server`]), keeps threads waiting on semaphores ([`waits`]), and recalls system calls on shared values ([`buffers`]). A post follows the
+//! guest's earlier output ([`fence`]).
+
+pub(crate) mod buffers;
+pub(crate) mod fence;
+pub(crate) mod server;
+mod waits;
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use mosix_criu::freezer::{Freezer, WAITING_ROOM};
+use mosix_criu::images::shared::{Redirected, redirect};
+use mosix_protocol::shared_memory::{Kind, STAND_INS, StandIn};
+use mosix_shm::departure::{self, Object};
+use mosix_sys::{Threads, visit};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+use crate::files::Files;
+
+/// Time limit for making one restored process create a userfaultfd.
+const VISIT_LIMIT: Duration = Duration::from_secs(30);
+
+/// Init's part.
+#[derive(Default)]
+pub(crate) struct HomeMemory {
+    /// Takes userfaultfds to the supervisor. `None`: the guest is at home, or cannot be recalled.
+    to_server: Option<OwnedFd>,
+    fence: Option<fence::Requests>,
+    /// The mappings of stand-ins in the images.
+    mappings: Vec<Redirected>,
+    /// The originals until CRIU has mapped them; away, the userfaultfds. If the last descriptor of one is closed, the stand-ins become plain memory.
+    kept: Vec<OwnedFd>,
+}
+
+impl HomeMemory {
+    /// For a guest that is away. `link` leads to the file server.
+    pub(crate) fn with_server(link: UnixStream) -> Result<(Self, server::Ends)> {
+        let (to_server, from_init) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        let (requests, fence) = fence::pair()?;
+        Ok((Self { to_server: Some(to_server), fence: Some(requests), ..Self::default() }, server::Ends::new(from_init, link, fence)?))
+    }
+
+    /// The images are complete: gives their mappings of home's objects a file on this node.
+    pub(crate) fn provide(&mut self, images_dir: &Path, files: &mut Files, is_home: bool) -> Result<()> {
+        let objects = departure::listed(images_dir).context("cannot read the list of semaphores")?;
+        if objects.is_empty() {
+            return Ok(());
+        }
+        if is_home {
+            let paths = objects.iter().map(|object| Ok((object.key.clone(), self.open_original(object)?))).collect::<Result<_>>()?;
+            return Ok(redirect(images_dir, &paths).map(drop)?);
+        }
+        ensure!(self.to_server.is_some(), "it shares semaphores with its home, which this node can serve only together with home's files");
+        files.attach(objects.iter().map(|object| object.original.clone()).collect()).context("its home cannot serve its semaphores")?;
+        fs::create_dir(STAND_INS)?;
+        let mut paths = BTreeMap::new();
+        for (number, object) in objects.iter().enumerate() {
+            let name = Path::new(OsStr::from_bytes(&object.original.path)).file_name().unwrap_or_default().to_string_lossy();
+            // glibc's names have up to 255 bytes, too.
+            let path = Path::new(STAND_INS).join(format!("{number}-{}", name.escape_default().take(100).collect::<String>()));
+            object.create_stand_in(&path).with_context(|| format!("cannot create {}", path.display()))?;
+            paths.insert(object.key.clone(), path);
+        }
+        self.mappings = redirect(images_dir, &paths)?;
+        buffers::publish(&self.addresses(Kind::Values)).context("cannot record the addresses of its shared values")
+    }
+
+    fn open_original(&mut self, object: &Object) -> Result<PathBuf> {
+        let name = || format!("cannot open {}", String::from_utf8_lossy(&object.original.path));
+        let file: File = object.original.open(None).with_context(name)?;
+        let path = format!("/proc/1/fd/{}", file.as_raw_fd()).into();
+        self.kept.push(file.into());
+        Ok(path)
+    }
+
+    /// The addresses at which any process has stand-ins of this kind, with neighbours joined.
+    pub(crate) fn addresses(&self, kind: Kind) -> Vec<Range<u64>> {
+        let is_of_kind = |mapping: &&Redirected| mapping.path.to_str().and_then(StandIn::at).is_some_and(|stand_in| stand_in.kind == kind);
+        let mut all: Vec<Range<u64>> = self.mappings.iter().filter(is_of_kind).map(|mapping| mapping.addresses.clone()).collect();
+        all.sort_by_key(|range| range.start);
+        all.dedup_by(|next, last| {
+            let touches = next.start <= last.end;
+            if touches {
+                last.end = last.end.max(next.end);
+            }
+            touches
+        });
+        all
+    }
+
+    pub(crate) fn has_stand_ins(&self) -> bool {
+        !self.mappings.is_empty()
+    }
+
+    /// The supervisor's requests, if it can have any.
+    pub(crate) fn fence(&mut self) -> Option<&mut fence::Requests> {
+        self.fence.as_mut()
+    }
+
+    /// Readable when the supervisor has a request, or has ended.
+    pub(crate) fn interest(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
+        self.fence.as_ref().filter(|_| self.has_stand_ins()).map(AsFd::as_fd)
+    }
+
+    /// The supervisor has ended, with the userfaultfds of the guest's forked processes. If any process is left, it must not run on.
+    pub(crate) fn server_has_ended(&mut self, guest: &Freezer) -> Result<()> {
+        self.fence = None;
+        guest.kill().context("cannot end a guest whose semaphores are not served")
+    }
+
+    /// CRIU is about to resume the guest: keeps it from running until [`Self::arm`].
+    pub(crate) fn hold(&self, guest: &Freezer, mut pids: impl Iterator<Item = i32>) -> Result<()> {
+        if self.has_stand_ins() {
+            let room = Freezer::create(guest.dir().join(WAITING_ROOM))?;
+            pids.try_for_each(|pid| room.enter(pid))?;
+        }
+        Ok(())
+    }
+
+    /// CRIU has detached: makes the stand-ins fault, and lets the guest run. After an error none of it has run, and it stays frozen.
+    pub(crate) fn arm(&mut self, guest: &Freezer) -> Result<()> {
+        let Some(to_server) = self.to_server.as_ref().filter(|_| self.has_stand_ins()) else {
+            self.kept.clear();
+            return Ok(());
+        };
+        let room = Freezer::known(guest.dir().join(WAITING_ROOM));
+        for mappings in self.mappings.chunk_by(|one, next| one.pid == next.pid) {
+            let (pid, addresses): (_, Vec<_>) = (mappings[0].pid, mappings.iter().map(|mapping| mapping.addresses.clone()).collect());
+            let armed = visit(pid, Threads::All, VISIT_LIMIT, |stopped| {
+                // A frozen process runs no injected call.
+                let armed = match guest.enter(pid) {
+                    Ok(()) => mosix_shm::guest::arm(stopped, pid, &addresses),
+                    Err(error) => Ok(Err(error)),
+                };
+                if room.enter(pid).is_err() {
+                    let _ = mosix_sys::sys::kill(pid, libc::SIGKILL);
+                }
+                armed
+            });
+            let uffd = armed?.context("cannot register its semaphores with a userfaultfd (needs Linux 5.14)")?;
+            mosix_sys::descriptors::send(to_server.as_fd(), uffd.as_fd()).context("the supervisor of system calls has ended")?;
+            self.kept.push(uffd);
+        }
+        Ok(())
+    }
+
+    /// Lets the armed guest run.
+    pub(crate) fn release(&self, guest: &Freezer) -> Result<()> {
+        if self.has_stand_ins() {
+            let room = Freezer::known(guest.dir().join(WAITING_ROOM));
+            room.read_members()?.into_iter().try_for_each(|pid| mosix_criu::freezer::enter_or_gone(guest.dir(), pid))?;
+            room.remove();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,152 @@
+//! The supervisor's thread for faults on stand-ins and waits on semaphores.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use mosix_protocol::agent::HeldCall;
+use mosix_shm::guest::{Faults, Link, Surroundings};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, ppoll};
+use nix::sys::eventfd::{EfdFlags, EventFd};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::fence::Fence;
+use super::waits::{Waits, semaphore_of};
+use crate::recall::notifier::{Held, Notifier};
+use crate::recall::register;
+
+/// What the supervisor inherits from init.
+pub(crate) struct Ends {
+    from_init: OwnedFd,
+    link: UnixStream,
+    fence: Fence,
+    /// Readable when a wait has been queued, or the queue is closed.
+    bell: Arc<EventFd>,
+}
+
+/// Passes held calls to the thread, which ends when this is dropped.
+pub(crate) struct Queue {
+    /// Holds at most one call of each thread.
+    waits: Option<Sender<(Held, u16)>>,
+    bell: Arc<EventFd>,
+}
+
+impl Queue {
+    /// Takes a call if it waits on a semaphore of home.
+    pub(crate) fn take(&self, call: &Held) -> bool {
+        let is_taken = semaphore_of(call).zip(self.waits.as_ref()).is_some_and(|(object, waits)| waits.send((*call, object)).is_ok());
+        is_taken && self.bell.write(1).is_ok()
+    }
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        self.waits = None;
+        let _ = self.bell.write(1);
+    }
+}
+
+impl Ends {
+    pub(super) fn new(from_init: OwnedFd, link: UnixStream, fence: Fence) -> io::Result<Self> {
+        Ok(Self { from_init, link, fence, bell: Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?) })
+    }
+
+    pub(crate) fn descriptors(&self) -> [RawFd; 4] {
+        [self.from_init.as_fd(), self.link.as_fd(), self.fence.as_fd(), self.bell.as_fd()].map(|fd| fd.as_raw_fd())
+    }
+
+    /// Returns the queue, and the thread's function.
+    pub(crate) fn into_server(self, notifier: &OnceLock<Notifier>) -> (Queue, impl FnOnce() + Send) {
+        let (waits, queued) = channel();
+        (Queue { waits: Some(waits), bell: self.bell.clone() }, move || self.serve(&queued, notifier))
+    }
+
+    fn serve(self, queued: &Receiver<(Held, u16)>, notifier: &OnceLock<Notifier>) {
+        let _ = std::fs::write("/proc/thread-self/comm", mosix_sys::visit::BRIEF_TRACER);
+        // Each forked process takes a descriptor.
+        let limit = getrlimit(Resource::Nofile);
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+        let Self { from_init, link, fence, bell } = self;
+        let mut server = Server { from_init, bell, link: Link::new(link), fence, faults: Faults::default(), waits: Waits::default() };
+        loop {
+            match server.step(queued, notifier) {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) if server.faults.interests().next().is_some() => {
+                    eprintln!("mosix-agent: the guest ends, because its semaphores cannot be served: {error:#}");
+                    // Before the userfaultfds are closed. This reaches all processes of the namespace but init and the caller.
+                    let _ = mosix_sys::sys::kill(-1, libc::SIGKILL);
+                    return;
+                }
+                // The guest has no stand-ins, and init or the file server has ended.
+                Err(_) => return,
+            }
+        }
+    }
+}
+
+struct Server {
+    from_init: OwnedFd,
+    bell: Arc<EventFd>,
+    link: Link,
+    fence: Fence,
+    faults: Faults,
+    waits: Waits,
+}
+
+impl Server {
+    /// Returns false when all processes of the guest have ended.
+    fn step(&mut self, queued: &Receiver<(Held, u16)>, notifier: &OnceLock<Notifier>) -> Result<bool> {
+        let ready = self.wait()?;
+        let [from_init, bell, link, spaces @ ..] = &ready[..] else { return Ok(true) };
+        if *link {
+            self.link.receive().context("the server of home's files has ended")?;
+        }
+        self.faults.serve(spaces, &mut self.link, &mut self.fence)?;
+        if *from_init {
+            self.faults.add(mosix_sys::descriptors::receive(self.from_init.as_fd())?.context("init has ended")?);
+        }
+        if let Some(notifier) = notifier.get() {
+            self.waits.advance(&self.link.take_woken(), notifier);
+        }
+        if !*bell {
+            return Ok(true);
+        }
+        let _ = self.bell.read();
+        loop {
+            match (queued.try_recv(), notifier.get()) {
+                (Ok((call, object)), Some(notifier)) => self.waits.add(call, object, notifier, &mut self.link)?,
+                (result, _) => return Ok(!matches!(result, Err(TryRecvError::Disconnected))),
+            }
+        }
+    }
+
+    fn wait(&self) -> Result<Vec<bool>> {
+        let all = [self.from_init.as_fd(), self.bell.as_fd(), self.link.as_fd()].into_iter().chain(self.faults.interests());
+        let mut fds: Vec<PollFd<'_>> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+        let due = self.faults.due().into_iter().chain(self.waits.due()).min();
+        match ppoll(&mut fds, due.map(|due| due.saturating_duration_since(Instant::now()).into()), None) {
+            Ok(_) | Err(Errno::EINTR) => Ok(fds.iter().map(|fd| fd.any().unwrap_or(false)).collect()),
+            Err(errno) => Err(errno).context("ppoll"),
+        }
+    }
+}
+
+impl Surroundings for Fence {
+    fn has_output_arrived(&mut self, tid: i32) -> bool {
+        Self::has_output_arrived(self, tid)
+    }
+
+    fn is_recalled(&self, tid: i32) -> bool {
+        register::has(tid)
+    }
+
+    fn recall(&mut self, tid: i32, name: &str) {
+        register::note_fault(tid, HeldCall::new("a bulk or atomic access", &format!("/dev/shm/{name}"), false));
+    }
+}

@@ -1,0 +1,58 @@
+//! Messages about shared memory that stays at home (`mosix-shm`). They travel on the file stream, so that a semaphore orders writes to files as a
+//! lock does.
+
+use serde::{Deserialize, Serialize};
+
+use crate::trees::nameless::Nameless;
+
+/// Size and alignment of a cell, the unit of an [`Exchange`].
+pub const CELL_BYTES: u64 = 16;
+
+/// A call on home's shared memory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemoryCall {
+    /// Keeps this file for as long as the stream exists, under the next number from 0.
+    Attach(Nameless),
+    /// Answered with [`Done::Cell`](crate::protocol::Done::Cell): the contents before.
+    Exchange(Exchange),
+    /// Waits on the futex at the start of an object, as `FUTEX_WAIT` does. May be answered without a reason.
+    Wait {
+        /// Number of the object.
+        object: u16,
+        /// The value for which to sleep.
+        expected: u32,
+    },
+}
+
+/// An atomic compare-and-exchange on some bytes of a cell. The masks have all bits of those bytes set.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exchange {
+    /// Number of the object.
+    pub object: u16,
+    /// Offset of the cell.
+    pub offset: u32,
+    /// The bytes that must be as in `expected`.
+    pub read: u128,
+    /// What the guest has assumed.
+    pub expected: u128,
+    /// The bytes that then become as in `new`.
+    pub written: u128,
+    /// What the guest stores.
+    pub new: u128,
+    /// The guest may conclude from the result that others have changed files.
+    pub acquires: bool,
+}
+
+impl Exchange {
+    /// The contents after this exchange on a cell that has `old`. `None`: the comparison fails.
+    #[must_use]
+    pub fn apply(&self, old: u128) -> Option<u128> {
+        ((old ^ self.expected) & self.read == 0).then_some(old & !self.written | self.new & self.written)
+    }
+}
+
+/// Whether a semaphore has been posted. Its count is the first `int` in glibc and in musl.
+#[must_use]
+pub fn is_post(old: u128, new: u128) -> bool {
+    new as i32 > old as i32
+}

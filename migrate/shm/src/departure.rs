@@ -1,0 +1,175 @@
+//! The source's part of a move: finds the objects that stay at home, and lists them beside the images.
+//!
+//! An object stays if it has a name, or if a process outside the group has it. Home's shim counts as one, because it holds the object for guests.
+//! CRIU copies any other object like each deleted file, so that a pool that moves as a whole pays no round trips.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use mosix_files::trees::nameless::Nameless;
+use mosix_protocol::local::MoveError;
+use mosix_protocol::shared_memory::{Kind, MAX_OBJECTS, StandIn};
+use mosix_sys::procfs::{self, MapEntry};
+use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, XattrFlags, statx};
+use serde::{Deserialize, Serialize};
+
+/// In the image directory: the list of objects.
+const LIST: &str = "home-memory";
+/// Extended attribute of a stand-in: the original.
+const ORIGINAL: &str = "trusted.mosix.original";
+const MAX_ORIGINAL_BYTES: usize = 1024;
+
+/// Device and inode number.
+type FileId = (u64, u64);
+
+/// A file that stays at home.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Object {
+    /// CRIU's name of the mapped file, which is external to the images.
+    pub key: String,
+    /// The file at home.
+    pub original: Nameless,
+    /// Its size.
+    pub bytes: u64,
+}
+
+impl Object {
+    /// Creates an empty stand-in at `path`, from which the next move learns the original.
+    ///
+    /// # Errors
+    /// The file cannot be created.
+    pub fn create_stand_in(&self, path: &Path) -> io::Result<()> {
+        let file = fs::File::create_new(path)?;
+        file.set_len(self.bytes)?;
+        Ok(rustix::fs::fsetxattr(&file, ORIGINAL, &postcard::to_stdvec(&self.original).map_err(io::Error::other)?, XattrFlags::empty())?)
+    }
+}
+
+/// A mapping of an object or of a stand-in.
+struct Mapped {
+    /// In `/proc`.
+    link: String,
+    status: Statx,
+    is_stand_in: bool,
+}
+
+impl Mapped {
+    fn id(&self) -> FileId {
+        id_of(&self.status)
+    }
+
+    fn object(&self, key: &str) -> io::Result<Object> {
+        let original = if self.is_stand_in {
+            let mut value = [0; MAX_ORIGINAL_BYTES];
+            let length = rustix::fs::getxattr(&self.link, ORIGINAL, &mut value[..])?;
+            postcard::from_bytes(&value[..length]).map_err(io::Error::other)?
+        } else {
+            Nameless::at(&self.link, None)?
+        };
+        Ok(Object { key: key.to_owned(), original, bytes: self.status.stx_size })
+    }
+}
+
+/// The files that a group had mapped when its objects were listed, by CRIU's names.
+#[derive(Debug)]
+pub struct Listed(BTreeSet<String>);
+
+impl Listed {
+    /// Checks that the stopped processes have mapped no further object.
+    ///
+    /// # Errors
+    /// They have; it wraps a transient [`MoveError`].
+    pub fn check(&self, pids: &[i32]) -> io::Result<()> {
+        if mapped(pids).keys().all(|key| self.0.contains(key)) {
+            return Ok(());
+        }
+        Err(io::Error::other(MoveError::transient("the process has just opened a semaphore; try again")))
+    }
+}
+
+/// Lists the objects of these processes in the image directory `dir`. Writes nothing if there are none.
+///
+/// # Errors
+/// There are too many, or the list cannot be written.
+pub fn list(pids: &[i32], dir: &Path) -> io::Result<Listed> {
+    let all = mapped(pids);
+    let is_reachable = |mapped: &Mapped| mapped.is_stand_in || mapped.status.stx_nlink > 0;
+    let exclusive = without_other_users(all.values().filter(|mapped| !is_reachable(mapped)).map(Mapped::id).collect(), pids);
+    let staying = all.iter().filter(|(_, mapped)| !exclusive.contains(&mapped.id()));
+    let objects = staying.map(|(key, mapped)| mapped.object(key)).collect::<io::Result<Vec<_>>>().map_err(|error| match error.kind() {
+        ErrorKind::NotFound => io::Error::other(MoveError::transient("the process has just closed a semaphore; try again")),
+        _ => error,
+    })?;
+    if objects.len() > MAX_OBJECTS {
+        return Err(io::Error::other(format!("it shares more than {MAX_OBJECTS} semaphores with other processes, so it stays")));
+    }
+    if !objects.is_empty() {
+        fs::write(dir.join(LIST), postcard::to_stdvec(&objects).map_err(io::Error::other)?)?;
+    }
+    Ok(Listed(all.into_keys().collect()))
+}
+
+/// The objects that are listed in the image directory `dir`.
+///
+/// # Errors
+/// The list cannot be read.
+pub fn listed(dir: &Path) -> io::Result<Vec<Object>> {
+    match fs::read(dir.join(LIST)) {
+        Ok(bytes) => postcard::from_bytes(&bytes).map_err(io::Error::other),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// The mapped objects and stand-ins by CRIU's names.
+fn mapped(pids: &[i32]) -> BTreeMap<String, Mapped> {
+    let mut all = BTreeMap::new();
+    for pid in pids {
+        let maps = procfs::text(pid, "maps").unwrap_or_default();
+        for entry in procfs::maps(&maps).filter(MapEntry::writes_to_file) {
+            let is_stand_in = StandIn::at(entry.name).is_some();
+            if !is_stand_in && Kind::of_mapping(entry.name, entry.addresses()).is_none() {
+                continue;
+            }
+            let link = entry.link(*pid);
+            let Some(status) = status(&link) else { continue };
+            // In home's served trees it is a copy, or CRIU can find it by name.
+            if is_stand_in || nix::sys::statfs::statfs(link.as_str()).is_ok_and(|it| it.filesystem_type() == nix::sys::statfs::TMPFS_MAGIC)
+            {
+                all.insert(format!("file[{:x}:{:x}]", status.stx_mnt_id, status.stx_ino), Mapped { link, status, is_stand_in });
+            }
+        }
+    }
+    all
+}
+
+/// Those of `files` that no process but `pids` has mapped or open.
+fn without_other_users(mut files: BTreeSet<FileId>, pids: &[i32]) -> BTreeSet<FileId> {
+    // The parent is the most likely one.
+    let parent = pids.first().and_then(|pid| procfs::Stat::read(pid).ok()?.ppid());
+    let all = std::iter::once(()).flat_map(|()| procfs::pids().unwrap_or_default());
+    let mut others = parent.into_iter().chain(all).filter(|pid| !pids.contains(pid));
+    while !files.is_empty()
+        && let Some(pid) = others.next()
+    {
+        let open = procfs::fds(pid).unwrap_or_default().into_iter().filter_map(|fd| Some(id_of(&status(&format!("/proc/{pid}/fd/{fd}"))?)));
+        let open: Vec<FileId> = open.collect();
+        // Descriptors first: a file is mapped before it is closed.
+        let maps = procfs::text(pid, "maps").unwrap_or_default();
+        for id in open.into_iter().chain(procfs::maps(&maps).filter_map(|entry| entry.device().zip(entry.inode()))) {
+            files.remove(&id);
+        }
+    }
+    files
+}
+
+/// No file server is asked.
+fn status(link: &str) -> Option<Statx> {
+    statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID).ok()
+}
+
+fn id_of(status: &Statx) -> FileId {
+    (libc::makedev(status.stx_dev_major, status.stx_dev_minor), status.stx_ino)
+}

@@ -1,0 +1,220 @@
+//! Serves the page faults on stand-ins. None is ever resolved: the instruction is emulated, and the thread continues behind it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::{Duration, Instant};
+
+use mosix_files::memory::{Exchange, is_post};
+use mosix_protocol::shared_memory::{Kind, PAGE_BYTES, StandIn};
+use mosix_sys::procfs;
+use mosix_sys::userfaultfd::{self, Event};
+
+use super::thread::{Thread, cpu_of};
+use super::{Link, Pause};
+use crate::emulator::{self, Code, Cpu, Run};
+
+/// A fault that cannot be served at present is repeated after this long.
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+/// Exchanges during one stop of a thread. Signals and other threads have their turn in between.
+const MAX_ATTEMPTS: usize = 4;
+
+/// What the supervisor does for an access.
+pub trait Surroundings {
+    /// Whether home has all that the guest had written to pipes, sockets and its terminal when this thread first asked. Waits only briefly.
+    fn has_output_arrived(&mut self, tid: i32) -> bool;
+    /// Whether the thread waits to go home.
+    fn is_recalled(&self, tid: i32) -> bool;
+    /// Brings the guest home, because the thread's access to the object with this name cannot be emulated. It sleeps in its fault meanwhile.
+    fn recall(&mut self, tid: i32, name: &str);
+}
+
+/// The address spaces of a guest that have stand-ins.
+#[derive(Debug, Default)]
+pub struct Faults {
+    spaces: Vec<Space>,
+    /// The last known contents of cells, by object and offset.
+    cells: HashMap<(u16, u32), u128>,
+    /// When the deferred faults are repeated.
+    due: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Space {
+    uffd: OwnedFd,
+    /// The pages that have faulted, by address.
+    pages: BTreeMap<u64, Page>,
+    /// Pages on which threads sleep until [`Faults::due`].
+    deferred: Vec<u64>,
+    /// The last thread that was found at an instruction which is not emulated, with its address. It may just have entered a signal handler.
+    suspect: Option<(i32, u64)>,
+}
+
+#[derive(Debug, Clone)]
+struct Page {
+    object: u16,
+    offset: u64,
+    kind: Kind,
+    name: String,
+}
+
+/// What became of a fault.
+enum Outcome {
+    /// The thread runs, or has ended. If the access is still to be made, it faults again.
+    Released,
+    /// The thread must wait a moment, and nothing has released it.
+    Deferred,
+    /// The instruction at this address is not emulated.
+    Unsupported(u64),
+}
+
+impl Faults {
+    /// Adds an address space by the result of [`super::arm`].
+    pub fn add(&mut self, uffd: OwnedFd) {
+        self.spaces.push(Space { uffd, pages: BTreeMap::new(), deferred: Vec::new(), suspect: None });
+    }
+
+    /// Descriptors that become readable when [`Self::serve`] has work.
+    pub fn interests(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.spaces.iter().map(|space| space.uffd.as_fd())
+    }
+
+    /// When [`Self::serve`] must be called at the latest.
+    #[must_use]
+    pub fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Serves one event of each address space that `is_ready`, by its place in [`Self::interests`].
+    ///
+    /// # Errors
+    /// Faults cannot be served any more, so the guest must end.
+    pub fn serve(&mut self, is_ready: &[bool], link: &mut Link, surroundings: &mut impl Surroundings) -> io::Result<()> {
+        if self.due.take_if(|due| *due <= Instant::now()).is_some() {
+            for space in &mut self.spaces {
+                space.deferred.drain(..).for_each(|page| drop(userfaultfd::wake(space.uffd.as_fd(), page, PAGE_BYTES)));
+            }
+        }
+        let mut children = Vec::new();
+        for (space, _) in self.spaces.iter_mut().zip(is_ready).filter(|(_, is_ready)| **is_ready) {
+            // Before the read: a fault that was read before a dump may belong to a thread that has been copied since.
+            let no_dump = Pause::exclude();
+            match userfaultfd::next_event(space.uffd.as_fd())? {
+                Some(Event::Fault { address, thread }) => {
+                    let (page, mut access) = (address - address % PAGE_BYTES, Accessor { cells: &mut self.cells, link, surroundings });
+                    if no_dump.is_none() || !space.serve(thread, page, &mut access)? {
+                        space.deferred.push(page);
+                        self.due.get_or_insert(Instant::now() + RETRY_DELAY);
+                    }
+                }
+                Some(Event::Fork(uffd)) => children.push(uffd),
+                Some(Event::Moved { .. } | Event::Dropped { .. }) => space.pages.clear(),
+                None => {}
+            }
+        }
+        if !children.is_empty() {
+            // Nothing reports an exit or execve(2), so this bounds the number of address spaces.
+            self.spaces.retain(|space| !userfaultfd::has_ended(space.uffd.as_fd()));
+            children.into_iter().for_each(|uffd| self.add(uffd));
+        }
+        Ok(())
+    }
+}
+
+impl Space {
+    /// Returns false if the fault must be repeated.
+    fn serve(&mut self, tid: i32, address: u64, access: &mut Accessor<'_, impl Surroundings>) -> io::Result<bool> {
+        if access.surroundings.is_recalled(tid) {
+            return Ok(true);
+        }
+        let Some(page) = self.pages.get(&address).cloned().or_else(|| page_at(tid, address)) else { return Ok(false) };
+        self.pages.entry(address).or_insert_with(|| page.clone());
+        let suspect = self.suspect.take_if(|(suspect, _)| *suspect == tid);
+        match access.emulate(tid, address, &page)? {
+            Outcome::Released => {}
+            Outcome::Deferred => return Ok(false),
+            Outcome::Unsupported(rip) if suspect == Some((tid, rip)) => access.surroundings.recall(tid, &page.name),
+            // Two such threads must not displace each other for ever.
+            Outcome::Unsupported(rip) if self.suspect.is_none() => self.suspect = Some((tid, rip)),
+            Outcome::Unsupported(_) => access.surroundings.recall(tid, &page.name),
+        }
+        Ok(true)
+    }
+}
+
+fn page_at(tid: i32, address: u64) -> Option<Page> {
+    let maps = procfs::text(tid, "maps").ok()?;
+    let entry = procfs::maps(&maps).find(|entry| entry.addresses().is_some_and(|range| range.contains(&address)))?;
+    let StandIn { number, name, kind } = StandIn::at(entry.name)?;
+    Some(Page { object: number, offset: entry.offset()? + address - entry.addresses()?.start, kind, name: name.to_owned() })
+}
+
+/// Makes accesses at home.
+struct Accessor<'a, S> {
+    cells: &'a mut HashMap<(u16, u32), u128>,
+    link: &'a mut Link,
+    surroundings: &'a mut S,
+}
+
+impl<S: Surroundings> Accessor<'_, S> {
+    fn emulate(&mut self, tid: i32, address: u64, page: &Page) -> io::Result<Outcome> {
+        let thread = match Thread::stop(tid, || ()) {
+            Ok(thread) => thread,
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(Outcome::Released),
+            Err(_) => return Ok(Outcome::Deferred),
+        };
+        // From here on, an error of ptrace(2) means that the thread was killed.
+        let Ok(Some(registers)) = thread.registers() else { return Ok(Outcome::Released) };
+        let (mut cpu, (start, bytes)) = (cpu_of(registers), thread.code(registers.rip));
+        let code = Code { start, bytes: &bytes };
+        let Some(access) = emulator::access(&cpu, code).filter(|access| (address..address + PAGE_BYTES).contains(&access.cell)) else {
+            return Ok(Outcome::Unsupported(cpu.rip));
+        };
+        let Ok(vector) = access.vector.map(|number| thread.vector(number)).transpose() else { return Ok(Outcome::Released) };
+        cpu.vector = vector.unwrap_or(0);
+        let place = (page.object, (page.offset + access.cell - address) as u32);
+        let run = match self.run_at_home(tid, &cpu, |contents| emulator::run(&cpu, code, access.cell, contents), place, page.kind)? {
+            Ok(run) => run,
+            Err(outcome) => return Ok(outcome),
+        };
+        if let Some(number) = access.vector.filter(|_| run.cpu.vector != cpu.vector) {
+            let _ = thread.set_vector(number, run.cpu.vector);
+        }
+        let _ = thread.set_registers(registers, &run.cpu);
+        Ok(Outcome::Released)
+    }
+
+    /// Repeats `run` until home confirms the contents that it has assumed.
+    fn run_at_home(
+        &mut self,
+        tid: i32,
+        cpu: &Cpu,
+        run: impl Fn(u128) -> Option<Run>,
+        (object, offset): (u16, u32),
+        kind: Kind,
+    ) -> io::Result<Result<Run, Outcome>> {
+        let known = self.cells.entry((object, offset)).or_default();
+        // Among plain data a locked instruction belongs to a mutex, which needs futexes.
+        let run = |contents| run(contents).filter(|run| kind == Kind::Semaphore || !run.is_atomic);
+        let mut is_current = false;
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(run) = run(*known) else { return Ok(Err(Outcome::Unsupported(cpu.rip))) };
+            if is_current && run.written == 0 {
+                return Ok(Ok(run));
+            }
+            let releases = run.written != 0 && (kind == Kind::Values || is_post(*known, run.contents));
+            if releases && !self.surroundings.has_output_arrived(tid) {
+                return Ok(Err(Outcome::Released));
+            }
+            let Run { read, written, contents: new, .. } = run;
+            let exchange = Exchange { object, offset, read, expected: *known, written, new, acquires: !releases };
+            let Some(old) = self.link.exchange(exchange)? else { return Ok(Err(Outcome::Unsupported(cpu.rip))) };
+            let applied = exchange.apply(old);
+            (*known, is_current) = (applied.unwrap_or(old), exchange.acquires);
+            if applied.is_some() {
+                return Ok(Ok(run));
+            }
+        }
+        Ok(Err(Outcome::Released))
+    }
+}

@@ -1,0 +1,39 @@
+//! The guest's end, which runs in the agent's supervisor.
+//!
+//! [`arm`] makes each access to a stand-in fault. [`Faults`] emulates these accesses, by a [`Link`] to home. [`Pause`] keeps that apart from a dump.
+
+mod faults;
+mod link;
+mod pause;
+mod thread;
+
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+
+use mosix_sys::{Stopped, VisitError, sys, userfaultfd};
+
+pub use faults::{Faults, Surroundings};
+pub use link::Link;
+pub use pause::Pause;
+pub use thread::restart_call;
+
+/// Registers the stand-ins that the stopped process `pid` has at these addresses with a new userfaultfd.
+///
+/// The kernel's own accesses do not fault but fail with `EFAULT`, because a thread cannot be stopped within a system call. The guest's seccomp
+/// filter holds the calls that would make them, except for `FUTEX_WAKE`: home wakes a waiter after each post, and the C libraries ignore that error.
+///
+/// # Errors
+/// As [`Stopped::call`]. The inner error is the kernel's.
+pub fn arm(stopped: &mut Stopped, pid: i32, mappings: &[Range<u64>]) -> Result<io::Result<OwnedFd>, VisitError> {
+    let number = match stopped.call(libc::SYS_userfaultfd, &[userfaultfd::FOR_USER_FAULTS])? {
+        Ok(number) => number,
+        Err(error) => return Ok(Err(error)),
+    };
+    let taken = sys::fd_of(pid, number as i32);
+    Ok(stopped.call(libc::SYS_close, &[number])?.and(taken).and_then(|uffd| {
+        userfaultfd::follow_threads(uffd.as_fd())?;
+        mappings.iter().try_for_each(|mapping| userfaultfd::trap_shared(uffd.as_fd(), mapping.start, mapping.end - mapping.start))?;
+        Ok(uffd)
+    }))
+}

@@ -1,0 +1,51 @@
+//! The position of a shared output includes what others have written, and its writes arrive before later messages.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+
+use crate::bed::Bed;
+
+/// A parent and its child share a log. For each line of input both write to it, and the parent prints the position that each then sees.
+/// Then they take turns, which they pass by pipe.
+const SHARES: &str = r#"
+import os, sys
+log = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT | getattr(os, sys.argv[2]))
+(wait, begin), (hear, tell) = os.pipe(), os.pipe()
+if (child := os.fork()) == 0:
+    for fd in (0, 1, begin, hear): os.close(fd)
+    os.write(tell, b".")
+    while os.read(wait, 1):
+        os.write(log, b"guest\n")
+        os.write(tell, b"%d" % os.lseek(log, 0, os.SEEK_CUR))
+        for _ in range(100): os.read(wait, 1), os.write(log, b"g"), os.write(tell, b".")
+    os._exit(0)
+os.close(wait), os.close(tell), os.read(hear, 1)
+print(child, flush=True)
+for line in sys.stdin:
+    os.write(log, b"home\n"), os.write(begin, b".")
+    positions = int(os.read(hear, 99)), os.lseek(log, 0, os.SEEK_CUR)
+    for _ in range(100): os.write(begin, b"."), os.read(hear, 1), os.write(log, b"h")
+    print(*positions, flush=True)
+"#;
+
+#[test]
+fn lab_the_position_of_a_shared_output_is_that_at_home() {
+    let round = format!("home\nguest\n{}", "gh".repeat(100));
+    let Some(bed) = Bed::boot("position", 3, false) else { return };
+    for flag in ["O_TRUNC", "O_APPEND"] {
+        let (path, (stdin, mut orders), (answers, stdout)) = (bed.file(flag), std::io::pipe().unwrap(), std::io::pipe().unwrap());
+        let words = vec!["python3".into(), "-c".into(), SHARES.into(), path.clone().into(), flag.into()];
+        let _parent = bed.start(bed.program(flag, words).stdin(stdin).stdout(stdout));
+        let mut answers = BufReader::new(answers).lines().map(Result::unwrap);
+        let (child, mut bytes) = (answers.next().unwrap().parse().unwrap(), "home\nguest\n".len());
+        for target in ["node2", "home"] {
+            bed.must_move(child, target);
+            for _ in 0..3 {
+                writeln!(orders).unwrap();
+                assert_eq!(answers.next().unwrap(), format!("{bytes} {bytes}"), "on {target} with {flag}");
+                bytes += round.len();
+            }
+        }
+        assert_eq!(fs::read_to_string(&path).unwrap(), round.repeat(6));
+    }
+}
