@@ -45,7 +45,7 @@ pub fn command(args: UpArgs) -> Result<()> {
     let UpArgs { nodes, speed, set, shared, id, run_dir } = args;
     let spec = LabSpec { id, run_dir: run_dir.unwrap_or_else(default_run_dir), nodes, speed, keep: true, ..LabSpec::default() };
     let lab = Lab::up_with(&spec, Folders::chosen(shared))?;
-    boot(&lab, set, &stop).inspect_err(|_| drop(lab.down()))
+    boot(&lab, set, &stop).inspect_err(|_| drop(Lab::take_down(lab.id(), lab.dir())))
 }
 
 fn boot(lab: &Lab, config: Vec<ConfigItem>, stop: &StopFlag) -> Result<()> {

@@ -71,10 +71,10 @@ impl LabLock {
     }
 }
 
-/// The ids of which there are lock files: of labs that are up, and of those that crashed.
+/// The ids of labs that are up, and of those that crashed. An empty file is that of a lab that is just starting, and may not be locked yet.
 pub(crate) fn known_ids() -> Vec<String> {
     let names = fs::read_dir(LOCK_DIR).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter_map(|name| name.strip_suffix(LOCK_SUFFIX).map(str::to_owned)).collect()
+    names.filter_map(|name| name.strip_suffix(LOCK_SUFFIX).map(str::to_owned)).filter(|id| recorded_dir(id).is_some()).collect()
 }
 
 /// The folder of the lab `id`, as last recorded.
