@@ -36,4 +36,4 @@ pub mod waits;
 
 pub use cpus::Cpus;
 pub use stop_signal::forget_terminal_stop;
-pub use visit::{Stopped, Threads, VisitError, visit};
+pub use visit::{Stopped, Threads, VisitError, visit, visit_blocked};

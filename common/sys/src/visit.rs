@@ -157,8 +157,23 @@ pub fn visit<T: Send>(
     limit: Duration,
     work: impl FnOnce(&mut Stopped) -> Result<T, VisitError> + Send,
 ) -> Result<T, VisitError> {
+    visit_blocked(pid, threads, limit, || (), work)
+}
+
+/// As [`visit`], for a process that cannot stop before the caller has answered one of its calls. `unblock` runs when the threads have been
+/// interrupted, so they execute no instruction after that call. After an earlier error it does not run.
+///
+/// # Errors
+/// As [`visit`].
+pub fn visit_blocked<T: Send>(
+    pid: i32,
+    threads: Threads,
+    limit: Duration,
+    unblock: impl FnOnce() + Send,
+    work: impl FnOnce(&mut Stopped) -> Result<T, VisitError> + Send,
+) -> Result<T, VisitError> {
     as_tracer(pid, "visit", || {
-        let mut stopped = arrive(pid, threads, limit)?;
+        let mut stopped = arrive(pid, threads, limit, unblock)?;
         let result = work(&mut stopped);
         let left = leave_after(stopped, || ());
         result.and_then(|value| left.map(|()| value))
@@ -178,15 +193,18 @@ pub(crate) fn as_tracer<T: Send>(pid: i32, name: &str, run: impl FnOnce() -> Res
     })
 }
 
-fn stop(pid: i32, at: u64, which: Threads, deadline: Instant) -> Result<Stopped, VisitError> {
+fn stop(pid: i32, at: u64, which: Threads, deadline: Instant, unblock: impl FnOnce()) -> Result<Stopped, VisitError> {
     let seccomp = procfs::status(pid).map_err(os(pid, "reading /proc/PID/status"))?.seccomp;
     let first = seize_first(pid, seccomp)?;
     let mut threads = vec![first];
     // A thread that is seized within clone(2) completes it before it stops, so only a sweep that starts with all stopped is final.
-    let mut stopped = 0;
+    let (mut stopped, mut unblock) = (0, Some(unblock));
     loop {
         if which == Threads::All {
             seize_others(pid, &mut threads)?;
+        }
+        if let Some(unblock) = unblock.take() {
+            unblock();
         }
         if stopped == threads.len() {
             break;
@@ -279,14 +297,14 @@ fn interrupted_sequence(tid: i32) -> Option<(u64, u64)> {
 
 /// Keeps all threads of `pid` stopped while `meanwhile` runs. If this process is killed in that time, the other one continues unharmed.
 pub(crate) fn pause(pid: i32, limit: Duration, meanwhile: impl FnOnce() + Send) -> Result<(), VisitError> {
-    as_tracer(pid, "pause", || leave_after(arrive(pid, Threads::All, limit)?, meanwhile))
+    as_tracer(pid, "pause", || leave_after(arrive(pid, Threads::All, limit, || ())?, meanwhile))
 }
 
-fn arrive(pid: i32, threads: Threads, limit: Duration) -> Result<Stopped, VisitError> {
+fn arrive(pid: i32, threads: Threads, limit: Duration, unblock: impl FnOnce()) -> Result<Stopped, VisitError> {
     // found before the stop: reading memory needs none
     let at = tracee::find_syscall(pid).map_err(os(pid, "reading its memory"))?;
     let at = at.ok_or(VisitError::Unsuitable { pid, why: "has no syscall instruction that could be used" })?;
-    stop(pid, at, threads, Instant::now() + limit).inspect_err(|_| repeat_in_stopped(pid))
+    stop(pid, at, threads, Instant::now() + limit, unblock).inspect_err(|_| repeat_in_stopped(pid))
 }
 
 /// Puts everything back, runs `meanwhile`, and lets go.

@@ -302,8 +302,8 @@ impl Shared {
         });
     }
 
-    /// Thread `tid` of `process` has unlocked a whole file, and waits for `answer`. At home it may get the real file now.
-    pub(crate) fn unlocked(self: &Arc<Self>, file: u16, (process, tid): (i32, i32), answer: impl FnOnce() + Send + 'static) {
+    /// A thread of `process` has unlocked a whole file, and waits for `answer`. At home it may get the real file now.
+    pub(crate) fn unlocked(self: &Arc<Self>, file: u16, process: i32, answer: impl FnOnce() + Send + 'static) {
         let node = self.node_of(file);
         let may_be_reopened = self.files.iter().any(|shown| shown.file == file && shown.cached && shown.in_home_tree);
         let Some(real) = self.home.own(file).filter(|_| may_be_reopened && self.unlocks.note(node, Instant::now())) else {
@@ -312,7 +312,7 @@ impl Shared {
         let shared = self.clone();
         self.waiters.take(move || {
             let holders = || shared.holders().into_iter().filter(|holder| holder.node == node).collect();
-            if reopen((process, tid), node, &real, holders, answer) {
+            if reopen(process, node, &real, holders, answer) {
                 shared.unlocks.visited(node);
             }
         });

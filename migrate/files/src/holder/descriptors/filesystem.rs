@@ -317,9 +317,9 @@ impl Filesystem for FileSystem {
         self.0.flush_writes();
         self.0.locks(file, process);
         let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
-        let (shared, tid) = (self.0.clone(), request.pid().cast_signed());
+        let shared = self.0.clone();
         self.0.lock_then(file, process, lock, patience, move |result| match result {
-            Ok(_) if lock.releases_all() => shared.unlocked(file, (process, tid), || reply.ok()),
+            Ok(_) if lock.releases_all() => shared.unlocked(file, process, || reply.ok()),
             result => answer(reply, result.map_err(Errno::from_i32)),
         });
     }

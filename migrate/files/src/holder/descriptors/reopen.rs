@@ -16,9 +16,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use mosix_sys::{Stopped, Threads, VisitError, procfs, visit};
+use mosix_sys::{Stopped, Threads, VisitError, visit_blocked};
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{FlockOperation, flock};
 
@@ -34,7 +35,6 @@ const MAX_VISITS: u32 = 16;
 const VISIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// For its calls; practically none, because all descriptors or none must be replaced.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(3600);
-const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// Decides when to try. Has one entry for each served file at most.
 #[derive(Default)]
@@ -60,15 +60,9 @@ impl Unlocks {
     }
 }
 
-/// Replaces the descriptors of a served file in process `pid`, whose thread `tid` waits for `answer`. `real` is the file at home, opened anew; `holders` lists
+/// Replaces the descriptors of a served file in process `pid`, one of whose threads waits for `answer`. `real` is the file at home, opened anew; `holders` lists
 /// the descriptors that lead to the served one. On any obstacle the process keeps them. Returns whether it was stopped.
-pub(crate) fn reopen(
-    (pid, tid): (i32, i32),
-    node: u16,
-    real: &File,
-    holders: impl Fn() -> Vec<Holder> + Sync,
-    answer: impl FnOnce(),
-) -> bool {
+pub(crate) fn reopen(pid: i32, node: u16, real: &File, holders: impl Fn() -> Vec<Holder> + Sync, answer: impl FnOnce()) -> bool {
     let replaceable = || {
         let holders = holders();
         let is_shared = |(at, one): (usize, &Holder)| holders[..at].iter().any(|other| sys::is_same((pid, one.fd), (pid, other.fd)));
@@ -86,11 +80,11 @@ pub(crate) fn reopen(
         replaceable().map_or(Ok(()), |(path, holders)| replace(stopped, pid, real, &path, &holders))
     };
     std::thread::scope(|scope| {
-        let visitor = std::thread::Builder::new().spawn_scoped(scope, || visit(pid, Threads::All, VISIT_TIMEOUT, replace));
-        // The thread can stop only when it has its answer, and would take the next lock within microseconds.
-        while visitor.as_ref().is_ok_and(|visitor| !visitor.is_finished()) && procfs::status(tid).is_ok_and(|status| status.tracer == 0) {
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let (interrupted, is_interrupted) = channel::<()>();
+        let visit = || visit_blocked(pid, Threads::All, VISIT_TIMEOUT, || drop(interrupted), replace);
+        let _ = std::thread::Builder::new().spawn_scoped(scope, visit);
+        // The thread can stop only when it has its answer, and would take the next lock within microseconds. A failure drops the sender, too.
+        let _ = is_interrupted.recv();
         answer();
     });
     true

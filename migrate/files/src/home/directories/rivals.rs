@@ -21,6 +21,7 @@ const MAX_STOPPED: usize = 256;
 /// Maximum number of searches for processes that were forked before their parents stopped.
 const MAX_ROUNDS: usize = 8;
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_PAUSES_MS: [u64; 3] = [5, 50, 500];
 
 /// The processes run again when this is dropped.
 #[derive(Default)]
@@ -33,6 +34,17 @@ impl std::fmt::Debug for Rivals {
 }
 
 impl Rivals {
+    /// As [`Self::stop`], for a caller that has no later chance. A process may be traced for a moment, or wait for a CPU.
+    pub(super) fn stop_patiently(&mut self, held: &Held, file: &File, claimant: Claimant) -> Result<(), String> {
+        for pause in RETRY_PAUSES_MS {
+            if self.stop(held, file, claimant).is_ok() {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(pause));
+        }
+        self.stop(held, file, claimant)
+    }
+
     /// Guards the file, and stops those who have it open. The error says why one of them may still run.
     pub(super) fn stop(&mut self, held: &Held, file: &File, claimant: Claimant) -> Result<(), String> {
         let id = held.guards.close(file.as_fd(), claimant, Excludes::All).and_then(|_| id_of(file)).map_err(|error| error.to_string())?;

@@ -8,9 +8,9 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::channel;
 use std::sync::{Arc, Weak};
 use std::thread;
-use std::time::Duration;
 
 use mosix_sys::procfs::{self, innermost_pid};
 use mosix_sys::sys::{fd_of, kill};
@@ -28,9 +28,6 @@ use crate::home::lock_gate;
 use crate::protocol::{Lock, Owner};
 use crate::sys;
 use crate::trees::openers::{FileId, id_of, openers};
-
-const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// A served file with one description, which only the group has.
 #[derive(Debug, Clone, Copy)]
@@ -84,33 +81,46 @@ impl ServedFile {
     /// The process may have lost a lock, and must not run.
     pub(super) fn replace(&self, held: &Held, pid: i32, visitor: &Visitor) -> io::Result<()> {
         let (fds, locks) = (self.descriptors(pid), record_locks(self.stub.0, self.stub.1));
-        let Some(file) = self.description().filter(|_| self.is_replaceable(held, pid, &fds)).map(Arc::new) else { return Ok(()) };
+        let Some(file) = self.description().filter(|_| !fds.is_empty()).map(Arc::new) else { return Ok(()) };
         let (claimant, mut rivals) = (Claimant::Homecoming(held.numbers.fetch_add(1, Ordering::Relaxed)), Rivals::default());
         let exchange = || {
             // Closing the served file releases the stub's locks.
             fds.iter().try_for_each(|fd| visitor.replace(*fd, file.clone()))?;
             locks.iter().try_for_each(|lock| visitor.lock(fds[0], *lock))
         };
-        let result = if locks.is_empty() {
-            exchange()
-        } else if rivals.stop(held, &file, claimant).is_ok() {
-            lock_gate::close_except(self.pid(), exchange)
-        } else {
-            Ok(())
+        let stop_rivals = |()| if locks.is_empty() { Ok(()) } else { rivals.stop_patiently(held, &file, claimant) };
+        let result = match self.check_replaceable(held, pid, &fds).and_then(stop_rivals) {
+            Ok(()) if locks.is_empty() => exchange(),
+            Ok(()) => lock_gate::close_except(self.pid(), exchange),
+            Err(why) => {
+                self.stays_served(&why);
+                Ok(())
+            }
         };
         held.guards.end(claimant, None);
         result
     }
 
+    fn stays_served(&self, why: &str) {
+        tracing::debug!(pid = self.pid(), "a file that the process has opened again stays served, so its locks can conflict: {why}");
+    }
+
     /// Others could not share the position, a mapping would keep the served file in use, and the process's own locks would end.
-    fn is_replaceable(&self, held: &Held, pid: i32, fds: &[i32]) -> bool {
-        let is_one = fds.first().is_some_and(|first| fds.iter().all(|fd| sys::is_same((pid, *first), (pid, *fd))));
+    fn check_replaceable(&self, held: &Held, pid: i32, fds: &[i32]) -> Result<(), String> {
         let uses_it = |other: i32| other != pid && !self.descriptors(other).is_empty() || maps::has_mapped(other, self.number);
-        let is_agent = |other: i32| innermost_pid(other) == Some(1);
+        // Those that have restored the guest still have its files when it begins to run.
+        let is_restorer = |other: i32| procfs::text(other, "comm").is_ok_and(|name| ["mosix-agent\n", "criu\n"].contains(&name.as_str()));
+        let is_guest = |other: i32| held.guards.is_own(other) && innermost_pid(other) != Some(1) && !is_restorer(other);
         let mut own = procfs::fds(pid).unwrap_or_default().into_iter().filter(|fd| procfs::inode_of(pid, *fd) == Some(self.id.1));
-        is_one
-            && !maps::anybody(|other| held.guards.is_own(other) && !is_agent(other) && uses_it(other))
-            && own.all(|fd| record_locks(pid, fd).is_empty())
+        if !fds.windows(2).all(|pair| sys::is_same((pid, pair[0]), (pid, pair[1]))) {
+            Err("it has several open file descriptions".into())
+        } else if maps::anybody(|other| is_guest(other) && uses_it(other)) {
+            Err("it is mapped, or shared with a relative".into())
+        } else if own.any(|fd| !record_locks(pid, fd).is_empty()) {
+            Err("the process has locked it through a new descriptor".into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -154,17 +164,18 @@ fn admit(held: &Weak<Held>, group: &Arc<Fanotify>, files: &[ServedFile], event: 
     let wanted = file.copied().zip(held.upgrade()).filter(|(file, held)| file.is_of(pid) && held.guards.is_own(pid));
     let Some((file, held)) = wanted else { return answer(group, &event, Response::FAN_ALLOW) };
     // Further openers must pass meanwhile: the replacement may depend on them.
-    let replace = move || {
-        let Ok(visitor) = Visitor::stop_within(pid, STOP_TIMEOUT) else { return };
-        if file.replace(&held, pid, &visitor).is_err() {
-            let _ = kill(pid, libc::SIGKILL);
+    let (interrupted, is_interrupted) = channel::<()>();
+    let replace = move || match Visitor::stop_blocked(pid, || drop(interrupted)) {
+        Ok(visitor) => {
+            if let Err(error) = file.replace(&held, pid, &visitor) {
+                tracing::error!(pid = file.pid(), "the process is killed, because it may have lost a file lock: {error}");
+                let _ = kill(pid, libc::SIGKILL);
+            }
         }
+        Err(error) => file.stays_served(&error.to_string()),
     };
-    let worker = thread::Builder::new().spawn(replace);
-    // The opener can stop only when it has its answer. The tracer sleeps when it has interrupted the threads.
-    let is_interrupted = || procfs::status(pid).and_then(|opener| procfs::status(opener.tracer)).is_ok_and(|tracer| tracer.state == 'S');
-    while worker.as_ref().is_ok_and(|worker| !worker.is_finished()) && !is_interrupted() {
-        thread::sleep(POLL_INTERVAL);
-    }
+    let _ = thread::Builder::new().spawn(replace);
+    // The opener can stop only when it has its answer. A failure drops the sender, too.
+    let _ = is_interrupted.recv();
     answer(group, &event, Response::FAN_ALLOW);
 }

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mosix_sys::sys::{fd_of, read_memory, write_memory};
-use mosix_sys::{Stopped, Threads, VisitError, procfs, visit};
+use mosix_sys::{Stopped, Threads, VisitError, procfs, visit_blocked};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use rustix::fs::{SeekFrom, fcntl_getfl, fcntl_setfl, seek, tell};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -49,13 +49,23 @@ impl Visitor {
     }
 
     pub(super) fn stop_within(pid: i32, limit: Duration) -> io::Result<Self> {
+        Self::start(pid, limit, || ())
+    }
+
+    /// Stops a process that waits for the caller's answer: see [`visit_blocked`].
+    pub(super) fn stop_blocked(pid: i32, unblock: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+        Self::start(pid, TIMEOUT, unblock)
+    }
+
+    fn start(pid: i32, limit: Duration, unblock: impl FnOnce() + Send + 'static) -> io::Result<Self> {
         let (jobs, queue) = channel::<Job>();
         let work = move |stopped: &mut Stopped| {
             queue.into_iter().for_each(|job| job(stopped));
             stopped.extend(TIMEOUT);
             Ok(())
         };
-        let tracer = std::thread::Builder::new().name("visitor".into()).spawn(move || visit(pid, Threads::All, limit, work))?;
+        let tracer =
+            std::thread::Builder::new().name("visitor".into()).spawn(move || visit_blocked(pid, Threads::All, limit, unblock, work))?;
         let mut visitor = Self { pid, jobs: Some(jobs), tracer: Some(tracer) };
         match visitor.run(|_| Ok(())) {
             Ok(()) => Ok(visitor),
