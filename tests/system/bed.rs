@@ -129,6 +129,14 @@ impl Bed {
         self.lab.dir().with_file_name(name)
     }
 
+    /// Compiles a C program to the [file](Self::file) `name`.
+    pub(crate) fn compile(&self, name: &str, source: &str, flags: &[&str]) -> PathBuf {
+        let (text, program) = (self.file(&format!("{name}.c")), self.file(name));
+        fs::write(&text, source).unwrap();
+        assert!(std::process::Command::new("cc").arg(text).args(flags).arg("-o").arg(&program).status().unwrap().success());
+        program
+    }
+
     /// Starts the node's daemon again, after killing what is left of it.
     pub(crate) fn restart(&mut self, node: usize) {
         self.cluster.restart(&self.lab, node, &StopFlag::default()).unwrap();

@@ -1,8 +1,6 @@
 //! Files have the same device and inode numbers before and after a move, however a program asks for them.
 
-use std::fs;
 use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
-use std::process::Command;
 
 use mosix_lab::Child;
 
@@ -21,9 +19,7 @@ struct Asker<'a> {
 impl<'a> Asker<'a> {
     /// Starts it at home. Its files are on the device of home's root directory, and on another one.
     fn start(bed: &'a Bed, linking: &str) -> Self {
-        let [source, program, disk] = ["identity.c", &format!("identity{linking}"), "disk"].map(|name| bed.file(name));
-        fs::write(&source, include_str!("identity.c")).unwrap();
-        assert!(Command::new("cc").arg(&source).args([linking, "-o"]).arg(&program).status().unwrap().success());
+        let (program, disk) = (bed.compile(&format!("identity{linking}"), include_str!("identity.c"), &[linking]), bed.file("disk"));
         let script =
             r#"mkdir -p "$2" && { mountpoint -q "$2" || mount -t tmpfs tmpfs "$2"; } && : >"$2/file" && exec "$1" / "$1" "$2" "$2/file""#;
         let ((stdin, orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());

@@ -44,6 +44,7 @@ mod hostile;
 mod identity;
 mod images;
 mod in_progress;
+mod interrupted;
 mod io_uring;
 mod keepers;
 mod kills;

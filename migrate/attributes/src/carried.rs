@@ -17,6 +17,7 @@ use crate::cpu_time::{self, CpuClocks, Libraries};
 use crate::file_identity::{self, StatCalls};
 use crate::inside::{self, Inside};
 use crate::oom::OwnScores;
+use crate::signal_return::{self, SignalReturns};
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
 /// In the image folder: JSON, one line for each attribute that is not the kernel's default. Lines of a newer version are skipped.
@@ -63,6 +64,7 @@ struct State {
     inside: BTreeMap<i32, Inside>,
     cpu_clocks: CpuClocks,
     stat_calls: StatCalls,
+    signal_returns: SignalReturns,
     oom_scores: OwnScores,
 }
 
@@ -138,6 +140,8 @@ impl Group {
         if self.carries_cpu_clocks {
             let clocks = CpuClocks::among_with(processes, &mut libraries);
             self.lock().cpu_clocks = clocks;
+            let signal_returns = SignalReturns::among(processes, &mut libraries);
+            self.lock().signal_returns = signal_returns;
         }
     }
 
@@ -168,6 +172,7 @@ impl Group {
         let state = self.lock();
         state.cpu_clocks.store(dir)?;
         state.stat_calls.store(dir)?;
+        state.signal_returns.store(dir)?;
         let mut text = String::new();
         for process in processes {
             // Who has just ended needs nothing.
@@ -218,6 +223,7 @@ impl Group {
     pub fn restore(&self, processes: &[i32], dir: &Path) -> io::Result<Restored> {
         let mut restored = Restored { refused: cpu_time::restore(processes, dir), ..Restored::default() };
         restored.refused.extend(file_identity::restore(processes, dir));
+        restored.refused.extend(signal_return::restore(processes, dir));
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(restored),
             text => text?,

@@ -21,6 +21,7 @@ mod thunk;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -86,8 +87,17 @@ impl StatCalls {
 
 /// Where the thunk goes in a process, and the address of the call in syscall(3).
 fn places_in(pid: i32, libraries: &mut Libraries) -> Option<(Places, Option<u64>)> {
-    let (sites, paddings) = libraries.stat_calls_of(pid)?;
-    Some((paddings.into_iter().find_map(|padding| Places::new(&sites, padding))?, sites.generic))
+    let (sites, paddings) = libraries.sites_of(pid)?;
+    Some((Places::among(&sites, &paddings)?, sites.generic))
+}
+
+/// The parts of `paddings` that the thunk does not need.
+pub(crate) fn unused(sites: &Sites, paddings: &[Range<u64>]) -> impl Iterator<Item = Range<u64>> {
+    let area = Places::among(sites, paddings).map(|places| places.area);
+    paddings.iter().map(move |padding| match area {
+        Some(area) if padding.contains(&area) => generic::stub_behind(area).end..padding.end,
+        _ => padding.clone(),
+    })
 }
 
 /// `None`: the process has no thunk.

@@ -9,6 +9,7 @@
 //! | personality, memory policy, `PR_SET_MDWE`, protection against speculation | [`store`](carried::store) | no | by the thread itself |
 //! | CPU clocks | [`cpu_time`] | no | added by the process itself |
 //! | device and inode numbers of files | [`file_identity`] | no | corrected by the process itself |
+//! | calls that never fail with EINTR | `signal_return` | no | restarted by the process itself |
 //!
 //! [`inside`] finds what cannot be set again: Landlock, keys and the like.
 //!
@@ -23,6 +24,7 @@ pub mod inside;
 mod mirror;
 pub mod oom;
 pub mod own;
+mod signal_return;
 mod sys;
 
 pub use attribute::{Attribute, Limit, Scheduling, set, settings};

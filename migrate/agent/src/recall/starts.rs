@@ -12,7 +12,7 @@ pub(super) fn answer(notifier: &Notifier, call: &Held, patcher: &mut Patcher) {
     if let Err(error) = patcher.patch(call.tid, devices())
         && error.kind() == ErrorKind::Other
     {
-        eprintln!("mosix-agent: process {} sees the device numbers of this node: {error}", call.tid);
+        eprintln!("mosix-agent: cannot patch process {}, so it may see the device numbers of this node: {error}", call.tid);
     }
     notifier.run(call);
 }

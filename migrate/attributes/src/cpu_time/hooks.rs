@@ -17,6 +17,7 @@ use super::table::{ACCOUNT_BYTES, Table};
 use super::thunks;
 use super::usage::Usage;
 use crate::file_identity::{self, CALL_WINDOW_BYTES, Call, Sites, generic};
+use crate::signal_return;
 
 /// The hooked functions. Others, such as `clock`, call these.
 pub(super) const FUNCTIONS: [&str; 3] = ["clock_gettime", "getrusage", "times"];
@@ -122,6 +123,7 @@ struct Library {
     functions: Option<[Function; 3]>,
     stat_calls: BTreeSet<Call>,
     generic_call: Option<u64>,
+    trampoline: Option<u64>,
 }
 
 impl Library {
@@ -137,7 +139,7 @@ impl Library {
         let end = start.checked_add(code.p_memsz(LittleEndian)).filter(|end| *end <= MAX_LIBRARY_BYTES)?;
         let symbols = library.dynamic_symbols().filter(|symbol| (start..end).contains(&symbol.address()));
         let mut found = [const { None }; FUNCTIONS.len()];
-        let (mut stat_calls, mut generic_call) = (BTreeSet::new(), None);
+        let (mut stat_calls, mut generic_call, mut trampoline) = (BTreeSet::new(), None, None);
         // Reading names one by one would take a system call for each.
         let names = library.section_by_name(".dynstr").and_then(|section| object::ObjectSection::data(&section).ok())?;
         for symbol in symbols {
@@ -150,10 +152,14 @@ impl Library {
                 let bytes = data.read_bytes_at(offset.checked_add(symbol.address() - start)?, symbol.size().min(CALL_WINDOW_BYTES)).ok()?;
                 stat_calls.extend(Call::find(symbol.address(), bytes));
                 generic_call = generic_call.or_else(|| generic::find(symbol.address(), bytes));
+            } else if is_named(&signal_return::NEXT_FUNCTION) {
+                let from = symbol.address().saturating_sub(signal_return::WINDOW_BYTES).max(start);
+                let bytes = data.read_bytes_at(offset.checked_add(from - start)?, signal_return::WINDOW_BYTES).ok()?;
+                trampoline = signal_return::find(from, bytes);
             }
         }
         let functions = found.into_iter().collect::<Option<Vec<_>>>().and_then(|all| all.try_into().ok());
-        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), functions, stat_calls, generic_call })
+        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), functions, stat_calls, generic_call, trampoline })
     }
 }
 
@@ -167,12 +173,13 @@ impl Libraries {
         self.hooks_in(pid, &text(pid, "maps").ok()?)
     }
 
-    /// The system calls of the `stat` family in its C library, and the padding that the thunks of CPU clocks leave free.
-    pub(crate) fn stat_calls_of(&mut self, pid: i32) -> Option<(Sites, Vec<Range<u64>>)> {
+    /// The other instructions to patch in its C library, and the padding that the thunks of CPU clocks leave free.
+    pub(crate) fn sites_of(&mut self, pid: i32) -> Option<(Sites, Vec<Range<u64>>)> {
         let maps = text(pid, "maps").ok()?;
         let libc = self.mapped(pid, &maps, LIBC)?;
         let calls = libc.1.stat_calls.iter().map(|call| call.loaded_at(libc.0)).collect();
-        let sites = Sites { calls, generic: libc.1.generic_call.map(|offset| libc.0 + offset) };
+        let [generic, trampoline] = [libc.1.generic_call, libc.1.trampoline].map(|offset| Some(libc.0 + offset?));
+        let sites = Sites { calls, generic, trampoline };
         let clocks = self.hooks_in(pid, &maps);
         let free = |(base, library): (u64, Library)| {
             let start = base + library.padding.start;

@@ -1,4 +1,4 @@
-//! Gives a program that is started away home's device numbers, before its first `stat`.
+//! Gives a program that is started away home's device numbers, before its first `stat`, and the thunk that restarts held calls.
 //!
 //! The loader sets the thread pointer after it has mapped the C library, and before any of the library's code runs. The guest's supervisor holds that
 //! call. No signal can interrupt it, because execve(2) has just removed all handlers.
@@ -9,8 +9,9 @@ use std::path::Path;
 
 use mosix_sys::procfs;
 
-use super::{Carried, carried_in, patch, places_in, table_of};
+use super::{Carried, Places, carried_in, patch, table_of};
 use crate::cpu_time::{Libraries, is_filtered};
+use crate::signal_return::Hook;
 
 /// The cache of libraries, which gains at most two for each program, is emptied after this many programs.
 const PROGRAMS_PER_CACHE: u32 = 4096;
@@ -42,11 +43,12 @@ impl Patcher {
         if procfs::number(&procfs::text(pid, "status")?, "Threads") != Some(1) || is_filtered(pid) {
             return Ok(());
         }
-        match places_in(pid, &mut self.libraries) {
-            Some((places, _)) if table_of(pid, &places)?.is_none() => {
-                patch(pid, &Carried { places, may_patch: true, alias: None, open: BTreeMap::new() }, devices)
-            }
-            _ => Ok(()),
+        let Some((sites, paddings)) = self.libraries.sites_of(pid) else { return Ok(()) };
+        if let Some(places) = Places::among(&sites, &paddings)
+            && table_of(pid, &places)?.is_none()
+        {
+            patch(pid, &Carried { places, may_patch: true, alias: None, open: BTreeMap::new() }, devices)?;
         }
+        Hook::new(&sites, &paddings).map_or(Ok(()), |hook| hook.install(pid))
     }
 }

@@ -71,6 +71,8 @@ pub(crate) struct Sites {
     pub(crate) calls: Vec<Call>,
     /// That of syscall(3).
     pub(crate) generic: Option<u64>,
+    /// That by which [signal handlers return](crate::signal_return).
+    pub(crate) trampoline: Option<u64>,
 }
 
 /// The places in one process.
@@ -84,6 +86,11 @@ pub(super) struct Places {
 }
 
 impl Places {
+    /// In the first padding that has room.
+    pub(super) fn among(sites: &Sites, paddings: &[Range<u64>]) -> Option<Self> {
+        paddings.iter().find_map(|padding| Self::new(sites, padding.clone()))
+    }
+
     /// `None`: there is no call, or the padding is too small or out of reach.
     pub(super) fn new(sites: &Sites, padding: Range<u64>) -> Option<Self> {
         let area = padding.start.next_multiple_of(16);
@@ -269,7 +276,7 @@ mod tests {
         let call = Call::find(0x1000, &[0x41, 0x89, 0xca, MOV_EAX, 6, 1, 0, 0, 0x0f, 0x05]).unwrap();
         assert_eq!(call, Call { address: 0x1003, number: 262 });
         assert_eq!(Call::find(0, &[MOV_EAX, 7, 0, 0, 0, 0x0f, 0x05]), None);
-        let sites = Sites { calls: vec![call], generic: Some(0x1100) };
+        let sites = Sites { calls: vec![call], generic: Some(0x1100), trampoline: None };
         assert_eq!(Places::new(&sites, 0x2000..0x3000).unwrap().generic, Some(0x1100));
         assert_eq!(Places::new(&sites, 0x2000..0x2000 + AREA_BYTES as u64).unwrap().generic, None);
         assert!(Places::new(&sites, 0x2f00..0x3000).is_none(), "no room");
