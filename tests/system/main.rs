@@ -62,6 +62,7 @@ mod pipes;
 mod plain;
 mod positions;
 mod progress;
+mod reaping;
 mod recalls;
 mod record;
 mod refusals;

@@ -127,6 +127,11 @@ pub fn seize(tid: pid_t, options: c_int) -> io::Result<()> {
     ptrace(libc::PTRACE_SEIZE, tid, 0, number(options))
 }
 
+/// `PTRACE_SETOPTIONS`: replaces the options of a stopped thread.
+pub fn set_options(tid: pid_t, options: c_int) -> io::Result<()> {
+    ptrace(libc::PTRACE_SETOPTIONS, tid, 0, number(options))
+}
+
 /// `PTRACE_INTERRUPT`: asks a running thread for a stop; [`wait`] tells when it has come.
 pub fn interrupt(tid: pid_t) -> io::Result<()> {
     ptrace(libc::PTRACE_INTERRUPT, tid, 0, number(0))

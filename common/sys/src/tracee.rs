@@ -160,7 +160,7 @@ impl Injector {
                 // One that a fault causes comes again and again.
                 Stop::Signal(_) if Instant::now() > self.deadline => return Err(Failure::Timeout("making it run a system call")),
                 Stop::Signal(_) => self.keep_signal()?,
-                Stop::Event { event: libc::PTRACE_EVENT_STOP, .. } => {}
+                Stop::Event { event: libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_EXIT, .. } => {}
                 stop => return Ok(stop),
             }
         }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use aya::programs::tc::SchedClassifierLink;
 use mosix_ebpf::steering::{Socket, gate};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 
 use crate::fast::Fast;
 use crate::lane::Site;
@@ -50,6 +51,8 @@ pub struct Diversion {
     is_away: AtomicBool,
     /// Ports of the sockets that it had at home.
     came_with: Mutex<HashSet<(Protocol, u16)>>,
+    /// The group has a port that it may have chosen itself, and its holder has not reported its end.
+    has_fixed_port: watch::Sender<bool>,
 }
 
 /// Home's end of one tunnel.
@@ -84,6 +87,7 @@ impl Diversion {
             bound: Mutex::default(),
             is_away: AtomicBool::new(false),
             came_with: Mutex::default(),
+            has_fixed_port: watch::Sender::new(false),
         }
     }
 
@@ -114,6 +118,7 @@ impl Diversion {
     /// This flow is the group's.
     pub fn add(&self, flow: &Flow) -> Result<(), NetworkError> {
         self.came_with().insert((flow.protocol, flow.local.port()));
+        self.has_fixed_port.send_modify(|has_one| *has_one |= flow.remote.is_none());
         self.steering.state().table.add(flow.key()?, self.group)
     }
 
@@ -141,6 +146,13 @@ impl Diversion {
         relay(&self.tap, &near, &fast, stream, valve).await
     }
 
+    /// For a group that has exited: resolves when its servers can be started again at home.
+    pub fn ports_freed(&self) -> impl Future<Output = ()> + use<> {
+        let mut has_fixed_port = self.has_fixed_port.subscribe();
+        // An error means that the diversion was dropped, which frees them, too.
+        async move { drop(has_fixed_port.wait_for(|has_one| !has_one).await) }
+    }
+
     fn keep_settings(&self) {
         if let Err(error) = accept_any_source(&self.tap) {
             tracing::warn!("a guest is not told of unreachable hosts: {error}");
@@ -166,6 +178,7 @@ impl Diversion {
         let placeholder = is_free.then(|| flow.hold()).transpose().map_err(NetworkError::os("binding the port of a guest at home, too"))?;
         state.table.add(key, self.group)?;
         self.sockets().insert(flow, placeholder);
+        self.has_fixed_port.send_modify(|has_one| *has_one |= is_free);
         Ok(())
     }
 
@@ -188,12 +201,13 @@ impl Diversion {
     }
 
     /// The guest has ended. Its ports are home's again, but for connections that still have something to say.
-    fn ended(&self, rest: &[Flow]) -> Result<(), NetworkError> {
+    pub fn ended(&self, rest: &[Flow]) -> Result<(), NetworkError> {
         let mut state = self.steering.state();
         let rest = rest.iter().map(Flow::key).collect::<Result<Vec<_>, _>>()?;
         state.table.keep_only(self.group, &rest)?;
         drop(state);
         self.sockets().clear();
+        self.has_fixed_port.send_replace(false);
         Ok(())
     }
 

@@ -158,7 +158,7 @@ impl Node {
             agent_program: config.agent()?,
             cgroups: config.cgroup_roots()?,
             freezer_root: config.freezer_root()?,
-            watcher: Arc::new(Watcher::start().context("cannot start the watcher of stubs")?),
+            watcher: Arc::new(Watcher::start_delaying_kills(stubs::KILL_TIMEOUT).context("cannot start the watcher of stubs")?),
             steering: tokio::sync::Mutex::default(),
             steers_alone: false,
             params: Params::scaled(config.period().as_secs_f64()),

@@ -39,7 +39,7 @@ impl SignalQueue {
         };
         // Keep the latest occurrence: order matters, because a stop signal and SIGCONT undo each other.
         events.retain(|other| !merges(other));
-        if events.len() < MAX_EVENTS || matches!(event, StubEvent::Gone { .. }) {
+        if events.len() < MAX_EVENTS || matches!(event, StubEvent::Gone { .. } | StubEvent::Signal { signo: libc::SIGKILL, .. }) {
             events.push((pid, event));
         }
         drop(events);

@@ -14,6 +14,8 @@ use crate::cgroups::{Membership, Mounts, Occupant};
 use crate::signal_queue::SignalQueue;
 use crate::sys::has_ended;
 
+/// How long a killed stub waits for the exit of its guest. SIGKILL must take effect even if the holder is unreachable.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a busy watcher is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
 

@@ -92,7 +92,7 @@ impl Way {
 impl Keeper {
     pub(crate) fn bear(&mut self, birth: Birth) -> Result<(), StubError> {
         let Birth { pid, parent, identity, relatives, on_event } = birth;
-        let known = relatives.into_iter().filter(|stub| self.stubs.contains_key(stub));
+        let known = relatives.into_iter().filter(|stub| self.stubs.contains_key(stub) && !self.killed.contains(*stub));
         let known: Vec<(i32, i32)> = known.filter_map(|stub| Some((stub, procfs::family(stub)?.2))).collect();
         let way = Way::choose(pid, parent, identity.session, &known).ok_or(StubError::Unknown { pid: parent })?;
         let deadline = Instant::now() + ORDER_LIMIT;
@@ -217,6 +217,7 @@ impl Newborn {
             if matches!(stop, Stop::Ended(_)) {
                 return;
             }
+            go_on(self.0.pid, sys::resume(self.0.pid, 0));
         }
     }
 }

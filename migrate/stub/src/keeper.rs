@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{AdoptError, StubError};
 use crate::inject::{self, Made, is_stop_signal};
+use crate::killed::Killed;
 use crate::procfs;
 use crate::strip::reset_action;
 use crate::stub_image;
@@ -85,12 +86,14 @@ pub(crate) struct Stub {
     stopped_by: Option<i32>,
     /// A SIGCONT continued it, but was not delivered yet: a stop signal may still cancel it.
     owes_cont: bool,
+    /// It was told to end, so its exit is not delayed.
+    is_ending: bool,
 }
 
 impl Stub {
     /// One that runs and owes nothing.
     pub(crate) fn new(on_event: Handler) -> Self {
-        Self { on_event, swallow: Vec::new(), has_alarm: false, stopped_by: None, owes_cont: false }
+        Self { on_event, swallow: Vec::new(), has_alarm: false, stopped_by: None, owes_cont: false, is_ending: false }
     }
 
     fn report(&self, pid: i32, event: StubEvent) {
@@ -131,13 +134,14 @@ fn event_of(info: &SigInfo) -> StubEvent {
 /// Everything the watcher thread has.
 pub(crate) struct Keeper {
     pub(crate) stubs: HashMap<i32, Stub>,
+    pub(crate) killed: Killed,
     mark: u64,
     pub(crate) ending: bool,
 }
 
 impl Keeper {
-    pub(crate) fn new(mark: u64) -> Keeper {
-        Keeper { stubs: HashMap::new(), mark, ending: false }
+    pub(crate) fn new(mark: u64, killed: Killed) -> Keeper {
+        Keeper { stubs: HashMap::new(), killed, mark, ending: false }
     }
 
     pub(crate) fn pids(&self) -> Vec<i32> {
@@ -177,6 +181,7 @@ impl Keeper {
         }
         made.kept.iter().for_each(|info| stub.foreign_signal(pid, info));
         self.stubs.insert(pid, stub);
+        self.killed.trace_exit(pid);
         if made.stopped_by.is_none() {
             return go_on(pid, sys::resume(pid, 0));
         }
@@ -200,7 +205,14 @@ impl Keeper {
 
     /// Handles what waitpid reported when no order was under way.
     pub(crate) fn handle(&mut self, pid: i32, stop: Stop) {
+        if let Stop::Event { event: libc::PTRACE_EVENT_EXIT, .. } = stop {
+            if !self.delay_exit(pid) {
+                go_on(pid, sys::resume(pid, 0));
+            }
+            return;
+        }
         if let Stop::Ended(status) = stop {
+            self.killed.release(pid);
             if let Some(stub) = self.stubs.remove(&pid) {
                 stub.report(pid, StubEvent::Gone { status });
             }
@@ -223,7 +235,18 @@ impl Keeper {
         }
     }
 
+    /// A tracee has stopped at its exit. Returns whether it stays there.
+    fn delay_exit(&mut self, pid: i32) -> bool {
+        let Some(stub) = self.stubs.get(&pid).filter(|stub| !stub.is_ending && self.killed.delay(pid)) else { return false };
+        stub.report(pid, StubEvent::Signal { signo: libc::SIGKILL, code: libc::SI_USER, sender_pid: 0, sender_uid: 0, value: 0 });
+        true
+    }
+
+    /// A stub that can take orders.
     fn stub(&mut self, pid: i32) -> Result<&mut Stub, StubError> {
+        if self.killed.contains(pid) {
+            return Err(killed(pid));
+        }
         self.stubs.get_mut(&pid).ok_or(StubError::Unknown { pid })
     }
 
@@ -243,6 +266,7 @@ impl Keeper {
                 }
                 Err(_) => Ok(None), // killed: the next wait says so
             },
+            Stop::Event { event: libc::PTRACE_EVENT_EXIT, .. } if self.delay_exit(pid) => Err(killed(pid)),
             stop => Ok(Some(stop)),
         }
     }
@@ -340,12 +364,13 @@ impl Keeper {
     }
 
     pub(crate) fn hand_over(&mut self, pid: i32, on_event: Handler) -> Result<(), StubError> {
-        self.stub(pid)?.on_event = on_event;
+        self.stubs.get_mut(&pid).ok_or(StubError::Unknown { pid })?.on_event = on_event;
         Ok(())
     }
 
     pub(crate) fn lay_down(&mut self, pid: i32) -> Result<(), StubError> {
-        self.hold(pid, Instant::now() + ORDER_LIMIT)?;
+        let held = self.hold(pid, Instant::now() + ORDER_LIMIT);
+        self.end_if_killed(pid).and(held)?;
         sys::set_blocked(pid, u64::MAX).map_err(os(pid, "blocking signals"))?;
         self.stubs.remove(&pid);
         sys::detach(pid, 0).map_err(os(pid, "PTRACE_DETACH"))
@@ -411,9 +436,11 @@ impl Keeper {
     }
 
     pub(crate) fn finish(&mut self, pid: i32, end: End) -> Result<(), StubError> {
-        self.stub(pid)?;
+        let was_killed = self.killed.release(pid);
+        self.stub(pid)?.is_ending = true;
         let deadline = Instant::now() + ORDER_LIMIT;
         match end {
+            _ if was_killed => {}
             End::Exited(code) => self.start_exit(pid, code, deadline)?,
             End::Signaled { signal, .. } => self.start_death(pid, signal, deadline)?,
         }
@@ -424,6 +451,12 @@ impl Keeper {
                 Ok(_) => resume(pid, 0)?,
             }
         }
+    }
+
+    /// A killed stub cannot be detached: it exits now, which the error reports.
+    fn end_if_killed(&mut self, pid: i32) -> Result<(), StubError> {
+        let end = End::Signaled { signal: libc::SIGKILL, core: false };
+        if self.killed.contains(pid) { self.finish(pid, end).and(Err(StubError::Gone { pid, end })) } else { Ok(()) }
     }
 
     fn start_exit(&mut self, pid: i32, code: u8, deadline: Instant) -> Result<(), StubError> {
@@ -502,6 +535,10 @@ fn resume(pid: i32, signal: i32) -> Result<(), StubError> {
 
 fn os(pid: i32, doing: &'static str) -> impl FnOnce(std::io::Error) -> StubError {
     move |source| StubError::Os { pid, doing, source }
+}
+
+fn killed(pid: i32) -> StubError {
+    StubError::Os { pid, doing: "giving an order to a killed stub", source: std::io::Error::from_raw_os_error(libc::ESRCH) }
 }
 
 fn failed(pid: i32, failure: Failure) -> StubError {

@@ -46,6 +46,7 @@ mod birth;
 mod error;
 mod inject;
 mod keeper;
+mod killed;
 mod locks;
 mod memory;
 mod procfs;

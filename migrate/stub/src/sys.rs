@@ -3,6 +3,7 @@
 //! All `unsafe` of the crate is here. Errors are the kernel's own (`io::Error` with its errno).
 
 use std::io;
+use std::time::Duration;
 
 use libc::{c_int, c_long, pid_t};
 
@@ -19,6 +20,36 @@ pub(crate) fn own_tid() -> pid_t {
 pub(crate) fn wake_thread(tid: pid_t, signal: c_int) -> io::Result<()> {
     // SAFETY: no memory is involved.
     check(unsafe { libc::syscall(libc::SYS_tgkill, std::process::id(), tid, signal) }).map(drop)
+}
+
+/// A POSIX timer that sends a real-time signal to the thread that has created it.
+pub(crate) struct Ticker(libc::timer_t);
+
+impl Ticker {
+    pub(crate) fn new(signal: c_int) -> io::Result<Self> {
+        // SAFETY: a sigevent is plain data, all zero is valid.
+        let mut event: libc::sigevent = unsafe { std::mem::zeroed() };
+        (event.sigev_notify, event.sigev_signo, event.sigev_notify_thread_id) = (libc::SIGEV_THREAD_ID, signal, own_tid());
+        let mut timer = std::ptr::null_mut();
+        // SAFETY: both pointers are to live objects of their types.
+        check(unsafe { libc::timer_create(libc::CLOCK_MONOTONIC, &raw mut event, &raw mut timer) }.into())?;
+        Ok(Self(timer))
+    }
+
+    /// Starts it with this interval; zero stops it.
+    pub(crate) fn set(&self, interval: Duration) -> io::Result<()> {
+        let time = libc::timespec { tv_sec: interval.as_secs().cast_signed(), tv_nsec: interval.subsec_nanos().into() };
+        let times = libc::itimerspec { it_interval: time, it_value: time };
+        // SAFETY: the timer exists until `self` is dropped, and `times` lives through the call.
+        check(unsafe { libc::timer_settime(self.0, 0, &raw const times, std::ptr::null_mut()) }.into()).map(drop)
+    }
+}
+
+impl Drop for Ticker {
+    fn drop(&mut self) {
+        // SAFETY: the timer exists, and is not used again.
+        unsafe { libc::timer_delete(self.0) };
+    }
 }
 
 extern "C" fn no_op(_: c_int) {}

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use crate::birth::{Birth, Identity};
 use crate::error::{AdoptError, AdoptReason, StubError};
 use crate::keeper::{ADOPT_LIMIT, Keeper, Member, ORDER_LIMIT, StubEvent};
+use crate::killed::Killed;
 use crate::locks::RecordLock;
 use crate::sys;
 use mosix_sys::sys::{End, wait};
@@ -47,6 +48,12 @@ pub struct Watcher {
 impl Watcher {
     /// Starts the thread. Installs a handler that does nothing for one real-time signal (`SIGRTMAX - 1`) in this process.
     pub fn start() -> std::io::Result<Watcher> {
+        Self::start_delaying_kills(Duration::ZERO)
+    }
+
+    /// As [`Self::start`], but SIGKILL is reported as a [`StubEvent::Signal`], too. The stub keeps its files and locks, and its parent cannot reap
+    /// it, until [`Self::finish`]; other orders fail with ESRCH. After `limit` it exits anyway, with a [`StubEvent::Gone`].
+    pub fn start_delaying_kills(limit: Duration) -> std::io::Result<Watcher> {
         let waker = waker();
         sys::install_waker(waker)?;
         let mark = sys::random()?;
@@ -54,10 +61,15 @@ impl Watcher {
         let (tell_tid, tid) = sync_channel(1);
         let thread = std::thread::Builder::new().name("deputy-watcher".into()).spawn(move || {
             sys::only_accept(waker);
-            let _ = tell_tid.send(sys::own_tid());
-            work(&queue, Keeper::new(mark));
+            match Killed::new(limit, waker) {
+                Ok(killed) => {
+                    let _ = tell_tid.send(Ok(sys::own_tid()));
+                    work(&queue, Keeper::new(mark, killed));
+                }
+                Err(error) => drop(tell_tid.send(Err(error))),
+            }
         })?;
-        let tid = tid.recv().map_err(|_| std::io::Error::other("the watcher thread ended at once"))?;
+        let tid = tid.recv().map_err(|_| std::io::Error::other("the watcher thread ended at once"))??;
         Ok(Watcher { orders, tid, thread: Some(thread) })
     }
 
@@ -223,6 +235,7 @@ fn work(queue: &Receiver<Order>, mut keeper: Keeper) {
         if keeper.ending {
             return;
         }
+        keeper.killed.release_overdue();
         match wait(-1, true) {
             Ok(Some((pid, stop))) => keeper.handle(pid, stop),
             Ok(None) => {}

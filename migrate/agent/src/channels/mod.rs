@@ -213,6 +213,12 @@ impl Channels {
         self.pending.advance(id, usize::MAX, shim)
     }
 
+    /// Reports the inputs that have lost their last reader.
+    pub(crate) fn report_closed(&mut self, shim: &mut impl Sink) -> Result<()> {
+        let mut closed = self.all.iter_mut().filter_map(|channel| channel.was_closed().then(|| channel.id()));
+        closed.try_for_each(|id| shim.send(FromAgent::Eof { id }))
+    }
+
     fn report_if_closed(&mut self, id: u16, shim: &mut impl Sink) -> Result<()> {
         if self.with_id(id).any(Channel::was_closed) { shim.send(FromAgent::Eof { id }) } else { Ok(()) }
     }

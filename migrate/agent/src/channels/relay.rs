@@ -134,8 +134,8 @@ impl<S: OutputSink> Relay<'_, S> {
         Ok(())
     }
 
-    /// Sends all output of the frozen guest, beyond home's credit. Returns false if it exceeds the overdraft, too.
-    pub(crate) fn drain_frozen(&mut self) -> Result<bool> {
+    /// Sends all output of a guest that is frozen or has exited, beyond home's credit. Returns false if it exceeds the overdraft, too.
+    pub(crate) fn drain_with_overdraft(&mut self) -> Result<bool> {
         self.credits().for_each(Credit::overdraw);
         let drained = self.drain();
         self.credits().for_each(Credit::repay);

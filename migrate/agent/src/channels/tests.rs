@@ -91,7 +91,7 @@ fn only_a_frozen_guest_sends_beyond_its_credit() {
         guest.write_all(b"line\n").unwrap();
         assert!(!relay.drain().unwrap());
         assert_eq!(relay.shim.received, []);
-        assert!(relay.drain_frozen().unwrap());
+        assert!(relay.drain_with_overdraft().unwrap());
         assert!(!relay.drain().unwrap());
         relay.grant(ID, OUTPUT_WINDOW_BYTES);
         assert!(relay.drain().unwrap());

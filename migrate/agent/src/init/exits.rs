@@ -4,6 +4,7 @@ use anyhow::Result;
 use mosix_protocol::agent::FromAgent;
 
 use super::Agent;
+use crate::channels::relay::Relay;
 use crate::migration::Phase;
 use crate::processes::Look;
 use crate::sys;
@@ -38,6 +39,11 @@ impl Agent {
         let descendants = if phase == Phase::Running { self.processes.exited() } else { Vec::new() };
         if (has_root_exited || !descendants.is_empty()) && self.may_report_exits()? {
             self.processes.reset_drain_deadline();
+            // Home waits for `Empty`, and the cgroup may become empty only after the exit.
+            self.processes.scan_soon();
+            // After wait(2), a write to the process's input must fail.
+            let Relay { channels, mut shim, .. } = self.relay();
+            channels.report_closed(&mut shim)?;
             self.report_descendant_exits(&descendants)?;
             if has_root_exited {
                 self.report_root_exit()?;
@@ -53,7 +59,8 @@ impl Agent {
 
     /// Exits wait until all output is sent. After a deadline they stop waiting for pipes, if a living process may have written the rest.
     fn may_report_exits(&mut self) -> Result<bool> {
-        if self.relay().drain()? {
+        // The reader may not read, and so grant no credit, before it has seen the exit.
+        if self.relay().drain()? || !self.freezer.holds_anybody() && self.relay().drain_with_overdraft()? {
             return Ok(true);
         }
         let must_wait = self.channels.file_waits_for_credit() || self.terminal.waits_for_credit();

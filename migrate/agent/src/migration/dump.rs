@@ -133,7 +133,7 @@ impl Agent {
     fn carried(&mut self) -> Result<Carried> {
         // The destination assumes that home knows all processes.
         self.report_forks(Look::Everything)?;
-        if !self.relay().drain_frozen()? {
+        if !self.relay().drain_with_overdraft()? {
             bail!(MoveError::transient("the output of the process waits for a slow reader at home; try again later"));
         }
         // The destination does not know the exited ones.

@@ -116,10 +116,15 @@ impl Processes {
         let is_active = has_forked || !changes.is_empty();
         changes.into_iter().try_for_each(|change| shim.send(change))?;
         if is_active {
-            self.scan_interval = LEAST_PAUSE;
-            self.scan_due = self.scan_due.min(Instant::now() + LEAST_PAUSE);
+            self.scan_soon();
         }
         Ok(is_active)
+    }
+
+    /// Returns to the shortest interval between scans.
+    pub(crate) fn scan_soon(&mut self) {
+        self.scan_interval = LEAST_PAUSE;
+        self.scan_due = self.scan_due.min(Instant::now() + LEAST_PAUSE);
     }
 
     /// Home could not create a stub for `pid`.

@@ -236,8 +236,11 @@ impl<E: From<PlaceholderEvent> + 'static> Placeholders<E> {
     /// Forwards a signal that a placeholder received to its process. If the guest's agent sent it to a whole job because of a key in the
     /// terminal, home checks whether the process already got its own.
     pub(crate) async fn on_stub_event(&mut self, pid: i32, event: StubEvent, links: &Links) {
+        // At the end of the guest's pid namespace the kernel kills all placeholders; their processes must survive that.
+        let is_namespace_ending = || links.init().is_none_or(has_ended);
         let signal = match event {
             StubEvent::Signal { code: libc::SI_KERNEL, .. } => return,
+            StubEvent::Signal { signo: libc::SIGKILL, .. } if is_namespace_ending() => return,
             StubEvent::Signal { signo, code, value, sender_pid, .. } => {
                 let outer = self.watched.get(&pid).copied().filter(|_| signo == libc::SIGCONT);
                 if let Some(outer) = outer.filter(|_| self.open.contains(&pid)) {
@@ -247,8 +250,7 @@ impl<E: From<PlaceholderEvent> + 'static> Placeholders<E> {
             }
             StubEvent::Gone { .. } => {
                 let was_there = self.unwatch(pid).is_some() || self.reattaching.remove(&pid);
-                // At the end of the guest's pid namespace the kernel kills all placeholders; their processes must survive that.
-                if was_there && !links.init().is_none_or(has_ended) {
+                if was_there && !is_namespace_ending() {
                     links.tell_home(kill(pid)).await;
                 }
                 return;

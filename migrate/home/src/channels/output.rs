@@ -10,6 +10,9 @@ use std::io::Write;
 use std::rc::Rc;
 
 use mosix_protocol::agent::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, in_lines, message_cost};
+use nix::sys::socket::sockopt::{SndBuf, SndBufForce};
+use nix::sys::socket::{getsockopt, setsockopt};
+use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
 
@@ -52,12 +55,43 @@ impl Output {
 pub(super) struct Outlet {
     output: Output,
     pub(super) backlog: Backlog,
+    is_enlarged: Cell<bool>,
 }
 
 impl Outlet {
+    /// The pipe, if it is one.
+    pub(super) fn pipe(&self) -> Option<&File> {
+        if let Output::Stream(file) = &self.output { Some(file.get_ref()) } else { None }
+    }
+
+    /// Enlarges the buffer of a pipe or socket for `bytes` more, as far as the kernel allows; but only once.
+    pub(super) fn enlarge(&self, bytes: usize) {
+        if self.is_enlarged.replace(true) {
+            return;
+        }
+        // Whole lines may fill only half of each page.
+        let room = 2 * bytes;
+        match &self.output {
+            Output::Stream(pipe) => {
+                let Ok(size) = fcntl_getpipe_size(pipe) else { return };
+                // Without CAP_SYS_RESOURCE the limit is `pipe-max-size`.
+                let mut wanted = (size + room).next_power_of_two();
+                while wanted > size && fcntl_setpipe_size(pipe, wanted).is_err() {
+                    wanted /= 2;
+                }
+            }
+            Output::Socket(socket) => {
+                // A Unix socket is writable for poll(2) while a quarter of its buffer is used, and the kernel doubles this value.
+                let socket = socket.as_fd();
+                let _ = getsockopt(&socket, SndBuf).and_then(|size| setsockopt(&socket, SndBufForce, &(2 * (size + room))));
+            }
+            Output::Terminal(_) => {}
+        }
+    }
+
     pub(super) fn new(output: Output) -> Self {
         let has_packets = matches!(&output, Output::Socket(socket) if socket.kind().has_packets());
-        Self { output, backlog: Backlog::new(has_packets) }
+        Self { output, backlog: Backlog::new(has_packets), is_enlarged: Cell::new(false) }
     }
 }
 

@@ -19,8 +19,8 @@ pub(crate) struct Writers {
     pub(super) outputs: Rc<Outputs>,
     /// Outputs paused by [`Self::hold`], including closed ones.
     held: BTreeMap<u16, Rc<Outlet>>,
-    /// Open files of the pipe outputs; valid until their writer tasks end.
-    pipes: BTreeMap<u16, Weak<AsyncFd<File>>>,
+    /// All outputs, including closed ones, until their writer tasks end.
+    writing: BTreeMap<u16, Weak<Outlet>>,
     /// Credit of the unwritten output, by channel.
     unwritten: BTreeMap<u16, usize>,
     tasks: Vec<JoinHandle<()>>,
@@ -32,7 +32,7 @@ impl Writers {
         Self {
             outputs: Rc::default(),
             held: BTreeMap::new(),
-            pipes: BTreeMap::new(),
+            writing: BTreeMap::new(),
             unwritten: BTreeMap::new(),
             tasks: Vec::new(),
             events,
@@ -40,21 +40,21 @@ impl Writers {
     }
 
     pub(super) fn add_pipe(&mut self, id: u16, file: AsyncFd<File>) {
-        let file = Rc::new(file);
-        self.pipes.insert(id, Rc::downgrade(&file));
-        self.add(id, Output::Stream(file));
+        self.add(id, Output::Stream(Rc::new(file)));
     }
 
     pub(super) fn add(&mut self, id: u16, output: Output) {
         let outlet = Rc::new(Outlet::new(output));
         self.outputs.insert(id, outlet.clone());
+        self.writing.retain(|_, outlet| outlet.strong_count() > 0);
+        self.writing.insert(id, Rc::downgrade(&outlet));
         self.tasks.retain(|writer| !writer.is_finished());
         self.tasks.push(tokio::task::spawn_local(write_out(id, outlet, self.events.clone())));
     }
 
     /// Duplicates the descriptor of a pipe output; `None` if it has no reader any more.
     pub(crate) fn copy_of(&self, id: u16) -> Option<OwnedFd> {
-        self.pipes.get(&id)?.upgrade()?.get_ref().as_fd().try_clone_to_owned().ok()
+        self.writing.get(&id)?.upgrade()?.pipe()?.as_fd().try_clone_to_owned().ok()
     }
 
     /// Whether the guest can still write to this channel.
@@ -124,6 +124,13 @@ impl Writers {
     /// Whether all output of the guest has been written.
     pub(crate) fn all_written(&self) -> bool {
         self.unwritten.values().all(|left| *left == 0)
+    }
+
+    /// Makes room for the unwritten output in its pipes and sockets.
+    pub(crate) fn enlarge(&self) {
+        for (id, bytes) in self.unwritten.iter().filter(|(_, bytes)| **bytes > 0) {
+            self.writing.get(id).and_then(Weak::upgrade).into_iter().for_each(|outlet| outlet.enlarge(*bytes));
+        }
     }
 
     /// Whether only pipes and sockets have unwritten output.

@@ -140,11 +140,7 @@ impl DeputyTask {
 
     async fn end(&mut self) {
         let group = self.machine.migration_id().group;
-        // Without a holder there are no connections left to close.
-        let is_remote = self.body.is_none() && self.holder.is_connected() && !self.splits.is_splitting();
-        if let Some(network) = self.network.take().filter(|_| is_remote) {
-            network.finish();
-        }
+        self.close_network().await;
         self.splits.report_all_killed().await;
         self.close_channels();
         self.leave_body();

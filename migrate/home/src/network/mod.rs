@@ -94,9 +94,9 @@ impl Network {
         let _ = ask(&self.orders, Order::Stayed).await;
     }
 
-    /// The group has ended. Its connections finish the TCP close, then its ports are free.
-    pub(super) fn finish(self) {
-        let _ = self.orders.send((Order::Finish, oneshot::channel().0));
+    /// The group has ended. Returns when its ports are free; its connections finish the TCP close later.
+    pub(super) async fn finish(self) {
+        let _ = ask(&self.orders, Order::Finish).await;
     }
 }
 

@@ -132,7 +132,7 @@ async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> 
             Order::Close { pids } => run_on_gate(tunnels.gate(), move |gate| gate.close(&pids)).await,
             Order::Shut { pids } => run_on_gate(tunnels.gate(), move |gate| gate.shut(&pids)).await,
             Order::Finish => {
-                tunnels.finish(needed);
+                tunnels.finish(needed).await;
                 return Ok(send(&mut writer, &Reply::Done).await?);
             }
             Order::Vouch { .. } | Order::Lanes => Reply::Failed { why: MoveError::failed("this connection is for one group").encode() },

@@ -14,7 +14,7 @@
 //!
 //! [`Tunnels::finish`] follows when the group has ended.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::ops::Deref;
 use std::os::fd::{AsFd as _, AsRawFd, OwnedFd};
 use std::rc::{Rc, Weak};
@@ -46,6 +46,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const RETRY: Duration = Duration::from_millis(200);
 /// Time for a group that has ended to finish the TCP close of its connections; the holder's limit is shorter.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long the exit of a group waits for its holder to give up the ports.
+const FREE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of other nodes with direct connections to one group.
 const MAX_DIRECT_PEERS: usize = 256;
@@ -95,9 +97,9 @@ impl Tunnels {
     /// Opens a tunnel to the next holder; it carries nothing yet.
     pub(super) fn connect(&mut self, node: &Rc<Node>, target: String, stamp: MigrationId) {
         let valve = Valve::new(false);
-        let is_last = Rc::new(Cell::new(false));
+        let is_last = watch::Sender::new(false);
         let held = Rc::new(Held { by: target.clone(), stamp, ends: watch::Sender::new(()) });
-        let task = spawn_local(run_tunnel(node.clone(), target, stamp, self.diversion.clone(), valve.clone(), is_last.clone()));
+        let task = spawn_local(run_tunnel(node.clone(), target, stamp, self.diversion.clone(), valve.clone(), is_last.subscribe()));
         self.next = Some(Tunnel { held, valve, is_last, task });
     }
 
@@ -130,17 +132,21 @@ impl Tunnels {
         self.resume();
     }
 
-    /// The group has ended. Its connections finish the TCP close, then its ports are free.
-    pub(super) fn finish(mut self, needed: Rc<()>) {
+    /// The group has ended. Returns when its ports are free; its connections finish the TCP close in the background.
+    pub(super) async fn finish(mut self, needed: Rc<()>) {
         self.next = None;
+        let ports_freed = self.diversion.ports_freed();
         spawn_local(async move {
             let _needed = needed;
             if let Some(tunnel) = &mut self.present {
-                tunnel.is_last.set(true);
+                tunnel.is_last.send_replace(true);
                 // The holder has given up before this limit.
                 let _ended = tokio::time::timeout(CLOSE_TIMEOUT, &mut tunnel.task).await;
             }
+            // A holder without open connections just closes the tunnel, and dropping the diversion is slow.
+            let _dropped_anyway = self.diversion.ended(&[]);
         });
+        let _late = tokio::time::timeout(FREE_TIMEOUT, ports_freed).await;
     }
 
     fn resume(&self) {
@@ -155,7 +161,7 @@ struct Tunnel {
     held: Rc<Held>,
     valve: Valve,
     /// If set, a tunnel that ends is not opened again.
-    is_last: Rc<Cell<bool>>,
+    is_last: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
@@ -223,9 +229,9 @@ async fn run_tunnel(
     stamp: MigrationId,
     diversion: Shared<SteeredDiversion>,
     valve: Valve,
-    is_last: Rc<Cell<bool>>,
+    mut is_last: watch::Receiver<bool>,
 ) {
-    while !is_last.get() {
+    while !*is_last.borrow() {
         let why = match open(&node.tls, &target, node.config.connect_timeout(), &Opening::Tunnel { stamp }).await {
             Ok(stream) => match diversion.relay(stream, &valve, node.links.to(&target)).await {
                 Ok(traffic) => format!("it was closed after {traffic:?}"),
@@ -234,9 +240,7 @@ async fn run_tunnel(
             Err(error) => format!("{error:#}"),
         };
         tracing::debug!(group = stamp.group, "the tunnel to {target} ended: {why}");
-        if !is_last.get() {
-            tokio::time::sleep(RETRY).await;
-        }
+        let _retry = tokio::time::timeout(RETRY, is_last.wait_for(|is_last| *is_last)).await;
     }
 }
 

@@ -56,13 +56,19 @@ impl DeputyTask {
         if self.members.is_empty() {
             // Readers must see end-of-file when the process is gone, so close our copies of its pipes first.
             self.close_channels();
+        } else if !self.splits.any_lives() && self.members.awaits_empty(Instant::now()) {
+            return;
         }
         if self.body.is_some() {
             if self.members.is_empty() {
                 self.kill_body();
             }
             self.members.take_exits();
+        } else if self.members.is_empty() {
+            self.close_network().await;
         }
+        // The aborted tasks of closed channels hold their files until the runtime has dropped them.
+        tokio::task::yield_now().await;
         self.report_exits().await;
         if self.members.is_empty() {
             self.end_stubs().await;
@@ -88,13 +94,26 @@ impl DeputyTask {
     /// other members live that may have written to them. Output to files and the terminal is always completed first.
     fn may_report_exits(&mut self) -> bool {
         let Some(stdio) = self.channels.stdio().filter(|stdio| !stdio.writers.all_written()) else { return true };
-        self.members.exits_are_overdue(Instant::now()) && stdio.writers.only_pipes_wait()
+        let now = Instant::now();
+        if self.members.last_exit_is_urgent(now) {
+            stdio.writers.enlarge();
+        }
+        self.members.exits_are_overdue(now) && stdio.writers.only_pipes_wait()
     }
 
     /// Closes home's ends of all channels.
     pub(crate) fn close_channels(&mut self) {
         self.channels.close();
         self.files.close();
+    }
+
+    /// Frees the group's ports: a parent may start a server again as soon as it has reaped it.
+    pub(crate) async fn close_network(&mut self) {
+        // Without a holder there are no connections left to close.
+        let is_remote = self.body.is_none() && self.holder.is_connected() && !self.splits.is_splitting();
+        if let Some(network) = self.network.take().filter(|_| is_remote) {
+            network.finish().await;
+        }
     }
 
     /// Ends the remaining stubs.

@@ -226,6 +226,18 @@ impl Members {
         self.patience.is_over(now) && !self.is_empty && !self.alive.is_empty()
     }
 
+    /// Whether the reader of unwritten output may be waiting for the exit of the last member. A guest writes more than its pipe at home holds, so
+    /// after kill(2) and wait(2) each would wait for the other.
+    pub(super) fn last_exit_is_urgent(&mut self, now: Instant) -> bool {
+        let is_killed = self.exits.iter().any(|(_, end)| matches!(end, End::Signaled { .. }));
+        self.alive.is_empty() && self.has_exits() && (is_killed || self.patience.is_over(now))
+    }
+
+    /// Whether the exits wait for the holder to confirm that they were the last, so that the group's sockets and files are closed before them.
+    pub(super) fn awaits_empty(&mut self, now: Instant) -> bool {
+        self.none_is_left() && !self.is_empty && !self.patience.is_over(now)
+    }
+
     /// When [`Self::exits_are_overdue`] is to be asked again.
     pub(crate) fn exit_deadline(&self) -> Option<Instant> {
         self.patience.due()

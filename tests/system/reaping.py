@@ -1,0 +1,105 @@
+"""A parent that kills its child and waits for it. For each case on standard input it prints the child's PID, waits for a line, and prints the result."""
+import fcntl, os, signal, socket, subprocess, sys, time
+
+os.chdir(sys.argv[1])
+NUMBERS = "import itertools\nfor n in itertools.count(): os.write(1, b'%999d\\n' % n)"
+
+
+def moved(setup, work, **files):
+    """Starts a child that does its work when it has been moved."""
+    start = "signal.pthread_sigmask(0, [10]); os.kill(os.getppid(), 10); signal.sigwait([10])"
+    program = f"import fcntl, os, signal, socket, time\n{setup}\n{start}\n{work}"
+    streams = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.DEVNULL) | files
+    child = subprocess.Popen([sys.executable, "-c", program], bufsize=0, **streams)
+    if "stdout" in files:
+        os.close(files["stdout"])
+    signal.sigwait([signal.SIGUSR1])
+    print(child.pid, flush=True)
+    sys.stdin.readline()
+    child.send_signal(signal.SIGUSR1)
+    time.sleep(0.3)
+    return child
+
+
+def input_is_closed():
+    child = moved("", "os.read(0, 1)", stdin=subprocess.PIPE)
+    child.kill(), child.wait()
+    try:
+        return child.stdin.write(b"x")
+    except BrokenPipeError:
+        return True
+
+
+def stays_empty(name):
+    os.truncate(name, 0)
+    time.sleep(0.3)
+    return os.path.getsize(name) == 0
+
+
+def writes_no_more():
+    child = moved("log = open('log', 'ab', 0)", "while True: log.write(b'x')")
+    child.kill(), child.wait()
+    return stays_empty("log")
+
+
+def keeps_its_lock_while_it_writes():
+    child = moved("log = open('locked', 'ab', 0); fcntl.lockf(log, fcntl.LOCK_EX)", "while True: log.write(b'x')")
+    with open("locked", "ab") as log:
+        child.kill()
+        fcntl.lockf(log, fcntl.LOCK_EX)
+        return stays_empty("locked") and child.wait() == -signal.SIGKILL
+
+
+def restarts(setup, work, family, address):
+    child = moved(setup, f"{work}\nos.kill(os.getppid(), 10), signal.pause()")
+    signal.sigwait([signal.SIGUSR1])
+    child.terminate(), child.wait()
+    with socket.create_server(address, family=family) as server, socket.socket(family) as client:
+        client.connect(address), server.accept()
+    return True
+
+
+def port_is_free():
+    return restarts("server = socket.create_server(('', 7171))", "", socket.AF_INET, ("127.0.0.1", 7171))
+
+
+def port_bound_away_is_free():
+    return restarts("other = socket.create_server(('', 0))", "server = socket.create_server(('', 7172))", socket.AF_INET, ("127.0.0.1", 7172))
+
+
+def abstract_name_is_free():
+    return restarts("server = socket.create_server('\\0name', family=socket.AF_UNIX)", "", socket.AF_UNIX, "\0name")
+
+
+def unread(ends, signo, status, setup=""):
+    child = moved(setup, NUMBERS, stdout=ends[1])
+    child.send_signal(signo)
+    found = child.wait(30)
+    with open(ends[0]) as output:
+        numbers = [int(line) for line in output]
+    return found == status and numbers == list(range(len(numbers))) or (found, numbers)
+
+
+def killed_at_a_full_pipe():
+    return unread(os.pipe(), signal.SIGKILL, -signal.SIGKILL)
+
+
+def terminated_at_a_full_pipe():
+    return unread(os.pipe(), signal.SIGTERM, -signal.SIGTERM)
+
+
+def exits_at_a_full_pipe():
+    return unread(os.pipe(), signal.SIGTERM, 3, "signal.signal(signal.SIGTERM, lambda *_: os._exit(3))")
+
+
+def terminated_at_a_full_socket():
+    return unread([end.detach() for end in socket.socketpair()], signal.SIGTERM, -signal.SIGTERM)
+
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+print(os.getpid(), flush=True)
+while case := sys.stdin.readline().strip():
+    try:
+        print(globals()[case](), flush=True)
+    except (subprocess.TimeoutExpired, OSError) as error:
+        print(error, flush=True)

@@ -1,0 +1,51 @@
+//! When a parent has killed a moved child, wait(2) returns, and the child has exited by then. `reaping.py` has the cases.
+
+use std::io::{BufRead, BufReader, Write};
+
+use crate::bed::{Bed, eventually};
+
+/// Runs the cases with the child on `node2`.
+fn assert_right(bed: Option<Bed>, parent_node: Option<&str>, cases: &[&str]) {
+    let (Some(bed), name) = (bed, "reaping") else { return };
+    let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+    let words = vec!["/usr/bin/python3".into(), "-c".into(), include_str!("reaping.py").into(), bed.file("").into()];
+    let _parent = bed.start(bed.program(name, words).stdin(stdin).stdout(stdout));
+    let mut answers = BufReader::new(answers).lines().map(Result::unwrap);
+    let parent = answers.next().unwrap().parse().unwrap();
+    if let Some(node) = parent_node {
+        bed.must_move(parent, node);
+    }
+    let mut wrong = Vec::new();
+    for case in cases {
+        writeln!(orders, "{case}").unwrap();
+        let child = answers.next().unwrap().parse().unwrap();
+        bed.must_move(child, "node2");
+        eventually("only the copy is left", || Some(bed.places(name)).filter(|on| on.len() > 2).map_or(Ok(()), |on| Err(on.join(" "))));
+        writeln!(orders, "begin").unwrap();
+        wrong.extend(Some(answers.next().unwrap()).filter(|answer| answer != "True").map(|answer| (case, answer)));
+    }
+    assert_eq!(wrong, []);
+    drop(orders);
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_a_killed_child_has_exited_when_it_is_reaped() {
+    assert_right(Bed::boot("reaped", 2, false), None, &["input_is_closed", "writes_no_more", "keeps_its_lock_while_it_writes"]);
+}
+
+#[test]
+fn lab_a_child_is_reaped_before_its_output_is_read() {
+    let cases = ["killed_at_a_full_pipe", "terminated_at_a_full_pipe", "exits_at_a_full_pipe", "terminated_at_a_full_socket"];
+    assert_right(Bed::boot("unreaped", 2, false), None, &cases);
+}
+
+#[test]
+fn lab_a_remote_parent_reaps_a_child_on_another_node() {
+    assert_right(Bed::boot("reaper", 3, false), Some("node3"), &["writes_no_more", "terminated_at_a_full_pipe", "killed_at_a_full_pipe"]);
+}
+
+#[test]
+fn lab_a_server_can_be_started_again_when_it_is_reaped() {
+    assert_right(Bed::boot_for_sockets("rebound", 2, &[]), None, &["port_is_free", "port_bound_away_is_free", "abstract_name_is_free"]);
+}
