@@ -89,6 +89,16 @@ fn lab_the_workers_of_a_pool_move_apart_with_each_start_method() {
 }
 
 #[test]
+fn lab_a_forkserver_does_not_leave_its_client() {
+    let Some(bed) = boot("forkserver", 2) else { return };
+    let program = Program::start(&bed, "futures", "forkserver");
+    let server = crate::forks::at_home(&bed, &format!("ps -o ppid= -p {}", program.workers[0])).1;
+    let refusal = bed.migrate(server.trim().parse().unwrap(), "node2").unwrap_err();
+    assert!(refusal.contains("Python's forkserver"), "{refusal}");
+    program.finish();
+}
+
+#[test]
 fn lab_a_counter_under_a_lock_stays_exact_on_four_nodes() {
     let Some(bed) = boot("exact", 4) else { return };
     for method in ["fork", "spawn"] {

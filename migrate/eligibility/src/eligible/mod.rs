@@ -102,6 +102,7 @@ pub fn judge_again(group: &Group, own: &Own, before: &[Channel]) -> Verdict {
         refusals.add(member, terminals::shows_windows(member));
     }
     refusals.add(&group.root, terminals::job_in_front(&group.root));
+    refusals.add(&group.root, fork_server(&group.root));
     let (channels, tty) = files::judge(group, &outside, &inside, before, &mut refusals);
     match refusals.done() {
         reasons if reasons.is_empty() => Verdict::Movable(Plan::new(group, channels, tty)),
@@ -154,6 +155,13 @@ fn hopeless(facts: &Facts, own: &Own) -> Vec<Refusal> {
         refusals.push(Refusal::OurOwn);
     }
     refusals
+}
+
+/// It writes the PID of each new worker to a pipe that its client has sent it. No agent relays that pipe, so the client would have the PID before
+/// the worker has a stub. The workers have the same command line, but have closed the listening socket.
+fn fork_server(root: &Facts) -> Option<Refusal> {
+    let has_command = root.cmdline.iter().any(|argument| argument.contains("from multiprocessing.forkserver import main"));
+    (has_command && root.fds.iter().filter_map(|fd| fd.unix.as_ref()).any(|unix| unix.listens)).then_some(Refusal::ForkServer)
 }
 
 /// What it does just now.

@@ -359,6 +359,9 @@ pub enum Refusal {
         /// The link's text.
         link: String,
     },
+    /// The server of `multiprocessing`'s start method `forkserver`, without its client.
+    #[error("it is Python's forkserver, and its client could not signal a new worker at once: move its workers, or its parent")]
+    ForkServer,
 }
 
 impl Refusal {
