@@ -140,6 +140,9 @@ fn lab_whoever_hears_of_a_process_finds_what_it_has_written() {
     let (mut answers, theirs) = std::io::pipe().unwrap();
     let argv = ["python3", "-c", TELLER].map(Into::into).into_iter().collect();
     let mut child = bed.start(bed.program("teller", argv).stdin(input).stdout(theirs));
+    // A program that is still starting may be refused.
+    words.write_all(b"starting").unwrap();
+    answers.read_exact(&mut [0; 8]).unwrap();
     for (target, first) in [("node2", 0), ("node3", 1000)] {
         bed.must_move(child.pid(), target);
         for number in first..first + 200 {
