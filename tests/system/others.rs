@@ -106,3 +106,21 @@ fn lab_everyday_tools_deal_with_who_is_away() {
     bed.signal(last, "KILL");
     bed.assert_nothing_left();
 }
+
+#[test]
+fn lab_a_proxy_does_not_keep_a_program_busy() {
+    let Some(bed) = Bed::boot("txtbsy", 2, false) else { return };
+    let user = ["setpriv", "--reuid", "1000", "--regid", "1000", "--clear-groups"];
+    let [mut guest, mut other] = ["guest", "other"].map(|mark| Shell::start_by(&bed, mark, &user, "sh"));
+    let pid = guest.ask_number("echo $$");
+    bed.must_move(pid, "node2");
+    bed.must_move(pid, "home");
+    let job = other.ask_number("dir=$(mktemp -d); cp /bin/sleep $dir/program; $dir/program 1000 & echo $!");
+    eventually("it has a proxy", || {
+        let found = guest.ask(&format!("echo $(exec 2>&1; stat -c %u /proc/{job}; cat /proc/{job}/comm)"));
+        if found == "1000 program" { Ok(()) } else { Err(found) }
+    });
+    assert_eq!(other.ask("kill $!; wait; true >$dir/program; status=$?; rm -r $dir; echo $status"), "0");
+    [guest, other].into_iter().for_each(Shell::finish);
+    bed.assert_nothing_left();
+}

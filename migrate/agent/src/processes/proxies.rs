@@ -8,12 +8,16 @@
 //! What a proxy reports is taken on trust, so the guest may not look into one (`PR_SET_DUMPABLE` is 0 for who has changed its user).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_protocol::agent::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, kill};
@@ -226,8 +230,10 @@ fn calls_of(process: &HomeProcess, [signals, reports]: [i32; 2]) -> Calls {
     let report = calls.keep(&report);
     let tell = [REPORTS, report, REPORT_BYTES as u64];
     calls.once(libc::SYS_write, &tell);
+    // A proxy outlives its process for a moment, and a write to its program would fail with ETXTBSY. The system's programs are replaced by rename(2).
+    let is_of_system = class_of(Path::new(OsStr::from_bytes(&process.program)), libc::S_IFREG) == Class::Identical;
     // Comes last: a file system may not answer. If this node lacks the program, it stays the agent's.
-    if !process.program.is_empty() && process.program.len() < PROGRAM_BYTES {
+    if is_of_system && process.program.len() < PROGRAM_BYTES {
         let path = calls.keep(&[process.program.as_slice(), &[0]].concat());
         calls.once(libc::SYS_open, &[path, (libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY) as u64]);
         show_memory(&mut calls, &arguments, NEXT as i32);
