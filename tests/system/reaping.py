@@ -1,5 +1,5 @@
-"""A parent that kills its child and waits for it. For each case on standard input it prints the child's PID, waits for a line, and prints the result."""
-import fcntl, os, signal, socket, subprocess, sys, time
+"""A parent that signals its child and waits for it. For each case on standard input it prints the child's PID, waits for a line, and prints the result."""
+import fcntl, os, pathlib, select, signal, socket, subprocess, sys, time
 
 os.chdir(sys.argv[1])
 NUMBERS = "import itertools\nfor n in itertools.count(): os.write(1, b'%999d\\n' % n)"
@@ -48,6 +48,68 @@ def keeps_its_lock_while_it_writes():
         child.kill()
         fcntl.lockf(log, fcntl.LOCK_EX)
         return stays_empty("locked") and child.wait() == -signal.SIGKILL
+
+
+def signal_precedes_end_of_file():
+    child = moved("", "os.read(0, 1), os._exit(0)", stdin=subprocess.PIPE)
+    child.terminate(), child.communicate()
+    return child.returncode == -signal.SIGTERM or child.returncode
+
+
+def signal_precedes_input():
+    work = "while os.read(0, 1): os.write(1, b'+' if signal.sigtimedwait([10], 0) else b'-')"
+    reader, writer = os.pipe()
+    with moved("", work, stdin=subprocess.PIPE, stdout=writer) as child:
+        answers = [(child.send_signal(signal.SIGUSR1), child.stdin.write(b"?"), os.read(reader, 1))[2] for _ in range(50)]
+    return b"-" not in answers or answers
+
+
+def sees_that_its_reader_has_closed():
+    reader, writer = os.pipe()
+    wait = "import select; output = select.poll(); output.register(1, 0); output.poll()"
+    child = moved("signal.signal(signal.SIGPIPE, signal.SIG_DFL)", f"{wait}; os.write(1, b'x')", stdout=writer)
+    os.close(reader)
+    return child.wait(30) == -signal.SIGPIPE
+
+
+def group_ends(signo):
+    """The shell forks until the signal comes, so its last children have no stubs. A survivor keeps the pipe open."""
+    script = "sleep 99 | (read line; echo end-of-file) & echo; while :; do sleep 99 & sleep 0.01; done"
+    reader, writer = os.pipe()
+    child = moved("", f"os.execlp('sh', 'sh', '-c', {script!r})", stdout=writer, process_group=0)
+    os.read(reader, 1)
+    os.killpg(child.pid, signo), child.wait()
+    return bool(select.select([reader], [], [], 30)[0]) and os.read(reader, 99) == b""
+
+
+def group_is_terminated():
+    return group_ends(signal.SIGTERM)
+
+
+def group_is_killed():
+    return group_ends(signal.SIGKILL)
+
+
+def pid_file_names_a_process():
+    script = "while read name; do sleep 99 & echo $! >$name; wait; done"
+    with moved("", f"os.execlp('sh', 'sh', '-c', {script!r})", stdin=subprocess.PIPE) as child:
+        for name in map(pathlib.Path, "abcde"):
+            child.stdin.write(bytes(name) + b"\n")
+            while not (name.exists() and name.read_text()):
+                time.sleep(0.001)
+            try:
+                os.kill(int(name.read_text()), signal.SIGTERM)
+            except ProcessLookupError:
+                return child.kill()
+    return True
+
+
+def terminated_at_a_full_terminal():
+    master, slave = os.openpty()
+    child = moved("import termios; fcntl.ioctl(1, termios.TIOCSCTTY, 0)", NUMBERS, stdout=slave, start_new_session=True)
+    child.terminate()
+    with open(master):
+        return child.wait(30) == -signal.SIGTERM
 
 
 def restarts(setup, work, family, address):

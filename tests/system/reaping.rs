@@ -20,7 +20,9 @@ fn assert_right(bed: Option<Bed>, parent_node: Option<&str>, cases: &[&str]) {
         writeln!(orders, "{case}").unwrap();
         let child = answers.next().unwrap().parse().unwrap();
         bed.must_move(child, "node2");
-        eventually("only the copy is left", || Some(bed.places(name)).filter(|on| on.len() > 2).map_or(Ok(()), |on| Err(on.join(" "))));
+        eventually("only the copy is left", || {
+            Some(bed.places(name)).filter(|on| on.len() > 2).map_or(Ok(()), |on| Err(format!("{on:?}, {wrong:?}")))
+        });
         writeln!(orders, "begin").unwrap();
         wrong.extend(Some(answers.next().unwrap()).filter(|answer| answer != "True").map(|answer| (case, answer)));
     }
@@ -36,7 +38,13 @@ fn lab_a_killed_child_has_exited_when_it_is_reaped() {
 
 #[test]
 fn lab_a_child_is_reaped_before_its_output_is_read() {
-    let cases = ["killed_at_a_full_pipe", "terminated_at_a_full_pipe", "exits_at_a_full_pipe", "terminated_at_a_full_socket"];
+    let cases = [
+        "killed_at_a_full_pipe",
+        "terminated_at_a_full_pipe",
+        "exits_at_a_full_pipe",
+        "terminated_at_a_full_socket",
+        "terminated_at_a_full_terminal",
+    ];
     assert_right(Bed::boot("unreaped", 2, false), None, &cases);
 }
 
@@ -48,4 +56,19 @@ fn lab_a_remote_parent_reaps_a_child_on_another_node() {
 #[test]
 fn lab_a_server_can_be_started_again_when_it_is_reaped() {
     assert_right(Bed::boot_for_sockets("rebound", 2, &[]), None, &["port_is_free", "port_bound_away_is_free", "abstract_name_is_free"]);
+}
+
+#[test]
+fn lab_input_does_not_overtake_a_signal() {
+    assert_right(Bed::boot("overtake", 2, false), None, &["signal_precedes_input", "signal_precedes_end_of_file"]);
+}
+
+#[test]
+fn lab_signals_reach_children_that_have_just_been_started() {
+    assert_right(Bed::boot("newborn", 2, false), None, &["group_is_terminated", "group_is_killed", "pid_file_names_a_process"]);
+}
+
+#[test]
+fn lab_the_first_write_to_a_pipe_without_a_reader_fails() {
+    assert_right(Bed::boot("readerless", 2, false), None, &["sees_that_its_reader_has_closed"]);
 }

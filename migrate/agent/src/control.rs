@@ -32,7 +32,7 @@ pub(crate) struct Control {
     /// Taken while something was told.
     orders: VecDeque<ToAgent>,
     last_word: Instant,
-    /// Number of messages with output.
+    /// Number of messages with output or a new process.
     outputs: u64,
 }
 
@@ -102,7 +102,7 @@ impl Control {
 
     /// Returns when mosix-shim has it, or the system for it.
     pub(crate) fn tell(&mut self, message: &FromAgent) -> Result<()> {
-        self.outputs += u64::from(matches!(message, FromAgent::Data { .. }));
+        self.outputs += u64::from(matches!(message, FromAgent::Data { .. } | FromAgent::Born(_)));
         let bytes = encode(message)?;
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {

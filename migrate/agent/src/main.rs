@@ -19,6 +19,7 @@
 
 mod channels;
 mod control;
+mod fence;
 mod files;
 mod home_memory;
 mod init;

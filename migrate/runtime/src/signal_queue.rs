@@ -51,6 +51,11 @@ impl SignalQueue {
         self.news.notified().await;
     }
 
+    /// Whether no event is queued.
+    pub fn is_empty(&self) -> bool {
+        self.events.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
     /// Takes all events, oldest first, each with the pid of its stub.
     pub fn take(&self) -> Vec<(i32, StubEvent)> {
         std::mem::take(&mut *self.events.lock().unwrap_or_else(PoisonError::into_inner))

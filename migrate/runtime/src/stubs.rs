@@ -9,6 +9,7 @@ use mosix_criu::freezer::Freezer;
 use mosix_criu::images::signals::Signals;
 use mosix_stub::stub_image::is_stub;
 use mosix_stub::{End, Member, StubError, Watcher};
+use mosix_sys::procfs::Stat;
 
 use crate::cgroups::{Membership, Mounts, Occupant};
 use crate::signal_queue::SignalQueue;
@@ -46,6 +47,11 @@ async fn is_unfinished(watcher: &Arc<Watcher>, pid: i32, end: End) -> bool {
         tracing::debug!(pid, "stub: {error}");
     }
     matches!(result, Ok(Err(StubError::Busy | StubError::Timeout { .. })))
+}
+
+/// Whether a stub may have a signal that is not in its queue yet. kill(2) wakes it, and it sleeps again only after the watcher's report.
+pub fn is_awake(pid: i32) -> bool {
+    Stat::of_thread(pid, pid).is_ok_and(|stat| stat.state() != 'S')
 }
 
 /// The stub's cgroup in the hierarchy that contains `dir`.

@@ -31,6 +31,11 @@ pub(crate) const ADOPT_LIMIT: Duration = Duration::from_secs(15);
 /// A stop without effect is tried again: a SIGCONT may have undone it and be cancelled itself by another stop signal.
 const STOP_ATTEMPTS: u32 = 100;
 
+/// Maximum number of signals in one flush: a flood of them never ends.
+const MAX_FLUSHED: u32 = 8;
+/// Pause while a stub with a pending signal waits for a CPU.
+const FLUSH_PAUSE: Duration = Duration::from_micros(50);
+
 /// The highest real-time signal.
 const CARRIER: i32 = 64;
 
@@ -232,6 +237,23 @@ impl Keeper {
             // A body whose adoption failed half-way and that could not be frozen again: it must not run.
             (None, _) => {}
             (Some(_), _) => go_on(pid, sys::resume(pid, 0)),
+        }
+    }
+
+    /// Handles the signals that a stub has got so far.
+    pub(crate) fn flush_signals(&mut self, pid: i32, deadline: Instant) {
+        let mut stops = 0;
+        while stops < MAX_FLUSHED && self.stubs.contains_key(&pid) && !self.killed.contains(pid) && Instant::now() < deadline {
+            // In this order: the kernel takes a signal and stops the stub under one lock.
+            let has_pending = mosix_sys::procfs::status(pid).is_ok_and(|status| status.pending != 0 && status.state != 'S');
+            match sys::wait(pid, false) {
+                Ok(Some((_, stop))) => {
+                    stops += 1;
+                    self.handle(pid, stop);
+                }
+                Ok(None) if has_pending && self.stubs[&pid].stopped_by.is_none() => std::thread::sleep(FLUSH_PAUSE),
+                _ => return,
+            }
         }
     }
 

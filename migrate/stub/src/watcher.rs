@@ -163,6 +163,14 @@ impl Watcher {
         self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.lay_down(pid))?
     }
 
+    /// Returns when the signals that these stubs have got so far are reported, unless a stub gets no CPU for a second.
+    pub fn flush_signals(&self, pids: Vec<i32>) -> Result<(), StubError> {
+        self.order(ORDER_LIMIT, 0, move |keeper| {
+            let deadline = Instant::now() + Duration::from_secs(1);
+            pids.into_iter().for_each(|pid| keeper.flush_signals(pid, deadline));
+        })
+    }
+
     /// Pids of all stubs watched now, in no order.
     pub fn stubs(&self) -> Result<Vec<i32>, StubError> {
         self.order(ORDER_LIMIT, 0, |keeper| keeper.pids())

@@ -107,7 +107,8 @@ pub enum ToAgent {
         pid: i32,
         /// Number.
         signo: i32,
-        /// Its value if it was sent by sigqueue(3).
+        /// Its value if it was sent by sigqueue(3). With [`Reach::Group`]: the process group, unless a terminal has sent it; older agents use
+        /// that of `pid`.
         value: Option<i64>,
         /// Who else is to get it.
         reach: Reach,
@@ -417,7 +418,7 @@ pub enum FromAgent {
     Held(HeldCall),
     /// The guest waits in a kill(2) that home must make. Only sent after [`ToAgent::ServesKill`], and one at a time.
     Kill(kill::Kill),
-    /// Home returns this number when it has taken all earlier output. Only sent by a guest whose home serves its semaphores.
+    /// Home returns this number when it has taken all earlier output. Only sent to a home that serves semaphores, or whose file service announces it.
     Echo(u64),
     /// Descriptors follow the output that was sent. Only sent after [`ToAgent::ServesDescriptors`].
     HasDescriptors {

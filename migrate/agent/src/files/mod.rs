@@ -5,6 +5,7 @@
 
 mod layout;
 pub(crate) mod node_files;
+pub(crate) mod pid_files;
 pub(crate) mod refresh_queue;
 mod served;
 mod trees;

@@ -15,13 +15,14 @@ use mosix_criu::images::{external, renamed, unnamed};
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::trees::{Misnamed, nameless};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
-use mosix_protocol::agent::{ServedSpec, Setup, Trees};
+use mosix_protocol::agent::{Numbers, ServedSpec, Setup, Trees};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
 
-use super::node_files;
 use super::trees::{self, SystemMounts};
+use super::{node_files, pid_files};
+use crate::fence;
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
@@ -60,6 +61,8 @@ pub(crate) struct Files {
     timeout: Duration,
     /// Leads to the server, until the supervisor takes it.
     memory_link: Option<UnixStream>,
+    /// The server's requests for [`pid_files`].
+    pub(crate) pid_fence: Option<fence::Requests>,
 }
 
 impl Files {
@@ -83,13 +86,22 @@ impl Files {
         let (shown, layout) = (shown(&served), trees::layout(&trees));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
+        let (pid_requests, pid_fence) = fence::pair()?;
         match sys::fork().context("cannot make a server of home's files")? {
             Fork::Child => {
                 drop((ours, mount, tree_mount, fence));
                 let (folders, is_root) = (layout.served(), trees.is_root);
                 let served_trees = tree_device.zip(system).zip(fenced);
                 let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
-                let code = match serve(device, served_trees, [home, theirs, shim, memory], shown, own, trees::direct(&layout)) {
+                let code = match serve(
+                    device,
+                    served_trees,
+                    [home, theirs, shim, memory],
+                    shown,
+                    own,
+                    trees::direct(&layout),
+                    (pid_fence, setup.numbers),
+                ) {
                     Ok(()) => 0,
                     Err(error) => {
                         eprintln!("mosix-agent: {error:#}");
@@ -104,8 +116,11 @@ impl Files {
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = mount.map_or(Ok(Default::default()), |mount| open_all(&mount, &served, &shown))?;
         let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
-        let memory_link = Some(memory_link);
-        Ok((Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout, memory_link }, guest_ends))
+        let (memory_link, pid_fence) = (Some(memory_link), Some(pid_requests));
+        Ok((
+            Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout, memory_link, pid_fence },
+            guest_ends,
+        ))
     }
 
     /// The stream for calls on home's shared memory. `None`: the guest has no server.
@@ -322,16 +337,19 @@ fn serve(
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
     direct: Vec<String>,
+    (pid_fence, new_pids): (fence::Fence, Numbers),
 ) -> Result<()> {
     // Held open here, the guest's ends of its pipes would never be seen closed.
     let systems = device.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
-    sys::close_all_but(&systems.chain(files).chain([&home, &agent, &shim, &memory].map(AsRawFd::as_raw_fd)).collect::<Vec<_>>())?;
+    let sockets = [home.as_fd(), agent.as_fd(), shim.as_fd(), memory.as_fd(), pid_fence.as_fd()].map(|socket| socket.as_raw_fd());
+    sys::close_all_but(&systems.chain(files).chain(sockets).collect::<Vec<_>>())?;
     // What the guest sends to its own group or session is not for us.
     setsid()?;
     ignore_terminal_signals()?;
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
     let hooks = Hooks::default().with_direct(direct).with_memory(memory).on_special_file(crate::recall::special::on_lookup());
+    let hooks = hooks.before_write(pid_files::before_write(pid_fence, new_pids));
     Ok(Server::run_with_hooks(device, trees, home, agent, shown, own, hooks)?)
 }
 

@@ -5,7 +5,6 @@
 //! guest's earlier output ([`fence`]).
 
 pub(crate) mod buffers;
-pub(crate) mod fence;
 pub(crate) mod server;
 mod waits;
 
@@ -27,6 +26,7 @@ use mosix_shm::departure::{self, Object};
 use mosix_sys::{Threads, visit};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
+use crate::fence;
 use crate::files::Files;
 
 /// Time limit for making one restored process create a userfaultfd.

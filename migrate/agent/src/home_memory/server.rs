@@ -15,8 +15,8 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::fence::Fence;
 use super::waits::{Waits, semaphore_of};
+use crate::fence::Fence;
 use crate::recall::notifier::{Held, Notifier};
 use crate::recall::register;
 

@@ -11,6 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::Agent;
 use super::uplink::Sender;
+use crate::fence;
 use crate::migration::Phase;
 use crate::migration::restore::RestoreEvent;
 use crate::processes::{Look, ParentNews};
@@ -28,6 +29,7 @@ struct Ready {
     recalls: bool,
     kills: bool,
     fence: bool,
+    pid_fence: bool,
     /// Indices of channels.
     channels: Vec<usize>,
 }
@@ -77,8 +79,13 @@ impl Agent {
         if ready.control {
             self.receive_order()?;
         }
-        if ready.fence && self.migration.is_running() {
-            self.serve_fence()?;
+        if ready.fence && self.migration.is_running() && !self.serve_fence(|agent| agent.recalls.memory.fence())? {
+            self.recalls.memory.server_has_ended(&self.freezer)?;
+        }
+        if ready.pid_fence && self.migration.is_running() {
+            self.report_forks(Look::Output)?;
+            // The exit of the file server shows in `ready.files`.
+            self.serve_fence(|agent| agent.files.pid_fence.as_mut())?;
         }
         // Comes last: it reads from the control socket, and the signal follows the output that precedes it.
         if ready.kills && self.migration.is_running() {
@@ -94,7 +101,7 @@ impl Agent {
         }
         let is_running = self.migration.is_running();
         let mut fds = Vec::new();
-        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence] = [
+        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence, pid_fence] = [
             Some(self.control.as_fd()),
             Some(self.sigchld.as_fd()),
             self.parent.interest(),
@@ -105,6 +112,7 @@ impl Agent {
             self.recalls.bell().filter(|_| is_running),
             self.recalls.kills().map(Requests::as_fd).filter(|_| is_running),
             self.recalls.memory.interest().filter(|_| is_running),
+            self.files.pid_fence.as_ref().map(AsFd::as_fd).filter(|_| is_running),
         ]
         .map(|fd| Some(add(&mut fds, fd?, PollFlags::POLLIN)));
         let mut channels = Vec::new();
@@ -130,6 +138,7 @@ impl Agent {
             recalls: is_ready(recalls),
             kills: is_ready(kills),
             fence: is_ready(fence),
+            pid_fence: is_ready(pid_fence),
             channels: channels.into_iter().filter_map(|(index, slot)| is_ready(Some(slot)).then_some(index)).collect(),
         })
     }
@@ -161,14 +170,15 @@ impl Agent {
         self.restore(event)
     }
 
-    /// A thread is about to post a semaphore: see [`crate::home_memory::fence`].
-    fn serve_fence(&mut self) -> Result<()> {
-        let Some(request) = self.recalls.memory.fence().and_then(|fence| fence.take()) else {
-            return self.recalls.memory.server_has_ended(&self.freezer);
-        };
+    /// Answers the request at a [`crate::fence`]. Returns false if its other end is closed.
+    fn serve_fence(&mut self, fence: fn(&mut Self) -> Option<&mut fence::Requests>) -> Result<bool> {
+        let Some(request) = fence(self).and_then(|fence| fence.take()) else { return Ok(false) };
         self.relay().drain()?;
         let sent = self.control.outputs();
-        if self.recalls.memory.fence().is_some_and(|fence| fence.answer(request, sent)) { self.send(FromAgent::Echo(sent)) } else { Ok(()) }
+        if fence(self).is_some_and(|fence| fence.answer(request, sent)) {
+            self.send(FromAgent::Echo(sent))?;
+        }
+        Ok(true)
     }
 
     fn is_scan_due(&self) -> bool {

@@ -49,7 +49,7 @@ impl Agent {
                 self.report_root_exit()?;
             }
         }
-        if phase == Phase::Running && self.setup.pid == 0 && !self.freezer.holds_anybody() && self.relay().drain()? {
+        if phase == Phase::Running && self.setup.pid == 0 && !self.freezer.holds_anybody() && self.relay().drain_with_overdraft()? {
             self.report_descendant_exits(&self.processes.exited())?;
             self.send(FromAgent::Empty)?;
             self.migration.end();

@@ -127,7 +127,9 @@ impl Agent {
                 }
                 self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
             }
-            ToAgent::Echo(count) => self.recalls.memory.fence().into_iter().for_each(|fence| fence.arrived = count),
+            ToAgent::Echo(count) => {
+                self.recalls.memory.fence().into_iter().chain(&mut self.files.pid_fence).for_each(|fence| fence.arrived = count)
+            }
             ToAgent::ServesKill => self.recalls.is_kill_served = true,
             ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
             ToAgent::Root { pid, pgid } => {

@@ -10,7 +10,7 @@ pub(crate) mod descendants;
 mod minimal_process;
 mod parent;
 pub(crate) mod parent_link;
-mod pid_range;
+pub(crate) mod pid_range;
 pub(crate) mod proxies;
 mod scan;
 mod signals;

@@ -10,6 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use mosix_protocol::agent::Numbers;
 
+pub(crate) const CURSOR: &str = "/proc/sys/kernel/ns_last_pid";
 /// Below are the numbers of a machine's first processes.
 const LOWEST: i32 = 300;
 
@@ -24,7 +25,7 @@ pub(crate) struct Cursor {
 impl Cursor {
     /// Sets it for a guest that is about to run.
     pub(crate) fn start(range: Numbers, largest: i32) -> Self {
-        let file = File::options().read(true).write(true).open("/proc/sys/kernel/ns_last_pid").ok();
+        let file = File::options().read(true).write(true).open(CURSOR).ok();
         let fits = range.first >= LOWEST && range.count > 0 && i64::from(range.first) + i64::from(range.count) <= i64::from(largest);
         let cursor = Self { file, range: fits.then_some(range), seen: 0 };
         // Anywhere in the first half: a number that was used before the last hop should not come again at once.
@@ -55,7 +56,7 @@ impl Cursor {
     }
 }
 
-fn read(file: &File) -> Option<i32> {
+pub(crate) fn read(file: &File) -> Option<i32> {
     let mut text = [0; 16];
     let count = file.read_at(&mut text, 0).ok()?;
     std::str::from_utf8(text.get(..count)?).ok()?.trim().parse().ok()

@@ -12,10 +12,15 @@ use crate::sys;
 impl Processes {
     /// Ignores a `pid` that home does not know. `foreground` is the foreground group of the guest's terminal.
     pub(crate) fn signal(&self, root: i32, pid: i32, signo: i32, value: Option<i64>, reach: Reach, foreground: Option<Pid>) {
+        let (process, signal) = (Pid::from_raw(pid), Signal::try_from(signo));
+        if let (Reach::Group, Some(Ok(group @ 2..)), Ok(signal)) = (reach, value.map(i32::try_from), signal) {
+            // An error means that all members have exited.
+            let _ = killpg(Pid::from_raw(group), signal);
+            return;
+        }
         if !(pid == root && self.root_exit.is_none() || self.descendants.has(pid)) {
             return;
         }
-        let (process, signal) = (Pid::from_raw(pid), Signal::try_from(signo));
         // One call for the group: a shell must have its own signal before it sees its children die.
         if reach == Reach::Group
             && let (Ok(group), Ok(signal)) = (self.group_for_keys(process, foreground), signal)

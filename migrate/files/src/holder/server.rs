@@ -20,6 +20,7 @@ use super::connection::Own;
 use super::descriptors::delegation::wait_for;
 use super::descriptors::filesystem::{FileSystem, MET};
 use super::descriptors::handles::{Bound, Copy, Holder};
+use super::directories::guest::BeforeWrite;
 use super::fence::Fenced;
 use super::kernel::Kernel;
 use super::shared::Shared;
@@ -209,6 +210,7 @@ pub struct ServedTrees {
 #[derive(Clone, Default)]
 pub struct Hooks {
     on_special_file: Option<OnSpecialFile>,
+    before_write: Option<BeforeWrite>,
     direct: Vec<String>,
     memory: Option<Arc<UnixStream>>,
 }
@@ -225,6 +227,13 @@ impl Hooks {
     #[must_use]
     pub fn with_memory(mut self, link: UnixStream) -> Self {
         self.memory = Some(Arc::new(link));
+        self
+    }
+
+    /// Passes thread and data of each write(2) in a served tree to `callback`, if home [echoes](crate::trees::protocol::ECHOES). The write waits for it.
+    #[must_use]
+    pub fn before_write(mut self, callback: impl Fn(i32, &[u8]) + Send + Sync + 'static) -> Self {
+        self.before_write = Some(Arc::new(callback));
         self
     }
 
@@ -358,6 +367,9 @@ fn serve_trees(
     shared.outputs.count_in(fence.behind.as_fd().try_clone_to_owned()?);
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
     let _ = trees.kernel.set(Kernel::open(device.as_fd(), None)?);
+    if let Some(callback) = hooks.before_write {
+        let _ = trees.before_write.set(callback);
+    }
     if let Some(callback) = hooks.on_special_file {
         let _ = trees.on_special_file.set(callback);
     }

@@ -139,8 +139,11 @@ pub const FINDS_PATHS: u64 = 6;
 /// The same if it also knows [`Call::Refer`], [`Call::Reopen`], [`Call::Groups`] and [`Call::IsServed`].
 pub const REOPENS: u64 = 7;
 
+/// The same if its deputy also answers the agent's `Echo`.
+pub const ECHOES: u64 = 8;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = REOPENS;
+pub const ABILITIES: u64 = ECHOES;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;

@@ -1,7 +1,7 @@
 //! Direct delivery of input to a guest's pipes and sockets. The guest's agent holds the same ends, but need not be woken for each message.
 //!
 //! Data that does not fit goes to the agent, which waits for room. To preserve the order, all later data follows it, until the agent has
-//! requested as much as it was given: it requests more only after it has delivered everything. From the start of a hop, all data goes to
+//! requested as much as it was given: it requests more only after it has delivered everything. From the start of a hop or the first signal, all data goes to
 //! the agent, permanently.
 
 use std::cell::RefCell;

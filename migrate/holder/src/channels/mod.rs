@@ -102,6 +102,11 @@ impl<E: From<PeerChannelEvent> + 'static> Channels<E> {
                 self.inputs.close(id);
                 order
             }
+            // The agent does not report when it has sent a signal, which later input must not overtake.
+            ToAgent::Signal { .. } => {
+                self.inputs.close_all();
+                order
+            }
             other => other,
         };
         links.tell_agent(order).await;

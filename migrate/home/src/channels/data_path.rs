@@ -2,11 +2,14 @@
 //! to the link, and the task that reads the link writes to the pipe.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use mosix_protocol::agent::{FromAgent, ToAgent};
 use mosix_protocol::peer::{FromHolder, ToHolder};
 use mosix_protocol::sender::Sender;
 use mosix_runtime::shortcut::Shortcut;
+use mosix_runtime::signal_queue::SignalQueue;
+use mosix_runtime::stubs;
 
 use super::flow_control::FlowControl;
 use super::output::Outputs;
@@ -20,9 +23,19 @@ pub(crate) struct Direct {
     pub(super) holder: Sender<ToHolder>,
     pub(super) outputs: Rc<Outputs>,
     pub(super) flow_control: Rc<FlowControl>,
+    pub(super) root: RootStub,
 }
 
+/// PID and event queue of the root's stub.
+pub(crate) type RootStub = (i32, Arc<SignalQueue>);
+
 impl Direct {
+    /// Whether input could overtake a signal to the root. Checking all stubs would cost too much for each message.
+    pub(super) fn may_overtake_signal(&self) -> bool {
+        let (pid, signal_queue) = &self.root;
+        stubs::is_awake(*pid) || !signal_queue.is_empty()
+    }
+
     /// Sends input to the guest.
     pub(super) fn send_input(&self, id: u16, bytes: Vec<u8>) {
         self.flow_control.fill(id, bytes.len());

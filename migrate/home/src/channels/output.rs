@@ -33,6 +33,14 @@ pub(super) enum Output {
 }
 
 impl Output {
+    /// Resolves when a pipe has no reader. Sockets and the terminal report that as the end of their input.
+    async fn reader_closed(&self) {
+        match self {
+            Self::Stream(pipe) if pipe.ready(tokio::io::Interest::ERROR).await.is_ok() => {}
+            _ => std::future::pending().await,
+        }
+    }
+
     /// Writes as much as is accepted at once. Errors are left to [`write_out`], which meets them again.
     fn write_now(&self, bytes: &[u8]) -> usize {
         let mut written = 0;
@@ -262,7 +270,14 @@ pub(super) enum Piece {
 /// Writes the backlog of an output until the output ends.
 pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<Event>) {
     let output = &outlet.output;
-    while let Some((piece, cost)) = outlet.backlog.take().await {
+    loop {
+        let next = tokio::select! {
+            biased;
+            next = outlet.backlog.take() => next,
+            // The guest's next write must fail, and it may be polling for this, as tail(1) does.
+            () = output.reader_closed() => return drop(events.send(Event::Channel(ChannelEvent::Broken(id))).await),
+        };
+        let Some((piece, cost)) = next else { break };
         let done = match (output, piece) {
             (Output::Stream(file), Piece::Bytes(bytes)) => write_stream(file, &bytes).await,
             (Output::Socket(socket), Piece::Bytes(bytes)) => socket.write(&bytes).await,

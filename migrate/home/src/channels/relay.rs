@@ -10,6 +10,12 @@ use crate::deputy::DeputyTask;
 
 impl DeputyTask {
     pub(crate) async fn channel_event(&mut self, event: ChannelEvent) {
+        // After `terminate(); communicate()` a child must not read end-of-file, and finish its work.
+        match event {
+            ChannelEvent::InputReady(_) => self.flush_signals(vec![self.plan.root.pid]).await,
+            ChannelEvent::Broken(_) => self.flush_all_signals().await,
+            _ => {}
+        }
         match event {
             ChannelEvent::InputReady(id) => self.input_ready(id).await,
             ChannelEvent::Input(id, input) => {
@@ -68,6 +74,7 @@ impl DeputyTask {
             self.tell_guest(ToAgent::Credit { id, bytes: u32::try_from(bytes).unwrap_or(u32::MAX) });
         }
         self.splits.output_written(id, bytes);
+        self.members.output_advanced();
         self.pass_output_if_due(id);
         self.follow(id);
     }
@@ -147,6 +154,9 @@ impl DeputyTask {
 
     /// Passes to the guest what was read from an input.
     pub(super) async fn take_input(&mut self, id: u16, input: Input) {
+        if matches!(input, Input::End) {
+            self.flush_all_signals().await;
+        }
         let Some(stdio) = self.channels.stdio_mut() else { return };
         match input {
             Input::Bytes(bytes) => {

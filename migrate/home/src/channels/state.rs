@@ -12,7 +12,7 @@ use mosix_protocol::sender::Sender;
 use mosix_runtime::shortcut::Shortcut;
 use tokio::sync::mpsc;
 
-use super::data_path::{DataPath, Direct};
+use super::data_path::{DataPath, Direct, RootStub};
 use super::descriptors::Flow;
 use super::input::Input;
 use super::peer_channel::{PeerChannels, PeerMessage};
@@ -92,8 +92,8 @@ impl Channels {
     }
 
     /// The data path to `holder`. `None` while a peer channel opens, which must happen between two messages.
-    pub(crate) fn direct(&self, holder: Sender<ToHolder>) -> Option<Direct> {
-        self.stdio.as_ref().filter(|_| !self.peers.are_opening()).map(|stdio| stdio.data_path(holder))
+    pub(crate) fn direct(&self, holder: Sender<ToHolder>, root: RootStub) -> Option<Direct> {
+        self.stdio.as_ref().filter(|_| !self.peers.are_opening()).map(|stdio| stdio.data_path(holder, root))
     }
 
     /// CRIU's name of a channel at the present holder.

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::ChannelEvent;
-use super::data_path::{DataPath, Direct};
+use super::data_path::{DataPath, Direct, RootStub};
 use super::descriptors::{Flow, Pauses};
 use super::flow_control::FlowControl;
 use super::input::{Input, Source, forward_input, read_pipe, read_socket};
@@ -140,8 +140,8 @@ impl Stdio {
     }
 
     /// Returns the handles with which data to and from `holder` bypasses the deputy.
-    pub(crate) fn data_path(&self, holder: Sender<ToHolder>) -> Direct {
-        Direct { holder, outputs: self.writers.outputs.clone(), flow_control: self.flow_control.clone() }
+    pub(crate) fn data_path(&self, holder: Sender<ToHolder>, root: RootStub) -> Direct {
+        Direct { holder, root, outputs: self.writers.outputs.clone(), flow_control: self.flow_control.clone() }
     }
 
     /// Starts to forward or report input ([`ChannelEvent::InputReady`]), and to report clients ([`ChannelEvent::ClientWaiting`]).

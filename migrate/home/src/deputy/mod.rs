@@ -86,9 +86,7 @@ pub(crate) async fn run(
             }
             () = signal_queue.wait(), if !is_behind => {
                 shortcut.close();
-                for (pid, event) in task.members.stub_events().await {
-                    task.stub_event(pid, event).await;
-                }
+                task.forward_signals().await;
             }
             // Split-off processes may still communicate through the rest of the group.
             () = at(task.members.kill_deadline().filter(|_| !task.splits.any_lives())) => task.cut_short(),
@@ -156,7 +154,8 @@ impl DeputyTask {
     /// the bodies become stubs.
     fn direct(&self) -> Option<Direct> {
         let is_steady = self.machine.at_rest() && self.body.is_none() && !self.members.has_deferred_reports();
-        self.channels.direct(self.holder.link().filter(|_| is_steady)?.sender())
+        let holder = self.holder.link().filter(|_| is_steady)?.sender();
+        self.channels.direct(holder, (self.plan.root.pid, self.members.signal_queue().clone()))
     }
 
     /// The order of the current move, until it is answered.

@@ -50,7 +50,17 @@ impl DeputyTask {
             self.members.set_empty();
         }
         let nothing = !self.members.has_exits() && !self.members.is_empty();
-        if self.over || nothing || !self.may_report_exits() || self.machine.state() == State::Releasing {
+        if self.over || nothing {
+            return;
+        }
+        if !self.may_report_exits() {
+            // A terminal cannot be enlarged. The rest of the output follows when its reader reads again.
+            if self.body.is_none() && self.members.killed_exit_is_stalled(Instant::now()) {
+                self.report_exits().await;
+            }
+            return;
+        }
+        if self.machine.state() == State::Releasing {
             return;
         }
         if self.members.is_empty() {

@@ -1,17 +1,21 @@
 //! Which processes of a group live, which of them have stubs, and which exits are yet to be reported.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mosix_protocol::agent::{End, FromAgent, Kin, Patience};
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_stub::StubEvent;
+use nix::unistd::{Pid, getpgid};
 
+use super::group_signals::Stub;
 use super::stub_handoff::HandoffRequest;
 
 /// Time to deliver the output of a killed process. After that the deputy ends, whatever the holder does.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// A signal that is forwarded now may have been sent before a stub of this age was created.
+const NEW_STUB_AGE: Duration = Duration::from_millis(200);
 /// Maximum number of remotely started processes of one group that have a stub at the same time. A holder reports no more than 512.
 const MAX_FORKED: usize = 1024;
 
@@ -27,8 +31,8 @@ pub enum MemberEvent {
 pub(crate) struct Members {
     /// Live members, including remotely started ones that have a stub.
     alive: BTreeSet<i32>,
-    /// Members of `alive` that were started remotely.
-    forked: BTreeSet<i32>,
+    /// Members of `alive` that were started remotely, and when they got their stubs.
+    forked: BTreeMap<i32, Instant>,
     /// Remotely started processes without a stub at home.
     unseen: BTreeSet<i32>,
     /// Remotely started processes whose stubs cannot be created before their parent's stub is continued.
@@ -67,6 +71,12 @@ impl Members {
         self.alive.contains(&pid)
     }
 
+    pub(super) fn stubs(&self) -> Vec<Stub> {
+        let is_new = |pid: i32| self.forked.get(&pid).is_some_and(|created| created.elapsed() < NEW_STUB_AGE);
+        let stub = |&pid: &i32| Some(Stub { pid, pgid: getpgid(Some(Pid::from_raw(pid))).ok()?.as_raw(), is_new: is_new(pid) });
+        self.alive.iter().filter_map(stub).collect()
+    }
+
     pub(super) fn unseen(&self) -> &BTreeSet<i32> {
         &self.unseen
     }
@@ -87,7 +97,7 @@ impl Members {
     /// received its own signal.
     pub(crate) async fn stub_events(&self) -> Vec<(i32, StubEvent)> {
         let mut events = self.signal_queue.gather(&self.alive).await;
-        events.sort_by_key(|(pid, _)| (self.forked.contains(pid), *pid));
+        events.sort_by_key(|(pid, _)| (self.forked.contains_key(pid), *pid));
         events
     }
 
@@ -118,7 +128,7 @@ impl Members {
     /// A remotely started process has got a stub.
     pub(super) fn add_forked(&mut self, pid: i32) {
         self.alive.insert(pid);
-        self.forked.insert(pid);
+        self.forked.insert(pid, Instant::now());
     }
 
     /// A remotely started process gets no stub.
@@ -229,8 +239,23 @@ impl Members {
     /// Whether the reader of unwritten output may be waiting for the exit of the last member. A guest writes more than its pipe at home holds, so
     /// after kill(2) and wait(2) each would wait for the other.
     pub(super) fn last_exit_is_urgent(&mut self, now: Instant) -> bool {
-        let is_killed = self.exits.iter().any(|(_, end)| matches!(end, End::Signaled { .. }));
-        self.alive.is_empty() && self.has_exits() && (is_killed || self.patience.is_over(now))
+        self.alive.is_empty() && self.has_exits() && (self.has_killed_exit() || self.patience.is_over(now))
+    }
+
+    /// Whether a signal has killed the last member, and its output has not advanced for a while.
+    pub(super) fn killed_exit_is_stalled(&mut self, now: Instant) -> bool {
+        self.alive.is_empty() && self.has_killed_exit() && self.patience.is_over(now)
+    }
+
+    fn has_killed_exit(&self) -> bool {
+        self.exits.iter().any(|(_, end)| matches!(end, End::Signaled { .. }))
+    }
+
+    /// The last exit waits for as long as its reader reads.
+    pub(crate) fn output_advanced(&mut self) {
+        if self.is_empty {
+            self.patience.reset();
+        }
     }
 
     /// Whether the exits wait for the holder to confirm that they were the last, so that the group's sockets and files are closed before them.

@@ -7,6 +7,7 @@
 //!   them the guests' signals.
 
 mod exit;
+mod group_signals;
 pub(crate) mod kills;
 mod members;
 pub(crate) mod pid_ranges;

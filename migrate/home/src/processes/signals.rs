@@ -1,9 +1,12 @@
 //! Forwards the stubs' signals to the guest, and stops and continues the root's stub with the guest.
 
 use mosix_protocol::agent::{Reach, ToAgent};
+use mosix_runtime::stubs;
 use mosix_stub::{StubError, StubEvent};
 
+use super::group_signals::{self, GroupSignal};
 use crate::deputy::DeputyTask;
+use crate::migration::link::Link;
 
 impl DeputyTask {
     pub(crate) async fn guest_stopped(&mut self, signal: i32) {
@@ -22,7 +25,40 @@ impl DeputyTask {
         self.create_deferred_stubs().await;
     }
 
-    pub(crate) async fn stub_event(&mut self, pid: i32, event: StubEvent) {
+    /// Forwards the signals that have been sent to these stubs so far, so that no later message overtakes them.
+    pub(crate) async fn flush_signals(&mut self, mut pids: Vec<i32>) {
+        // The bodies are not stubs yet.
+        if self.body.is_some() {
+            return;
+        }
+        pids.retain(|pid| stubs::is_awake(*pid));
+        if !pids.is_empty() {
+            let _ = self.watcher_call(self.plan.root.pid, move |watcher, _| watcher.flush_signals(pids)).await;
+        }
+        if !self.members.signal_queue().is_empty() && !self.holder.link().is_some_and(Link::is_behind) {
+            self.forward_signals().await;
+        }
+    }
+
+    pub(crate) async fn flush_all_signals(&mut self) {
+        self.flush_signals(self.members.alive().iter().copied().collect()).await;
+    }
+
+    /// Handles the queued events of the stubs.
+    pub(crate) async fn forward_signals(&mut self) {
+        let mut events = self.members.stub_events().await;
+        // A placeholder in the process group would get a signal that its process has got by its own stub.
+        if !self.splits.any_lives() && events.iter().any(|(_, event)| group_signals::is_candidate(event)) {
+            for GroupSignal { pgid, first, signo } in group_signals::take(&mut events, &self.members.stubs()) {
+                self.tell_guest(ToAgent::Signal { pid: first, signo, value: Some(pgid.into()), reach: Reach::Group });
+            }
+        }
+        for (pid, event) in events {
+            self.stub_event(pid, event).await;
+        }
+    }
+
+    async fn stub_event(&mut self, pid: i32, event: StubEvent) {
         // A stub may have reported this before it was handed over to its new deputy.
         if self.splits.forward(pid, event) {
             return;

@@ -33,7 +33,7 @@ use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
 use crate::trees::nameless::NEXT_TMPFILE;
-use crate::trees::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, ECHOES, New, REOPENS, Reference, Value};
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 11] = [
@@ -429,6 +429,9 @@ impl Filesystem for TreeSystem {
         reply: ReplyWrite,
     ) {
         let (is_mapped, length) = (write_flags.contains(WriteFlags::FUSE_WRITE_CACHE), bytes.len() as u32);
+        if let Some(callback) = self.0.before_write.get().filter(|_| !is_mapped && self.0.home_can(ECHOES)) {
+            callback(request.pid().cast_signed(), bytes);
+        }
         match if is_mapped { Answer::AskHome } else { self.0.write_behind((node.0, handle.0), flags.0, offset, bytes) } {
             Answer::Written { waits: true } => {
                 let last = lock(&self.0.behind).last_by(handle.0);

@@ -26,6 +26,9 @@ use crate::trees::protocol::{Call, Entry, News, Outcome, Place, Reference, User,
 
 type Then = Box<dyn FnOnce() + Send>;
 
+/// See [`Hooks::before_write`](crate::Hooks::before_write).
+pub(crate) type BeforeWrite = Arc<dyn Fn(i32, &[u8]) + Send + Sync>;
+
 /// What all requests share.
 pub(crate) struct Guest {
     pub(super) shared: Arc<Shared>,
@@ -62,6 +65,7 @@ pub(crate) struct Guest {
     /// See [`NEXT_TMPFILE`](crate::trees::nameless::NEXT_TMPFILE).
     pub(super) next_tmpfile: Mutex<Option<Reference>>,
     pub(crate) on_special_file: OnceLock<OnSpecialFile>,
+    pub(crate) before_write: OnceLock<BeforeWrite>,
     /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
     pub(crate) kernel: OnceLock<Kernel>,
 }
@@ -113,6 +117,7 @@ impl Guest {
             learning,
             next_tmpfile: Mutex::default(),
             on_special_file: OnceLock::new(),
+            before_write: OnceLock::new(),
             kernel: OnceLock::new(),
         }
     }

@@ -1,6 +1,7 @@
-//! Delays a post until home has the guest's earlier output: another process may write to the same terminal next, or poll the pipe.
+//! Delays a call until home has the guest's earlier output and new processes. After a post of a semaphore, another process may write to the same
+//! terminal, or poll the pipe; after a write to a [PID file](crate::files::pid_files), it may send a signal.
 //!
-//! Output travels on the group stream, and posts on the file stream. Init counts its messages with output, and home echoes that count behind them.
+//! Output travels on the group stream, and these calls on the file stream. Init counts its messages with output and new processes, and home echoes that count behind them.
 //! Home may still be waiting for a slow reader then, which may itself be waiting for the post. So pipes with several writers are served instead.
 
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ pub(crate) struct Requests {
     pub(crate) arrived: u64,
 }
 
-/// The supervisor's end.
+/// The end of the supervisor or the file server.
 pub(crate) struct Fence {
     socket: OwnedFd,
     requests: u64,
@@ -35,7 +36,7 @@ pub(crate) struct Fence {
     waiting: BTreeMap<i32, u64>,
 }
 
-pub(super) fn pair() -> io::Result<(Requests, Fence)> {
+pub(crate) fn pair() -> io::Result<(Requests, Fence)> {
     let (inits, socket) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     Ok((Requests { socket: inits, asked: 0, arrived: 0 }, Fence { socket, requests: 0, waiting: BTreeMap::new() }))
 }
@@ -53,7 +54,7 @@ impl AsFd for Fence {
 }
 
 impl Requests {
-    /// The number of the next request. `None`: the supervisor has ended.
+    /// The number of the next request. `None`: the other end is closed.
     pub(crate) fn take(&self) -> Option<u64> {
         receive(&self.socket).map(|[number]| number)
     }
@@ -67,7 +68,7 @@ impl Requests {
 
 impl Fence {
     /// See [`mosix_shm::guest::Surroundings::has_output_arrived`].
-    pub(super) fn has_output_arrived(&mut self, tid: i32) -> bool {
+    pub(crate) fn has_output_arrived(&mut self, tid: i32) -> bool {
         let Some([sent, arrived]) = self.ask() else { return false };
         let needed = self.waiting.remove(&tid).unwrap_or(sent);
         if arrived < needed {

@@ -1,0 +1,46 @@
+//! Delays a write that names a new process until that has its stub: whoever reads a PID file or a lock file at home may signal the process next.
+//!
+//! Delaying each write after a fork would create a stub for every short child. So only short writes count, and only if they contain the PID as text.
+
+use std::fs::File;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use mosix_protocol::agent::Numbers;
+
+use crate::fence::Fence;
+use crate::processes::pid_range::{self, CURSOR};
+
+/// Maximum size of an examined write.
+const MAX_BYTES: usize = 512;
+/// Maximum delay. Init answers nothing during a dump, and may itself be waiting for the file server.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The file server's callback for each write. New processes have their PIDs from `range`.
+pub(super) fn before_write(fence: Fence, range: Numbers) -> impl Fn(i32, &[u8]) + Send + Sync {
+    let cursor = File::open(CURSOR).ok();
+    // With the newest PID at the last wait.
+    let state = Mutex::new((fence, None));
+    move |tid, bytes| {
+        if bytes.len() > MAX_BYTES || !numbers_in(bytes).any(|pid| range.contains(pid) && mosix_sys::sys::kill(pid, 0).is_ok()) {
+            return;
+        }
+        let (fence, reported) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+        let (newest, begun) = (cursor.as_ref().and_then(pid_range::read), Instant::now());
+        if std::mem::replace(reported, newest) != newest {
+            while !fence.has_output_arrived(tid) && begun.elapsed() < TIMEOUT {}
+        }
+    }
+}
+
+fn numbers_in(bytes: &[u8]) -> impl Iterator<Item = i32> {
+    bytes.split(|byte| !byte.is_ascii_digit()).filter_map(|digits| std::str::from_utf8(digits).ok()?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn decimal_numbers_are_found_in_any_text() {
+        assert_eq!(super::numbers_in(b"17\n{\"pid\":4711}\xff99999999999 5").collect::<Vec<_>>(), [17, 4711, 5]);
+    }
+}
