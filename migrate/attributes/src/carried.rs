@@ -146,11 +146,13 @@ impl Group {
     }
 
     /// The processes are about to be stopped and dumped. Must come before CRIU reads anything: what is changed later is then either in the images or
-    /// known as a change.
+    /// known as a change. A process that is named again keeps the settings of the first call.
     pub fn leave(&self, processes: &[i32]) {
         let mut state = self.lock();
         let found = processes.iter().filter_map(|pid| Some((*pid, self.settings_of(&state, *pid, *pid).ok()?)));
-        state.leaving = Some(found.collect());
+        let mut found: BTreeMap<_, _> = found.collect();
+        found.extend(state.leaving.take().unwrap_or_default());
+        state.leaving = Some(found);
     }
 
     /// The settings with which the processes have left, by pid on this node.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use mosix_attributes::carried::Group;
 use mosix_attributes::{Attribute, Cpus, Limit, set};
 use mosix_criu::images::open_files::{self, give_back};
 use mosix_sys::procfs::{fds, number, text};
@@ -23,14 +24,15 @@ struct Raised {
 }
 
 impl RaisedLimits {
-    /// Raises the limit of each process that has too few free descriptors.
+    /// Raises the limit of each process that has too few free descriptors. `attributes` records the original first: home would otherwise take
+    /// its return for a change of the stub, and apply that during the next dump.
     ///
     /// # Errors
     /// A hard limit cannot be raised.
-    pub(super) fn make(pids: &[i32]) -> Result<Self> {
+    pub(super) fn make(pids: &[i32], attributes: &Group) -> Result<Self> {
         let mut limits = Self::default();
         for &pid in pids {
-            if let Err(error) = limits.raise(pid) {
+            if let Err(error) = limits.raise(pid, attributes) {
                 limits.restore(true);
                 return Err(error);
             }
@@ -38,7 +40,7 @@ impl RaisedLimits {
         Ok(limits)
     }
 
-    fn raise(&mut self, pid: i32) -> Result<()> {
+    fn raise(&mut self, pid: i32, attributes: &Group) -> Result<()> {
         // A process that has just exited is skipped.
         let read = |name: &str| text(pid, name).unwrap_or_default();
         let Some(before) = limit_of(&read("limits")) else { return Ok(()) };
@@ -48,6 +50,7 @@ impl RaisedLimits {
         }
         let open = fds(pid).unwrap_or_default().len() as u64;
         let Some(now) = raised(before, open) else { return Ok(()) };
+        attributes.leave(&[pid]);
         set_limit(pid, now).with_context(|| {
             let (most, more) = (before.hard, now.hard);
             format!("process {pid} has as many files open as it may (ulimit -n {most}): it can move when it has closed some, or after `prlimit --pid {pid} --nofile={more}`")
@@ -105,7 +108,11 @@ mod tests {
         while !text(pid, "comm").unwrap().starts_with("sleep") {
             std::thread::yield_now();
         }
-        let limits = RaisedLimits::make(&[pid]).unwrap();
+        let attributes = Group::new(Cpus::of(pid).unwrap());
+        let original = attributes.settings(pid, pid).unwrap();
+        let limits = RaisedLimits::make(&[pid], &attributes).unwrap();
+        attributes.leave(&[pid]);
+        assert_eq!(attributes.left()[&pid], original);
         assert_eq!(soft(), 12 + SPARE_DESCRIPTORS);
         limits.restore(true);
         assert_eq!(soft(), 12);

@@ -183,7 +183,7 @@ pub fn send(parcel: Parcel, dumper: &mut dyn Dumper, check: &dyn Check, announce
     let pids = with_orphans(parcel.pid)?;
     // Early, so that a thread is back in its wait when `Restarts::among` looks.
     prepare_partial_calls(&pids);
-    let raised_limits = RaisedLimits::make(&pids)?;
+    let raised_limits = RaisedLimits::make(&pids, &parcel.attributes)?;
     let result = send_with(parcel, &raised_limits, dumper, check, announce);
     raised_limits.restore(result.is_err());
     result
