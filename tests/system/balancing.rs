@@ -132,7 +132,7 @@ fn lab_who_loses_by_waiting_for_home_comes_back_and_says_why() {
     };
     let stays = |pid| explained(pid).not_automatic.iter().any(|why| why.contains("jobs.lock"));
     let _busy: Vec<Child> = (0..2).map(|_| start("busy", &["awk", "BEGIN { while (1) s++ }"])).collect();
-    let first = locker();
+    let mut first = locker();
     bed.set_balance(true).unwrap();
     eventually("it has left, for it only has a lock", || {
         let told = explained(first.pid());
@@ -146,6 +146,7 @@ fn lab_who_loses_by_waiting_for_home_comes_back_and_says_why() {
     });
     assert!(stays(first.pid()), "{:?}", explained(first.pid()));
     bed.signal(first.pid(), "KILL");
+    crate::bed::status(&mut first);
     let second = locker();
     assert!(stays(second.pid()), "its program is known: {:?}", explained(second.pid()));
 }

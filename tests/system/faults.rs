@@ -149,6 +149,10 @@ fn one(bed: &mut Bed, mark: &str, way: Way, point: FailPoint, victim: Victim) ->
     if let Some(node) = shim.filter(|_| is_hit) {
         bed.wait_for_port(node);
     }
+    if victim == Victim::Itself && is_hit {
+        // A frozen guest gets the signal when the move has ended.
+        eventually("its parent has reaped it", || job.status().ok_or_else(|| "it has not".into()));
+    }
     let place = job.settled(bed);
     assert_allowed(bed, mark, way, victim, is_hit, committed, place.as_deref());
     if is_hit && matches!(&result, Err(why) if why.contains("runs on")) && !matches!(victim, Victim::SourceDaemon | Victim::SourceGuest) {

@@ -101,7 +101,7 @@ impl Job {
     }
 
     /// How it ended, if its parent has been told.
-    fn status(&self) -> Option<String> {
+    pub(crate) fn status(&self) -> Option<String> {
         fs::read_to_string(self.file.with_extension("status")).ok().filter(|text| text.ends_with('\n'))
     }
 
