@@ -327,8 +327,11 @@ impl Bed {
             }
             let helpers = processes::descendants(self.shim(node));
             left.extend(helpers.into_iter().map(|(pid, comm)| format!("{name}: process {pid} ({comm})")));
-            let members = |group: &String| fs::read_to_string(format!("{group}/cgroup.procs")).unwrap_or_default();
-            left.extend(self.freezers(node).iter().map(|group| format!("{group} with {:?}", members(group))));
+            let state =
+                |group: &String| ["procs", "events"].map(|file| fs::read_to_string(format!("{group}/cgroup.{file}")).unwrap_or_default());
+            left.extend(
+                self.freezers(node).iter().map(|group| format!("{group} with {:?} and {:?}", state(group), folders(group.as_ref()))),
+            );
             left.extend(folders(&self.state_dir(node).join("images")));
             let devices = fs::read_to_string(format!("/proc/{}/net/dev", self.daemon(node))).unwrap_or_default();
             left.extend(devices.lines().filter(|line| line.trim_start().starts_with("mosix")).map(|line| format!("{name}: {line}")));

@@ -81,6 +81,8 @@ fn threads_count_while_they_live_and_after() {
         }
     };
     let mut probes = probes();
+    let threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
+    let others = threads();
     thread::scope(|scope| {
         scope.spawn(spin);
         scope.spawn(spin);
@@ -95,6 +97,8 @@ fn threads_count_while_they_live_and_after() {
         }
         stop.store(true, Ordering::Relaxed);
     });
+    // The scope ends before its threads exit, and a sample can miss a thread whose time is just being added to the process's.
+    wait_for("the threads to exit", || threads() <= others);
     for probe in &mut probes {
         // The clock is exact; /proc knows threads that have ended to a tick of user and one of system time.
         let slack_ns = if probe.backend().starts_with("/proc") { 2 * tick_ns() } else { 0 };
