@@ -78,7 +78,7 @@ impl DeputyTask {
         if !self.order().is_some_and(MoveOrder::is_checkpoint) {
             self.record_failure(&why);
         }
-        let is_gone = (self.body.is_some() || !self.splits.is_splitting()) && has_ended(self.plan.root.pid);
+        let is_gone = (self.body.is_some() || !self.splits.is_splitting()) && (self.members.root_ended() || has_ended(self.plan.root.pid));
         if let Some(migration) = &mut self.migration {
             let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(why) };
             migration.stayed(error);

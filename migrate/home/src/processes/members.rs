@@ -33,6 +33,8 @@ pub(crate) struct Members {
     alive: BTreeSet<i32>,
     /// Members of `alive` that were started remotely, and when they got their stubs.
     forked: BTreeMap<i32, Instant>,
+    /// Members of `alive` that have been sent SIGKILL. Their stubs wait for their exits.
+    dying: BTreeSet<i32>,
     /// Remotely started processes without a stub at home.
     unseen: BTreeSet<i32>,
     /// Remotely started processes whose stubs cannot be created before their parent's stub is continued.
@@ -160,6 +162,7 @@ impl Members {
     /// Returns whether the process had a stub.
     fn remove(&mut self, pid: i32) -> bool {
         self.forked.remove(&pid);
+        self.dying.remove(&pid);
         self.unseen.remove(&pid);
         self.deferred_forks.retain(|kin| kin.pid != pid);
         self.alive.remove(&pid)
@@ -176,6 +179,14 @@ impl Members {
         let has_stub = self.remove(pid);
         self.exits.extend(has_stub.then_some((pid, end)));
         has_stub
+    }
+
+    /// A member is being sent SIGKILL. For moves and losses it counts as ended.
+    pub(super) fn mark_dying(&mut self, pid: i32, root: i32) {
+        if self.contains(pid) {
+            self.root_ended |= pid == root;
+            self.dying.insert(pid);
+        }
     }
 
     /// The stub of a member was killed.
@@ -224,7 +235,7 @@ impl Members {
 
     /// Whether the group has ended as far as home is concerned.
     pub(crate) fn has_ended(&self) -> bool {
-        self.is_reported_empty() || (self.root_ended && self.alive.is_empty())
+        self.is_reported_empty() || (self.root_ended && self.alive.is_subset(&self.dying))
     }
 
     pub(super) fn has_exits(&self) -> bool {
@@ -297,6 +308,15 @@ mod tests {
         assert!(members.has_ended() && !members.none_is_left());
         assert!(!members.exited(12, End::Exited(0), ROOT) && members.none_is_left());
         assert_eq!(members.take_exits(), [(ROOT, End::Exited(3))]);
+    }
+
+    #[test]
+    fn a_group_has_ended_when_all_members_are_being_killed_but_their_exits_are_awaited() {
+        let mut members = Members::new([ROOT, 11]);
+        members.mark_dying(ROOT, ROOT);
+        assert!(members.root_ended() && !members.has_ended());
+        members.mark_dying(11, ROOT);
+        assert!(members.has_ended() && !members.none_is_left() && members.exited(11, End::Exited(0), ROOT));
     }
 
     #[test]

@@ -65,6 +65,9 @@ impl DeputyTask {
         }
         match event {
             StubEvent::Signal { signo, code, value, .. } => {
+                if signo == libc::SIGKILL {
+                    self.members.mark_dying(pid, self.plan.root.pid);
+                }
                 if [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU].contains(&signo) {
                     self.holder.forget_known_stop();
                 }
