@@ -56,6 +56,11 @@ impl Fingerprint {
         self.descriptors.contains_key(&fd)
     }
 
+    /// The descriptors through which it holds locks.
+    pub fn locked(&self) -> impl Iterator<Item = i32> {
+        self.descriptors.iter().filter(|(_, (_, info))| info.contains("\nlock:")).map(|(fd, _)| *fd)
+    }
+
     /// Nothing is new or has changed since `before`; something may be gone.
     #[must_use]
     pub fn is_within(&self, before: &Self) -> bool {

@@ -62,6 +62,13 @@ fn still_holds(channels: &[Channel], judged: &[(i32, Fingerprint)], now: &[(i32,
         && channels.iter().flat_map(|channel| &channel.fds).all(has)
 }
 
+/// Whether the last check has found all these locks. A process that takes the same lock again and again can have held it at both fingerprints,
+/// and not in between. Its copy would then run without the lock.
+fn knows_locks(placed: &[Placed], now: &[(i32, Fingerprint)]) -> bool {
+    let is_known = |pid: i32, fd: i32| placed.iter().any(|placed| (placed.pid, placed.fd) == (pid, fd) && placed.locks);
+    now.iter().all(|(pid, found)| found.locked().all(|fd| is_known(*pid, fd)))
+}
+
 impl Check for StillAsPlanned<'_> {
     fn beforehand(&self) -> Result<()> {
         if self.body.gate.is_some() { self.judge(fingerprints(self.body.pid).unwrap_or_default()) } else { Ok(()) }
@@ -79,7 +86,7 @@ impl Check for StillAsPlanned<'_> {
 
     fn held(&self) -> Result<Vec<Placed>> {
         let seen = std::mem::take(&mut *lock(&self.seen));
-        if seen.is_empty() || seen != fingerprints(self.body.pid)? {
+        if seen.is_empty() || seen != fingerprints(self.body.pid)? || !knows_locks(&placed(&self.body.found()), &seen) {
             let stubs = self.body.stubs.known();
             self.compare(judge_held(self.body.pid, &stubs, &self.body.plan.channels))?;
         }
@@ -106,6 +113,15 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
+
+    #[test]
+    fn a_lock_that_the_check_has_missed_is_noticed() {
+        let (file, pid) = (tempfile::tempfile().unwrap(), std::process::id().cast_signed());
+        file.lock().unwrap();
+        let now = [(pid, Fingerprint::of(pid).unwrap())];
+        let placed = |locks| now[0].1.locked().map(|fd| Placed { file: 0, pid, fd, anew: false, locks }).collect::<Vec<_>>();
+        assert!(knows_locks(&placed(true), &now) && !knows_locks(&placed(false), &now) && !knows_locks(&[], &now));
+    }
 
     #[test]
     fn a_check_still_holds_after_a_close_but_not_after_an_open() {
