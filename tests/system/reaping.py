@@ -129,6 +129,49 @@ def port_bound_away_is_free():
     return restarts("other = socket.create_server(('', 0))", "server = socket.create_server(('', 7172))", socket.AF_INET, ("127.0.0.1", 7172))
 
 
+def soon(condition):
+    return any(condition() or time.sleep(0.05) for _ in range(600))
+
+
+def serves(port):
+    try:
+        with socket.create_server(("", port)) as server, socket.create_connection(("127.0.0.1", port), 1):
+            return bool(select.select([server], [], [], 1)[0])
+    except OSError:
+        return False
+
+
+def port_is_free_while_a_connection_lasts():
+    """As in a graceful restart. The old server then takes its port back."""
+    listen = "socket.create_server(('', 7173))"
+    work = f"""client = server.accept()[0]; server.close(); client.send(client.recv(1))
+while server.fileno() < 0:
+    try: server = {listen}
+    except OSError: time.sleep(0.05)
+client.close(); server.accept()[0].send(b'again')"""
+    child = moved(f"server = {listen}", work)
+    with socket.create_connection(("127.0.0.1", 7173), 30) as old:
+        found = soon(lambda: can_bind(7173)) and serves(7173), old.send(b"x"), old.recv(1), old.recv(1)
+    with socket.create_connection(("127.0.0.1", 7173), 30) as new:
+        found += new.recv(9), child.wait(30)
+    return found == (True, 1, b"x", b"", b"again", 0) or found
+
+
+def can_bind(port):
+    try:
+        return not socket.create_server(("", port)).close()
+    except OSError:
+        return False
+
+
+def port_follows_a_daemon():
+    """The server's child keeps the socket, and later closes it."""
+    work = "os.fork() and os._exit(0); os.read(0, 1); server.close(); os.read(0, 1)"
+    with moved("server = socket.create_server(('', 7174))", work, stdin=subprocess.PIPE) as child:
+        found = child.wait(30), soon(lambda: not can_bind(7174)), child.stdin.write(b"x"), soon(lambda: serves(7174))
+    return found == (0, True, 1, True) or found
+
+
 def abstract_name_is_free():
     return restarts("server = socket.create_server('\\0name', family=socket.AF_UNIX)", "", socket.AF_UNIX, "\0name")
 

@@ -59,6 +59,11 @@ fn lab_a_server_can_be_started_again_when_it_is_reaped() {
 }
 
 #[test]
+fn lab_a_port_is_reserved_exactly_while_a_guest_listens() {
+    assert_right(Bed::boot_for_sockets("released", 2, &[]), None, &["port_is_free_while_a_connection_lasts", "port_follows_a_daemon"]);
+}
+
+#[test]
 fn lab_input_does_not_overtake_a_signal() {
     assert_right(Bed::boot("overtake", 2, false), None, &["signal_precedes_input", "signal_precedes_end_of_file"]);
 }

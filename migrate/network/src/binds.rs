@@ -1,11 +1,12 @@
 //! What the guest has bound, and when home may have a port back.
 //!
-//! A port of datagrams is free when its last socket is closed. One of TCP may still have connections, which came in while somebody listened there: as long as these
-//! have something to say it stays the guest's.
+//! A port of datagrams is free when its last socket is closed. One of TCP may still have connections, which came in while somebody listened there: home then
+//! steers only these. A home that cannot do so steers the whole port until they have ended.
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::{Flow, Protocol, wire::Note};
+use crate::wire::{MAX_FLOWS, Note};
+use crate::{Flow, PortSlice, Protocol};
 
 /// Sockets in an identity namespace.
 #[derive(Debug, Default)]
@@ -14,6 +15,8 @@ pub(crate) struct Binds {
     open: HashMap<u64, Flow>,
     /// Closed, but maybe with connections.
     fading: BTreeSet<Flow>,
+    /// The TCP ports on which a socket was closed since [`Self::unbound_ports`].
+    closed_ports: BTreeSet<u16>,
 }
 
 impl Binds {
@@ -32,9 +35,16 @@ impl Binds {
         }
         if flow.protocol == Protocol::Tcp {
             self.fading.insert(flow);
+            self.closed_ports.insert(flow.local.port());
             return None;
         }
         Some(Note::Closed { flow })
+    }
+
+    /// The TCP ports whose last bound socket was closed since the last call. Nobody at home waits for those of the guest's own `slice`.
+    pub(crate) fn unbound_ports(&mut self, slice: PortSlice) -> Vec<u16> {
+        let is_bound = |port: u16| self.open.values().any(|open| (open.protocol, open.local.port()) == (Protocol::Tcp, port));
+        std::mem::take(&mut self.closed_ports).into_iter().filter(|port| !slice.contains(*port) && !is_bound(*port)).collect()
     }
 
     /// Whether it must be looked for connections now and then.
@@ -50,6 +60,12 @@ impl Binds {
         let is_free = |flow: &Flow| !in_use.contains(&flow.local.port());
         self.fading.extract_if(.., is_free).map(|flow| Note::Closed { flow }).collect()
     }
+}
+
+/// The note that releases `port`, unless the guest's `sockets` include a listener there, or too many connections.
+pub(crate) fn release(port: u16, sockets: &[Flow]) -> Option<Note> {
+    let connections: Vec<Flow> = sockets.iter().filter(|flow| flow.local.port() == port).copied().collect();
+    (connections.len() <= MAX_FLOWS && connections.iter().all(|flow| flow.remote.is_some())).then_some(Note::Released { port, connections })
 }
 
 #[cfg(test)]
@@ -76,6 +92,9 @@ mod tests {
         let connection = Flow { local: "10.0.0.1:80".parse().unwrap(), remote: Some("10.0.0.2:5000".parse().unwrap()), ..flow };
         binds.bound(1, flow);
         assert!(binds.closed(1).is_none() && binds.is_fading());
+        assert_eq!(binds.unbound_ports(PortSlice { first: 40_000, count: 32 }), [80]);
+        assert_eq!(release(80, &[connection]), Some(Note::Released { port: 80, connections: vec![connection] }));
+        assert_eq!(release(80, &[connection, flow]), None);
         assert_eq!(binds.faded(&[connection]), []);
         // The server is started again, and ends again.
         binds.bound(2, flow);

@@ -1,6 +1,5 @@
 //! The way from home to one group.
 
-use std::collections::{HashMap, HashSet};
 use std::io;
 use std::iter;
 use std::os::fd::OwnedFd;
@@ -9,17 +8,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use aya::programs::tc::SchedClassifierLink;
-use mosix_ebpf::steering::{Socket, gate};
+use mosix_ebpf::steering::gate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use crate::fast::Fast;
+use crate::group_ports::GroupPorts;
 use crate::lane::Site;
 use crate::relay::{End, LOOK, relay};
 use crate::steering::{Steering, accept_any_source};
+use crate::stub_sockets::StubSocket;
+use crate::table::Table;
 use crate::tap::{MAX_FRAME_BYTES, QUEUE_FRAMES, Tap};
 use crate::wire::{self, Note};
-use crate::{Flow, IdentitySpec, NetworkError, Place, Protocol, Role, Traffic, Trust, Valve, unread};
+use crate::{Flow, IdentitySpec, NetworkError, Place, Role, Traffic, Trust, Valve, unread};
 
 /// Others may change a new device's settings in its first [`LOOK`]s, and seldom later (`sysctl --system`).
 const OFTEN: u32 = 16;
@@ -44,13 +46,10 @@ pub struct Diversion {
     identity: IdentitySpec,
     /// The number of home's addresses that the last holder was told before it had the group.
     offered: AtomicU64,
-    /// What the guest has bound while it was away. Home's processes cannot bind the ports meanwhile: sockets of ours have them, but for those of the slice, which nobody gets
-    /// who does not ask for them. Of these there is one for each connection that has moved on.
-    bound: Mutex<HashMap<Flow, Option<OwnedFd>>>,
+    /// Locked after the state of `steering`.
+    ports: Mutex<GroupPorts>,
     /// All its packets go to the group.
     is_away: AtomicBool,
-    /// Ports of the sockets that it had at home.
-    came_with: Mutex<HashSet<(Protocol, u16)>>,
     /// The group has a port that it may have chosen itself, and its holder has not reported its end.
     has_fixed_port: watch::Sender<bool>,
 }
@@ -82,11 +81,10 @@ impl Diversion {
             tap,
             _link: link,
             group,
+            ports: Mutex::new(GroupPorts::new(group, identity.ports)),
             identity,
             offered: AtomicU64::new(0),
-            bound: Mutex::default(),
             is_away: AtomicBool::new(false),
-            came_with: Mutex::default(),
             has_fixed_port: watch::Sender::new(false),
         }
     }
@@ -117,9 +115,15 @@ impl Diversion {
 
     /// This flow is the group's.
     pub fn add(&self, flow: &Flow) -> Result<(), NetworkError> {
-        self.came_with().insert((flow.protocol, flow.local.port()));
+        self.ports().add_original(flow);
         self.has_fixed_port.send_modify(|has_one| *has_one |= flow.remote.is_none());
         self.steering.state().table.add(flow.key()?, self.group)
+    }
+
+    /// Names the processes that are about to become stubs. Their ports are freed when the guest closes them.
+    pub fn set_stubs(&self, pids: &[i32]) {
+        let stubs = pids.iter().flat_map(|pid| StubSocket::all_of(*pid)).collect();
+        self.ports().set_stubs(stubs);
     }
 
     /// The flow is home's own again.
@@ -141,7 +145,7 @@ impl Diversion {
     /// Carries frames between home and the group, until the stream ends. Steers what the guest binds meanwhile.
     pub async fn relay<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S, valve: &Valve, trust: Arc<Trust>) -> io::Result<Traffic> {
         let told = Told { surroundings: self.offered.load(Ordering::Relaxed), ..Told::default() };
-        let near = Near { diversion: self, told: Mutex::new(told), answer: Mutex::default() };
+        let near = Near { diversion: self, told: Mutex::new(told), answer: Mutex::new(Some(Note::Beat)) };
         let fast = Fast::new(trust, Role::Caller, &self.tap, Site::default(), Duration::ZERO);
         relay(&self.tap, &near, &fast, stream, valve).await
     }
@@ -159,37 +163,19 @@ impl Diversion {
         }
     }
 
-    fn came_with(&self) -> MutexGuard<'_, HashSet<(Protocol, u16)>> {
-        self.came_with.lock().unwrap_or_else(PoisonError::into_inner)
+    fn ports(&self) -> MutexGuard<'_, GroupPorts> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The guest has bound a socket that home does not know.
-    fn bound(&self, flow: Flow) -> Result<(), NetworkError> {
-        let key = flow.key()?;
+    fn with_ports<T>(&self, change: impl FnOnce(&mut GroupPorts, &mut Table) -> T) -> T {
         let mut state = self.steering.state();
-        // Home had this one, or one that is connected from there.
-        let is_known = self.came_with().contains(&(flow.protocol, flow.local.port()));
-        let for_all = Socket { local: key.local.any(), ..key };
-        let is_steered = [key, for_all].iter().any(|key| state.table.owner(key) == Some(self.group));
-        if is_known || is_steered {
-            return Ok(());
-        }
-        let is_free = !self.identity.ports.contains(flow.local.port());
-        let placeholder = is_free.then(|| flow.hold()).transpose().map_err(NetworkError::os("binding the port of a guest at home, too"))?;
-        state.table.add(key, self.group)?;
-        self.sockets().insert(flow, placeholder);
-        self.has_fixed_port.send_modify(|has_one| *has_one |= is_free);
+        change(&mut self.ports(), &mut state.table)
+    }
+
+    fn bound(&self, flow: Flow) -> Result<(), NetworkError> {
+        let is_fixed = self.with_ports(|ports, table| ports.bind(table, flow))?;
+        self.has_fixed_port.send_modify(|has_one| *has_one |= is_fixed);
         Ok(())
-    }
-
-    /// Nothing is left of it.
-    fn closed(&self, flow: &Flow) -> Result<(), NetworkError> {
-        let was_bound_away = self.sockets().remove(flow).is_some();
-        if was_bound_away { self.remove(flow) } else { Ok(()) }
-    }
-
-    fn sockets(&self) -> MutexGuard<'_, HashMap<Flow, Option<OwnedFd>>> {
-        self.bound.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Who has the end of a connection that the group asks for, if it is another group. Of two only one is told: it makes the direct way.
@@ -206,7 +192,7 @@ impl Diversion {
         let rest = rest.iter().map(Flow::key).collect::<Result<Vec<_>, _>>()?;
         state.table.keep_only(self.group, &rest)?;
         drop(state);
-        self.sockets().clear();
+        *self.ports() = GroupPorts::new(self.group, self.identity.ports);
         self.has_fixed_port.send_replace(false);
         Ok(())
     }
@@ -240,6 +226,7 @@ impl End for Near<'_> {
         if told.times < OFTEN || told.times.is_multiple_of(OFTEN) {
             self.diversion.keep_settings();
         }
+        self.diversion.with_ports(GroupPorts::check_stubs);
         let mut state = self.diversion.steering.state();
         if let Some((number, flows)) = state.taken(self.diversion.group, told.number) {
             told.number = number;
@@ -261,7 +248,14 @@ impl End for Near<'_> {
     fn hear(&self, note: Note) {
         let result = match note {
             Note::Bound { flow } => iter::once(flow).chain(flow.also_v4()).try_for_each(|flow| self.diversion.bound(flow)),
-            Note::Closed { flow } => iter::once(flow).chain(flow.also_v4()).try_for_each(|flow| self.diversion.closed(&flow)),
+            Note::Closed { flow } => {
+                self.diversion.with_ports(|ports, table| iter::once(flow).chain(flow.also_v4()).for_each(|flow| ports.close(table, flow)));
+                Ok(())
+            }
+            Note::Released { port, connections } => {
+                self.diversion.steering.state().forget_listeners(port);
+                self.diversion.with_ports(|ports, table| ports.release(table, port, connections))
+            }
             Note::Ended { rest } => self.diversion.ended(&rest),
             Note::Spoke { flow } => {
                 flow.key().and_then(|socket| self.diversion.steering.state().table.spoke(&socket, self.diversion.group))
@@ -301,7 +295,7 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
-    use crate::{Options, sys};
+    use crate::{Options, Protocol, sys};
 
     /// What the kernel says of a packet: nothing.
     const PLAIN: [u8; 10] = [0; 10];

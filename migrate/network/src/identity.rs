@@ -22,7 +22,7 @@ pub use mosix_protocol::network::IdentitySpec;
 use nix::sched::{CloneFlags, setns, unshare};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::binds::Binds;
+use crate::binds::{Binds, release};
 use crate::exits::Exits;
 use crate::fast::Fast;
 use crate::flow::{address, ip};
@@ -33,7 +33,7 @@ use crate::taken::Taken;
 use crate::tap::{Tap, set};
 use crate::vxlan::OVERHEAD_BYTES;
 use crate::wire::{self, MAX_FLOWS, Note};
-use crate::{Flow, Network, NetworkError, Protocol, Role, Surroundings, Traffic, Trust, Valve, programs, sockets, unread};
+use crate::{Flow, Network, NetworkError, PortSlice, Protocol, Role, Surroundings, Traffic, Trust, Valve, programs, sockets, unread};
 
 /// As long as a peer that does not answer may keep the namespace of a guest that has ended.
 const LAST_WORDS: Duration = Duration::from_secs(30);
@@ -72,6 +72,9 @@ struct Events {
     binds: Binds,
     /// Whether ports are free again.
     looked_at: Instant,
+    slice: PortSlice,
+    /// Home understands [`Note::Released`].
+    can_release: bool,
 }
 
 impl Identity {
@@ -155,7 +158,7 @@ impl Identity {
             mtu_bytes: spec.mtu_bytes,
             tap,
             exits: Exits::new(),
-            events: Mutex::new(Events { ring, binds: Binds::default(), looked_at: Instant::now() }),
+            events: Mutex::new(Events { ring, binds: Binds::default(), looked_at: Instant::now(), slice: spec.ports, can_release: false }),
             taken: Mutex::new(Taken::of(&mut ebpf)?),
             rest: Mutex::default(),
             _links: [to_home, from_home],
@@ -176,16 +179,23 @@ impl End for Identity {
     fn tell(&self, to: &mut Vec<u8>) {
         self.tap.lanes().renew();
         let mut events = self.events();
-        let Events { ring, binds, looked_at } = &mut *events;
+        let Events { ring, binds, looked_at, slice, can_release } = &mut *events;
         while let Some(item) = ring.next() {
             if let Some(note) = from_bytes(&item).and_then(|bound| note(&bound, binds)) {
                 wire::put(&note, to);
             }
         }
+        let (live, ports) = (|| within(self.namespace.clone(), sockets::live), binds.unbound_ports(*slice));
+        if *can_release
+            && !ports.is_empty()
+            && let Ok(sockets) = live()
+        {
+            ports.into_iter().filter_map(|port| release(port, &sockets)).for_each(|note| wire::put(&note, to));
+        }
         if binds.is_fading() && looked_at.elapsed() >= LOOK {
             *looked_at = Instant::now();
             // Not known is not news.
-            let connections = self.unfinished();
+            let connections = if *can_release { live() } else { self.unfinished() };
             connections.iter().flat_map(|connections| binds.faded(connections)).for_each(|note| wire::put(&note, to));
         }
         drop(events);
@@ -205,6 +215,7 @@ impl End for Identity {
                     tracing::warn!("a guest may bind ports that are taken at home: {error}");
                 }
             }
+            Note::Beat => self.events().can_release = true,
             Note::There { flow, place } => self.exits.answered(&flow, place),
             Note::Moved(surroundings) => {
                 let (namespace, index, mtu_bytes) = (self.namespace.clone(), self.tap.index(), self.mtu_bytes);

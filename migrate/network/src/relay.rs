@@ -145,7 +145,7 @@ pub(crate) async fn receive(
                 }
                 Message::Note(Note::Lane(word)) => fast.hear(word),
                 // A copy that ends where the guest is not yet, or is not any more, says nothing of the guest.
-                Message::Note(Note::Closed { .. }) if valve.is_shut() => {}
+                Message::Note(Note::Closed { .. } | Note::Released { .. }) if valve.is_shut() => {}
                 Message::Note(note) => end.hear(note),
             }
             at += length;

@@ -16,6 +16,11 @@ pub(crate) fn unfinished() -> Result<Vec<Flow>, NetworkError> {
     list(Protocol::Tcp, &states)
 }
 
+/// TCP listeners, and the connections that can still receive or send.
+pub(crate) fn live() -> Result<Vec<Flow>, NetworkError> {
+    list(Protocol::Tcp, &(StateFlags::all() - StateFlags::CLOSE - StateFlags::TIME_WAIT))
+}
+
 /// Listeners, and sockets for datagrams from anybody. One for all IPv6 addresses mostly takes IPv4, too: it counts as both.
 pub(crate) fn servers() -> Result<Vec<Flow>, NetworkError> {
     let mut flows = list(Protocol::Tcp, &StateFlags::LISTEN)?;

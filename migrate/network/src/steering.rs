@@ -21,7 +21,7 @@ use crate::shortcut::{Entrance, Shortcut};
 use crate::table::Table;
 use crate::tap::{Tap, set};
 use crate::wire::MAX_FLOWS;
-use crate::{Flow, IdentitySpec, NetworkError, Place, PortSlice, ports, programs, router, sockets};
+use crate::{Flow, IdentitySpec, NetworkError, Place, PortSlice, Protocol, ports, programs, router, sockets};
 
 const RESERVED: &str = "ipv4/ip_local_reserved_ports";
 
@@ -198,6 +198,12 @@ impl State {
         let Servers { number, flows, .. } = &self.servers;
         let others = flows.iter().filter(|flow| !self.table.has_port(group, flow));
         (*number != known).then(|| (*number, others.take(MAX_FLOWS).copied().collect()))
+    }
+
+    /// A guest has closed the listeners of this port, and may bind it again before the next look.
+    pub(crate) fn forget_listeners(&mut self, port: u16) {
+        let others = self.servers.flows.iter().filter(|flow| (flow.protocol, flow.local.port()) != (Protocol::Tcp, port));
+        self.servers.learn(others.copied().collect());
     }
 
     /// Those that were home's when the first of these groups left stay so: an address may be gone for a moment only, and guests have connections from there.

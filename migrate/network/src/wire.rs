@@ -41,6 +41,8 @@ pub(crate) enum Note {
         flows: Vec<Flow>,
     },
     /// Nothing is to be said, and the sender is there. On direct ways only, where nobody else would notice.
+    ///
+    /// A home that understands [`Note::Released`] also begins each tunnel with it; older holders ignore it there.
     Beat,
     /// The guest leaves this direct way: everything for it goes to its home from now on. Answered by [`Note::Shut`].
     Leave,
@@ -69,6 +71,13 @@ pub(crate) enum Note {
     Spoke {
         /// As the guest sees it.
         flow: Flow,
+    },
+    /// The guest has closed the last listener of a TCP port. [`Note::Closed`] follows when its connections have ended, too.
+    Released {
+        /// The local port.
+        port: u16,
+        /// At most [`MAX_FLOWS`].
+        connections: Vec<Flow>,
     },
 }
 

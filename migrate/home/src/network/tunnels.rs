@@ -253,6 +253,7 @@ impl PacketGate {
     /// accepted, because a half-open connection cannot be migrated.
     pub(super) fn close(&self, pids: &[i32]) -> Result<()> {
         let diversion = self.diversion()?;
+        diversion.set_stubs(pids);
         Sockets::listening(pids)?.iter().try_for_each(|flow| diversion.add(&steered(flow)))?;
         diversion.switch(Gate::New)?;
         let started = Instant::now();
