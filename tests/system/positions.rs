@@ -49,3 +49,40 @@ fn lab_the_position_of_a_shared_output_is_that_at_home() {
         assert_eq!(fs::read_to_string(&path).unwrap(), round.repeat(6));
     }
 }
+
+/// A child writes to a shared log and then creates a marker; then it writes to a file and announces that in the log. Its parent polls, and
+/// prints how often it found each announced write missing.
+const ANNOUNCES: &str = r#"
+import os, sys
+os.chdir(sys.argv[1])
+log, (wait, begin), ROUNDS = os.open("log", os.O_WRONLY | os.O_CREAT), os.pipe(), range(1, 41)
+if (child := os.fork()) == 0:
+    print(os.getpid(), flush=True)
+    for n in ROUNDS:
+        os.read(wait, 1), os.write(log, bytes(999_999)), os.mkdir(f"done{n}")
+        data = os.open("data", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        os.read(wait, 1), os.write(data, b"."), os.write(log, b".")
+    os._exit(0)
+os.close(wait), sys.stdin.readline()
+late_logs = late_files = 0
+for n in ROUNDS:
+    os.write(begin, b".")
+    while not os.path.exists(f"done{n}"): pass
+    late_logs += os.path.getsize("log") < n * 10**6 - 1
+    os.write(begin, b".")
+    while os.path.getsize("log") < n * 10**6: pass
+    late_files += os.path.getsize("data") < n
+print(late_logs, late_files)
+"#;
+
+#[test]
+fn lab_shared_outputs_and_served_files_announce_each_other() {
+    let Some(bed) = Bed::boot("announce", 2, false) else { return };
+    let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+    let words = vec!["python3".into(), "-c".into(), ANNOUNCES.into(), bed.file("").into()];
+    let _parent = bed.start(bed.program("announce", words).stdin(stdin).stdout(stdout));
+    let mut answers = BufReader::new(answers).lines().map(Result::unwrap);
+    bed.must_move(answers.next().unwrap().parse().unwrap(), "node2");
+    writeln!(orders).unwrap();
+    assert_eq!(answers.next().unwrap(), "0 0");
+}

@@ -382,7 +382,7 @@ fn serve_trees(
     trees.follow();
     trees.ask_abilities();
     trees.ask_devices(hooks.direct);
-    let _ = shared.trees.set(trees.clone());
+    shared.outputs.follow(shared.trees.get_or_init(|| trees.clone()));
     Ok(trees)
 }
 

@@ -2,16 +2,18 @@
 //!
 //! Of each file one write is under way at a time. What comes meanwhile goes with the next one, in the order in which it was written. Whoever may see the file by
 //! another way waits until home has all of it ([`WriteBehind::finish`]): who asks for its size, closes it, or takes or releases any lock, and so also who waits for a process to end.
-//! So does each message of the guest to home ([`Fence`](crate::Fence)).
+//! So does each message of the guest to home ([`Fence`](crate::Fence)), and each change of a name in a served directory. In turn, an output waits for
+//! earlier writes in such directories: its reader may open these files next.
 //! If home cannot write, the rest is dropped, and the next call on the file tells why.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::OwnedFd;
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use crate::holder::connection::Home;
 use crate::holder::server::Shown;
+use crate::holder::shared::FolderTrees;
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Place, What};
 
@@ -19,6 +21,7 @@ use crate::protocol::{CHUNK_BYTES, Done, Place, What};
 const MAX_UNWRITTEN_BYTES: usize = 4 * CHUNK_BYTES as usize;
 
 type Then = Box<dyn FnOnce(Result<(), i32>) + Send>;
+type Waiter = Box<dyn FnOnce() + Send>;
 
 /// The outputs of a guest.
 pub(crate) struct WriteBehind {
@@ -31,6 +34,7 @@ struct Output {
     state: Mutex<State>,
     /// The fence's eventfd, which counts this output while it has unwritten bytes.
     counter: OnceLock<Arc<OwnedFd>>,
+    trees: OnceLock<Weak<dyn FolderTrees>>,
 }
 
 #[derive(Default)]
@@ -46,7 +50,7 @@ struct State {
     /// A write has been answered with it. The kernel may have hidden that: of a long one it tells how much was written before. So the next one is, too.
     is_told: bool,
     /// Those who wait, each with the number of bytes that precede it. Later writes must not starve them.
-    waiting: Vec<(usize, SyncSender<()>)>,
+    waiting: Vec<(usize, Waiter)>,
 }
 
 struct Piece {
@@ -82,7 +86,9 @@ impl WriteBehind {
         let outputs = files.iter().filter(|file| file.write_behind).map(|file| file.file);
         Self {
             home,
-            outputs: outputs.map(|file| (file, Arc::new(Output { file, state: Mutex::default(), counter: OnceLock::new() }))).collect(),
+            outputs: outputs
+                .map(|file| (file, Arc::new(Output { file, state: Mutex::default(), counter: OnceLock::new(), trees: OnceLock::new() })))
+                .collect(),
         }
     }
 
@@ -94,6 +100,11 @@ impl WriteBehind {
     pub(crate) fn count_in(&self, counter: OwnedFd) {
         let counter = Arc::new(counter);
         self.outputs.values().for_each(|output| drop(output.counter.set(counter.clone())));
+    }
+
+    /// Call this before the first write, too.
+    pub(crate) fn follow(&self, trees: &Arc<dyn FolderTrees>) {
+        self.outputs.values().for_each(|output| drop(output.trees.set(Arc::downgrade(trees))));
     }
 
     /// Whether home lacks a write.
@@ -132,17 +143,19 @@ impl WriteBehind {
     pub(crate) fn finish(&self, file: u16) {
         let Some(output) = self.outputs.get(&file) else { return };
         let (tell, done) = sync_channel(1);
-        let mut state = lock(&output.state);
-        let unwritten = state.bytes;
-        state.waiting.push((unwritten, tell));
-        drop(state);
-        output.go_on(&self.home);
+        output.when_written(Box::new(move || tell.send(()).unwrap_or(())));
         let _ = done.recv();
     }
 
     /// The same for all outputs.
     pub(crate) fn finish_all(&self) {
         self.outputs.keys().for_each(|file| self.finish(*file));
+    }
+
+    /// Calls `then` when home has written all outputs up to now. Does not wait.
+    pub(crate) fn when_finished(&self, then: impl FnOnce() + Send + 'static) {
+        let after = |then: Waiter, output: Arc<Output>| -> Waiter { Box::new(move || output.when_written(then)) };
+        self.outputs.values().filter(|output| lock(&output.state).bytes > 0).cloned().fold(Box::new(then) as Waiter, after)();
     }
 
     /// Why something was not written, if nobody has been told.
@@ -152,6 +165,15 @@ impl WriteBehind {
 }
 
 impl Output {
+    fn when_written(&self, then: Waiter) {
+        let mut state = lock(&self.state);
+        if let unwritten @ 1.. = state.bytes {
+            return state.waiting.push((unwritten, then));
+        }
+        drop(state);
+        then();
+    }
+
     fn set_unwritten(&self, state: &mut State, bytes: usize) {
         let before = std::mem::replace(&mut state.bytes, bytes);
         let _ = match (self.counter.get(), before, bytes) {
@@ -167,22 +189,23 @@ impl Output {
         if state.is_writing {
             return;
         }
-        let Some(piece) = state.pieces.pop_front() else {
-            let waiting = std::mem::take(&mut state.waiting);
-            drop(state);
-            for (_, waits) in waiting {
-                let _ = waits.try_send(());
-            }
-            return;
-        };
+        let Some(piece) = state.pieces.pop_front() else { return };
         state.is_writing = true;
         drop(state);
         let what = What::Write { at: piece.at, bytes: piece.bytes.clone() };
-        let (output, next) = (self.clone(), home.clone());
-        home.ask_then(self.file, &what, move |result| {
-            output.take_answer(piece, result);
-            output.go_on(&next);
-        });
+        let (output, home) = (self.clone(), home.clone());
+        let send = move || {
+            home.clone().ask_then(output.file, &what, move |result| {
+                output.take_answer(piece, result);
+                let done: Vec<_> = lock(&output.state).waiting.extract_if(.., |(before, _)| *before == 0).collect();
+                done.into_iter().for_each(|(_, then)| then());
+                output.go_on(&home);
+            });
+        };
+        match self.trees.get().and_then(Weak::upgrade) {
+            Some(trees) => trees.flush(Box::new(send)),
+            None => send(),
+        }
     }
 
     fn take_answer(&self, mut piece: Piece, result: Result<Done, i32>) {
@@ -198,9 +221,6 @@ impl Output {
                 let unwritten = state.bytes - count;
                 self.set_unwritten(&mut state, unwritten);
                 state.waiting.iter_mut().for_each(|(before, _)| *before = before.saturating_sub(count));
-                for (_, waits) in state.waiting.extract_if(.., |(before, _)| *before == 0) {
-                    let _ = waits.try_send(());
-                }
                 piece.skip(count);
                 if !piece.bytes.is_empty() {
                     return state.pieces.push_front(piece);
@@ -213,6 +233,7 @@ impl Output {
                 let lost = std::iter::once(piece).chain(state.pieces.drain(..));
                 let writers: Vec<Then> = lost.filter_map(|piece| piece.writer).collect();
                 self.set_unwritten(&mut state, 0);
+                state.waiting.iter_mut().for_each(|(before, _)| *before = 0);
                 state.error = Some(error);
                 state.is_told = !writers.is_empty();
                 drop(state);

@@ -175,16 +175,21 @@ impl Guest {
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
     ) {
         let last = self.last_before(&call);
-        // A new name publishes a file: others may run or lock it at once.
-        if matches!(call, Call::Rename { .. } | Call::Link { .. }) {
-            let guest = self.clone();
-            return self.store_then(last, move || guest.clone().when_closed(move || guest.ask(user, call, then)));
-        }
-        if last == 0 {
+        let changes_name =
+            matches!(call, Call::Make { .. } | Call::Create { .. } | Call::Remove { .. } | Call::Rename { .. } | Call::Link { .. });
+        if last == 0 && !changes_name {
             return self.ask(user, call, then);
         }
         let guest = self.clone();
-        self.store_then(last, move || guest.ask(user, call, then));
+        let make = move || {
+            guest.clone().store_then(last, move || match call {
+                // A new name publishes a file: others may run or lock it at once.
+                Call::Rename { .. } | Call::Link { .. } => guest.clone().when_closed(move || guest.ask(user, call, then)),
+                _ => guest.ask(user, call, then),
+            });
+        };
+        // A name can also tell others that a shared output is complete.
+        if changes_name { self.shared.outputs.when_finished(make) } else { make() }
     }
 
     fn ask(self: &Arc<Self>, user: User, call: Call, then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static) {
