@@ -164,12 +164,13 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         Ok((group, facts::Own::collect(&[]).context("cannot inspect the daemon's own process")?))
     });
     let (group, own) = inspection.await??;
-    let refusals: Vec<String> = match judge(&group, &own) {
-        Verdict::Movable(_) => Vec::new(),
-        Verdict::Stays(refusals) => refusals.iter().map(ToString::to_string).collect(),
+    let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {
+        Verdict::Movable(plan) => (Vec::new(), mosix_eligibility::hazards::hazards(&plan)),
+        Verdict::Stays(refusals) => (refusals.iter().map(ToString::to_string).collect(), Vec::new()),
     };
     let facts = group.root;
     let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
+    not_automatic.extend(hazards);
     not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
     let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
     if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies) {

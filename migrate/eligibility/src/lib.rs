@@ -13,6 +13,7 @@
 pub mod calls;
 pub mod eligible;
 pub mod facts;
+pub mod hazards;
 pub mod in_progress;
 pub mod io_uring;
 pub mod judging;

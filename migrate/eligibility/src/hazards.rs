@@ -1,0 +1,51 @@
+//! Groups that can move, but might notice it later. Balancing leaves them at home; a user or a drain may still move them.
+
+use mosix_sys::{park, procfs};
+
+use crate::eligible::{Channel, ChannelKind, Descriptor, Plan};
+
+/// The reasons against an automatic move of a whole group. [`crate::eligible::automatic`] has those of its first process.
+#[must_use]
+pub fn hazards(plan: &Plan) -> Vec<String> {
+    let filtered = plan.others.iter().find(|member| park::own_filters(member.pid) > 0);
+    let filtered =
+        filtered.map(|member| format!("process {} has a seccomp filter, so its CPU clocks and device numbers would change", member.pid));
+    let has_posix_lock = |end: &Descriptor| procfs::fdinfo(end.pid, end.fd).is_ok_and(|info| info.contains(" POSIX "));
+    filtered.into_iter().chain(plan.channels.iter().find_map(|channel| of_channel(channel, &plan.channels, has_posix_lock))).collect()
+}
+
+fn of_channel(channel: &Channel, all: &[Channel], has_posix_lock: impl Fn(&Descriptor) -> bool) -> Option<String> {
+    let Descriptor { pid, fd } = *channel.fds.first()?;
+    let is_private = || channel.fds.iter().all(|end| end.pid == pid) && all.iter().filter(|other| other.key == channel.key).count() == 1;
+    let what = match channel.kind {
+        ChannelKind::Datagrams => "is a Unix datagram socket that uses names; a relay would lose its errors and file descriptors",
+        // Only the locks of a private, cached description can return from the stub to the process.
+        ChannelKind::Served { locks: true, cached, .. } if !(cached && is_private()) && channel.fds.iter().any(has_posix_lock) => {
+            "has a POSIX lock that could not return from the stub, because the file is shared, open twice or open for appending"
+        }
+        _ => return None,
+    };
+    Some(format!("fd {fd} of process {pid} {what}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn channel(kind: ChannelKind, pids: &[i32]) -> Channel {
+        Channel { id: 0, kind, key: "file".into(), external: None, fds: pids.iter().map(|&pid| Descriptor { pid, fd: 3 }).collect() }
+    }
+
+    #[test]
+    fn named_datagrams_and_posix_locks_that_cannot_return_are_hazards() {
+        let locked = |cached, pids: &[i32]| {
+            channel(ChannelKind::Served { stream: false, access: 2, locks: true, cached, write_behind: false }, pids)
+        };
+        let is_hazard = |all: &[Channel], is_posix| of_channel(&all[0], all, |_| is_posix).is_some();
+        assert!(is_hazard(&[channel(ChannelKind::Datagrams, &[7])], false) && !is_hazard(&[channel(ChannelKind::PipeIn, &[7])], true));
+        assert!(!is_hazard(&[locked(true, &[7])], true));
+        for all in [vec![locked(false, &[7])], vec![locked(true, &[7, 8])], vec![locked(true, &[7]); 2]] {
+            assert_eq!([true, false].map(|is_posix| is_hazard(&all, is_posix)), [true, false]);
+        }
+    }
+}
