@@ -96,3 +96,14 @@ fn lab_a_program_that_is_started_away_sees_the_mounts_of_home() {
         asker.expect(&["stat", "fstat", "statx"], node);
     }
 }
+
+#[test]
+fn lab_a_static_program_that_is_loaded_among_libraries_starts_at_home() {
+    let Some(bed) = Bed::boot("started-static", 2, false) else { return };
+    let mut asker = Asker::start(&bed, "-static-pie");
+    asker.go_to("node2");
+    writeln!(asker.orders, "exec").unwrap();
+    asker.expect(&["fstat", "stat"], "node1");
+    asker.go_to("node2");
+    asker.expect(&["fstat"], "node2");
+}

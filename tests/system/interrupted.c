@@ -49,7 +49,9 @@ int main(int, char **argv) {
     signal(SIGUSR1, count_frames);
     // With a socket it leaves with home's network.
     bind(socket(AF_INET, SOCK_DGRAM, 0), &(struct sockaddr_in){.sin_family = AF_INET}, sizeof(struct sockaddr_in));
-    setlinebuf(stdout);
+    // With buffers of its own, stdio makes no fstat(2), which would recall a static program.
+    static char buffers[2][BUFSIZ];
+    setvbuf(stdin, buffers[0], _IOLBF, BUFSIZ), setvbuf(stdout, buffers[1], _IOLBF, BUFSIZ);
     puts("ready");
     for (char line[16]; fgets(line, sizeof line, stdin);) {
         if (strcmp(line, "exec\n") == 0) execv(argv[0], argv);

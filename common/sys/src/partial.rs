@@ -24,6 +24,8 @@ use crate::tracee::{Failure, Injector};
 use crate::visit::{CS_64, Threads, VisitError, failed, visit};
 use crate::waits::ERESTARTNOHAND;
 
+/// Size of the code, which can occupy the end of the last page of a program's own code.
+pub const CODE_BYTES: usize = code::BYTES;
 /// Length of the instruction onto which the kernel steps back to restart a call.
 const STEP_BYTES: u64 = 2;
 /// Time limit for mapping a page.

@@ -7,6 +7,7 @@
 //!
 //! As for [`cpu_time`](crate::cpu_time), the source finds the places while the process runs, and the destination writes to them.
 
+pub(crate) mod static_program;
 mod thunk;
 
 use std::collections::BTreeMap;
@@ -81,9 +82,10 @@ pub(crate) struct SignalReturns(BTreeMap<i32, Hook>);
 impl SignalReturns {
     /// Examines running processes. Leaves out those without glibc, and those whose seccomp filter might forbid the thunk's poll(2).
     pub(crate) fn among(processes: &[i32], libraries: &mut Libraries) -> Self {
+        let mut programs = static_program::StaticPrograms::default();
         let examine = |&pid: &i32| {
-            let (sites, paddings) = libraries.sites_of(pid)?;
-            Some((innermost_pid(pid)?, Hook::new(&sites, &paddings)?))
+            let hook = libraries.sites_of(pid).map_or_else(|| programs.hook_of(pid), |(sites, paddings)| Hook::new(&sites, &paddings))?;
+            Some((innermost_pid(pid)?, hook))
         };
         Self(processes.iter().filter(|pid| !is_filtered(**pid)).filter_map(examine).collect())
     }

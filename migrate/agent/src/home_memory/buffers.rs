@@ -28,21 +28,60 @@ pub(crate) fn touches_values(tid: i32, number: i64, arguments: &[u64; 6]) -> boo
     !values.is_empty() && addresses(tid, number, arguments).iter().any(|address| values.iter().any(|range| range.contains(address)))
 }
 
+/// The addresses that a call is given, directly or through structures in memory.
 fn addresses(tid: i32, number: i64, arguments: &[u64; 6]) -> Vec<u64> {
-    let (vectors, count) = if VECTOR_CALLS.contains(&number) {
-        (arguments[1], arguments[2])
-    } else if MESSAGE_CALLS.contains(&number) {
-        // `msg_iov` and `msg_iovlen`.
-        let [_, _, vectors, count] = words(tid, arguments[1], 4)[..] else { return Vec::new() };
-        (vectors, count)
-    } else {
-        return pointer_arguments(number).iter().map(|index| arguments[*index]).collect();
+    let [first, second, third, fourth, fifth, _] = *arguments;
+    // The word number `field` of each structure in an array; `size` is in words.
+    let fields = |array: u64, count: u64, size: usize, field: usize| -> Vec<u64> {
+        words(tid, array, size * u64::from(count as u32).min(MAX_VECTORS) as usize).into_iter().skip(field).step_by(size).collect()
     };
-    words(tid, vectors, 2 * count.min(MAX_VECTORS) as usize).into_iter().step_by(2).collect()
+    let vectors = |array, count| fields(array, count, 2, 0);
+    let message = |header| match words(tid, header, 5)[..] {
+        [name, _, array, count, control] => [vec![name, array, control], vectors(array, count)].concat(),
+        _ => Vec::new(),
+    };
+    let indirect = match number {
+        _ if VECTOR_CALLS.contains(&number) || number == libc::SYS_vmsplice => vectors(second, third),
+        _ if MESSAGE_CALLS.contains(&number) => message(second),
+        libc::SYS_sendmmsg | libc::SYS_recvmmsg => {
+            let offsets = (0..u64::from(third as u32).min(MAX_VECTORS)).map(|index| index * size_of::<libc::mmsghdr>() as u64);
+            offsets.flat_map(|offset| message(second.wrapping_add(offset))).collect()
+        }
+        libc::SYS_process_vm_readv | libc::SYS_process_vm_writev => [vectors(second, third), vectors(fourth, fifth)].concat(),
+        // `aio_buf` of each `struct iocb`.
+        libc::SYS_io_submit => fields(third, second, 1, 0).into_iter().flat_map(|request| fields(request, 1, 4, 3)).collect(),
+        libc::SYS_futex_waitv => fields(first, second, 3, 1),
+        _ => return pointer_arguments(number).iter().map(|index| arguments[*index]).collect(),
+    };
+    [vec![second], indirect].concat()
 }
 
 fn words(tid: i32, address: u64, count: usize) -> Vec<u64> {
     let mut words = vec![[0; 8]; count];
     let length = read_memory(tid, address, words.as_flattened_mut()).unwrap_or(0);
     words.into_iter().take(length / 8).map(u64::from_ne_bytes).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffers_are_found_behind_each_structure() {
+        const VALUE: u64 = 0x7000_1234;
+        let at = |words: &[u64]| std::hint::black_box(words).as_ptr() as u64;
+        let vectors = [8, 1, VALUE, 1];
+        let messages = [[0; 8], [0, 0, at(&vectors), 2, 0, 0, 0, 0]].concat();
+        let (named, request, waiters) = ([VALUE, 16, 0, 0, 0], [0, 0, 0, VALUE], [0, 8, 0, 0, VALUE, 0]);
+        let requests = [at(&request)];
+        let finds = |number, [first, second, third]: [u64; 3]| {
+            addresses(std::process::id().cast_signed(), number, &[first, second, third, 0, 0, 0]).contains(&VALUE)
+        };
+        for number in [libc::SYS_writev, libc::SYS_vmsplice, libc::SYS_process_vm_readv] {
+            assert_eq!([1, 2].map(|count| finds(number, [3, at(&vectors), count])), [false, true]);
+        }
+        assert_eq!([1, 2].map(|count| finds(libc::SYS_recvmmsg, [3, at(&messages), count])), [false, true]);
+        assert!(finds(libc::SYS_sendmsg, [3, at(&named), 0]) && finds(libc::SYS_io_submit, [0, 1, at(&requests)]));
+        assert!(finds(libc::SYS_futex_waitv, [at(&waiters), 2, 0]));
+    }
 }

@@ -66,6 +66,10 @@ impl Agent {
         {
             self.send(FromAgent::Sent(signal))?;
         }
+        if ready.recalls {
+            // The bell also rings when a program starts.
+            self.processes.scan_soon();
+        }
         if ready.recalls || self.recalls.is_asked() && self.is_scan_due() {
             self.request_recall()?;
         }

@@ -27,8 +27,8 @@ use crate::control::Sink;
 use descendants::Tree;
 pub(crate) use parent::{ParentNews, ParentOrder};
 use pid_range::Cursor;
-pub(crate) use scan::Look;
-use scan::{Census, LEAST_PAUSE, MOST_PAUSE};
+use scan::{Census, MOST_PAUSE};
+pub(crate) use scan::{LEAST_PAUSE, Look};
 
 /// Maximum number of processes reported to home at a time. Further ones run, but have no stub until others have exited.
 const MAX_REPORTED: usize = 512;

@@ -24,6 +24,8 @@ pub(crate) struct Held {
     pub(super) arch: u32,
     pub(crate) number: u32,
     pub(crate) arguments: [u64; 6],
+    /// The instruction pointer.
+    pub(super) address: u64,
 }
 
 pub(crate) struct Notifier(pub(super) OwnedFd);
@@ -56,8 +58,8 @@ impl Notifier {
         // SAFETY: the kernel writes one structure, which lives through the call.
         match unsafe { receive(self.0.as_raw_fd(), &raw mut call) } {
             Ok(_) => {
-                let libc::seccomp_data { nr, arch, args, .. } = call.data;
-                Ok(Some(Held { id: call.id, tid: call.pid.cast_signed(), arch, number: nr.cast_unsigned(), arguments: args }))
+                let libc::seccomp_data { nr, arch, args, instruction_pointer: address } = call.data;
+                Ok(Some(Held { id: call.id, tid: call.pid.cast_signed(), arch, number: nr.cast_unsigned(), arguments: args, address }))
             }
             Err(Errno::ENOENT | Errno::EINTR) => Ok(None),
             Err(errno) => Err(errno.into()),

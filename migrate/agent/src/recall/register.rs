@@ -110,7 +110,8 @@ pub(crate) fn has(tid: i32) -> bool {
     path(tid).exists()
 }
 
-fn ring() {
+/// Wakes init.
+pub(super) fn ring() {
     // A full FIFO is readable already.
     let _ = open_bell().and_then(|mut bell| bell.write(&[0]));
 }

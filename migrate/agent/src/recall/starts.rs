@@ -1,18 +1,50 @@
 //! The held call with which a new program sets its thread pointer: see [`mosix_attributes::file_identity::started`].
 
 use std::io::ErrorKind;
+use std::time::Instant;
 
-use mosix_attributes::file_identity::started::Patcher;
+use mosix_attributes::file_identity::started::{Patcher, Started};
+use mosix_eligibility::calls::filter::is_program_address;
+use mosix_protocol::agent::{HeldCall, Stay};
 
 use super::direct_stat::devices;
 use super::notifier::{Held, Notifier};
+use super::register;
+use crate::processes::LEAST_PAUSE;
 
-pub(super) fn answer(notifier: &Notifier, call: &Held, patcher: &mut Patcher) {
-    // A process that was killed meanwhile is no failure.
-    if let Err(error) = patcher.patch(call.tid, devices())
-        && error.kind() == ErrorKind::Other
-    {
-        eprintln!("mosix-agent: cannot patch process {}, so it may see the device numbers of this node: {error}", call.tid);
+/// glibc's own static program, which Python's `ctypes` runs. It compares no device numbers with home's.
+const LDCONFIG: [&str; 2] = ["ldconfig", "ldconfig.real"];
+
+#[derive(Default)]
+pub(super) struct Starts {
+    patcher: Patcher,
+    /// When init was last woken.
+    woken: Option<Instant>,
+}
+
+impl Starts {
+    /// Answers the call, or returns it as a recall: the filter misses the `stat` calls of a program that lies among the libraries. At its next
+    /// move the filter gets that program's addresses.
+    pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held) -> Option<HeldCall> {
+        match self.patcher.prepare(call.tid, devices()) {
+            Ok(Started::WithoutLibrary) if !is_program_address(call.address) => {
+                let program = std::fs::read_link(format!("/proc/{}/exe", call.tid));
+                if let Some(program) = program.ok().filter(|program| !LDCONFIG.iter().any(|name| program.ends_with(name))) {
+                    return Some(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
+                }
+            }
+            // Other errors mean that the process was killed meanwhile.
+            Err(error) if error.kind() == ErrorKind::Other => {
+                eprintln!("mosix-agent: cannot patch process {}, so it may see the device numbers of this node: {error}", call.tid);
+            }
+            _ => {}
+        }
+        notifier.run(call);
+        // Init may be in its longest pause between scans, and the process needs a stub.
+        if self.woken.is_none_or(|woken| woken.elapsed() >= LEAST_PAUSE) {
+            self.woken = Some(Instant::now());
+            register::ring();
+        }
+        None
     }
-    notifier.run(call);
 }

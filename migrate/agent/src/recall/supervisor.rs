@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::mpsc;
 
 use anyhow::{Context, Result, ensure};
-use mosix_attributes::file_identity::started::{self, Patcher};
+use mosix_attributes::file_identity::started;
 use mosix_eligibility::calls::{self, Class, Decision, filter};
 use mosix_eligibility::io_uring;
 use mosix_protocol::agent::{HeldCall, Numbers, Placed, Setup, Site, Stay};
@@ -152,12 +152,14 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
         // A decision may wait for home. Meanwhile further calls must be read, because signals can interrupt them until then. This thread starts
         // now, while new threads get numbers that the guest does not need.
         scope.spawn(|| {
-            let mut patcher = Patcher::default();
+            let mut starts = starts::Starts::default();
             let is = |call: &Held, number: i64| call.arch == filter::NATIVE_ARCH && i64::from(call.number) == number;
             for (call, notifier) in queued.into_iter().filter_map(|call| Some((call, notifier.get()?))) {
                 match site.is_home {
                     _ if is_restorer(call.tid) => Notifier::run(notifier, &call),
-                    _ if is(&call, libc::SYS_arch_prctl) => starts::answer(notifier, &call, &mut patcher),
+                    _ if is(&call, libc::SYS_arch_prctl) => {
+                        starts.answer(notifier, &call).into_iter().for_each(|held| recall(notifier, &call, held, libc::EIO))
+                    }
                     _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),
                     _ if has_network && is(&call, libc::SYS_listen) => {
                         listening::wait_for_home(&call, &namespaces);

@@ -12,6 +12,7 @@ use mosix_sys::procfs;
 use super::{Carried, Places, carried_in, patch, table_of};
 use crate::cpu_time::{Libraries, is_filtered};
 use crate::signal_return::Hook;
+use crate::signal_return::static_program::StaticPrograms;
 
 /// The cache of libraries, which gains at most two for each program, is emptied after this many programs.
 const PROGRAMS_PER_CACHE: u32 = 4096;
@@ -20,7 +21,19 @@ const PROGRAMS_PER_CACHE: u32 = 4096;
 #[derive(Default)]
 pub struct Patcher {
     libraries: Libraries,
+    static_programs: StaticPrograms,
     programs: u32,
+}
+
+/// What [`Patcher::prepare`] has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Started {
+    /// A program with glibc's shared library, which is patched as far as it has room.
+    Patched,
+    /// A static program, or one with another C library. Only the guest's filter can hold its `stat` calls.
+    WithoutLibrary,
+    /// A further thread, or a process with a seccomp filter of its own.
+    Skipped,
 }
 
 /// Whether the guest's home allows patches, according to the image directory.
@@ -36,19 +49,31 @@ impl Patcher {
     /// # Errors
     /// Its C library is not as expected, or its memory cannot be written.
     pub fn patch(&mut self, pid: i32, devices: &[(u64, u64)]) -> io::Result<()> {
+        self.prepare(pid, devices).map(drop)
+    }
+
+    /// The same, and returns how the program gets home's numbers.
+    ///
+    /// # Errors
+    /// As [`Self::patch`].
+    pub fn prepare(&mut self, pid: i32, devices: &[(u64, u64)]) -> io::Result<Started> {
         self.programs += 1;
         if self.programs == PROGRAMS_PER_CACHE {
             *self = Self::default();
         }
         if procfs::number(&procfs::text(pid, "status")?, "Threads") != Some(1) || is_filtered(pid) {
-            return Ok(());
+            return Ok(Started::Skipped);
         }
-        let Some((sites, paddings)) = self.libraries.sites_of(pid) else { return Ok(()) };
+        let Some((sites, paddings)) = self.libraries.sites_of(pid) else {
+            // Static programs can have other data in their padding, which is no reason to leave their `stat` calls uncorrected.
+            let _ = self.static_programs.hook_of(pid).map(|hook| hook.install(pid));
+            return Ok(Started::WithoutLibrary);
+        };
         if let Some(places) = Places::among(&sites, &paddings)
             && table_of(pid, &places)?.is_none()
         {
             patch(pid, &Carried { places, may_patch: true, alias: None, open: BTreeMap::new() }, devices)?;
         }
-        Hook::new(&sites, &paddings).map_or(Ok(()), |hook| hook.install(pid))
+        Hook::new(&sites, &paddings).map_or(Ok(()), |hook| hook.install(pid)).map(|()| Started::Patched)
     }
 }

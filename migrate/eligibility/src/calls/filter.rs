@@ -12,8 +12,8 @@ use std::ops::Range;
 use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
-pub use direct_stat::{STAT_CALLS, away_with_stat_calls};
-pub use home_memory::{MESSAGE_CALLS, VECTOR_CALLS, pointer_arguments, with_home_memory};
+pub use direct_stat::{STAT_CALLS, away_with_stat_calls, is_program_address};
+pub use home_memory::{INDIRECT_CALLS, MESSAGE_CALLS, VECTOR_CALLS, pointer_arguments, with_home_memory};
 
 /// `AUDIT_ARCH_X86_64`.
 pub const NATIVE_ARCH: u32 = 0xc000_003e;

@@ -39,10 +39,16 @@ pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
     [encode(head), body, away()].concat()
 }
 
+/// Whether [`away_with_stat_calls`] holds the calls from this address in every program.
+#[must_use]
+pub fn is_program_address(address: u64) -> bool {
+    PROGRAMS.iter().any(|(from, to)| (*from..=*to).contains(&((address >> 32) as u32)))
+}
+
 /// A range, cut where the upper half of its addresses changes: that half, with the first and last lower one. Its end is included, because the
 /// kernel reports the address behind the instruction.
 fn pieces(range: &Range<u64>) -> impl Iterator<Item = (u32, (u32, u32))> {
-    super::halves(range.start, range.end).filter(|(high, _)| !PROGRAMS.iter().any(|(from, to)| (from..=to).contains(&high)))
+    super::halves(range.start, range.end).filter(|(high, _)| !is_program_address(u64::from(*high) << 32))
 }
 
 #[cfg(test)]

@@ -42,6 +42,16 @@ pub const VECTOR_CALLS: [i64; 6] =
     [libc::SYS_readv, libc::SYS_writev, libc::SYS_preadv, libc::SYS_pwritev, libc::SYS_preadv2, libc::SYS_pwritev2];
 /// The same for calls whose second argument is a `msghdr`.
 pub const MESSAGE_CALLS: [i64; 2] = [libc::SYS_sendmsg, libc::SYS_recvmsg];
+/// The same for the other calls that find their buffers through pointers in memory.
+pub const INDIRECT_CALLS: [i64; 7] = [
+    libc::SYS_sendmmsg,
+    libc::SYS_recvmmsg,
+    libc::SYS_vmsplice,
+    libc::SYS_process_vm_readv,
+    libc::SYS_process_vm_writev,
+    libc::SYS_io_submit,
+    libc::SYS_futex_waitv,
+];
 
 /// The bits of a futex operation without `FUTEX_CLOCK_REALTIME`.
 const FUTEX_OPERATION: u32 = 0xff;
@@ -66,7 +76,7 @@ pub fn with_home_memory(program: &[u8], semaphores: &[Range<u64>], values: &[Ran
             let exempt = FREQUENT_CALLS.iter().filter(|(_, arguments)| !arguments.contains(&argument)).map(|(number, _)| *number);
             body.extend(except_calls(&exempt.collect::<Vec<_>>(), hold_within(argument, values)));
         }
-        body.extend(for_calls(&[&VECTOR_CALLS[..], &MESSAGE_CALLS].concat(), vec![HOLD]));
+        body.extend(for_calls(&[&VECTOR_CALLS[..], &MESSAGE_CALLS, &INDIRECT_CALLS].concat(), vec![HOLD]));
     }
     if body.is_empty() {
         return program.to_vec();
