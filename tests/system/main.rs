@@ -45,6 +45,7 @@ mod identity;
 mod images;
 mod in_progress;
 mod interrupted;
+mod introspection;
 mod io_uring;
 mod keepers;
 mod kills;

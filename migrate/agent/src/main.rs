@@ -29,6 +29,7 @@ mod network;
 mod processes;
 mod recall;
 mod sys;
+mod workshop;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -175,6 +175,7 @@ impl Group {
         state.cpu_clocks.store(dir)?;
         state.stat_calls.store(dir)?;
         state.signal_returns.store(dir)?;
+        crate::stat_times::store(processes, dir)?;
         let mut text = String::new();
         for process in processes {
             // Who has just ended needs nothing.

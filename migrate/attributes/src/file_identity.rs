@@ -56,6 +56,7 @@ pub(crate) struct StatCalls {
     /// The processes whose calls can be corrected, by their PIDs at home.
     corrected: BTreeMap<i32, Carried>,
     direct: direct::Code,
+    may_patch: bool,
 }
 
 impl StatCalls {
@@ -76,11 +77,14 @@ impl StatCalls {
             let (alias, open) = (Alias::of(table.as_deref(), &devices), served::seen_by(pid, table.as_deref().unwrap_or_default()));
             Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias, open }))
         };
-        Self { corrected: processes.iter().filter_map(examine).collect(), direct }
+        Self { corrected: processes.iter().filter_map(examine).collect(), direct, may_patch }
     }
 
     pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
         self.direct.store(dir)?;
+        if self.may_patch && !self.corrected.values().any(|carried| carried.may_patch) {
+            fs::write(dir.join(started::ALLOWED), [])?;
+        }
         if self.corrected.is_empty() { Ok(()) } else { fs::write(dir.join(FILE), serde_json::to_vec(&self.corrected)?) }
     }
 }

@@ -25,6 +25,7 @@ mod mirror;
 pub mod oom;
 pub mod own;
 mod signal_return;
+pub mod stat_times;
 mod sys;
 
 pub use attribute::{Attribute, Limit, Scheduling, set, settings};

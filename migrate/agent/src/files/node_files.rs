@@ -1,19 +1,22 @@
 //! The files of this node that the agent and CRIU need, where home's trees hide them.
 //!
-//! They are mounted in the workshop, which only root can enter. At their own paths the guest finds what home has.
+//! They are mounted in the workshop, where only root can reach them. At their own paths the guest finds what home has.
 
 use std::fs;
+use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use mosix_protocol::agent::{SPILL_PARENT, Setup, SkeletonSpec, Supply};
 use nix::mount::{MsFlags, mount};
 
-use crate::network::unix_address::WORKSHOP;
+use crate::workshop;
+
+const NONE: Option<&str> = None;
 
 /// Where the path `/a/b` of this node is found as `a/b`.
 fn mirror() -> PathBuf {
-    Path::new(WORKSHOP).join("node")
+    workshop::path("node")
 }
 
 /// Cgroups are usually there, and no tree of home hides it.
@@ -26,6 +29,7 @@ pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
     let cgroups =
         setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new).filter(|path| !path.starts_with(SYS));
     let spill = Some(Path::new(SPILL_PARENT)).filter(|dir| dir.is_dir());
+    make_mirror().context("cannot create a directory for this node's files")?;
     for path in spill.into_iter().chain([state_dir, Path::new(&setup.criu)]).chain(cgroups) {
         bind(path).with_context(|| format!("cannot keep {} for the agent", path.display()))?;
     }
@@ -33,8 +37,17 @@ pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
     Ok(())
 }
 
+/// The guest's mount table must not list what its user cannot reach. An unbindable mount stays behind when `/proc` is cloned into home's root
+/// directory, and a descriptor of init, which is never closed, still leads there.
+fn make_mirror() -> Result<()> {
+    let hidden = workshop::path("hidden");
+    workshop::create(&hidden)?;
+    mount(Some(&hidden), &hidden, NONE, MsFlags::MS_BIND, NONE)?;
+    mount(NONE, &hidden, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
+    Ok(std::os::unix::fs::symlink(format!("/proc/1/fd/{}", fs::File::open(&hidden)?.into_raw_fd()), mirror())?)
+}
+
 fn bind(path: &Path) -> Result<()> {
-    const NONE: Option<&str> = None;
     let kept = in_mirror(path);
     // It is within a directory that is kept already.
     if kept.exists() && !kept.is_dir() {

@@ -23,8 +23,7 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::layout::{Layout, Origin};
 use super::served::READ_AHEAD_KIB;
-use crate::network::unix_address::WORKSHOP;
-use crate::sys;
+use crate::{sys, workshop};
 
 /// The holder's system directories in the guest's mount namespace.
 #[derive(Default)]
@@ -98,7 +97,7 @@ pub(super) fn show(system: &Mount, layout: &Layout) -> Result<SystemMounts> {
 /// A mount for each served tree.
 fn clone_served<'a>(system: &Mount, layout: &'a Layout) -> Result<BTreeMap<&'a Path, Detached<'a>>> {
     // Only what is mounted somewhere can be mounted in parts.
-    let whole = Path::new(WORKSHOP).join("trees");
+    let whole = workshop::path("trees");
     fs::create_dir(&whole)?;
     system.attach(&whole).context("cannot mount home's directories")?;
     // Without it more requests go home.

@@ -10,7 +10,7 @@ mod waits;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -64,7 +64,7 @@ impl HomeMemory {
         }
         ensure!(self.to_server.is_some(), "it shares semaphores with its home, which this node can serve only together with home's files");
         files.attach(objects.iter().map(|object| object.original.clone()).collect()).context("its home cannot serve its semaphores")?;
-        fs::create_dir(STAND_INS)?;
+        crate::workshop::create(Path::new(STAND_INS))?;
         let mut paths = BTreeMap::new();
         for (number, object) in objects.iter().enumerate() {
             let name = Path::new(OsStr::from_bytes(&object.original.path)).file_name().unwrap_or_default().to_string_lossy();

@@ -20,10 +20,10 @@ use crate::files::{Files, Home};
 use crate::migration::Migration;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
-use crate::network::{resolver, unix_address};
+use crate::network::resolver;
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
-use crate::processes::{Processes, ancestors};
+use crate::processes::{Processes, ancestors, stat_files};
 use crate::recall::{FileLayout, Recalls, Surroundings};
 
 /// Init's main function. Several steps fork, so no thread may be started before the event loop.
@@ -32,6 +32,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     setsid()?;
     prepare_namespaces(&setup)?;
     let sigchld = watch_children()?;
+    stat_files::start(&setup).context("cannot start the server of /proc/PID/stat")?;
     let layout = FileLayout::of(&setup, &trees);
     // Before any path in home's directories is looked up.
     let (mut files, file_ends) = Files::start(&mut setup, trees, home)?;
@@ -77,7 +78,7 @@ fn prepare_namespaces(setup: &Setup) -> Result<()> {
     // Of its own, so that its terminals can have the numbers that they have at home.
     let options = Some("newinstance,ptmxmode=0666,mode=0620,gid=5");
     mount(Some("devpts"), "/dev/pts", Some("devpts"), MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, options).context("cannot mount /dev/pts")?;
-    unix_address::make_workshop()?;
+    crate::workshop::make()?;
     resolver::show(setup).context("cannot show home's resolver to the guest")?;
     nix::unistd::sethostname(&setup.hostname).context("cannot set the host name")
 }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_attributes::stat_times;
 use mosix_criu::freezer::{Freezer, Held, Moment, dump_and_hold};
 use mosix_criu::images::processes_in;
 use mosix_criu::{Criu, DumpOptions, DumpRequest, GHOST_LIMIT_BYTES, Skeleton};
@@ -49,8 +50,12 @@ pub(crate) fn dump(
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
     let (mut veto, mut pause) = (FirstError::default(), None);
     let beside: &mut dyn FnMut(Moment) -> Result<(), String> = &mut |moment| {
-        let released = if matches!(moment, Moment::Held { .. }) { recall::release(images_dir) } else { Ok(()) };
-        let agreed = released.and_then(|()| beside(moment));
+        let recorded = match moment {
+            Moment::Before => Ok(()),
+            Moment::Stopped => stat_times::store(&freezer.members(), Path::new(images_dir)).context("cannot store its start times"),
+            Moment::Held { .. } => recall::release(images_dir),
+        };
+        let agreed = recorded.and_then(|()| beside(moment));
         let paused = agreed.and_then(|()| if moment == Moment::Before { Ok(Pause::begin().map(|begun| pause = begun)?) } else { Ok(()) });
         paused.map_err(|error| veto.keep(classify(&error)))
     };

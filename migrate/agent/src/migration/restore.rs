@@ -9,7 +9,7 @@ use mosix_protocol::local::MoveError;
 use mosix_transfer::failure::classify;
 
 use crate::init::Agent;
-use crate::processes::{ParentOrder, ancestors, cgroups};
+use crate::processes::{ParentOrder, ancestors, cgroups, stat_files};
 
 /// The events that advance a restore, in their order.
 pub(crate) enum RestoreEvent {
@@ -149,6 +149,7 @@ impl Agent {
         self.proxies.await_names()?;
         self.datagrams.arrived(self.setup.pid);
         self.processes.begin(pids, self.setup.numbers)?;
+        stat_files::cover(Path::new(&self.setup.images_dir))?;
         self.files.settle(&self.migration.take_served())?;
         self.terminal.begin()
     }

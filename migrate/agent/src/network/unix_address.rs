@@ -16,16 +16,7 @@ use nix::sys::socket::{UnixAddr, bind, connect, getsockname};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{chdir, chroot, fchdir};
 
-use crate::sys;
-
-/// A file system in memory, only for making sockets. It hides what the guest's `/proc` tells of init's threads, and that is all that it hides.
-pub(crate) const WORKSHOP: &str = "/proc/1/task";
-
-/// To be called once, by init.
-pub(crate) fn make_workshop() -> Result<()> {
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some("tmpfs"), WORKSHOP, Some("tmpfs"), flags, Some("mode=0700")).context("cannot mount a file system in memory")
-}
+use crate::{sys, workshop};
 
 /// How a socket can be reached that is bound.
 pub(crate) enum Address {
@@ -101,8 +92,8 @@ fn bind_abstract(socket: &OwnedFd, name: &[u8]) -> Result<Vec<u8>> {
 
 /// Binds to a path as it would be if there were nothing else: whoever asks for the name gets this, but the real one is home's.
 fn bind_alone(socket: &OwnedFd, path: &Path) -> Result<Made> {
-    let folder = Path::new(WORKSHOP).join(nix::sys::stat::fstat(socket)?.st_ino.to_string());
-    fs::create_dir(&folder)?;
+    let folder = workshop::path(nix::sys::stat::fstat(socket)?.st_ino.to_string());
+    workshop::create(&folder)?;
     let bound = within(&folder, || bind_below(socket, path)).flatten();
     let file = bound.and_then(|()| Ok(sys::file_of_socket(socket.as_fd())?));
     if file.is_err() {

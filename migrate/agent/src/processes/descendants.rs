@@ -92,5 +92,5 @@ fn children(pid: i32) -> Vec<i32> {
 }
 
 fn is_dead(pid: i32) -> bool {
-    Stat::read(pid).ok().is_none_or(|stat| stat.has_exited())
+    Stat::of_thread(pid, pid).ok().is_none_or(|stat| stat.has_exited())
 }

@@ -2,7 +2,7 @@
 //!
 //! [`Processes`] tracks the guest's own: [`scan`] finds forks, [`descendants`] watches for exits, and [`signals`] delivers home's signals.
 //! The other processes give the guest the surroundings that it had at home: [`ancestors`] its session and group, [`parent`] its parent
-//! (controlled through [`parent_link`]), and [`proxies`] the rest of home's PIDs.
+//! (controlled through [`parent_link`]), and [`proxies`] the rest of home's PIDs. [`stat_files`] keeps start times.
 
 pub(crate) mod ancestors;
 pub(crate) mod cgroups;
@@ -14,6 +14,7 @@ pub(crate) mod pid_range;
 pub(crate) mod proxies;
 mod scan;
 mod signals;
+pub(crate) mod stat_files;
 
 use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};

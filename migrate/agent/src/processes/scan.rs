@@ -143,7 +143,7 @@ impl Seen {
 /// `None` if it has ended.
 fn seen(pid: i32) -> Option<Seen> {
     // The name must keep its exact bytes.
-    let stat = Stat::parse(text_of(fs::read(format!("/proc/{pid}/stat")).ok()?)).filter(|stat| !stat.has_exited())?;
+    let stat = Stat::parse(text_of(fs::read(format!("/proc/{pid}/task/{pid}/stat")).ok()?)).filter(|stat| !stat.has_exited())?;
     let (comm, arguments_at) = (bytes_of(stat.name()).into_owned(), stat.arguments().map_or(0, |arguments| arguments.start));
     Some(Seen { comm, ppid: stat.ppid()?, pgid: stat.pgid()?, sid: stat.session()?, arguments_at })
 }

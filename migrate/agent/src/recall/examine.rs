@@ -11,11 +11,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use mosix_eligibility::calls::CLONE3_RECALLS;
+use mosix_eligibility::facts::shares_memory;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_sys::{procfs, sys};
 use nix::sys::statfs::{self, FsType};
 
-use crate::network::unix_address::WORKSHOP;
+use crate::workshop::WORKSHOP;
 
 /// Who keeps a file coherent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +96,12 @@ pub(super) fn clone(tid: i32, arguments: u64) -> Option<String> {
     let mut flags = [0; 8];
     sys::read_memory(tid, arguments, &mut flags).ok()?;
     (u64::from_ne_bytes(flags) & CLONE3_RECALLS != 0).then(String::new)
+}
+
+/// ptrace(2) that begins to trace. A traced process can never be recalled, so it goes home before. That is impossible for a process that shares
+/// its parent's memory, such as the tracer of LeakSanitizer.
+pub(super) fn trace(tid: i32) -> Option<String> {
+    (!shares_memory(tid, procfs::status(tid).ok()?.ppid)).then(String::new)
 }
 
 /// The address of a Unix socket.

@@ -55,7 +55,7 @@ fn open_bell() -> io::Result<File> {
 
 /// Creates the register, and returns a FIFO that becomes readable with each new entry.
 pub(super) fn create() -> io::Result<File> {
-    fs::create_dir(REGISTER)?;
+    crate::workshop::create(Path::new(REGISTER))?;
     nix::unistd::mkfifo(&path("bell"), Mode::S_IRWXU)?;
     open_bell()
 }

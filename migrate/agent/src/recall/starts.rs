@@ -14,6 +14,8 @@ use crate::processes::LEAST_PAUSE;
 
 /// glibc's own static program, which Python's `ctypes` runs. It compares no device numbers with home's.
 const LDCONFIG: [&str; 2] = ["ldconfig", "ldconfig.real"];
+/// These call ptrace(2) between vfork(2) and execve(2), when no process can be recalled.
+const DEBUGGERS: [&str; 2] = ["gdb", "gdbserver"];
 
 #[derive(Default)]
 pub(super) struct Starts {
@@ -23,16 +25,15 @@ pub(super) struct Starts {
 }
 
 impl Starts {
-    /// Answers the call, or returns it as a recall: the filter misses the `stat` calls of a program that lies among the libraries. At its next
-    /// move the filter gets that program's addresses.
+    /// Answers the call, or returns it as a recall.
     pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held) -> Option<HeldCall> {
+        let program = std::fs::read_link(format!("/proc/{}/exe", call.tid)).unwrap_or_default();
+        let is_among = |names: &[&str]| names.iter().any(|name| program.ends_with(name));
+        let recall = |stay| Some(HeldCall { stay, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
         match self.patcher.prepare(call.tid, devices()) {
-            Ok(Started::WithoutLibrary) if !is_program_address(call.address) => {
-                let program = std::fs::read_link(format!("/proc/{}/exe", call.tid));
-                if let Some(program) = program.ok().filter(|program| !LDCONFIG.iter().any(|name| program.ends_with(name))) {
-                    return Some(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
-                }
-            }
+            Ok(Started::Patched) if is_among(&DEBUGGERS) => return recall(Stay::ForAWhile),
+            // The filter misses the `stat` calls of a program that lies among the libraries. The next move gives it that program's addresses.
+            Ok(Started::WithoutLibrary) if !is_program_address(call.address) && !is_among(&LDCONFIG) => return recall(Stay::IfRepeated),
             // Other errors mean that the process was killed meanwhile.
             Err(error) if error.kind() == ErrorKind::Other => {
                 eprintln!("mosix-agent: cannot patch process {}, so it may see the device numbers of this node: {error}", call.tid);

@@ -244,6 +244,7 @@ fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         Decision::Datagram if messages::is_one(call) => messages::object(call, has_network),
         Decision::Datagram => examine::datagram(tid, fifth, sixth, has_network),
         Decision::Clone => examine::clone(tid, first),
+        Decision::Trace => examine::trace(tid),
         Decision::Ring => (!io_uring::may_enter(tid, call.arguments)).then(String::new),
         Decision::Bind => examine::socket_name(tid, second, third).map(|name| name.to_string()),
     };

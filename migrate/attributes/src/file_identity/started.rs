@@ -17,6 +17,9 @@ use crate::signal_return::static_program::StaticPrograms;
 /// The cache of libraries, which gains at most two for each program, is emptied after this many programs.
 const PROGRAMS_PER_CACHE: u32 = 4096;
 
+/// In the image directory, empty: home allows patches, although no process of the group can have one.
+pub(super) const ALLOWED: &str = "patch-started";
+
 /// Patches the programs that a guest starts.
 #[derive(Default)]
 pub struct Patcher {
@@ -39,7 +42,7 @@ pub enum Started {
 /// Whether the guest's home allows patches, according to the image directory.
 #[must_use]
 pub fn is_allowed(dir: &Path) -> bool {
-    carried_in(dir).is_ok_and(|all| all.values().any(|carried| carried.may_patch))
+    dir.join(ALLOWED).exists() || carried_in(dir).is_ok_and(|all| all.values().any(|carried| carried.may_patch))
 }
 
 impl Patcher {

@@ -94,6 +94,8 @@ pub enum Decision {
     Signal,
     /// io_uring_enter(2): it runs if it submits only epoll_ctl(2) operations.
     Ring,
+    /// ptrace(2) that begins to trace: it runs only if the caller cannot move.
+    Trace,
 }
 
 /// A row of [`TABLE`].

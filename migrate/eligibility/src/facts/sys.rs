@@ -37,6 +37,12 @@ pub(super) fn kcmp(pid: i32, other: i32, what: Kcmp, ours: i32, theirs: i32) -> 
     Errno::result(answer).map(|order| order == 0)
 }
 
+/// Whether two processes have one address space, as after vfork(2).
+#[must_use]
+pub fn shares_memory(pid: i32, other: i32) -> bool {
+    kcmp(pid, other, Kcmp::Vm, 0, 0) == Ok(true)
+}
+
 /// The process that changed a System V semaphore last, if that can be told.
 pub(super) fn last_user(set: i32, number: i32) -> Option<i32> {
     /// `GETPID` of `linux/sem.h`.

@@ -625,7 +625,7 @@ impl Calls {
             Some(locker) => locker,
             None if is_end => return Ok(Done::Nothing),
             None => {
-                let locker = Arc::new(calls::open_again(&file).map_err(|error| error.raw_os_error().unwrap_or(libc::ENOLCK))?);
+                let locker = Arc::new(open_for_locks(&file).map_err(|error| error.raw_os_error().unwrap_or(libc::ENOLCK))?);
                 lock(&self.lockers).entry((pid, inode)).or_insert(locker).clone()
             }
         };
@@ -650,4 +650,14 @@ fn truncate(found: &Found, path: &str, size: u64) -> Result<()> {
         return rustix::fs::ftruncate(&**file, size);
     }
     rustix::fs::ftruncate(openat(CWD, path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?, size)
+}
+
+/// A second description that allows all locks that `file` allows, even if its mode would not let the user open it so again.
+fn open_for_locks(file: &File) -> std::io::Result<File> {
+    let access = |file: &File| rustix::fs::fcntl_getfl(file).map(|flags| flags & OFlags::ACCMODE);
+    match calls::open_again(file) {
+        Ok(again) if [OFlags::RDWR, access(file)?].contains(&access(&again)?) => Ok(again),
+        // A file server may refuse root.
+        lesser => assume_root().and_then(|()| calls::open_again(file)).or(lesser),
+    }
 }
