@@ -69,3 +69,14 @@ fn lab_a_file_that_was_locked_at_the_move_stays_one_file() {
         ],
     );
 }
+
+#[test]
+fn lab_an_append_moves_the_position_to_the_end() {
+    assert_same(
+        "appends",
+        &[
+            "1 open f a rwa, 2 open f a wa, 1 unlink a, 1 move node2, 1 write f 7 1, 1 read f 100, 1 tell f",
+            "2 write f 100 2, 1 write f 7 3, 1 read f 100, 2 write f 100 4, 1 write f 7 5, 1 tell f, 1 seek f 7, 1 read f 100",
+        ],
+    );
+}

@@ -45,7 +45,7 @@ use anyhow::{Context, Result, bail, ensure};
 use mosix_attributes::file_identity::direct;
 use mosix_criu::images::{processes_in, supervised};
 use mosix_eligibility::calls::filter;
-use mosix_files::protocol::WRITE_BEHIND;
+use mosix_files::protocol::CACHED;
 use mosix_protocol::agent::{HeldCall, Placed, Setup, Site, Trees};
 use mosix_sys::park;
 
@@ -77,15 +77,15 @@ pub(crate) struct FileLayout {
     is_root_served: bool,
     /// Home does not serve all directories.
     has_direct: bool,
-    /// The served files that are shared outputs.
-    outputs: Vec<u16>,
+    /// The served files whose position others can change.
+    shared: Vec<u16>,
 }
 
 impl FileLayout {
     pub(crate) fn of(setup: &Setup, trees: &Trees) -> Self {
         let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
-        let outputs = setup.served.iter().filter(|file| file.access & WRITE_BEHIND != 0).map(|file| file.id).collect();
-        Self { is_root_served, has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served), outputs }
+        let shared = setup.served.iter().filter(|file| !file.stream && file.access & CACHED == 0).map(|file| file.id).collect();
+        Self { is_root_served, has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served), shared }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Held calls of lseek(2) with `SEEK_CUR`. The kernel answers them without asking FUSE, from a position that omits what others have written to a
-//! shared output. So that position is updated first.
+//! Held calls of lseek(2) with `SEEK_CUR`. The kernel answers them without asking FUSE, from a position that omits what others have read or written
+//! through a shared description. So that position is updated first.
 
 use std::os::fd::AsFd;
 

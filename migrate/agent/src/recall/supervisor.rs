@@ -64,7 +64,7 @@ impl PendingProgram {
         let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
         let program = filter::with_exemptions(&program, &own, has_network);
         let has_starts = !self.site.is_home && self.files.is_root_served && started::is_allowed(Path::new(&setup.images_dir));
-        let program = filter::with_preparations(&program, has_starts, &shared_outputs(&self.files.outputs, placed));
+        let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
         let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.addresses(Kind::Values));
         ensure!(program.len() <= MAX_PROGRAM_BYTES, "it has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
@@ -72,11 +72,10 @@ impl PendingProgram {
     }
 }
 
-/// The file descriptors that are shared outputs, or that programs commonly make duplicates of them.
-fn shared_outputs(outputs: &[u16], placed: &[Placed]) -> Vec<i32> {
-    let standard = [libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().filter(|_| !outputs.is_empty());
-    let fds: BTreeSet<i32> =
-        placed.iter().filter(|placed| outputs.contains(&placed.file)).map(|placed| placed.fd).chain(standard).collect();
+/// The file descriptors of the `shared` files, and those that programs commonly make duplicates of them.
+fn shared_descriptors(shared: &[u16], placed: &[Placed]) -> Vec<i32> {
+    let standard = [libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().filter(|_| !shared.is_empty());
+    let fds: BTreeSet<i32> = placed.iter().filter(|placed| shared.contains(&placed.file)).map(|placed| placed.fd).chain(standard).collect();
     fds.into_iter().collect()
 }
 

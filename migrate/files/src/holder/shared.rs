@@ -350,8 +350,10 @@ impl Shared {
             return Ok(attributes(node, FileType::Directory, &Stat { mode: 0o700, links: 2, ..Stat::default() }));
         }
         let shown = self.shown(node).ok_or(Errno::ENOENT)?;
-        // Before it runs it is CRIU that asks, and nothing depends on the answer. But how long a cached file is the kernel must know from the start.
-        let matters = self.is_running() || shown.cached && self.settles.load(Ordering::SeqCst);
+        // Before it runs it is CRIU that asks, and nothing depends on the answer. But the kernel must know the size from the start to read a cached
+        // file, and to find the position behind an append.
+        let matters =
+            self.is_running() || (shown.cached || !shown.stream && shown.access == libc::O_RDWR) && self.settles.load(Ordering::SeqCst);
         if !matters {
             return Ok(attributes(node, FileType::RegularFile, &Stat { mode: 0o600, links: 1, ..Stat::default() }));
         }

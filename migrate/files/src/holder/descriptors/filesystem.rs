@@ -207,8 +207,7 @@ impl Filesystem for FileSystem {
         let then = move |shared: &Shared, result: Result<Done, i32>| match result {
             Ok(Done::Count(count)) => {
                 if appends && !shared.is_output(file) {
-                    // Only home knows the end, and a read may follow.
-                    let _ = shared.with(handle, Bound::lost_track);
+                    let _ = shared.with(handle, |bound| bound.appended(offset + u64::from(count)));
                 } else if matches!(at, Place::Here(_)) {
                     let _ = shared.with(handle, |bound| bound.went_on(offset, count.into()));
                 }
@@ -390,7 +389,7 @@ impl FileSystem {
             bound.updater = Some(updater);
             (bound.file, bound.anew)
         })?;
-        if anew || !self.0.is_output(file) || self.0.is_stream(file) || self.0.is_cached(file) {
+        if anew || self.0.is_stream(file) || self.0.is_cached(file) {
             return Err(Errno::EINVAL);
         }
         self.0.catch_up(self.0.handles.get(handle.0).as_ref().ok_or(Errno::EBADF)?);

@@ -31,7 +31,7 @@ pub(crate) struct Bound {
 /// The offset of `SEEK_DATA` that asks for home's position. The kernel stores the answer, and excludes writes meanwhile.
 pub(crate) const UPDATE: i64 = -0x4d4f_5358;
 
-/// Gives a shared output the position that it has at home, where others write to it, too. Changes no other file.
+/// Gives an uncached file the position that it has at home, where others use it, too. Changes no other file.
 pub fn update_position(file: BorrowedFd<'_>) {
     let _ = rustix::fs::seek(file, rustix::fs::SeekFrom::Data(UPDATE.cast_unsigned()));
 }
@@ -78,6 +78,11 @@ impl Bound {
     /// The guest's position, which home knows, becomes `at`.
     pub(crate) fn follow_home(&mut self, at: u64) {
         (self.outdated, self.last) = (Some(self.last.1).filter(|old| *old != at), (at, at));
+    }
+
+    /// Home's position is at the end of the file, which the guest's kernel takes for `end`. A read from there goes on at home's position.
+    pub(crate) fn appended(&mut self, end: u64) {
+        self.follow_home(end);
     }
 
     /// Home's position is not where the guest's writes have led it.
