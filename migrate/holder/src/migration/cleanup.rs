@@ -53,7 +53,7 @@ impl GuestTask {
         if self.arrival.must_remember_copy() {
             self.group.host.note_never_ran(self.group.stamp, self.links.lease());
         }
-        tokio::task::spawn_blocking(move || {
+        let removal = tokio::task::spawn_blocking(move || {
             if is_killed {
                 let _ = freezer.thaw();
             }
@@ -66,14 +66,15 @@ impl GuestTask {
             remove_when_empty(&Freezer::known(freezer.dir().join(WAITING_ROOM)));
             remove_when_empty(&freezer);
         });
-        if let Some(network) = network.filter(|_| must_drain_network) {
-            // This shim may exit as soon as the guest has ended.
-            let needed = self.group.node().needed.clone();
-            tokio::task::spawn_local(async move {
+        // This shim may otherwise exit as soon as the guest has ended.
+        let (needed, network) = (self.group.node().needed.clone(), network.filter(|_| must_drain_network));
+        tokio::task::spawn_local(async move {
+            if let Some(network) = network {
                 network.finish().await;
-                drop(needed);
-            });
-        }
+            }
+            let _ = removal.await;
+            drop(needed);
+        });
         drop(self.links);
         let _ = writer_task.await;
     }
