@@ -80,3 +80,16 @@ fn lab_an_append_moves_the_position_to_the_end() {
         ],
     );
 }
+
+#[test]
+fn lab_a_seek_moves_a_shared_position_for_all() {
+    assert_same(
+        "seeks",
+        &[
+            // The guest seeks to where it has been itself, and into what it has just read.
+            "1 move node2, 2 write shared 4000 1, 1 seek shared 0, 1 read shared 100, 2 read shared 100, 1 seek shared 7, 1 read shared 7",
+            "1 skip shared 100, 2 tell shared, 1 seek-end shared, 2 tell shared, 1 skip shared -7000, 1 pwrite log 0 7 1, 2 tell log",
+            "1 move node1, 2 seek shared 1, 1 seek shared 4000, 2 tell shared",
+        ],
+    );
+}

@@ -41,6 +41,8 @@ pub enum Subject {
     Unix,
     /// TCP on the loopback address
     Tcp,
+    /// Inherited files, whose positions the processes share
+    Inherited,
 }
 
 /// One operation, or a move, of one process. As text: `2 rename a b`, `1 move node3`.
@@ -149,6 +151,7 @@ impl Draw {
         match subject {
             Subject::Files => self.files(["f0", "f1"], false),
             Subject::Identity => self.files(["i0", "i1"], true),
+            Subject::Inherited => self.inherited(),
             Subject::Mappings => self.mappings(),
             Subject::Locks => self.locks(),
             Subject::DirectoryLocks => self.directory_locks(),
@@ -213,6 +216,19 @@ impl Draw {
             11 => format!("seek {slot} {offset}"),
             12 => format!("ftruncate {slot} {offset}"),
             _ => format!("{} {slot}", self.pick(&["fstat", "fstat", "fstat", "tell", "tell", "seek-end", "seek-end", "fsync"])),
+        }
+    }
+
+    fn inherited(&mut self) {
+        let slot = self.pick(&["shared", "shared", "output", "log", "journal"]);
+        for _ in 0..self.rng.random_range(10..40) {
+            let (who, offset) = (self.who(), self.pick(&SIZES));
+            let what = match self.rng.random_range(0..8) {
+                0 => format!("seek {slot} {offset}"),
+                1 => format!("skip {slot} {}{offset}", self.pick(&["", "-"])),
+                _ => self.by_descriptor(slot),
+            };
+            self.push(who, what);
         }
     }
 

@@ -78,7 +78,12 @@ impl Notifier {
 
     /// Lets the call return 0 without running.
     pub(crate) fn succeed(&self, call: &Held) {
-        self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: 0, flags: 0 });
+        self.return_value(call, 0);
+    }
+
+    /// The same with another value.
+    pub(super) fn return_value(&self, call: &Held, val: i64) {
+        self.answer(libc::seccomp_notif_resp { id: call.id, val, error: 0, flags: 0 });
     }
 
     fn answer(&self, mut answer: libc::seccomp_notif_resp) {

@@ -34,7 +34,7 @@ const RETURN: u16 = 0x06;
 
 /// Maximum number of ranges of PIDs in a program; each takes three of its 4096 instructions.
 const MAX_PID_RANGES: usize = 512;
-/// Maximum number of shared outputs in a program; a conditional jump skips at most 255 instructions.
+/// Maximum number of shared files in a program; a conditional jump skips at most 255 instructions.
 const MAX_OUTPUTS: usize = 100;
 const ARCH_SET_FS: u32 = 0x1002;
 /// Sizes of `sockaddr_nl`, `sockaddr_in`, `sockaddr_in6` and `sockaddr_storage`.
@@ -114,7 +114,7 @@ pub fn with_exemptions(program: &[u8], own: &[Range<i32>], has_network: bool) ->
 }
 
 /// Makes `program` hold calls that are no recalls, but need the supervisor before they run: if `has_starts`, the one with which a new program sets
-/// its thread pointer, and lseek(2) with `SEEK_CUR` on the first `MAX_OUTPUTS` file descriptors of `outputs`.
+/// its thread pointer, and lseek(2) with `SEEK_SET`, `SEEK_CUR` or `SEEK_END` on the first `MAX_OUTPUTS` file descriptors of `outputs`.
 #[must_use]
 pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> Vec<u8> {
     let call = |number: i64, body: Vec<Instruction>| {
@@ -126,7 +126,7 @@ pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> V
     }
     if !outputs.is_empty() {
         let fds: Vec<_> = outputs.iter().take(MAX_OUTPUTS).flat_map(|fd| [Instruction(IF_EQUAL, 0, 1, fd.cast_unsigned()), HOLD]).collect();
-        let head = [load(2), Instruction(IF_EQUAL, 0, fds.len() as u8 + 1, libc::SEEK_CUR as u32), load(0)];
+        let head = [load(2), Instruction(IF_ABOVE, fds.len() as u8 + 1, 0, libc::SEEK_END as u32), load(0)];
         native.extend(call(libc::SYS_lseek, [&head[..], &fds].concat()));
     }
     let head = [Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 0, native.len() as u8, NATIVE_ARCH)];

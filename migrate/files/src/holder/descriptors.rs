@@ -5,5 +5,6 @@ pub(crate) mod delegation;
 pub(crate) mod filesystem;
 pub(crate) mod handles;
 pub(crate) mod reopen;
+pub(crate) mod seek;
 pub(crate) mod unlock_rate;
 pub(crate) mod write_behind;

@@ -403,11 +403,13 @@ impl Shared {
         if self.is_cached(file) {
             return Ok((file, Place::At(offset)));
         }
-        let appends = writes && flags.0 & libc::O_APPEND != 0;
-        if self.is_stream(file) || appends {
+        if self.is_stream(file) {
             return Ok((file, Place::Here(None)));
         }
         let goes_on = caller.and_then(Call::of).is_some_and(|call| call.goes_on(writes));
+        if goes_on && writes && flags.0 & libc::O_APPEND != 0 {
+            return Ok((file, Place::Here(None)));
+        }
         Ok((file, if goes_on { self.with(handle, |bound| bound.place(offset))? } else { Place::At(offset) }))
     }
 

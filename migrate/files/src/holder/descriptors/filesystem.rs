@@ -15,7 +15,8 @@ use fuser::{
 };
 
 use super::delegation::{Key, LockCall};
-use super::handles::{Bound, UPDATE, node_of};
+use super::handles::{Bound, node_of};
+use super::seek;
 use crate::holder::call::Call;
 use crate::holder::server::Shown;
 use crate::holder::shared::{Patience, Shared};
@@ -206,7 +207,7 @@ impl Filesystem for FileSystem {
         let (tid, appends) = (request.pid(), flags.0 & libc::O_APPEND != 0 && !self.0.is_stream(file));
         let then = move |shared: &Shared, result: Result<Done, i32>| match result {
             Ok(Done::Count(count)) => {
-                if appends && !shared.is_output(file) {
+                if appends && matches!(at, Place::Here(_)) {
                     let _ = shared.with(handle, |bound| bound.appended(offset + u64::from(count)));
                 } else if matches!(at, Place::Here(_)) {
                     let _ = shared.with(handle, |bound| bound.went_on(offset, count.into()));
@@ -370,9 +371,9 @@ impl Filesystem for FileSystem {
 
     fn lseek(&self, request: &Request, _node: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         let find = What::Find { offset: offset.max(0).cast_unsigned(), hole: whence == libc::SEEK_HOLE };
-        let result = match offset {
-            UPDATE => self.position_at_home(handle, request.pid()),
-            _ => self.0.with(handle, |bound| bound.file).and_then(|file| self.0.ask(file, &find).map_err(Errno::from_i32)),
+        let result = match seek::decode(offset) {
+            Some(call) => self.seek_at_home(handle, request.pid(), call),
+            None => self.0.with(handle, |bound| bound.file).and_then(|file| self.0.ask(file, &find).map_err(Errno::from_i32)),
         };
         match result {
             Ok(Done::Offset(offset)) => reply.offset(offset.cast_signed()),
@@ -383,17 +384,26 @@ impl Filesystem for FileSystem {
 }
 
 impl FileSystem {
-    /// Answers [`update_position`](super::handles::update_position) of the thread `updater`.
-    fn position_at_home(&self, handle: FileHandle, updater: u32) -> Result<Done, Errno> {
+    /// Answers [`seek::seek_at_home`] of the thread `updater`.
+    fn seek_at_home(&self, handle: FileHandle, updater: u32, (offset, whence): (i64, i32)) -> Result<Done, Errno> {
         let (file, anew) = self.0.with(handle, |bound| {
             bound.updater = Some(updater);
             (bound.file, bound.anew)
         })?;
         if anew || self.0.is_stream(file) || self.0.is_cached(file) {
-            return Err(Errno::EINVAL);
+            return Err(Errno::ENXIO);
         }
         self.0.catch_up(self.0.handles.get(handle.0).as_ref().ok_or(Errno::EBADF)?);
-        let done = self.0.ask(file, &What::Move(Jump::By(0))).map_err(Errno::from_i32)?;
+        let from = |start: u64| start.checked_add_signed(offset).map(Jump::To).ok_or(Errno::EINVAL);
+        let jump = match whence {
+            libc::SEEK_SET => from(0)?,
+            libc::SEEK_CUR => Jump::By(offset),
+            _ => match self.0.ask(file, &What::Stat).map_err(Errno::from_i32)? {
+                Done::Stat(stat) => from(stat.bytes)?,
+                _ => return Err(Errno::EIO),
+            },
+        };
+        let done = self.0.ask(file, &What::Move(jump)).map_err(Errno::from_i32)?;
         if let Done::Offset(at) = done {
             self.0.with(handle, |bound| bound.follow_home(at))?;
         }

@@ -1,7 +1,6 @@
 //! The open files of the guest, as the server knows them.
 
 use std::collections::BTreeMap;
-use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -26,14 +25,6 @@ pub(crate) struct Bound {
     outdated: Option<u64>,
     /// The thread that has asked for that. Closing its duplicate is no close of the guest's.
     pub(crate) updater: Option<u32>,
-}
-
-/// The offset of `SEEK_DATA` that asks for home's position. The kernel stores the answer, and excludes writes meanwhile.
-pub(crate) const UPDATE: i64 = -0x4d4f_5358;
-
-/// Gives an uncached file the position that it has at home, where others use it, too. Changes no other file.
-pub fn update_position(file: BorrowedFd<'_>) {
-    let _ = rustix::fs::seek(file, rustix::fs::SeekFrom::Data(UPDATE.cast_unsigned()));
 }
 
 /// A descriptor of the agent. This process must have none on its own files: at its end it would wait for itself to close them.

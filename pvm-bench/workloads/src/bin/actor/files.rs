@@ -75,6 +75,7 @@ pub(crate) fn by_descriptor(worker: &mut Worker, words: &[&str]) -> Outcome {
         // The end of a directory depends on the file system.
         ["seek" | "tell" | "seek-end", slot, ..] if worker.file(slot)?.metadata()?.is_dir() => Err(Errno::EISDIR.into()),
         ["seek", slot, offset] => seen(worker.file(slot)?.seek(SeekFrom::Start(number(offset)?))?),
+        ["skip", slot, offset] => seen(worker.file(slot)?.seek(SeekFrom::Current(number(offset)?))?),
         ["seek-end", slot] => seen(worker.file(slot)?.seek(SeekFrom::End(0))?),
         ["tell", slot] => seen(worker.file(slot)?.stream_position()?),
         ["ftruncate", slot, length] => done(worker.file(slot)?.set_len(number(length)?)?),

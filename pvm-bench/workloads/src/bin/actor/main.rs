@@ -5,6 +5,7 @@
 //! between two correct runs. An operation waits for a stream for at most `WAIT_MS`.
 //!
 //! Worker N writes to the pipe `out`, which the next worker reads as `in`. Workers 1 and 2 share the socket pair `pair`.
+//! All share four files, which are empty when a program begins: `shared`, the write-only `output`, and their appending kinds `journal` and `log`.
 
 mod files;
 mod parent;
@@ -13,8 +14,9 @@ mod sys;
 mod worker;
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};
+use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Seek, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -43,16 +45,17 @@ impl Link {
 
 fn main() -> Result<()> {
     let wait_ms = std::env::args().nth(1).and_then(|text| text.parse().ok()).context("usage: actor WAIT_MS")?;
-    let mut inherited = inherited_streams()?;
+    let (mut inherited, files) = (inherited_streams()?, shared_files()?);
     let (mut links, mut pids) = (Vec::new(), Vec::new());
     while !inherited.is_empty() {
-        let own = inherited.remove(0);
+        let mut own = inherited.remove(0);
         let ((input, requests), (answers, output)) = (io::pipe()?, io::pipe()?);
         let Some(pid) = sys::fork()? else {
             drop((inherited, links, requests, answers));
             let null = File::options().read(true).write(true).open("/dev/null")?;
             nix::unistd::dup2_stdin(&null).and_then(|()| nix::unistd::dup2_stdout(&null))?;
             drop(null);
+            own.extend(files.into_iter().map(|(name, file)| (name, file.into())));
             return Ok(Worker::new(own, Duration::from_millis(wait_ms)).serve(input, output)?);
         };
         links.push(Link { requests, answers: BufReader::new(answers) });
@@ -64,7 +67,10 @@ fn main() -> Result<()> {
         let line = line?;
         let (who, request) = line.split_once(' ').with_context(|| format!("`{line}` is not WHO VERB ARGUMENTS"))?;
         let answer = match who.parse::<usize>()?.checked_sub(1) {
-            None => parent.run(request),
+            None => {
+                files.iter().try_for_each(|(_, file)| file.set_len(0).and_then(|()| (&*file).rewind()))?;
+                parent.run(request)
+            }
             Some(index) => {
                 let link = links.get_mut(index).with_context(|| format!("there is no worker {who}"))?;
                 parent.relay(request, |request| link.ask(request))
@@ -73,6 +79,13 @@ fn main() -> Result<()> {
         println!("{answer}");
     }
     Ok(())
+}
+
+fn shared_files() -> io::Result<Vec<(&'static str, File)>> {
+    let open = |(name, reads, appends)| {
+        Ok((name, File::options().read(reads).write(true).append(appends).custom_flags(libc::O_TMPFILE).open("/tmp")?))
+    };
+    [("shared", true, false), ("output", false, false), ("journal", true, true), ("log", false, true)].into_iter().map(open).collect()
 }
 
 /// The named descriptors of each worker.
