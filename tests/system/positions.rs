@@ -75,14 +75,36 @@ for n in ROUNDS:
 print(late_logs, late_files)
 "#;
 
-#[test]
-fn lab_shared_outputs_and_served_files_announce_each_other() {
-    let Some(bed) = Bed::boot("announce", 2, false) else { return };
+/// Runs a script with the path of `file`, moves the process that it names, and compares its next line.
+fn assert_prints(name: &str, script: &str, file: &str, expected: &str) {
+    let Some(bed) = Bed::boot(name, 2, false) else { return };
     let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
-    let words = vec!["python3".into(), "-c".into(), ANNOUNCES.into(), bed.file("").into()];
-    let _parent = bed.start(bed.program("announce", words).stdin(stdin).stdout(stdout));
+    let words = vec!["python3".into(), "-c".into(), script.into(), bed.file(file).into()];
+    let _parent = bed.start(bed.program(name, words).stdin(stdin).stdout(stdout));
     let mut answers = BufReader::new(answers).lines().map(Result::unwrap);
     bed.must_move(answers.next().unwrap().parse().unwrap(), "node2");
     writeln!(orders).unwrap();
-    assert_eq!(answers.next().unwrap(), "0 0");
+    assert_eq!(answers.next().unwrap(), expected);
+}
+
+#[test]
+fn lab_shared_outputs_and_served_files_announce_each_other() {
+    assert_prints("announce", ANNOUNCES, "", "0 0");
+}
+
+/// A child writes to a shared log, and prints how often it then missed that write at the log's name.
+const REREADS: &str = r#"
+import os, sys
+log, name = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT, 0o644), sys.argv[1]
+if os.fork():
+    sys.exit(os.wait()[1])
+print(os.getpid(), flush=True), sys.stdin.readline()
+reader = os.open(name, os.O_RDONLY)
+sizes = [lambda: os.path.getsize(name), lambda: len(open(name).read()), lambda: len(os.pread(reader, 999, 0))]
+print(sum(os.write(log, b".") and size() != written for written, size in enumerate(sizes * 50, 1)))
+"#;
+
+#[test]
+fn lab_a_guest_reads_its_own_output_by_name() {
+    assert_prints("reread", REREADS, "log", "0");
 }

@@ -37,8 +37,8 @@ struct Seen {
     ppid: i32,
     pgid: i32,
     sid: i32,
-    /// Where its arguments are: another place after each execve(2).
-    arguments_at: u64,
+    /// Where its arguments begin and its environment ends. execve(2) sets the second last, and `cmdline` is empty until then.
+    arguments_at: [u64; 2],
 }
 
 /// Which processes a look is for.
@@ -144,7 +144,8 @@ impl Seen {
 fn seen(pid: i32) -> Option<Seen> {
     // The name must keep its exact bytes.
     let stat = Stat::parse(text_of(fs::read(format!("/proc/{pid}/task/{pid}/stat")).ok()?)).filter(|stat| !stat.has_exited())?;
-    let (comm, arguments_at) = (bytes_of(stat.name()).into_owned(), stat.arguments().map_or(0, |arguments| arguments.start));
+    let (comm, arguments_at) =
+        (bytes_of(stat.name()).into_owned(), [stat.arguments().unwrap_or_default().start, stat.environment().unwrap_or_default().end]);
     Some(Seen { comm, ppid: stat.ppid()?, pgid: stat.pgid()?, sid: stat.session()?, arguments_at })
 }
 
@@ -171,7 +172,7 @@ mod tests {
     use super::*;
 
     fn process(ppid: i32, pgid: i32) -> Seen {
-        Seen { comm: b"x".to_vec(), ppid, pgid, sid: 1, arguments_at: 0 }
+        Seen { comm: b"x".to_vec(), ppid, pgid, sid: 1, arguments_at: [0; 2] }
     }
 
     #[test]
@@ -184,7 +185,7 @@ mod tests {
     #[test]
     fn a_running_process_is_seen_with_its_parent_and_arguments() {
         let own = seen(std::process::id().cast_signed()).unwrap();
-        assert!(own.ppid == nix::unistd::getppid().as_raw() && own.arguments_at > 0);
+        assert!(own.ppid == nix::unistd::getppid().as_raw() && !own.arguments_at.contains(&0));
         assert_eq!(seen(i32::MAX), None);
     }
 }

@@ -77,14 +77,19 @@ pub(crate) struct FileLayout {
     is_root_served: bool,
     /// Home does not serve all directories.
     has_direct: bool,
-    /// The served files whose position others can change.
-    shared: Vec<u16>,
+    /// The served files whose position others can change, each with its access mode.
+    shared: Vec<(u16, i32)>,
 }
 
 impl FileLayout {
     pub(crate) fn of(setup: &Setup, trees: &Trees) -> Self {
         let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
-        let shared = setup.served.iter().filter(|file| !file.stream && file.access & CACHED == 0).map(|file| file.id).collect();
+        let shared = setup
+            .served
+            .iter()
+            .filter(|file| !file.stream && file.access & CACHED == 0)
+            .map(|file| (file.id, file.access & libc::O_ACCMODE))
+            .collect();
         Self { is_root_served, has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served), shared }
     }
 }

@@ -73,9 +73,13 @@ impl PendingProgram {
 }
 
 /// The file descriptors of the `shared` files, and those that programs commonly make duplicates of them.
-fn shared_descriptors(shared: &[u16], placed: &[Placed]) -> Vec<i32> {
-    let standard = [libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().filter(|_| !shared.is_empty());
-    let fds: BTreeSet<i32> = placed.iter().filter(|placed| shared.contains(&placed.file)).map(|placed| placed.fd).chain(standard).collect();
+fn shared_descriptors(shared: &[(u16, i32)], placed: &[Placed]) -> Vec<i32> {
+    let mut fds = BTreeSet::new();
+    for (file, access) in shared {
+        fds.extend(placed.iter().filter(|placed| placed.file == *file).map(|placed| placed.fd));
+        fds.extend((*access != libc::O_WRONLY).then_some(libc::STDIN_FILENO));
+        fds.extend([libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().filter(|_| *access != libc::O_RDONLY));
+    }
     fds.into_iter().collect()
 }
 

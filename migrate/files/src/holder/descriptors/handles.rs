@@ -35,9 +35,9 @@ pub(crate) struct Copy {
 }
 
 impl Copy {
-    /// Read from `/proc`: asked for by lseek(2), it would wait for a read that is under way.
-    fn position(self) -> u64 {
-        self.info("pos").unwrap_or(0)
+    /// Read from `/proc`: asked for by lseek(2), it would wait for a read that is under way. `None`: the agent is exiting.
+    fn position(self) -> Option<u64> {
+        self.info("pos")
     }
 
     /// The kernel's number of the mount.
@@ -52,7 +52,7 @@ impl Copy {
 
 impl Bound {
     pub(crate) fn new(file: u16, anew: bool, copy: Option<Copy>) -> Self {
-        let at = copy.map_or(0, Copy::position);
+        let at = copy.and_then(Copy::position).unwrap_or(0);
         Self { file, anew, copy, last: (at, at), outdated: None, updater: None }
     }
 
@@ -84,8 +84,7 @@ impl Bound {
     /// What the guest did to its position since: home must hear of it when there is no call that tells. The kernel moves the position on only after our answer
     /// to a call; so if it is where the last piece begins, that may just not have happened, and it counts only if `is_final`.
     pub(crate) fn catch_up(&mut self, is_final: bool) -> Result<Option<Jump>, Unsettled> {
-        let Some(copy) = self.copy.filter(|_| !self.anew) else { return Ok(None) };
-        self.go_to(copy.position(), is_final)
+        self.copy.filter(|_| !self.anew).and_then(Copy::position).map_or(Ok(None), |at| self.go_to(at, is_final))
     }
 
     fn go_to(&mut self, at: u64, is_final: bool) -> Result<Option<Jump>, Unsettled> {
@@ -211,6 +210,13 @@ pub(crate) fn node_of(name: &str) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_that_cannot_be_read_moves_nothing() {
+        let mut bound = Bound::new(0, false, Some(Copy { pid: i32::MAX, fd: 3 }));
+        bound.went_on(100, 7);
+        assert_eq!(bound.catch_up(true), Ok(None));
+    }
 
     #[test]
     fn jumps_are_told_as_they_were_meant() {

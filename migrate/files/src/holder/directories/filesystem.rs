@@ -335,6 +335,7 @@ impl Filesystem for TreeSystem {
                 if reads && is_watched {
                     names.read_by(node.0, user.uid, moment);
                 }
+                let contents = contents.filter(|_| !names.is_also_served(node.0));
                 drop(names);
                 contents.into_iter().for_each(|bytes| guest.keep_contents(handle, moment, bytes.into_vec()));
                 let how = opened(guest, node.0, handle, is_watched, flags.0);

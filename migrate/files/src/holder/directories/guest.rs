@@ -93,8 +93,10 @@ pub(crate) struct Orders(Receiver<Order>);
 
 impl Guest {
     pub(crate) fn new(shared: Arc<Shared>, folders: Vec<String>, is_root: bool, is_behind: EventFd) -> Self {
-        let (names, files, listings, contents, next, opening, locks, orders) = Default::default();
+        let (files, listings, contents, next, opening, locks, orders) = Default::default();
         let (behind, abilities, asks_again, learning) = Default::default();
+        let mut names = Names::default();
+        names.also_served.extend(shared.files().iter().filter(|file| !file.stream && file.access != libc::O_RDONLY).map(|file| file.inode));
         Self {
             shared,
             folders,
@@ -102,7 +104,7 @@ impl Guest {
             direct_devices: Mutex::default(),
             is_root,
             groups: Groups::default(),
-            names,
+            names: Mutex::new(names),
             files,
             listings,
             contents,
@@ -175,21 +177,18 @@ impl Guest {
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
     ) {
         let last = self.last_before(&call);
-        let changes_name =
-            matches!(call, Call::Make { .. } | Call::Create { .. } | Call::Remove { .. } | Call::Rename { .. } | Call::Link { .. });
-        if last == 0 && !changes_name {
+        // A new name publishes a file: others may run or lock it at once.
+        let (publishes, follows_outputs) = (matches!(call, Call::Rename { .. } | Call::Link { .. }), self.follows_outputs(&call));
+        if last == 0 && !publishes && !follows_outputs {
             return self.ask(user, call, then);
         }
         let guest = self.clone();
         let make = move || {
-            guest.clone().store_then(last, move || match call {
-                // A new name publishes a file: others may run or lock it at once.
-                Call::Rename { .. } | Call::Link { .. } => guest.clone().when_closed(move || guest.ask(user, call, then)),
-                _ => guest.ask(user, call, then),
+            guest.clone().store_then(last, move || {
+                if publishes { guest.clone().when_closed(move || guest.ask(user, call, then)) } else { guest.ask(user, call, then) }
             });
         };
-        // A name can also tell others that a shared output is complete.
-        if changes_name { self.shared.outputs.when_finished(make) } else { make() }
+        if follows_outputs { self.shared.outputs.when_finished(make) } else { make() }
     }
 
     fn ask(self: &Arc<Self>, user: User, call: Call, then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static) {

@@ -76,6 +76,8 @@ pub(super) struct Shown {
 
 #[derive(Debug, Default)]
 pub(super) struct Names {
+    /// Inode numbers of the files that the guest can also write through a served descriptor. It must see such a write at once, so they are not cached.
+    pub(super) also_served: BTreeSet<u64>,
     nodes: HashMap<u64, Node>,
     numbers: HashMap<Inode, u64>,
     /// Nodes by the numbers of home's reports.
@@ -208,9 +210,15 @@ impl Names {
         let Some(node) = self.nodes.get(&number) else { return false };
         match node.current() {
             Some(attributes) if attributes.is_folder() => node.watch != 0,
+            Some(_) if self.is_also_served(number) => false,
             Some(attributes) => attributes.links == 1 && attributes.watch != UNWATCHED && self.is_linked(number),
             None => false,
         }
+    }
+
+    /// See [`Self::also_served`].
+    pub(super) fn is_also_served(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| self.also_served.contains(&node.inode.number))
     }
 
     /// A name leads to what has these attributes.

@@ -39,7 +39,7 @@ impl Guest {
 
     /// The guest has opened a file whose changes by others home reports; `is_new`: it may have made or emptied it.
     pub(super) fn may_write(&self, file: (u64, u64), user: User, flags: i32, attributes: Attributes, is_new: bool) {
-        let writes = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & EACH_WAITS == 0;
+        let writes = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & EACH_WAITS == 0 && !lock(&self.names).is_also_served(file.0);
         // A write may clear these bits.
         if writes && attributes.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID) == libc::S_IFREG && self.home_can(STORES_ALL) {
             let is_new = is_new && attributes.size == 0 && attributes.links <= 1;
@@ -158,6 +158,23 @@ impl Guest {
                 waiting.into_iter().for_each(|then| then());
             });
         });
+    }
+
+    /// Whether home must have written the guest's shared outputs before it makes this call.
+    pub(super) fn follows_outputs(&self, call: &Call) -> bool {
+        match call {
+            _ if !self.shared.outputs.is_behind() => false,
+            // A name can tell others that an output is complete.
+            Call::Make { .. } | Call::Create { .. } | Call::Remove { .. } | Call::Rename { .. } | Call::Link { .. } | Call::Copy { .. } => {
+                true
+            }
+            // The file may be that output.
+            Call::Read { handle, .. } | Call::Write { handle, .. } | Call::Find { handle, .. } => {
+                let node = lock(&self.files).get(handle).map(|file| file.node);
+                node.is_some_and(|node| lock(&self.names).is_also_served(node))
+            }
+            _ => call.inodes().iter().flatten().any(|inode| lock(&self.names).also_served.contains(&inode.number)),
+        }
     }
 
     /// The last step that home must have done before it makes this call; 0: none.
