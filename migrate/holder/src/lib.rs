@@ -28,6 +28,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 pub use files::open_files;
+pub use migration::recall::serve_overdue_recall;
 use mosix_attributes::carried::Group;
 use mosix_commit::MigrationId;
 use mosix_criu::freezer::Freezer;

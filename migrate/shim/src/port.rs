@@ -212,6 +212,7 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         }
         Opening::Settings { group } => mosix_holder::settings::serve(host, stream, &peer.name, group).await,
         Opening::OpenFiles { group, files } => mosix_holder::open_files::serve(host, stream, &peer.name, group, files).await,
+        Opening::OverdueRecall { group } => mosix_holder::serve_overdue_recall(host, stream, &peer.name, group).await,
         Opening::Processes { stamp } => mosix_holder::show_processes(host, stream, &peer.name, stamp).await,
         Opening::Sees(files) => same_files::answer(stream, files, None).await,
         Opening::SeesFor { stamp, files } => {

@@ -245,6 +245,8 @@ pub enum ToAgent {
         /// Channel.
         id: u16,
     },
+    /// A recall has become overdue (`true`), or has ended. Meanwhile all pending connections move, not only those of parked processes.
+    OverdueRecall(bool),
 }
 
 impl ToAgent {
@@ -284,6 +286,7 @@ impl ToAgent {
             | Self::SetupWithTrees(..)
             | Self::Site(_)
             | Self::Stays
+            | Self::OverdueRecall(_)
             | Self::ServesKill
             | Self::Echo(_)
             | Self::ServesDescriptors { .. }

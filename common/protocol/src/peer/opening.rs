@@ -130,6 +130,11 @@ pub enum Opening {
         /// The guest's group.
         group: u64,
     },
+    /// To a holder, which answers `true`: a recall of this guest is overdue for as long as the stream is open. Older nodes close it.
+    OverdueRecall {
+        /// The guest's group.
+        group: u64,
+    },
 }
 
 /// Identifies a file and its state on all nodes that have it from the same file system.

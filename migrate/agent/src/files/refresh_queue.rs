@@ -92,6 +92,7 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::SetupWithTrees(..)
         | ToAgent::Site(_)
         | ToAgent::Stays
+        | ToAgent::OverdueRecall(_)
         | ToAgent::Beat
         | ToAgent::ServesKill
         | ToAgent::Killed(_) => false,

@@ -85,6 +85,7 @@ impl Agent {
                 self.recalls.have_left(&members);
                 self.relay().split_off(pid, &members, ends, &outputs)?;
             }
+            ToAgent::OverdueRecall(begins) => self.recalls.count_overdue(begins),
             ToAgent::Stays => {
                 // The images of a frozen guest contain the held calls already.
                 if phase == Phase::Running {

@@ -1,4 +1,4 @@
-//! Brings home the TCP connections that wait to be accepted by a parked process. CRIU carries only sockets that a process has, and no call puts a
+//! Brings home the TCP connections that wait to be accepted by a recalled process. CRIU carries only sockets that a process has, and no call puts a
 //! connection back into the queue of a listener.
 //!
 //! 1. On the holder, init makes the process accept them. They move as its sockets.
@@ -89,7 +89,7 @@ fn sockets_of(pid: i32) -> impl Iterator<Item = (i32, u64)> {
 }
 
 impl Backlog {
-    /// Makes the parked process `pid` accept all that waits for it. A listener that another one of `members` has is left to that one.
+    /// Makes the process `pid` accept all that waits for it. A listener that another one of `members` has is left to that one.
     pub(super) fn accept(&mut self, pid: i32, members: &[i32]) {
         for (fd, inode) in sockets_of(pid) {
             let Some((listener, address)) = sys::fd_of(pid, fd).ok().and_then(as_listener) else { continue };

@@ -105,6 +105,8 @@ pub(crate) struct Recalls {
     /// The process for which it was asked.
     caller: Option<i32>,
     backlog: Backlog,
+    /// Number of recalls that home has found overdue.
+    overdue: u32,
     /// Until the images are complete.
     program: Option<supervisor::PendingProgram>,
     kills: Option<kills::Requests>,
@@ -188,9 +190,20 @@ impl Recalls {
         self.backlog.restore(Path::new(&setup.images_dir)).context("cannot restore the connections that wait to be accepted")
     }
 
-    /// A dump is about to begin: parked processes among `members` accept their [`backlog`].
+    /// A dump is about to begin: parked processes among `members` accept their [`backlog`]. If a recall is overdue all do: they may be waiting
+    /// for the process that needs it.
     pub(crate) fn accept_backlog(&mut self, members: &[i32]) {
-        register::all().into_values().filter_map(|entry| entry.call.caller).for_each(|pid| self.backlog.accept(pid, members));
+        let parked = || register::all().into_values().filter_map(|entry| entry.call.caller).collect();
+        let pids: Vec<i32> = if self.is_overdue() { members.to_vec() } else { parked() };
+        pids.into_iter().for_each(|pid| self.backlog.accept(pid, members));
+    }
+
+    pub(crate) fn count_overdue(&mut self, begins: bool) {
+        self.overdue = self.overdue.saturating_add_signed(if begins { 1 } else { -1 });
+    }
+
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.overdue > 0
     }
 
     /// The guest has been stopped for that dump.
@@ -200,7 +213,7 @@ impl Recalls {
 
     /// Call this from time to time while the guest runs: closes the descriptors of a backlog that no recall needs any more.
     pub(crate) fn close_backlog(&mut self) {
-        if !self.is_asked {
+        if !self.is_asked && !self.is_overdue() {
             self.backlog.close();
         }
     }

@@ -10,8 +10,11 @@ use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_protocol::streams::open;
 use mosix_runtime::Node;
 use mosix_wire::frame;
+use mosix_wire::tls::Stream;
+use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
+use crate::Host;
 use crate::task::Event;
 
 /// A home that does not answer is asked this often to take the guest back, at this interval.
@@ -41,6 +44,23 @@ pub(crate) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: 
         },
         () = events.closed() => {}
     }
+}
+
+/// Serves an [`Opening::OverdueRecall`] from `home`.
+///
+/// # Errors
+/// Writing to the stream fails.
+pub async fn serve_overdue_recall(host: &Host, mut stream: Stream, home: &str, group: u64) -> Result<()> {
+    let events = host.guests.borrow().get(&group).filter(|guest| guest.info.borrow().home == home).map(|guest| guest.events.clone());
+    let Some(events) = events else { return Ok(()) };
+    frame::write_frame(&mut stream, &true).await?;
+    // An error means that the guest has left.
+    let _ = events.send(Event::OverdueRecall(true)).await;
+    tokio::select! {
+        () = events.closed() => {}
+        _ = stream.read_u8() => drop(events.send(Event::OverdueRecall(false)).await),
+    }
+    Ok(())
 }
 
 async fn ask(node: &Node, home: &str, opening: &Opening) -> Result<Result<(), String>> {

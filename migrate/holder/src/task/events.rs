@@ -95,6 +95,8 @@ mosix_runtime::enum_with_released_variants! {
         },
         /// The guest waits in a call that needs its home, and cannot go there.
         RecallFailed,
+        /// See [`ToAgent::OverdueRecall`].
+        OverdueRecall(bool),
     }
     released {
         BodyStream(stream: Box<Stream>) => Self::Arrival(ArrivalEvent::BodyStream(stream)),
@@ -191,6 +193,7 @@ impl GuestTask {
                 let (needs, clocks) = (self.group.measure_needs(), Reading::of_guest(self.group.clocks));
                 links.tell_home(FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks }).await;
             }
+            Event::OverdueRecall(begins) => links.tell_agent(ToAgent::OverdueRecall(begins)).await,
             Event::RecallFailed => links.tell_agent(ToAgent::Stays).await,
             _ => tracing::error!("a deprecated event was not converted"),
         }

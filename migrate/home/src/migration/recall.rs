@@ -9,7 +9,7 @@ use mosix_eligibility::eligible::Member;
 use mosix_eligibility::judging::parent_of;
 use mosix_protocol::agent::{HeldCall, ToAgent};
 use mosix_protocol::local::{Cause, FromShim, MoveError};
-use mosix_protocol::peer::ToHolder;
+use mosix_protocol::peer::{Opening, ToHolder};
 use mosix_runtime::Node;
 use mosix_wire::control::Moved;
 use nix::unistd::{Pid, getpgid, getsid};
@@ -24,7 +24,7 @@ use crate::{Event, MoveOrder, request_to_come_home};
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Other failures are tried this often in all: the process has often changed by the next time.
 const MAX_FAILURES: u32 = 5;
-/// The caller is tried alone after the first such failure, or after this long.
+/// The caller is tried alone after the first such failure, or after this long. The recall is then overdue.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// The pause between two attempts doubles from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -39,6 +39,8 @@ pub enum Step {
     Attempt(HeldCall, Scope, oneshot::Sender<Option<Attempt>>),
     /// It is given up, for this reason.
     Failed(HeldCall, String),
+    /// It is overdue, until the sender is dropped.
+    Overdue(oneshot::Receiver<()>),
 }
 
 /// What an attempt moves.
@@ -68,6 +70,8 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
     tell(Step::Begun(call.clone())).await;
     let (mut begun, mut pause, mut failures) = (Instant::now(), PAUSES.0, 0);
     let (mut scope, mut may_come_alone) = (Scope::Tree, call.caller.is_some());
+    let (_until_return, has_returned) = oneshot::channel();
+    let mut overdue = Some(Step::Overdue(has_returned));
     loop {
         let (reply, attempt) = oneshot::channel();
         tell(Step::Attempt(call.clone(), scope, reply)).await;
@@ -92,6 +96,9 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
         }
         if may_come_alone && (is_failure || begun.elapsed() > ALONE_AFTER) {
             scope = Scope::Caller;
+        }
+        if let Some(step) = overdue.take_if(|_| begun.elapsed() > ALONE_AFTER) {
+            tell(step).await;
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(PAUSES.1);
@@ -130,6 +137,14 @@ impl DeputyTask {
                 }
                 let is_output_waiting = self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(false));
                 let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_output_waiting }));
+            }
+            Step::Overdue(has_returned) => {
+                let (node, info) = (self.node.clone(), self.info.borrow());
+                let (holder, opening) = (node.name_of(info.node), Opening::OverdueRecall { group: info.group });
+                tokio::task::spawn_local(async move {
+                    let _stream = node.ask(&holder, &opening).await;
+                    let _ = has_returned.await;
+                });
             }
             Step::Failed(call, why) => note_failed_recall(&self.node, call.caller.unwrap_or(pid), &call, &why),
         }
