@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::bed::{self, Bed, eventually};
+use crate::bed::{Bed, eventually};
 use crate::processes;
 use crate::sockets::{file_of, perl};
 
@@ -45,7 +45,7 @@ fn lab_small_packets_wait_for_a_slow_reader() {
         if processes::written_bytes(body) == before { Ok(()) } else { Err("it goes on".into()) }
     });
     fs::write(dir.join("read"), "").unwrap();
-    assert!(bed::status(&mut parent).success());
+    assert!(parent.wait_for(Some(Duration::from_secs(240))).unwrap().is_some_and(|status| status.success()));
     assert_eq!(file_of(&dir, "said"), "200000 7");
     bed.assert_nothing_left();
 }

@@ -38,6 +38,8 @@ pub(super) enum Source {
 /// Sends input to the guest's holder until the window is closed, or until there is something for the deputy, which is returned.
 pub(super) async fn forward_input(id: u16, source: &Source, shortcut: &DataPath) -> Option<Event> {
     loop {
+        // `readable` never yields while there is input: a flood would keep the link's task from sending, until the lease expires.
+        tokio::task::consume_budget().await;
         match source {
             Source::Pipe(file) => drop(file.readable().await.ok()?),
             Source::Socket(socket) => socket.readable().await.ok()?,
