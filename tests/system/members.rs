@@ -122,13 +122,13 @@ fn lab_a_third_node_joins_and_takes_a_process() {
     bed.assert_nothing_left();
 }
 
-/// Counts, and from some time on traces a child (`PTRACE_TRACEME`), which CRIU then cannot dump.
+/// Counts, and from some time on has a child for a debugger to attach to.
 const CLINGS: &str = r#"exec >>"$1"; i=0
 while [ ! -e "$1.stop" ]; do
     echo $i; i=$((i+1)); j=0
     while [ $j -lt 200 ]; do j=$((j+1)); done
     if [ -e "$1.cling" ] && [ -z "$!" ]; then
-        perl -e 'syscall(101, 0, 0, 0, 0); open(F, ">$ARGV[0].clings"); select(undef, undef, undef, 0.05) until -e "$ARGV[0].stop"' "$1" &
+        perl -e 'syscall(157, 15, $name = "traced"); select(undef, undef, undef, 0.05) until -e "$ARGV[0].stop"' "$1" &
     fi
 done
 exit 7"#;
@@ -140,7 +140,7 @@ fn lab_a_node_that_leaves_by_force_keeps_who_cannot_come_home() {
     let mut child = bed.start_on(2, bed.script("own", CLINGS, &[&file]));
     bed::migrate(bed.socket(2).unwrap(), child.pid(), "node2").unwrap();
     fs::write(file.with_extension("cling"), "").unwrap();
-    eventually("it clings to its node", || fs::metadata(file.with_extension("clings")).map_err(|error| error.to_string()));
+    let _debugger = crate::processes::Debugger::attach(&bed, "own", "node2");
     let daemon = bed.shim_of(2, child.pid());
     let why = ctl(&bed, 2, &["leave", "--wait", "0"]).unwrap_err();
     assert!(why.contains("still a member") && why.contains("on node2"), "{why}");

@@ -238,13 +238,14 @@ class Guest:
         print("daemon" if finds_memory() else "not at home", flush=True)
         os._exit(0)
 
+    def child_to_trace():
+        PR_SET_NAME = 15
+        if os.fork() == 0:
+            libc.prctl(PR_SET_NAME, b"traced"), time.sleep(600)
+
     def stranded():
         """A group with a traced process cannot come home: each call must fail, not hang or run on the holder."""
-        (attached, attaches), PTRACE_SEIZE = os.pipe(), 0x4206
         signal.setitimer(signal.ITIMER_REAL, 0)
-        if os.fork() == 0:
-            libc.ptrace(PTRACE_SEIZE, os.fork() or time.sleep(600), 0, 0), os.write(attaches, b"."), time.sleep(600)
-        os.read(attached, 1)
         return "stranded" if all(libc.shmget(KEY, 4096, CREATE) == -1 for _ in range(5)) else "the call has run"
 
 
