@@ -253,7 +253,7 @@ impl End for Near<'_> {
                 Ok(())
             }
             Note::Released { port, connections } => {
-                self.diversion.steering.state().forget_listeners(port);
+                self.diversion.steering.state().forget_listeners(self.diversion.group, port);
                 self.diversion.with_ports(|ports, table| ports.release(table, port, connections))
             }
             Note::Ended { rest } => self.diversion.ended(&rest),

@@ -201,8 +201,12 @@ impl State {
     }
 
     /// A guest has closed the listeners of this port, and may bind it again before the next look.
-    pub(crate) fn forget_listeners(&mut self, port: u16) {
-        let others = self.servers.flows.iter().filter(|flow| (flow.protocol, flow.local.port()) != (Protocol::Tcp, port));
+    pub(crate) fn forget_listeners(&mut self, group: u32, port: u16) {
+        let others = self
+            .servers
+            .flows
+            .iter()
+            .filter(|flow| (flow.protocol, flow.local.port()) != (Protocol::Tcp, port) || !self.table.has_port(group, flow));
         self.servers.learn(others.copied().collect());
     }
 
