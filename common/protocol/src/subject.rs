@@ -34,7 +34,10 @@ impl Subject {
             | Opening::Direct { to: Whom::Guest(stamp), .. } => stamp.group,
             Opening::Part(order) => order.whole.group,
             Opening::Bridge { to, .. } => to.group,
-            Opening::Settings { group } | Opening::OpenFiles { group, .. } | Opening::Kills { group } | Opening::OverdueRecall { group } => *group,
+            Opening::Settings { group }
+            | Opening::OpenFiles { group, .. }
+            | Opening::Kills { group }
+            | Opening::OverdueRecall { group } => *group,
             Opening::Direct { to: Whom::Node { .. }, .. }
             | Opening::Record
             | Opening::Vouch { .. }
