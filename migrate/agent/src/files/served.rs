@@ -27,6 +27,8 @@ use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
 pub(super) const READ_AHEAD_KIB: u32 = 1024;
+/// Maximum number of mounts for served descriptors; each has its threads.
+const MAX_MOUNTS: usize = 6;
 /// No file system has so many files.
 const FIRST_FREE_INODE: u64 = 1 << 62;
 
@@ -80,7 +82,9 @@ impl Files {
         }
         let served = std::mem::take(&mut setup.served);
         let cannot = "cannot make a file system for home's files";
-        let (mount, device) = if served.is_empty() { (None, None) } else { Mount::make().map(both).context(cannot)? };
+        let places = places(&served);
+        let count = places.iter().max().map_or(0, |last| last + 1);
+        let (mounts, devices): (Vec<Mount>, Vec<OwnedFd>) = (0..count).map(|_| Mount::make()).collect::<Result<_, _>>().context(cannot)?;
         let (tree_mount, tree_device) = if has_trees { Mount::make_for_trees().map(both).context(cannot)? } else { (None, None) };
         let system = tree_mount.as_ref().map(Mount::system).transpose()?;
         let (shown, layout) = (shown(&served), trees::layout(&trees));
@@ -89,12 +93,12 @@ impl Files {
         let (pid_requests, pid_fence) = fence::pair()?;
         match sys::fork().context("cannot make a server of home's files")? {
             Fork::Child => {
-                drop((ours, mount, tree_mount, fence));
+                drop((ours, mounts, tree_mount, fence));
                 let (folders, is_root) = (layout.served(), trees.is_root);
                 let served_trees = tree_device.zip(system).zip(fenced);
                 let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
                 let code = match serve(
-                    device,
+                    devices,
                     served_trees,
                     [home, theirs, shim, memory],
                     shown,
@@ -110,11 +114,11 @@ impl Files {
                 };
                 std::process::exit(code)
             }
-            Fork::Parent(_) => drop((device, tree_device, system, home, theirs, own, fenced, memory)),
+            Fork::Parent(_) => drop((devices, tree_device, system, home, theirs, own, fenced, memory)),
         }
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
-        let (keys, guest_ends) = mount.map_or(Ok(Default::default()), |mount| open_all(&mount, &served, &shown))?;
+        let (keys, guest_ends) = open_all(places.iter().map(|place| &mounts[*place]), &served, &shown)?;
         let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
         let (memory_link, pid_fence) = (Some(memory_link), Some(pid_requests));
         Ok((
@@ -267,15 +271,30 @@ fn both((mount, device): (Mount, OwnedFd)) -> (Option<Mount>, Option<OwnedFd>) {
     (Some(mount), Some(device))
 }
 
-/// Opens the served files. Also returns their names for the next dump.
-fn open_all(mount: &Mount, served: &[ServedSpec], shown: &[Shown]) -> Result<(Vec<(u16, String)>, Replacements)> {
-    if served.iter().any(|spec| spec.access & CACHED != 0) {
-        // Without it more questions go home.
-        let _ = mount.read_ahead(READ_AHEAD_KIB);
-    }
-    let id = mount.id()?;
+/// For each file, the index of its mount. Files that were on different mounts stay so, and can keep their device numbers.
+fn places(served: &[ServedSpec]) -> Vec<usize> {
+    let mut known = BTreeMap::new();
+    let mut place = |mount| {
+        let next = known.len().min(MAX_MOUNTS - 1);
+        *known.entry(mount).or_insert(next)
+    };
+    let mounts = served.iter().map(|spec| spec.key.strip_prefix("file[").filter(|_| !spec.stream)?.split(':').next());
+    mounts.map(|mount| mount.map_or(0, &mut place)).collect()
+}
+
+/// Opens each served file on its mount. Also returns their names for the next dump.
+fn open_all<'a>(
+    mounts: impl Iterator<Item = &'a Mount>,
+    served: &[ServedSpec],
+    shown: &[Shown],
+) -> Result<(Vec<(u16, String)>, Replacements)> {
     let (mut keys, mut guest_ends) = (Vec::new(), BTreeMap::new());
-    for (spec, shown) in served.iter().zip(shown) {
+    for ((spec, shown), mount) in served.iter().zip(shown).zip(mounts) {
+        if shown.cached {
+            // Without it more questions go home.
+            let _ = mount.read_ahead(READ_AHEAD_KIB);
+        }
+        let id = mount.id()?;
         let file = mount.open(shown.node).context("home's files are not served")?;
         keys.push((spec.id, format!("file[{id:x}:{:x}]", nix::sys::stat::fstat(&file)?.st_ino)));
         guest_ends.entry(spec.key.clone()).or_insert(file);
@@ -331,7 +350,7 @@ fn end_after(shim: &UnixStream) {
 }
 
 fn serve(
-    device: Option<OwnedFd>,
+    mut devices: Vec<OwnedFd>,
     trees: Option<ServedTrees>,
     [home, agent, shim, memory]: [UnixStream; 4],
     shown: Vec<Shown>,
@@ -340,7 +359,7 @@ fn serve(
     (pid_fence, new_pids): (fence::Fence, Numbers),
 ) -> Result<()> {
     // Held open here, the guest's ends of its pipes would never be seen closed.
-    let systems = device.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
+    let systems = devices.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
     let sockets = [home.as_fd(), agent.as_fd(), shim.as_fd(), memory.as_fd(), pid_fence.as_fd()].map(|socket| socket.as_raw_fd());
     sys::close_all_but(&systems.chain(files).chain(sockets).collect::<Vec<_>>())?;
@@ -350,7 +369,7 @@ fn serve(
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
     let hooks = Hooks::default().with_direct(direct).with_memory(memory).on_special_file(crate::recall::special::on_lookup());
     let hooks = hooks.before_write(pid_files::before_write(pid_fence, new_pids));
-    Ok(Server::run_with_hooks(device, trees, home, agent, shown, own, hooks)?)
+    Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)
 }
 
 #[cfg(test)]
@@ -362,6 +381,7 @@ mod tests {
         let spec = |id, key: &str| ServedSpec { id, key: key.into(), stream: false, access: 0 };
         let specs = [spec(2, "file[1d:2a]"), spec(5, "pipe:[70]"), spec(6, "file[1d:2a]"), spec(7, "file[1e:2a]"), spec(8, "file[1e:1]")];
         let files: Vec<_> = shown(&specs).iter().map(|shown| (shown.node, shown.inode)).collect();
+        assert_eq!(places(&specs), [0, 0, 0, 1, 1]);
         let other = |id: u64| FIRST_FREE_INODE | id;
         assert_eq!(files, [(2, 42), (5, 70), (2, 42), (7, other(7)), (8, other(8))]);
     }

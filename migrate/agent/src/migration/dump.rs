@@ -156,7 +156,11 @@ impl Agent {
         self.send(FromAgent::Step(step))?;
         while self.migration.can_postpone() {
             // Meanwhile home holds back new connections, and the shim waits until the others are accepted.
-            while guest_runs && self.setup.network.is_some() && (self.recalls.is_overdue() || recall::is_wanted()) && !self.control.has_order_within(ACCEPT_INTERVAL) {
+            while guest_runs
+                && self.setup.network.is_some()
+                && (self.recalls.is_overdue() || recall::is_wanted())
+                && !self.control.has_order_within(ACCEPT_INTERVAL)
+            {
                 self.recalls.accept_backlog(&self.freezer.members());
             }
             if guest_runs {

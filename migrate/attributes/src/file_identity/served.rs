@@ -1,9 +1,8 @@
-//! The device number of files that home serves one by one, such as locked files and shared logs. They are on a FUSE mount of their own, at home
-//! as well. The source records what a process sees for its descriptors, and the destination gives that mount the same number.
+//! The device number of files that home serves one by one, such as locked files and shared logs. They are on FUSE mounts of their own, at home
+//! as well. The source records what a process sees for its descriptors, and the destination gives each mount the same number.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 
 use mosix_files::is_served_file;
 use mosix_sys::procfs;
@@ -25,17 +24,14 @@ pub(super) fn seen_by(pid: i32, table: &[(u64, u64)]) -> BTreeMap<i32, u64> {
     fds.filter_map(|fd| Some((fd, shown(device_of(&format!("/proc/{pid}/fd/{fd}"))?)))).collect()
 }
 
-/// Adds the served files of a restored process to its table. They have one number: that of a file which the process can read, if there is one.
+/// Adds the served files of a restored process to its table. Each of their mounts stands for one of home's file systems.
 pub(super) fn with_served(pid: i32, seen: &BTreeMap<i32, u64>, mut table: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
     let links = seen.iter().map(|(fd, shown)| (format!("/proc/{pid}/fd/{fd}"), *shown));
     let served = links.filter(|(link, _)| fs::read_link(link).is_ok_and(|path| is_served_file(&path)));
-    // The mode of the link shows how the file is open.
-    let chosen = served.max_by_key(|(link, _)| fs::symlink_metadata(link).is_ok_and(|link| link.mode() & libc::S_IRUSR != 0));
-    if let Some(pair) = chosen.and_then(|(link, shown)| Some((device_of(&link)?, shown))) {
-        if table.is_empty() {
-            table.push(NO_TREES);
-        }
-        table.insert(1, pair);
+    let pairs: BTreeMap<u64, u64> = served.filter_map(|(link, shown)| Some((device_of(&link)?, shown))).collect();
+    if table.is_empty() && !pairs.is_empty() {
+        table.push(NO_TREES);
     }
+    pairs.into_iter().for_each(|pair| table.insert(1, pair));
     table
 }

@@ -213,9 +213,17 @@ pub struct Hooks {
     before_write: Option<BeforeWrite>,
     direct: Vec<String>,
     memory: Option<Arc<UnixStream>>,
+    more_devices: Arc<[OwnedFd]>,
 }
 
 impl Hooks {
+    /// Serves the same files through further [`Mount`](crate::Mount)s, so that they can have different device numbers. Each file must be opened through one only.
+    #[must_use]
+    pub fn with_more_devices(mut self, devices: Vec<OwnedFd>) -> Self {
+        self.more_devices = devices.into();
+        self
+    }
+
     /// Names directories of this node that stand for home's, and may have another device number there: see [`super::identity`].
     #[must_use]
     pub fn with_direct(mut self, directories: Vec<String>) -> Self {
@@ -300,9 +308,10 @@ impl Server {
         let own = files.iter().filter_map(take).collect();
         let shared = Arc::new(Shared::new(files, Home::new(home, own)?));
         let parent = getppid().map_or(0, Pid::as_raw_pid);
-        if let Some(device) = device {
-            serve_files(device, &shared)?;
-        }
+        serve_files(
+            device.into_iter().map(Ok).chain(hooks.more_devices.iter().map(OwnedFd::try_clone)).collect::<Result<_, _>>()?,
+            &shared,
+        )?;
         let memory = hooks.memory.clone();
         let trees = trees.map(|trees| serve_trees(trees, hooks, &shared)).transpose()?;
         while let Ok(order) = receive(&mut agent) {
@@ -347,14 +356,16 @@ impl Server {
     }
 }
 
-fn serve_files(device: OwnedFd, shared: &Arc<Shared>) -> io::Result<()> {
-    let kernel = if shared.cache.is_empty() { None } else { Some(Kernel::open(device.as_fd(), None)?) };
-    let session = Session::from_fd(FileSystem(shared.clone()), device, SessionACL::All, config())?;
-    if let Some(kernel) = kernel {
+fn serve_files(devices: Vec<OwnedFd>, shared: &Arc<Shared>) -> io::Result<()> {
+    if !shared.cache.is_empty() {
+        let kernels: Vec<Kernel> = devices.iter().map(|device| Kernel::open(device.as_fd(), None)).collect::<Result<_, _>>()?;
         let (orders, shared) = (shared.cache.open(), shared.clone());
-        std::thread::Builder::new().name("cache".into()).spawn(move || shared.cache.work(orders, &kernel))?;
+        std::thread::Builder::new().name("cache".into()).spawn(move || shared.cache.work(orders, &kernels))?;
     }
-    std::thread::Builder::new().name("files".into()).spawn(move || session.run())?;
+    for device in devices {
+        let session = Session::from_fd(FileSystem(shared.clone()), device, SessionACL::All, config())?;
+        std::thread::Builder::new().name("files".into()).spawn(move || session.run())?;
+    }
     Ok(())
 }
 

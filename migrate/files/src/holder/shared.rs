@@ -138,9 +138,7 @@ impl Shared {
     /// What the guest's processes have open.
     pub(crate) fn holders(&self) -> Vec<Holder> {
         let copies = lock(&self.copies).clone();
-        copies
-            .first()
-            .map_or_else(Vec::new, |copy| holders(copy.mount(), &copies, |inode| self.shown(INodeNo(inode)).map(|file| file.node)))
+        if copies.is_empty() { Vec::new() } else { holders(&copies, |inode| self.shown(INodeNo(inode)).map(|file| file.node)) }
     }
 
     /// The description of a descriptor. `None`: the guest has opened it anew.

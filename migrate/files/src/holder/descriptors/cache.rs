@@ -157,27 +157,27 @@ impl Cache {
     }
 
     /// Obeys all orders.
-    pub(crate) fn work(&self, Orders(orders): Orders, kernel: &Kernel) {
+    pub(crate) fn work(&self, Orders(orders): Orders, kernels: &[Kernel]) {
         for order in orders {
             match order {
                 Order::Refresh(versions, asked, then) => {
-                    self.refresh(&versions, asked, kernel);
+                    self.refresh(&versions, asked, kernels);
                     then();
                 }
                 Order::WriteBack(node, then) => {
-                    self.nodes.get(&node).map(|known| lock(known).inode).into_iter().for_each(|inode| kernel.drop_contents(inode));
+                    self.nodes.get(&node).map(|known| lock(known).inode).into_iter().for_each(|inode| drop_contents(kernels, inode));
                     then();
                 }
             }
         }
     }
 
-    fn refresh(&self, versions: &Versions, asked: Option<Moment>, kernel: &Kernel) {
+    fn refresh(&self, versions: &Versions, asked: Option<Moment>, kernels: &[Kernel]) {
         let newest = self.newest(versions);
         let stale = || newest.iter().filter_map(|(node, version)| Some((*version, self.nodes.get(node)?)));
         for (version, known) in stale().filter(|(version, known)| lock(known).version < *version) {
             let inode = lock(known).inode;
-            kernel.drop_contents(inode);
+            drop_contents(kernels, inode);
             let mut known = lock(known);
             known.version = version;
             known.stat = None;
@@ -185,7 +185,7 @@ impl Cache {
         self.learn_with(versions, asked);
         for (version, known) in stale().filter(|(version, known)| lock(known).settled < *version) {
             let copy = lock(known).copy;
-            copy.into_iter().for_each(|copy| kernel.settle_size(copy));
+            copy.zip(kernels.first()).into_iter().for_each(|(copy, kernel)| kernel.settle_size(copy));
             lock(known).settled = version;
         }
     }
@@ -212,6 +212,11 @@ impl Cache {
 
 /// For [`Cache::work`].
 pub(crate) struct Orders(Receiver<Order>);
+
+/// The file is on one of the mounts; the others do not know its number.
+fn drop_contents(kernels: &[Kernel], inode: u64) {
+    kernels.iter().for_each(|kernel| kernel.drop_contents(inode));
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! The open files of the guest, as the server knows them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -168,17 +168,17 @@ impl Holder {
     }
 }
 
-/// Who has files of the mount `mount` open; `copies` do not count. `node_of` knows the files by their inode numbers.
+/// Who else has files open on the mounts of `copies`. `node_of` knows the files by their inode numbers.
 ///
 /// Only by `fdinfo`: the kernel keeps who reads the links of a process waiting while that is in execve(2), and this may be just what that waits for (it
 /// closes files).
-pub(crate) fn holders(mount: i32, copies: &[Copy], node_of: impl Fn(u64) -> Option<u16>) -> Vec<Holder> {
-    let mut found = Vec::new();
+pub(crate) fn holders(copies: &[Copy], node_of: impl Fn(u64) -> Option<u16>) -> Vec<Holder> {
+    let (mut found, mounts): (_, BTreeSet<i32>) = (Vec::new(), copies.iter().map(|copy| copy.mount()).collect());
     for pid in procfs::pids().unwrap_or_default() {
         let fds = procfs::numbers(&format!("/proc/{pid}/fdinfo")).unwrap_or_default();
         for fd in fds.into_iter().filter(|fd| !copies.contains(&Copy { pid, fd: *fd })) {
             let info = fdinfo(pid, fd).unwrap_or_default();
-            if number(&info, "mnt_id") == Some(mount)
+            if number(&info, "mnt_id").is_some_and(|mount| mounts.contains(&mount))
                 && let Some(node) = number(&info, "ino").and_then(&node_of)
             {
                 let flags = open_flags(&info).unwrap_or(0);
