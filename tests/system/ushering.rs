@@ -136,7 +136,8 @@ fn lab_a_grower_that_mostly_sleeps_leaves_with_balancing_off() {
 fn lab_a_sleeping_guest_makes_room_for_the_owner() {
     let Some(node) = SmallNode::boot("owner", false) else { return };
     let guest = node.start_guest("250 250 1 idle");
-    let [of_guest, of_owner] = node.finish([("guest", guest), ("owner", node.start(0, "owner", "150 420 30 idle"))]);
+    // At an even rate: on a slow machine a large first allocation looks like fast growth, for which both have to leave.
+    let [of_guest, of_owner] = node.finish([("guest", guest), ("owner", node.start(0, "owner", "20 420 30 idle"))]);
     assert!(of_guest != "node1" && of_owner == "node1", "{of_guest} {of_owner}");
 }
 

@@ -80,7 +80,7 @@ const CONNECTED: Obstacle =
     lasting("the process has a connection to a Unix socket that does not move with it; it can move after closing that");
 
 /// CRIU's message for each obstacle.
-const OBSTACLES: [(&str, Obstacle); 14] = [
+const OBSTACLES: [(&str, Obstacle); 15] = [
     ("io_uring that is busy", transient("the process has an io_uring with operations in flight; try again")),
     ("io_uring that has a worker", lasting("the kernel has started a worker thread for an io_uring of the process")),
     ("io_uring that has something", lasting("the process has an io_uring with registered files, buffers or credentials")),
@@ -89,6 +89,7 @@ const OBSTACLES: [(&str, Obstacle); 14] = [
     ("half of stream unix connection", CONNECTED),
     ("unix: Unix socket ", CONNECTED),
     ("Some file locks are hold", transient("the process has locked a file since it was examined; try again when it has released the lock")),
+    ("Unaccessible path opened", transient("the name of an open file leads to another file; try again if it has just been renamed")),
     ("Dangling connection", transient("a client is connecting to a Unix socket of the process; try again")),
     ("unix: FATAL: Peer", transient("the process has just connected to a Unix socket that does not move with it; try again")),
     ("in-flight socket", transient("a connection to a Unix socket of the process is not accepted yet; try again")),
