@@ -3,7 +3,8 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 
-use crate::bed::Bed;
+use crate::bed::{Bed, eventually};
+use crate::processes;
 
 /// A parent and its child share a log. For each line of input both write to it, and the parent prints the position that each then sees.
 /// Then they take turns, which they pass by pipe.
@@ -107,4 +108,27 @@ print(sum(os.write(log, b".") and size() != written for written, size in enumera
 #[test]
 fn lab_a_guest_reads_its_own_output_by_name() {
     assert_prints("reread", REREADS, "log", "0");
+}
+
+#[test]
+fn lab_the_agent_of_an_idle_guest_with_a_shared_output_sleeps() {
+    let Some(bed) = Bed::boot("idleinit", 2, false) else { return };
+    let ((stdin, _orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+    let words = vec!["python3".into(), "-c".into(), REREADS.into(), bed.file("log").into()];
+    let _parent = bed.start(bed.program("idle", words).stdin(stdin).stdout(stdout));
+    let mut answers = BufReader::new(answers).lines().map(Result::unwrap);
+    let pid = answers.next().unwrap().parse().unwrap();
+    for node in ["node2", "node1"] {
+        bed.must_move(pid, node);
+        eventually("the agent sleeps", || {
+            let mut inits = bed.bodies("idle").into_iter().filter_map(processes::init_of);
+            let agent = inits.find(|pid| processes::name(*pid).as_deref() == Some("mosix-agent")).ok_or("there is none")?;
+            let sample = |_| {
+                std::thread::sleep(std::time::Duration::from_millis(5));
+                processes::state(agent)
+            };
+            let states: String = (0..20).filter_map(sample).collect();
+            if states == "S".repeat(20) { Ok(()) } else { Err(states) }
+        });
+    }
 }

@@ -25,6 +25,11 @@ pub(crate) fn state(pid: i32) -> Option<char> {
     stat(pid).map(|(state, ..)| state)
 }
 
+/// PID 1 of a process's namespace, if that is an ancestor.
+pub(crate) fn init_of(pid: i32) -> Option<i32> {
+    std::iter::successors(Some(pid), |pid| stat(*pid).map(|(_, parent, _)| parent)).find(|pid| innermost(*pid) == Some(1))
+}
+
 /// Short name of a process.
 pub(crate) fn name(pid: i32) -> Option<String> {
     stat(pid).map(|(_, _, name)| name)

@@ -88,8 +88,10 @@ impl Agent {
         }
         if ready.pid_fence && self.migration.is_running() {
             self.report_forks(Look::Output)?;
-            // The exit of the file server shows in `ready.files`.
-            self.serve_fence(|agent| agent.files.pid_fence.as_mut())?;
+            // A server without directories closes its end. Its exit shows in `ready.files`.
+            if !self.serve_fence(|agent| agent.files.pid_fence.as_mut())? {
+                self.files.pid_fence = None;
+            }
         }
         // Comes last: it reads from the control socket, and the signal follows the output that precedes it.
         if ready.kills && self.migration.is_running() {
