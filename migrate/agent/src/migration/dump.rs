@@ -102,9 +102,7 @@ impl Agent {
         self.channels.sockets().chain(listeners).chain(self.datagrams.sockets())
     }
 
-    fn list_external(&mut self) -> Result<External> {
-        // A cached name still leads to a file that has just been renamed at home.
-        self.files.refresh()?;
+    fn list_external(&self) -> Result<External> {
         let mut keys = self.files.external();
         let misnamed = self.files.misnamed(|| self.freezer.members());
         keys.extend(misnamed.renamed.keys().chain(misnamed.unlinked.iter().flat_map(|file| &file.key)).cloned());
