@@ -144,7 +144,10 @@ fn lab_a_killed_shim_of_a_node_costs_neither_guests_nor_sessions() {
     // Its session has a shim of its own, by which it also comes home.
     assert_eq!(bed.places("other"), ["node3"]);
     bed::migrate(bed.socket(1).unwrap(), own.pid(), "home").unwrap();
-    assert_eq!(bed.places("other"), ["node2"]);
+    eventually("the frozen copy is gone", || {
+        let places = bed.places("other");
+        if places == ["node2"] { Ok(()) } else { Err(format!("{places:?}")) }
+    });
     std::fs::write(bed.common_file("other.stop"), "").unwrap();
     assert_eq!(bed::status(&mut own).code(), Some(counter::STATUS));
     bed.assert_nothing_left();
