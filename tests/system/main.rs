@@ -69,6 +69,7 @@ mod record;
 mod refusals;
 mod releases;
 mod renewal;
+mod replaced;
 mod resets;
 mod separate;
 mod served;

@@ -28,6 +28,7 @@ pub(crate) mod groups;
 pub mod nameless;
 pub(crate) mod openers;
 pub mod protocol;
+pub mod reopened;
 
 pub(crate) use crate::holder::directories::answers::time;
 pub(crate) use crate::holder::directories::filesystem::TreeSystem;

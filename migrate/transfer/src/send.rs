@@ -19,6 +19,7 @@ use mosix_criu::images::processes_in;
 use mosix_criu::images::restarts::Restarts;
 use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
 use mosix_eligibility::eligible::restraints;
+use mosix_files::trees::{nameless, reopened};
 use mosix_model::Urgency;
 use mosix_pages::precopy::{self, Goal, Reason, Step};
 use mosix_pages::source::Rewrites;
@@ -234,10 +235,7 @@ fn send_images(
 ) -> Result<()> {
     let mut live_state = LiveState::default();
     let mut send = |since: Instant, mut carried: Carried, live_state: &LiveState| -> Result<()> {
-        let pids = with_orphans(pid)?;
-        remote_flush::flush(&pids)?;
-        attributes.store(&pids, dir).context("cannot store the attributes of the process")?;
-        mosix_files::trees::nameless::record_deleted(&pids, dir)?;
+        store_stopped(&with_orphans(pid)?, attributes, dir)?;
         live_state.update_images(dir)?;
         raised_limits.update_images(dir)?;
         let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
@@ -259,6 +257,14 @@ fn send_images(
         DumpStage::Stopped => Ok(()),
         DumpStage::Held { since, carried } => send(since, carried, &live_state),
     })
+}
+
+/// Flushes the files of the stopped processes, and stores beside the images in `dir` the state that CRIU does not dump.
+fn store_stopped(pids: &[i32], attributes: &Group, dir: &Path) -> Result<()> {
+    remote_flush::flush(pids)?;
+    attributes.store(pids, dir).context("cannot store the attributes of the process")?;
+    nameless::record_deleted(pids, dir)?;
+    reopened::record(pids, dir).context("cannot record the open files of the process")
 }
 
 /// Runs the dump. If `on_stage` cancels it, returns that error, of which the dumper only knows the text.
@@ -432,9 +438,7 @@ impl<'scope> Stages<'scope, '_> {
                     Builder::new()
                         .spawn_scoped(scope, move || {
                             let pids = with_orphans(pid)?;
-                            remote_flush::flush(&pids)?;
-                            attributes.store(&pids, &dir).context("cannot store the attributes of the process")?;
-                            mosix_files::trees::nameless::record_deleted(&pids, &dir)?;
+                            store_stopped(&pids, &attributes, &dir)?;
                             copying.source.follow_still(&pids)?;
                             copying.source.freeze_round(&mut copying.outlet)?;
                             Ok((copying, Instant::now()))

@@ -134,6 +134,7 @@ impl Agent {
     }
 
     fn prepare_to_run(&mut self) -> Result<()> {
+        mosix_files::trees::reopened::verify(Path::new(&self.setup.images_dir))?;
         self.recalls.arrive(&self.setup)?;
         self.terminal.release_reserved();
         self.files.close_unnamed();

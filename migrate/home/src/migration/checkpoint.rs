@@ -164,7 +164,7 @@ pub fn keep(dir: &Path, staged: &Path, carried: &Carried) -> anyhow::Error {
         let name = String::from_utf8_lossy(&object.original.path);
         return anyhow!("it has {name} mapped, which other processes share or can open, so it could not be restored");
     }
-    if let Err(error) = mosix_files::trees::nameless::forget(dir) {
+    if let Err(error) = mosix_files::trees::nameless::forget(dir).and_then(|()| mosix_files::trees::reopened::forget(dir)) {
         return anyhow!("its images cannot be kept: {error}");
     }
     // CRIU does not record the size of a file that is only appended to.

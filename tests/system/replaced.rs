@@ -1,0 +1,46 @@
+//! Another process replaces a file between the dump and the restore of its user.
+
+use std::fs;
+
+use crate::bed::Bed;
+use crate::home_trees::separate;
+use crate::steps::{self, FailPoint, Route};
+use crate::way_home::Program;
+
+const USER: &str = r#"
+import ctypes
+os.mkdir("work")
+for name in "input", "table", "work/file":
+    with open(name, "w") as file: file.write("old")
+data, table, libc = os.open("input", os.O_RDONLY), os.open("table", os.O_RDONLY), ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+mapped = libc.mmap(None, 3, mmap.PROT_READ, mmap.MAP_PRIVATE, table, ctypes.c_long(0))
+os.close(table)
+os.chdir("work")
+step("/srv/job/moved")
+found = os.read(data, 3), ctypes.string_at(mapped, 3), open("file", "rb").read()
+assert found == (b"old",) * 3, found
+"#;
+
+#[test]
+fn lab_a_process_keeps_files_that_are_replaced_during_its_move() {
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot("replaced", 3, false)).flatten() else { return };
+    let job = separate(&bed);
+    let user = Program::start(&bed, "user", USER);
+    user.reaches("/srv/job/moved");
+    fs::create_dir(job.join("work.new")).unwrap();
+    ["input.new", "table.new", "work.new/file"].into_iter().for_each(|name| fs::write(job.join(name), "new").unwrap());
+    for route in [Route::AWAY, Route::HOP, Route { source: 2, target: 0 }] {
+        for name in ["input", "table", "work"] {
+            let rename = |(from, to)| fs::rename(job.join(name).with_extension(from), job.join(name).with_extension(to)).unwrap();
+            let swap = || [("", "old"), ("new", ""), ("old", "new")].into_iter().for_each(rename);
+            let why = route.move_with(&bed, user.child.pid(), FailPoint::Dumped, swap).0.unwrap_err();
+            assert!(why.contains(&format!("/srv/job/{name} was replaced during the move")), "{why}");
+            swap();
+        }
+        bed.must_move(user.child.pid(), &bed.node(route.target).name);
+    }
+    fs::write(job.join("moved"), "").unwrap();
+    user.succeeds();
+    bed.assert_nothing_left();
+}
