@@ -113,15 +113,13 @@ impl Home {
         answer
     }
 
-    /// Asks until the answer is not `EAGAIN`, for thread `tid`, which is let go with `EINTR` when it is [called](is_called). In between waits for `events`
+    /// Asks again until the answer is not `EAGAIN`, for thread `tid`, which is let go with `EINTR` when it is [called](is_called). In between waits for `events`
     /// of the file, or for a while if there are none.
     pub(crate) fn insist(&self, tid: u32, file: u16, what: &What, events: Option<i16>) -> Result<Done> {
         let mut pause = SHORTEST_PAUSE;
-        loop {
-            match self.ask(file, what) {
-                Err(libc::EAGAIN) => {}
-                answer => return answer,
-            }
+        // Home reports events that have occurred already, so asking before that would only cost a round trip.
+        let mut answer = if events.is_some() { Err(libc::EAGAIN) } else { self.ask(file, what) };
+        while answer == Err(libc::EAGAIN) {
             match events {
                 Some(events) => {
                     let ready = self.begin(file, &What::Await { events });
@@ -135,7 +133,9 @@ impl Home {
                     pause = (pause * 2).min(LOOK);
                 }
             }
+            answer = self.ask(file, what);
         }
+        answer
     }
 }
 

@@ -305,9 +305,12 @@ pub(super) async fn write_out(id: u16, outlet: Rc<Outlet>, events: mpsc::Sender<
 
 pub(super) async fn write_stream(file: &AsyncFd<File>, mut bytes: &[u8]) -> std::io::Result<()> {
     while !bytes.is_empty() {
+        tokio::task::consume_budget().await;
+        let mut ready = file.writable().await?;
         super::pipe_turns::await_turn(file.get_ref()).await;
-        let count = file.async_io(tokio::io::Interest::WRITABLE, |mut file| file.write(in_lines(bytes))).await?;
-        bytes = bytes.get(count..).unwrap_or_default();
+        if let Ok(count) = ready.try_io(|file| file.get_ref().write(in_lines(bytes))) {
+            bytes = bytes.get(count?..).unwrap_or_default();
+        }
     }
     Ok(())
 }
