@@ -15,6 +15,7 @@ use crate::dynmods;
 use crate::error::{LabError, Result, failed};
 use crate::folders::{self, View};
 use crate::holder::HolderConfig;
+use crate::lock;
 use crate::quota::Quota;
 use crate::spec::{LabSpec, address, check_id};
 use crate::state::{Node, ProcessId, SWITCH, State};
@@ -27,7 +28,7 @@ const MAX_REPORT_BYTES: u64 = 4096;
 /// Checks the wish against the machine and names everything that is to be made. Nothing is made.
 pub(crate) fn plan(spec: &LabSpec) -> Result<State> {
     check_id(&spec.id)?;
-    let cpus = usable_cpus()?;
+    let cpus = least_used_first(usable_cpus()?, &first_cpus_of_other_labs());
     spec.validate(cpus.len())?;
     if !geteuid().is_root() {
         return Err(LabError::NeedRoot);
@@ -191,6 +192,18 @@ fn usable_cpus() -> Result<Vec<usize>> {
     Ok((0..nix::sched::CpuSet::count()).filter(|cpu| set.is_set(*cpu).unwrap_or(false)).collect())
 }
 
+fn first_cpus_of_other_labs() -> Vec<usize> {
+    let labs = lock::known_ids().into_iter().filter_map(|id| State::load(&lock::recorded_dir(&id)?).ok());
+    let is_up = |lab: &State| lab.owner.is_alive() || lab.switch.holder.is_some_and(|holder| holder.is_alive());
+    labs.filter(is_up).filter_map(|lab| Some(lab.nodes.first()?.cpu)).collect()
+}
+
+/// A lab's first node does most of its work, so labs that run at once begin at different CPUs.
+fn least_used_first(mut cpus: Vec<usize>, used: &[usize]) -> Vec<usize> {
+    cpus.sort_by_key(|cpu| used.iter().filter(|other| *other == cpu).count());
+    cpus
+}
+
 fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).map_err(failed(format!("finding {}", path.display())))
 }
@@ -201,4 +214,15 @@ fn make_dir(path: &Path) -> Result<()> {
 
 fn write(path: &Path, text: String) -> Result<()> {
     fs::write(path, text).map_err(failed(format!("writing {}", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::least_used_first;
+
+    #[test]
+    fn a_lab_begins_at_the_cpu_with_the_fewest_first_nodes() {
+        assert_eq!(least_used_first(vec![0, 1, 2], &[]), [0, 1, 2]);
+        assert_eq!(least_used_first(vec![0, 1, 2], &[0, 2, 0]), [1, 2, 0]);
+    }
 }
