@@ -117,9 +117,42 @@ fn invalidation_of_name(folder: u64, name: &[u8], asks_again: bool) -> Vec<u8> {
 
 fn settle_size(place: BorrowedFd<'_>, path: &str, flags: AtFlags) {
     let size = |how: AtFlags| statx(place, path, how | flags, StatxFlags::SIZE).map(|found| found.stx_size);
+    settle(|| size(AtFlags::STATX_FORCE_SYNC).ok(), || size(AtFlags::STATX_DONT_SYNC).ok());
+}
+
+/// Asks for the size `at_home` until the `cached` one is no older than the first answer, and returns that. While the guest appends without a pause
+/// the two are never equal, but the cached size then lies between two answers.
+fn settle(mut at_home: impl FnMut() -> Option<u64>, mut cached: impl FnMut() -> Option<u64>) -> Option<u64> {
+    let first = at_home()?;
+    let mut last = first;
     for _ in 0..MAX_TRIES {
-        if size(AtFlags::STATX_FORCE_SYNC) == size(AtFlags::STATX_DONT_SYNC) {
-            return;
+        let known = cached()?;
+        if known != last {
+            last = at_home()?;
         }
+        if known == last || (first..=last).contains(&known) {
+            return Some(known);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    fn settle(at_home: &[u64], cached: &[u64]) -> Option<u64> {
+        let (mut at_home, mut cached) = (at_home.iter().copied(), cached.iter().copied());
+        super::settle(|| at_home.next(), || cached.next())
+    }
+
+    #[test]
+    fn a_size_settles_while_the_guest_appends() {
+        assert_eq!(settle(&[100], &[100]), Some(100));
+        assert_eq!(settle(&[100, 110], &[105]), Some(105));
+    }
+
+    #[test]
+    fn a_size_from_before_the_change_is_not_accepted() {
+        assert_eq!(settle(&[100, 110, 120], &[55, 115]), Some(115));
+        assert_eq!(settle(&[0, 10], &[105, 10]), Some(10));
     }
 }

@@ -133,6 +133,14 @@ impl Guest {
 
     /// Obeys all orders.
     pub(crate) fn work(&self, Orders(orders): Orders, kernel: &Kernel) {
+        while let Ok(first) = orders.recv() {
+            self.obey(std::iter::once(first).chain(orders.try_iter()).collect(), kernel);
+        }
+    }
+
+    fn obey(&self, orders: Vec<Order>, kernel: &Kernel) {
+        // A size takes round trips, during which home reports further writes. One answer is newer than all of these orders.
+        let mut sized = BTreeSet::new();
         for (tasks, then) in orders {
             for task in tasks {
                 match task {
@@ -143,7 +151,8 @@ impl Guest {
                         kernel.drop_contents(node);
                         kernel.settle_size_of(node);
                     }
-                    Task::Size(node) => kernel.settle_size_of(node),
+                    Task::Size(node) if sized.insert(node) => kernel.settle_size_of(node),
+                    Task::Size(_) => {}
                 }
             }
             then();
