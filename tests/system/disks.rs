@@ -30,6 +30,12 @@ impl Disk {
         self.0.path().join("disk")
     }
 
+    fn hang_beyond_the_lease(&self) {
+        self.set_stuck(true);
+        std::thread::sleep(Duration::from_secs(8));
+        self.set_stuck(false);
+    }
+
     fn set_stuck(&self, is_stuck: bool) {
         run("fsfreeze", &[if is_stuck { "-f" } else { "-u" }, &self.place().display().to_string()]);
     }
@@ -51,6 +57,11 @@ fn numbers(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }
 
+fn grows(file: &Path) {
+    let before = numbers(file).len();
+    eventually("the writer goes on", || if numbers(file).len() > before { Ok(()) } else { Err(format!("it stays at {before} bytes")) });
+}
+
 #[test]
 fn lab_a_disk_that_hangs_at_home_stops_only_who_writes_there() {
     let Some(disk) = Disk::make() else { return println!("skipped: no loop device, or no mkfs.ext4") };
@@ -64,16 +75,34 @@ fn lab_a_disk_that_hangs_at_home_stops_only_who_writes_there() {
     });
     bed.must_move(bystander.pid(), "node2");
     bed.must_move(child, "node2");
-    disk.set_stuck(true);
-    // Longer than home's daemon may be silent.
-    std::thread::sleep(Duration::from_secs(8));
-    disk.set_stuck(false);
+    disk.hang_beyond_the_lease();
     bystander.assert_one_at(&bed, "node2");
-    let before = numbers(&file).len();
-    eventually("the writer goes on", || if numbers(&file).len() > before { Ok(()) } else { Err(format!("it stays at {before} bytes")) });
+    grows(&file);
     std::fs::write(&stop, "").unwrap();
     assert!(bed::status(&mut writer).success());
     assert_no_gap("writer", &numbers(&file));
     bystander.finish(&bed);
+    bed.assert_nothing_left();
+}
+
+/// Its output must follow what it has written to the file.
+const REPORTS: &str = r#"sh -c 'echo $$ >"$0"; exec awk "$@"' "$2.pid" -v file="$1" -v stop="$2" \
+    'BEGIN { while ((getline line < stop) < 0) { print n++ > file; print n; fflush(); for (i = 0; i < 20000; i++) s += i } }' | cat >/dev/null"#;
+
+#[test]
+fn lab_a_guest_with_output_outlasts_a_disk_that_hangs_beyond_the_lease() {
+    let Some(disk) = Disk::make() else { return println!("skipped: no loop device, or no mkfs.ext4") };
+    let Some(bed) = Bed::boot("diskoutput", 2, false) else { return };
+    let (file, stop) = (disk.place().join("numbers"), bed.file("stop"));
+    let mut writer = bed.start(bed.script("writer", REPORTS, &[&file, &stop]));
+    grows(&file);
+    bed.must_move(numbers(&stop.with_extension("pid")).trim().parse().unwrap(), "node2");
+    disk.hang_beyond_the_lease();
+    // The first growth may be from before.
+    std::thread::sleep(Duration::from_secs(1));
+    grows(&file);
+    std::fs::write(&stop, "").unwrap();
+    assert!(bed::status(&mut writer).success());
+    assert_no_gap("writer", &numbers(&file));
     bed.assert_nothing_left();
 }

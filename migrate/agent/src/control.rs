@@ -8,11 +8,15 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use mosix_protocol::agent::{FromAgent, ProtocolError, ToAgent, encode, receive};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, send};
+
+/// Interval at which [`Control::wait_until_readable`] takes orders, and the most that it keeps. Beyond that the shim counts as silent.
+const LISTEN_INTERVAL_MS: u8 = 100;
+const MAX_KEPT: usize = 1 << 16;
 
 /// Receives the messages that a component emits for the shim.
 pub(crate) trait Sink {
@@ -83,6 +87,28 @@ impl Control {
             }
             self.orders.push_back(order);
         }
+    }
+
+    /// Waits until `fd` is readable, and keeps the orders that arrive meanwhile. A disk at home may take any time; only the shim's `silence` is
+    /// an error, or an order to end.
+    pub(crate) fn wait_until_readable(&mut self, fd: BorrowedFd<'_>, silence: Duration) -> Result<()> {
+        let begun = Instant::now();
+        while matches!(poll(&mut [PollFd::new(fd, PollFlags::POLLIN)], LISTEN_INTERVAL_MS), Ok(0) | Err(Errno::EINTR)) {
+            while self.orders.len() < MAX_KEPT
+                && poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1)
+            {
+                let order = self.receive().context("mosix-shim has gone")?;
+                // The caller may have seen the socket readable, and then expects an order.
+                if order != ToAgent::Beat || self.orders.is_empty() {
+                    self.orders.push_back(order);
+                }
+            }
+            if begun.elapsed() > silence {
+                ensure!(self.silence() <= silence, "mosix-shim is silent, so the guest has no home any more");
+                ensure!(!self.orders.contains(&ToAgent::Kill), "the guest is killed while home's files do not answer");
+            }
+        }
+        Ok(())
     }
 
     fn receive(&mut self) -> Result<ToAgent, ProtocolError> {

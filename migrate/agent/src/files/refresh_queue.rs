@@ -30,7 +30,8 @@ pub(crate) struct RefreshQueue {
 impl RefreshQueue {
     /// `is_cached`: the guest runs, and has cached files.
     pub(crate) fn admission(&self, order: &ToAgent, is_cached: bool) -> Admission {
-        let is_urgent = matches!(order, ToAgent::Kill | ToAgent::Abort | ToAgent::Beat | ToAgent::Processes(_));
+        // A write that waits for an echo has locked its page, for which the refresh may be waiting.
+        let is_urgent = matches!(order, ToAgent::Kill | ToAgent::Abort | ToAgent::Beat | ToAgent::Echo(_) | ToAgent::Processes(_));
         if is_urgent || self.orders.is_empty() && !(is_cached && may_reveal_change(order)) {
             Admission::Now
         } else if order.is_daily() && self.orders.len() < MAX_QUEUED {

@@ -22,6 +22,7 @@ use nix::unistd::setsid;
 
 use super::trees::{self, SystemMounts};
 use super::{node_files, pid_files};
+use crate::control::Control;
 use crate::fence;
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
@@ -223,8 +224,14 @@ impl Files {
     }
 
     /// Home has all that the guest has written when this returns. Whoever tells others of the guest calls it before.
-    pub(crate) fn store(&mut self) -> Result<()> {
-        self.fence.as_mut().map_or(Ok(()), |fence| fence.pass(self.timeout)).context("what the guest has written does not reach home")
+    pub(crate) fn store(&mut self, control: &mut Control) -> Result<()> {
+        let Some(fence) = &mut self.fence else { return Ok(()) };
+        let mut is_stored = !fence.begin().context("home's files")?;
+        while !is_stored {
+            control.wait_until_readable(fence.as_fd(), self.timeout)?;
+            is_stored = fence.finish().context("home's files")?;
+        }
+        Ok(())
     }
 
     /// The same before the guest goes on elsewhere, where nobody would tell it of an error.
@@ -242,8 +249,10 @@ impl Files {
     }
 
     /// See [`Orders::is_refreshed`].
-    pub(crate) fn await_refresh(&mut self) -> Result<()> {
-        self.server.as_mut().map_or(Ok(()), |server| server.is_refreshed(self.timeout)).context("home's files")
+    pub(crate) fn await_refresh(&mut self, control: &mut Control) -> Result<()> {
+        let Some(server) = self.server.as_mut().filter(|server| server.is_refreshing()) else { return Ok(()) };
+        control.wait_until_readable(server.as_fd(), self.timeout)?;
+        server.is_refreshed(self.timeout).context("home's files")
     }
 
     /// See [`Orders::is_refreshing`].
@@ -252,13 +261,13 @@ impl Files {
     }
 
     /// Waits until the guest sees all changes that other processes have made so far.
-    pub(crate) fn refresh(&mut self) -> Result<()> {
+    pub(crate) fn refresh(&mut self, control: &mut Control) -> Result<()> {
         if !self.are_cached() {
             return Ok(());
         }
-        self.await_refresh()?;
+        self.await_refresh(control)?;
         self.begin_refresh()?;
-        self.await_refresh()
+        self.await_refresh(control)
     }
 
     /// What the frozen guest has open.

@@ -50,7 +50,7 @@ impl Agent {
             ToAgent::Killed(result) if !runs_here => {
                 // The caller may conclude that a process has exited, and read its results.
                 if result != KillResult::Sent {
-                    self.files.refresh()?;
+                    self.files.refresh(&mut self.control)?;
                 }
                 Ok(result)
             }

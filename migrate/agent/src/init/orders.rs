@@ -37,7 +37,7 @@ impl Agent {
             }
             Admission::Flush => {
                 self.refresh_queue.cover_all();
-                self.files.refresh()?;
+                self.files.refresh(&mut self.control)?;
                 self.execute_covered()?;
                 self.execute(order)
             }
@@ -53,7 +53,7 @@ impl Agent {
         if !self.files.is_refreshing() {
             bail!("what serves home's files has ended");
         }
-        self.files.await_refresh()?;
+        self.files.await_refresh(&mut self.control)?;
         self.execute_covered()?;
         self.refresh_for_queue()
     }

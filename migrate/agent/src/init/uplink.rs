@@ -21,7 +21,7 @@ pub(super) struct Sender<'a> {
 
 impl Sink for Sender<'_> {
     fn send(&mut self, message: FromAgent) -> Result<()> {
-        self.files.store()?;
+        self.files.store(self.control)?;
         self.control.tell(&message)
     }
 }

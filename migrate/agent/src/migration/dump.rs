@@ -102,7 +102,9 @@ impl Agent {
         self.channels.sockets().chain(listeners).chain(self.datagrams.sockets())
     }
 
-    fn list_external(&self) -> Result<External> {
+    fn list_external(&mut self) -> Result<External> {
+        // A cached name still leads to a file that has just been renamed at home.
+        self.files.refresh(&mut self.control)?;
         let mut keys = self.files.external();
         let misnamed = self.files.misnamed(|| self.freezer.members());
         keys.extend(misnamed.renamed.keys().chain(misnamed.unlinked.iter().flat_map(|file| &file.key)).cloned());
@@ -179,7 +181,7 @@ impl Agent {
                 // Input and signals that are under way must reach the guest before it is stopped.
                 Ok(order) if guest_runs && order.is_daily() => {
                     if may_reveal_change(&order) {
-                        self.files.refresh()?;
+                        self.files.refresh(&mut self.control)?;
                     }
                     self.execute(order)?;
                 }

@@ -1,7 +1,7 @@
 //! Whoever hears of a guest sees what it has written: the agent tells home nothing before home has all that was acknowledged to the guest.
 
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ pub struct Fence {
     /// Readable while home lacks something. It counts the trees and each output.
     behind: OwnedFd,
     socket: UnixStream,
+    unanswered: usize,
 }
 
 /// The end of the [`Server`](crate::Server).
@@ -35,7 +36,7 @@ impl Fence {
     pub fn new() -> io::Result<(Self, Fenced)> {
         let behind = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_SEMAPHORE)?;
         let (socket, theirs) = UnixStream::pair()?;
-        Ok((Self { behind: behind.as_fd().try_clone_to_owned()?, socket }, Fenced { behind, socket: theirs }))
+        Ok((Self { behind: behind.as_fd().try_clone_to_owned()?, socket, unanswered: 0 }, Fenced { behind, socket: theirs }))
     }
 
     /// Waits until home has all that the guest has written, so long at most.
@@ -43,8 +44,24 @@ impl Fence {
     /// # Errors
     /// It has not come there in time, or the server has ended.
     pub fn pass(&mut self, patience: Duration) -> io::Result<()> {
+        if self.begin()? { self.answer(patience).map(drop) } else { Ok(()) }
+    }
+
+    /// Begins [`Self::pass`] without waiting. If this returns true, the caller waits until the fence is readable, and calls [`Self::finish`].
+    ///
+    /// # Errors
+    /// The server has ended.
+    pub fn begin(&mut self) -> io::Result<bool> {
         let mut fds = [PollFd::new(self.behind.as_fd(), PollFlags::POLLIN)];
-        if poll(&mut fds, PollTimeout::ZERO)? == 0 { Ok(()) } else { self.ask(patience).map(drop) }
+        if poll(&mut fds, PollTimeout::ZERO)? == 0 { Ok(false) } else { self.ask().map(|()| true) }
+    }
+
+    /// Takes one answer. Returns false if that was to a call which had timed out: the caller then waits again.
+    ///
+    /// # Errors
+    /// The server has ended.
+    pub fn finish(&mut self) -> io::Result<bool> {
+        Ok(self.take()?.is_some())
     }
 
     /// The same for a guest that is about to go on elsewhere. False if home could not do something, and the guest does not know yet.
@@ -52,15 +69,35 @@ impl Fence {
     /// # Errors
     /// As [`Self::pass`].
     pub fn is_whole(&mut self, patience: Duration) -> io::Result<bool> {
-        Ok(self.ask(patience)? == ALL_DONE)
+        self.ask()?;
+        Ok(self.answer(patience)? == ALL_DONE)
     }
 
-    fn ask(&mut self, patience: Duration) -> io::Result<u8> {
-        let mut answer = [0];
+    fn ask(&mut self) -> io::Result<()> {
+        self.socket.write_all(&[0]).map(|()| self.unanswered += 1)
+    }
+
+    fn answer(&mut self, patience: Duration) -> io::Result<u8> {
         self.socket.set_read_timeout(Some(patience))?;
-        self.socket.write_all(&answer)?;
+        loop {
+            if let Some(answer) = self.take()? {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// `None`: the answer was to an earlier request.
+    fn take(&mut self) -> io::Result<Option<u8>> {
+        let mut answer = [0];
         self.socket.read_exact(&mut answer)?;
-        Ok(answer[0])
+        self.unanswered = self.unanswered.saturating_sub(1);
+        Ok((self.unanswered == 0).then_some(answer[0]))
+    }
+}
+
+impl AsFd for Fence {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 
@@ -69,5 +106,18 @@ impl Fenced {
     #[must_use]
     pub fn descriptors(&self) -> [RawFd; 2] {
         [self.behind.as_raw_fd(), self.socket.as_raw_fd()]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_answer_is_not_taken_for_the_next_one() {
+        let (mut fence, mut server) = Fence::new().unwrap();
+        assert!(fence.is_whole(Duration::from_millis(1)).is_err());
+        server.socket.write_all(&[ALL_DONE, SOME_LOST]).unwrap();
+        assert!(!fence.is_whole(Duration::from_millis(1)).unwrap());
     }
 }

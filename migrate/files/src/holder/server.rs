@@ -175,8 +175,8 @@ impl Orders {
         self.socket.set_read_timeout((patience != FOREVER).then_some(patience))?;
         let answer = receive::<Report>(&mut self.socket);
         self.socket.set_read_timeout(None)?;
-        self.refreshes = false;
-        answer.map(drop)
+        // A late answer is still to come.
+        answer.map(|_| self.refreshes = false)
     }
 
     /// An answer to [`Self::refresh`] is to come. If not, this is readable only when the server has ended.
