@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mosix_eligibility::eligible::{Plan, automatic};
 use mosix_eligibility::facts::Facts;
-use mosix_eligibility::hazards::hazards;
+use mosix_eligibility::hazards::{hazards, is_filtered};
 use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{
     Affinity, Balancing, Candidate, Case, Dice, Local, Move, NodeId, Outcome, Request, Rule, Stance, Window, decide, swap_back,
@@ -365,13 +365,19 @@ async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
     match plan_of(scheduler, pid).await {
         Ok((plan, facts)) => {
             let mut reasons = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
-            reasons.extend(hazards(&plan));
+            let hazards = hazards(&plan);
+            let is_safe = hazards.is_empty() && !is_filtered(&facts);
+            reasons.extend(hazards);
             if let Some(files) = ServedFiles::of(&plan).filter(|_| reasons.is_empty()) {
                 let trip_s = scheduler.trip_s(scheduler.node.id());
                 reasons.extend(spawn_blocking(move || files.reason_to_stay(trip_s)).await.ok().flatten());
             }
-            // Draining overrides the rules for automatic moves.
-            if reasons.is_empty() || scheduler.constraints.stance.get() == Stance::Drain { Ok(plan) } else { Err(reasons.join("; ")) }
+            // Draining overrides the rules for automatic moves, but never risks a wrong result.
+            if reasons.is_empty() || is_safe && scheduler.constraints.stance.get() == Stance::Drain {
+                Ok(plan)
+            } else {
+                Err(reasons.join("; "))
+            }
         }
         Err(error) => {
             if let Ok(JudgeError::Stays { is_bound: true, program, .. }) = &error {

@@ -170,6 +170,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     };
     let facts = group.root;
     let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
+    let is_safe = hazards.is_empty() && !mosix_eligibility::hazards::is_filtered(&facts);
     not_automatic.extend(hazards);
     not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
     let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
@@ -177,7 +178,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         let wait_s = pin.until.saturating_duration_since(Instant::now()).as_secs_f64();
         not_automatic.push(format!("it could not be moved (attempt {}); the next attempt is in {wait_s:.0} s", pin.failures));
     }
-    let balancing = refusals.is_empty().then(|| balancing(scheduler, pid as u64, not_automatic.is_empty())).flatten();
+    let balancing = (refusals.is_empty() && is_safe).then(|| balancing(scheduler, pid as u64, not_automatic.is_empty())).flatten();
     Ok(Explained {
         pid,
         balancing,

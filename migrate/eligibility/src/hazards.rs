@@ -1,8 +1,9 @@
-//! Groups that can move, but might notice it later. Balancing leaves them at home; a user or a drain may still move them.
+//! Groups that can move, but might notice it later. Balancing and draining leave them at home; a user may still move them.
 
 use mosix_sys::{park, procfs};
 
 use crate::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use crate::facts::Facts;
 
 /// The reasons against an automatic move of a whole group. [`crate::eligible::automatic`] has those of its first process.
 #[must_use]
@@ -12,6 +13,12 @@ pub fn hazards(plan: &Plan) -> Vec<String> {
         filtered.map(|member| format!("process {} has a seccomp filter, so its CPU clocks and device numbers would change", member.pid));
     let has_posix_lock = |end: &Descriptor| procfs::fdinfo(end.pid, end.fd).is_ok_and(|info| info.contains(" POSIX "));
     filtered.into_iter().chain(plan.channels.iter().find_map(|channel| of_channel(channel, &plan.channels, has_posix_lock))).collect()
+}
+
+/// Whether a thread of this process has a seccomp filter. For a group's first process, [`crate::eligible::automatic`] reports this hazard.
+#[must_use]
+pub fn is_filtered(facts: &Facts) -> bool {
+    facts.threads.iter().any(|thread| thread.seccomp_mode != 0)
 }
 
 fn of_channel(channel: &Channel, all: &[Channel], has_posix_lock: impl Fn(&Descriptor) -> bool) -> Option<String> {

@@ -30,7 +30,7 @@ pub fn automatic(facts: &Facts, rules: &AutoRules, cpus: usize) -> Vec<String> {
     if facts.realtime {
         reasons.push("it has a real-time priority, which only this machine's scheduler can honour".to_owned());
     }
-    if facts.threads.iter().any(|thread| thread.seccomp_mode != 0) {
+    if crate::hazards::is_filtered(facts) {
         reasons
             .push("it has a seccomp filter, which may forbid the calls that keep its CPU clocks and device numbers in a move".to_owned());
     }
