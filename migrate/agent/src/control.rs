@@ -90,7 +90,7 @@ impl Control {
     }
 
     /// Waits until `fd` is readable, and keeps the orders that arrive meanwhile. A disk at home may take any time; only the shim's `silence` is
-    /// an error, or an order to end.
+    /// an error, or a `SIGKILL` that cannot be delivered after that long: all of the guest then ends with init.
     pub(crate) fn wait_until_readable(&mut self, fd: BorrowedFd<'_>, silence: Duration) -> Result<()> {
         let begun = Instant::now();
         while matches!(poll(&mut [PollFd::new(fd, PollFlags::POLLIN)], LISTEN_INTERVAL_MS), Ok(0) | Err(Errno::EINTR)) {
@@ -105,7 +105,8 @@ impl Control {
             }
             if begun.elapsed() > silence {
                 ensure!(self.silence() <= silence, "mosix-shim is silent, so the guest has no home any more");
-                ensure!(!self.orders.contains(&ToAgent::Kill), "the guest is killed while home's files do not answer");
+                let kills = |order: &ToAgent| matches!(order, ToAgent::Kill | ToAgent::Signal { signo: libc::SIGKILL, .. });
+                ensure!(!self.orders.iter().any(kills), "the guest is killed while home's files do not answer");
             }
         }
         Ok(())

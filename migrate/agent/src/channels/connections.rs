@@ -8,13 +8,14 @@ use anyhow::{Context, Result, bail};
 use mosix_eligibility::facts::connections;
 use mosix_protocol::agent::{FromAgent, Socket};
 use mosix_protocol::local::MoveError;
+use nix::errno::Errno;
 
 use super::channel::Channel;
 use super::{Channels, OutputSink};
 use crate::network::listener::{Listener, Listeners};
 
 impl Channels {
-    /// Creates channel `id` by connecting to one of the guest's listeners. Returns false if the guest has closed the listener.
+    /// Creates channel `id` by connecting to one of the guest's listeners. Returns false if the listener is closed or full.
     pub(super) fn connect(
         &mut self,
         listeners: &mut Listeners,
@@ -26,10 +27,16 @@ impl Channels {
         let Some(known) = listeners.iter().find(|known| known.id == listener) else {
             return shim.send(FromAgent::Eof { id }).map(|()| false);
         };
-        let Ok(channel) = known.connect(socket).and_then(|ours| Channel::connected(id, socket, ours)) else {
-            listeners.retain(|known| known.id != listener);
-            shim.send(FromAgent::Eof { id })?;
-            return shim.send(FromAgent::Eof { id: listener }).map(|()| false);
+        let channel = match known.connect(socket).and_then(|ours| Channel::connected(id, socket, ours)) {
+            Ok(channel) => channel,
+            Err(error) => {
+                shim.send(FromAgent::Eof { id })?;
+                if !matches!(error.downcast_ref(), Some(Errno::EAGAIN | Errno::EMFILE)) {
+                    listeners.retain(|known| known.id != listener);
+                    shim.send(FromAgent::Eof { id: listener })?;
+                }
+                return Ok(false);
+            }
         };
         self.all.retain(|old| old.id() != id && !old.is_past());
         self.all.push(channel);

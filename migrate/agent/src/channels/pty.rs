@@ -70,7 +70,7 @@ impl Terminal {
         let before = std::mem::replace(&mut self.spec.window, window);
         if let Some(modes) = modes {
             self.known = modes;
-            modes.set(&self.slave, true)?;
+            without_sigttou(|| modes.set(&self.slave, true))?;
         }
         Ok((before.foreground != window.foreground).then_some(window.foreground))
     }
@@ -127,7 +127,7 @@ impl Terminal {
     /// CRIU has put home's settings onto the slave; home processes what is typed.
     pub(crate) fn begin(&mut self) -> Result<()> {
         self.known = Modes::of(&self.slave)?;
-        Ok(self.known.set(&self.slave, true)?)
+        Ok(without_sigttou(|| self.known.set(&self.slave, true))?)
     }
 
     /// What makes a program's read(2) return nothing.
@@ -195,7 +195,7 @@ impl Terminal {
         let settings = tcgetattr(&self.slave)?;
         let modes = Modes::from(&settings);
         if !settings.local_flags.contains(LocalFlags::EXTPROC) {
-            modes.set(&self.slave, true)?;
+            without_sigttou(|| modes.set(&self.slave, true))?;
         }
         self.due = (modes != self.known).then_some((modes, 0));
         Ok(())
@@ -279,15 +279,16 @@ fn number_of(master: &PtyMaster) -> Result<u32> {
 
 /// Gives the terminal to a group, for a process of its session. One that is not here (a shell's that stayed at home) is stood for by the session leader's.
 pub(crate) fn give_to(terminal: impl AsFd, group: i32, session: i32) {
-    // Who is not in front is stopped for this, unless the signal is blocked.
-    let mut quiet = SigSet::empty();
-    quiet.add(Signal::SIGTTOU);
-    let former = quiet.thread_swap_mask(SigmaskHow::SIG_BLOCK);
-    if tcsetpgrp(&terminal, Pid::from_raw(group)).is_err() {
-        // Without either the guest keeps it, and its reads wait.
-        let _ = tcsetpgrp(&terminal, Pid::from_raw(session));
-    }
+    // Without either the guest keeps it, and its reads wait.
+    let _ = without_sigttou(|| tcsetpgrp(&terminal, Pid::from_raw(group)).or_else(|_| tcsetpgrp(&terminal, Pid::from_raw(session))));
+}
+
+/// A background process can change its controlling terminal only while it blocks `SIGTTOU`.
+fn without_sigttou<T>(change: impl FnOnce() -> T) -> T {
+    let former = SigSet::from(Signal::SIGTTOU).thread_swap_mask(SigmaskHow::SIG_BLOCK);
+    let result = change();
     if let Ok(former) = former {
         let _ = former.thread_set_mask();
     }
+    result
 }

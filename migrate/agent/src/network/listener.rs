@@ -84,7 +84,10 @@ impl Listener {
 
     /// Whether the guest waits for connections there, once if so: then our copy of its socket goes.
     fn has_begun(&mut self) -> bool {
-        self.theirs.take_if(|theirs| getsockopt(theirs, sockopt::AcceptConn).unwrap_or(false)).is_some()
+        let Some(theirs) = self.theirs.take_if(|theirs| getsockopt(theirs, sockopt::AcceptConn).unwrap_or(false)) else { return false };
+        // Home accepts at once, so clients that would block in connect(2) there wait in this backlog.
+        let _ = listen(&theirs, Backlog::MAXCONN);
+        true
     }
 
     /// Accepts what waits at the guest's socket, in the place of the guest: the frozen processes `pids`.
@@ -100,7 +103,7 @@ impl Listener {
     /// Connects to it as the user that `socket` names.
     ///
     /// # Errors
-    /// The guest has closed it.
+    /// The guest has closed it, or its backlog is full (`EAGAIN`).
     pub(crate) fn connect(&self, from: Socket) -> Result<OwnedFd> {
         let kind = SockType::try_from(self.socket_type).context("a socket of an unknown type")?;
         socket_pair::as_user(from.peer, || {

@@ -97,7 +97,9 @@ impl Link {
     pub(crate) fn receive<T: DeserializeOwned>(&self) -> Result<T> {
         let mut buffer = vec![0; MAX_PACKET_BYTES];
         let mut parts = [IoSliceMut::new(&mut buffer)];
-        let length = recvmsg::<()>(self.0.as_raw_fd(), &mut parts, None, MsgFlags::empty())?.bytes;
+        let mut receive = || recvmsg::<()>(self.0.as_raw_fd(), &mut parts, None, MsgFlags::empty()).map(|packet| packet.bytes);
+        // If the other end has closed with unread packets, the kernel reports that once, before its last messages.
+        let length = receive().or_else(|errno| if errno == nix::errno::Errno::ECONNRESET { receive() } else { Err(errno) })?;
         if length == 0 {
             return Err(anyhow!("the other end has gone"));
         }

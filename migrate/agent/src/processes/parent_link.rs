@@ -77,6 +77,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_status_arrives_from_a_parent_that_exits_with_an_unread_order() {
+        let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).unwrap();
+        let mut link = ParentLink::new(Link::new(ours));
+        link.send(&ParentOrder::Leave).unwrap();
+        Link::new(theirs).send(&ParentNews::Status { status: 7, cpu_ms: 0 }).unwrap();
+        assert!(matches!(link.receive(), Some(ParentNews::Status { status: 7, .. })) && link.receive().is_none());
+    }
+
+    #[test]
     fn the_parent_gets_its_user_before_the_commit_and_exits_once() {
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).unwrap();
         let (mut link, parent) = (ParentLink::new(Link::new(ours)), Link::new(theirs));
