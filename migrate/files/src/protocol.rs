@@ -131,6 +131,8 @@ pub enum Place {
     Here(Option<Jump>),
     /// There; the description's position stays.
     At(u64),
+    /// At the end of the file; the description's position stays. For writes to a home that [appends](crate::trees::protocol::APPENDS).
+    End,
 }
 
 /// What the guest did to the position by lseek(2).

@@ -8,7 +8,7 @@ use std::io::{self, BufReader};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use mosix_sys::procfs;
@@ -16,7 +16,8 @@ use serde::Serialize;
 
 use crate::home::descriptors::calls::execute;
 use crate::lock;
-use crate::protocol::{Answer, Done, What, receive, send};
+use crate::protocol::{Answer, Done, NO_FILE, What, receive, send};
+use crate::trees::protocol::{Call, Outcome, User, Value};
 
 /// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
 const LOOK: Duration = Duration::from_millis(10);
@@ -27,6 +28,7 @@ const ANSWERS_BYTES: usize = 64 << 10;
 type Result<T> = std::result::Result<T, i32>;
 /// What is done with an answer, on the thread that takes them all: it must not ask and wait itself.
 type Then = Box<dyn FnOnce(Result<Done>) + Send>;
+type Pending = Receiver<Result<Done>>;
 type Open = Arc<Mutex<HashMap<u64, Then>>>;
 
 /// [`Ask`](crate::protocol::Ask) as it is sent.
@@ -42,7 +44,11 @@ pub(crate) struct Home {
     stream: Mutex<UnixStream>,
     open: Open,
     next: AtomicU64,
+    abilities: OnceLock<u64>,
     own: Mutex<BTreeMap<u16, Own>>,
+    /// Waits that a signal has interrupted, by file and events; at most as many as threads have waited at once. Home keeps only so many requests
+    /// open, so the next wait continues one of these.
+    interrupted: Mutex<BTreeMap<(u16, i16), Vec<Pending>>>,
 }
 
 /// A file of home's that is at hand.
@@ -65,7 +71,14 @@ impl Home {
                 }
             }
         })?;
-        Ok(Self { stream: Mutex::new(stream), open, next: AtomicU64::new(0), own: Mutex::new(own) })
+        Ok(Self {
+            stream: Mutex::new(stream),
+            open,
+            next: AtomicU64::new(0),
+            own: Mutex::new(own),
+            abilities: OnceLock::new(),
+            interrupted: Mutex::default(),
+        })
     }
 
     /// Home's own file, if it is at hand.
@@ -106,7 +119,16 @@ impl Home {
         self.begin(file, what).recv().unwrap_or_else(|_| forever())
     }
 
-    fn begin(&self, file: u16, what: &What) -> Receiver<Result<Done>> {
+    /// Whether home has this one of its [`ABILITIES`](crate::trees::protocol::ABILITIES). The first call waits for home.
+    pub(crate) fn can(&self, ability: u64) -> bool {
+        let ask = || match self.ask(NO_FILE, &What::Tree(User { uid: 0, gid: 0 }, Box::new(Call::Root(Vec::new())))) {
+            Ok(Done::Tree(Outcome { result: Ok(Value::Count(abilities)), .. })) => abilities,
+            _ => 0,
+        };
+        *self.abilities.get_or_init(ask) >= ability
+    }
+
+    fn begin(&self, file: u16, what: &What) -> Pending {
         let (asker, answer) = sync_channel(1);
         // It may have given up.
         self.ask_then(file, what, move |result| drop(asker.try_send(result)));
@@ -121,12 +143,7 @@ impl Home {
         let mut answer = if events.is_some() { Err(libc::EAGAIN) } else { self.ask(file, what) };
         while answer == Err(libc::EAGAIN) {
             match events {
-                Some(events) => {
-                    let ready = self.begin(file, &What::Await { events });
-                    while matches!(ready.recv_timeout(LOOK), Err(RecvTimeoutError::Timeout)) {
-                        let_go_if_called(tid)?;
-                    }
-                }
+                Some(events) => self.await_events(tid, file, events)?,
                 None => {
                     let_go_if_called(tid)?;
                     std::thread::sleep(pause);
@@ -136,6 +153,18 @@ impl Home {
             answer = self.ask(file, what);
         }
         answer
+    }
+
+    fn await_events(&self, tid: u32, file: u16, events: i16) -> Result<()> {
+        let earlier = lock(&self.interrupted).get_mut(&(file, events)).and_then(Vec::pop);
+        let ready = earlier.unwrap_or_else(|| self.begin(file, &What::Await { events }));
+        while matches!(ready.recv_timeout(LOOK), Err(RecvTimeoutError::Timeout)) {
+            if let Err(errno) = let_go_if_called(tid) {
+                lock(&self.interrupted).entry((file, events)).or_default().push(ready);
+                return Err(errno);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -171,6 +200,14 @@ mod tests {
         assert!(is_called(&status(0, 2, 4)));
         assert!(is_called(&status(5, 0, 0)));
         assert!(is_called(""));
+    }
+
+    #[test]
+    fn interrupted_waits_share_one_request() {
+        let (ours, _theirs) = UnixStream::pair().unwrap();
+        let (home, exited) = (Home::new(ours, BTreeMap::new()).unwrap(), u32::MAX);
+        assert_eq!([(); 3].map(|()| home.await_events(exited, 1, libc::POLLIN)), [Err(libc::EINTR); 3]);
+        assert_eq!(lock(&home.open).len(), 1);
     }
 
     #[test]

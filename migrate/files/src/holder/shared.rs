@@ -24,6 +24,7 @@ use super::server::Shown;
 use super::waiters::Waiters;
 use crate::lock;
 use crate::protocol::{Done, Lock, NO_FILE, Owner, Place, Stat, What};
+use crate::trees::protocol::APPENDS;
 
 /// Threads of the guest that wait for a pipe or a lock at a time.
 const MAX_WAITING: usize = 256;
@@ -404,8 +405,13 @@ impl Shared {
         if self.is_stream(file) {
             return Ok((file, Place::Here(None)));
         }
+        let appends = writes && flags.0 & libc::O_APPEND != 0;
+        // As for `>>/dev/stdout`: home's description has its own position, and may lack `O_APPEND`.
+        if appends && self.with(handle, |bound| bound.anew)? && self.home.can(APPENDS) {
+            return Ok((file, Place::End));
+        }
         let goes_on = caller.and_then(Call::of).is_some_and(|call| call.goes_on(writes));
-        if goes_on && writes && flags.0 & libc::O_APPEND != 0 {
+        if goes_on && appends {
             return Ok((file, Place::Here(None)));
         }
         Ok((file, if goes_on { self.with(handle, |bound| bound.place(offset))? } else { Place::At(offset) }))

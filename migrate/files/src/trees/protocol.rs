@@ -142,8 +142,11 @@ pub const REOPENS: u64 = 7;
 /// The same if its deputy also answers the agent's `Echo`.
 pub const ECHOES: u64 = 8;
 
+/// The same if it also knows [`Place::End`](crate::protocol::Place::End).
+pub const APPENDS: u64 = 9;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = ECHOES;
+pub const ABILITIES: u64 = APPENDS;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;

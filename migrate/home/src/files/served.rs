@@ -454,11 +454,14 @@ async fn lock_by_proxy(description: &Description, file: &Shared<File>, pid: i32,
         Some(proxy) => proxy,
         None if is_end => return Ok(Done::Nothing),
         None => {
-            let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-            let open = OpenOptions::new().read(true).write(true).open(&path).or_else(|_| File::open(&path));
-            let proxy = Shared::awaited(open.map_err(|error| error.raw_os_error().unwrap_or(libc::ENOLCK))?, CLOSING);
-            description.proxies.borrow_mut().insert(pid, proxy.clone());
-            proxy
+            let file = file.clone();
+            let open = move || {
+                let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+                OpenOptions::new().read(true).write(true).open(&path).or_else(|_| File::open(&path))
+            };
+            let opened = tokio::task::spawn_blocking(open).await.map_err(|_| libc::ENOLCK)?;
+            let proxy = Shared::awaited(opened.map_err(|error| error.raw_os_error().unwrap_or(libc::ENOLCK))?, CLOSING);
+            description.proxies.borrow_mut().entry(pid).or_insert(proxy).clone()
         }
     };
     if is_end {

@@ -21,8 +21,8 @@ use crate::holder::call::Call;
 use crate::holder::server::Shown;
 use crate::holder::shared::{Patience, Shared};
 use crate::lock;
-use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, NO_FILE, Place, Stat, What};
-use crate::trees::protocol::{Call as TreeCall, Changes, Outcome, SETS_SERVED, User, Value};
+use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Place, Stat, What};
+use crate::trees::protocol::{Call as TreeCall, Changes, SETS_SERVED, User};
 use crate::trees::{time, user_of};
 
 /// Names and their files never change; what fstat(2) says does, and is never kept.
@@ -413,8 +413,7 @@ impl FileSystem {
     /// Changes attributes with the user's rights at home.
     fn set(&self, user: User, node: INodeNo, changes: Changes) -> Result<FileAttr, Errno> {
         let shown = self.0.shown(node).filter(|shown| !shown.stream && self.0.is_running()).ok_or(Errno::EPERM)?;
-        let abilities = self.0.home.ask(NO_FILE, &What::Tree(user, Box::new(TreeCall::Root(Vec::new()))));
-        if !matches!(abilities, Ok(Done::Tree(Outcome { result: Ok(Value::Count(SETS_SERVED..)), .. }))) {
+        if !self.0.home.can(SETS_SERVED) {
             return Err(Errno::EPERM);
         }
         let file = self.0.open_description(&shown);

@@ -66,6 +66,7 @@ impl Piece {
         let is_next = match (self.at, at) {
             (Place::Here(_), Place::Here(jump)) => jump.is_none(),
             (Place::At(start), Place::At(next)) => start + self.bytes.len() as u64 == next,
+            (Place::End, Place::End) => true,
             _ => false,
         };
         is_next && self.writer.is_none() && self.bytes.len() + length <= CHUNK_BYTES as usize
@@ -77,6 +78,7 @@ impl Piece {
         self.at = match self.at {
             Place::Here(_) => Place::Here(None),
             Place::At(start) => Place::At(start + bytes as u64),
+            Place::End => Place::End,
         };
     }
 }

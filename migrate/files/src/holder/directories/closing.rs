@@ -1,6 +1,6 @@
 //! Files that the guest is closing: until home has closed them, too, nobody can run or lock them. Without I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A descriptor that was closed is taken for one of several after so many looks. The kernel tells of the last one at once, but this process may have no CPU.
 const MAX_LOOKS: u8 = 50;
@@ -11,8 +11,8 @@ pub(super) type Then = Box<dyn FnOnce() + Send>;
 pub(super) struct Closing {
     /// By handle.
     files: BTreeMap<u64, State>,
-    /// What is to be done when there are none.
-    waiting: Vec<Then>,
+    /// Each waiter with the handles that were closing when it began. Later closes must not starve it.
+    waiting: Vec<(BTreeSet<u64>, Then)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,8 @@ impl Closing {
     }
 
     fn released(&mut self) -> Vec<Then> {
-        if self.is_any() { Vec::new() } else { std::mem::take(&mut self.waiting) }
+        self.waiting.iter_mut().for_each(|(handles, _)| handles.retain(|handle| self.files.contains_key(handle)));
+        self.waiting.extract_if(.., |(handles, _)| handles.is_empty()).map(|(_, then)| then).collect()
     }
 
     /// Remembers what is to be done when home has closed all. Returns it if that is so.
@@ -65,7 +66,7 @@ impl Closing {
         if !self.is_any() {
             return Some(then);
         }
-        self.waiting.push(then);
+        self.waiting.push((self.files.keys().copied().collect(), then));
         None
     }
 }
@@ -73,6 +74,15 @@ impl Closing {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_later_close_does_not_delay_a_waiter() {
+        let mut closing = Closing::default();
+        closing.may_close(7);
+        assert!(closing.when_closed(Box::new(|| ())).is_none());
+        closing.may_close(8);
+        assert_eq!((closing.closed(7).len(), closing.is_any()), (1, true));
+    }
 
     #[test]
     fn what_may_have_been_closed_is_waited_for_but_not_for_long() {

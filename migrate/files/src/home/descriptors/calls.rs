@@ -1,11 +1,13 @@
 //! Home's end: does to a description what the guest asked for. Never waits for anybody: what would is `EAGAIN`.
 
 use std::fs::File;
+use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{AtFlags, FlockOperation, SeekFrom, StatxFlags};
+use rustix::io::ReadWriteFlags;
 
 use crate::home::lock_gate;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Owner, Place, Stat, What};
@@ -46,6 +48,7 @@ fn read(file: &File, at: Place, most: u32) -> rustix::io::Result<Done> {
     let mut bytes = vec![0; most as usize];
     let count = match at {
         Place::At(offset) => read_all(file, &mut bytes, offset)?,
+        Place::End => 0,
         Place::Here(jump) => {
             jump.map(|jump| go_to(file, jump)).transpose()?;
             rustix::io::read(file, &mut bytes)?
@@ -72,6 +75,7 @@ pub(crate) fn read_all(file: &File, bytes: &mut [u8], offset: u64) -> rustix::io
 fn write(file: &File, at: Place, bytes: &[u8]) -> rustix::io::Result<Done> {
     let count = match at {
         Place::At(offset) => rustix::io::pwrite(file, bytes, offset)?,
+        Place::End => rustix::io::pwritev2(file, &[IoSlice::new(bytes)], 0, ReadWriteFlags::APPEND)?,
         Place::Here(jump) => {
             jump.map(|jump| go_to(file, jump)).transpose()?;
             rustix::io::write(file, bytes)?
