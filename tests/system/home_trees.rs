@@ -41,7 +41,7 @@ map.flush()
 with open("mapped.last", "w") as last: last.write(str(round))
 "#;
 
-fn run(bed: &Bed, node: usize, command: &str) {
+pub(crate) fn run(bed: &Bed, node: usize, command: &str) {
     let (status, said) = bed.node(node).output(Exec::new(["sh", "-c", command]).throttled(false)).unwrap();
     assert!(status.success(), "{command}: {said}");
 }

@@ -76,6 +76,7 @@ mod served;
 mod service;
 mod shortage;
 mod sockets;
+mod splits;
 mod steering;
 mod stopped;
 mod stopping;

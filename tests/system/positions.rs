@@ -110,6 +110,21 @@ fn lab_a_guest_reads_its_own_output_by_name() {
     assert_prints("reread", REREADS, "log", "0");
 }
 
+/// A child appends to a shared file through `/dev/fd`, and then writes at the shared position.
+const APPENDS: &str = r#"
+import os, sys
+os.pwrite(log := os.open(sys.argv[1], os.O_RDWR | os.O_CREAT), b"0123", 0)
+if os.fork():
+    os.wait(), sys.exit(print(open(sys.argv[1]).read()))
+print(os.getpid(), flush=True), sys.stdin.readline()
+os.write(os.open(f"/dev/fd/{log}", os.O_WRONLY | os.O_APPEND), b"A"), os.write(log, b"B")
+"#;
+
+#[test]
+fn lab_an_append_through_dev_fd_leaves_the_shared_position() {
+    assert_prints("devfd", APPENDS, "log", "B123A");
+}
+
 #[test]
 fn lab_the_agent_of_an_idle_guest_with_a_shared_output_sleeps() {
     let Some(bed) = Bed::boot("idleinit", 2, false) else { return };

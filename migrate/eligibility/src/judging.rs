@@ -85,12 +85,16 @@ fn obstacle(group: &Group) -> Option<String> {
 /// As [`judge_process`].
 pub fn judge_held(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result<(Plan, Facts), JudgeError> {
     judge_by(pid, &Own::collect(&[])?, stubs, before, |group| {
-        for member in group.members_mut() {
-            member.state = if member.state == 't' { 'S' } else { member.state };
-            member.threads.iter_mut().for_each(|thread| thread.tracer_pid = 0);
-        }
+        ignore_tracer(group);
         passed_descriptor(group)
     })
+}
+
+fn ignore_tracer(group: &mut Group) {
+    for member in group.members_mut() {
+        member.state = if member.state == 't' { 'S' } else { member.state };
+        member.threads.iter_mut().for_each(|thread| thread.tracer_pid = 0);
+    }
 }
 
 /// Judges a process of a guest whose namespaces are those of `init`. Both PIDs are this node's.
@@ -98,7 +102,20 @@ pub fn judge_held(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result
 /// # Errors
 /// As [`judge_process`].
 pub fn judge_guest(pid: i32, init: i32) -> Result<Plan, JudgeError> {
+    judge_guest_after(pid, init, |_| ())
+}
+
+/// The same while our CRIU holds the process.
+///
+/// # Errors
+/// As [`judge_process`].
+pub fn judge_held_guest(pid: i32, init: i32) -> Result<Plan, JudgeError> {
+    judge_guest_after(pid, init, ignore_tracer)
+}
+
+fn judge_guest_after(pid: i32, init: i32, adjust: fn(&mut Group)) -> Result<Plan, JudgeError> {
     let prepare = |group: &mut Group| {
+        adjust(group);
         append_by_path(group);
         passed_descriptor(group)
     };

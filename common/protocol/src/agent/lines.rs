@@ -43,6 +43,18 @@ fn rest_of_line(pipe: &File) -> io::Result<usize> {
     Ok(next.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1))
 }
 
+/// Makes room in a pipe for `bytes` more, as far as the kernel allows: without `CAP_SYS_RESOURCE`, up to `pipe-max-size`.
+pub fn enlarge_pipe(pipe: std::os::fd::BorrowedFd<'_>, bytes: usize) {
+    /// Bounds a pipe that is enlarged again and again.
+    const MAX_BYTES: usize = 64 << 20;
+    let Ok(size) = rustix::pipe::fcntl_getpipe_size(pipe) else { return };
+    // Whole lines may fill only half of each page.
+    let mut wanted = (size + 2 * bytes).next_power_of_two().min(MAX_BYTES);
+    while wanted > size && rustix::pipe::fcntl_setpipe_size(pipe, wanted).is_err() {
+        wanted /= 2;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::Write;

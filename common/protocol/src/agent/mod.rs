@@ -51,7 +51,7 @@ use serde::{Deserialize, Serialize};
 pub use framing::{ProtocolError, checked_length, encode, receive, receive_within, send};
 pub use held_call::{HeldCall, Site, Stay};
 pub use kin::{COMMAND_LINE_BYTES, Kin, Numbers};
-pub use lines::{in_lines, read_lines};
+pub use lines::{enlarge_pipe, in_lines, read_lines};
 pub use modes::Modes;
 pub use patience::Patience;
 pub use processes::{HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
@@ -247,6 +247,13 @@ pub enum ToAgent {
     },
     /// A recall has become overdue (`true`), or has ended. Meanwhile all pending connections move, not only those of parked processes.
     OverdueRecall(bool),
+    /// A split-off process has exited. The answer is [`FromAgent::ExitIsDue`]. In each pipe, an empty [`Self::Data`] marks the end of its output.
+    AwaitExit {
+        /// The process.
+        pid: i32,
+        /// Its status.
+        end: End,
+    },
 }
 
 impl ToAgent {
@@ -271,6 +278,7 @@ impl ToAgent {
             | Self::Root { .. }
             | Self::Descriptors { .. }
             | Self::Passed { .. }
+            | Self::AwaitExit { .. }
             | Self::Kill => true,
             Self::Setup(_)
             | Self::Memory(_)
@@ -436,5 +444,12 @@ pub enum FromAgent {
         id: u16,
         /// Where to send them.
         end: descriptors::AgentEnd,
+    },
+    /// The guest has the output and the file changes of the process in [`ToAgent::AwaitExit`], so its placeholder may exit.
+    ExitIsDue {
+        /// The process.
+        pid: i32,
+        /// Its status.
+        end: End,
     },
 }

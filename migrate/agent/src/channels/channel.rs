@@ -16,7 +16,7 @@ use mosix_criu::images::sockets::{Replaced, inherit_key};
 use mosix_protocol::agent::descriptors::{AgentEnd, UNCARRIED};
 use mosix_protocol::agent::socket::{Received, send};
 use mosix_protocol::agent::{
-    CHUNK_BYTES, ChannelSpec, Direction, INPUT_WINDOW_BYTES, Socket, in_lines, message_cost, read_lines, read_with,
+    CHUNK_BYTES, ChannelSpec, Direction, INPUT_WINDOW_BYTES, Socket, enlarge_pipe, in_lines, message_cost, read_lines, read_with,
 };
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -354,6 +354,21 @@ impl Channel {
         self.taken += message_cost(bytes.len());
         self.backlog.push_back(bytes);
         self.flush();
+    }
+
+    /// Input of a pipe that precedes the last mark of an [exit](super::pending_exits).
+    pub(super) fn bytes_before_exit(&self) -> usize {
+        let mark = self.backlog.iter().rposition(Vec::is_empty).filter(|_| self.end.is_some() && self.spec.direction == Direction::Input);
+        self.backlog.iter().take(mark.unwrap_or(0)).map(Vec::len).sum()
+    }
+
+    /// Makes room for that input, and writes it.
+    pub(super) fn enlarge_for_exit(&mut self) {
+        if let (Some(pipe), bytes @ 1..) = (&self.end, self.bytes_before_exit()) {
+            enlarge_pipe(pipe.as_fd(), bytes);
+            self.turns = Turns::default();
+            self.flush();
+        }
     }
 
     /// Input that has come with the guest, which does not run yet. Of that neither home nor mosix-shim counts what is still to be delivered.

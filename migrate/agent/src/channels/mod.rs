@@ -7,6 +7,7 @@ mod channel;
 mod connections;
 pub(crate) mod credit;
 pub(crate) mod ownership;
+mod pending_exits;
 mod pending_output;
 mod pipe_fairness;
 pub(crate) mod pty;
@@ -24,13 +25,14 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use mosix_criu::freezer::Freezer;
 use mosix_criu::images::sockets::Replaced;
-use mosix_protocol::agent::{ChannelSpec, Direction, FromAgent};
+use mosix_protocol::agent::{ChannelSpec, Direction, End, FromAgent};
 use nix::poll::PollFlags;
 
 use crate::control::Sink;
 use crate::files::Replacements;
 use channel::{Channel, Output};
 use credit::Credit;
+use pending_exits::PendingExits;
 use pending_output::PendingOutput;
 
 /// The shim, as the channels see it.
@@ -44,6 +46,7 @@ pub(crate) trait OutputSink: Sink {
 pub(crate) struct Channels {
     all: Vec<Channel>,
     pending: PendingOutput,
+    exits: PendingExits,
     /// Init's PID on the node, if the guest is at home and its deputy passes file descriptors.
     pub(crate) init: Option<i32>,
     has_passed_descriptors: bool,
@@ -104,9 +107,9 @@ impl Channels {
         self.all.iter().enumerate().filter_map(|(index, channel)| Some((index, channel.interest()?)))
     }
 
-    /// The time at which a paused input resumes.
+    /// The time at which a paused input resumes, or an exit stops waiting for a reader.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.all.iter().filter_map(Channel::pause_end).min()
+        self.all.iter().filter_map(Channel::pause_end).chain(self.exits.due()).min()
     }
 
     /// Whether output to a regular file is blocked by home.
@@ -138,6 +141,7 @@ impl Channels {
         }
         let now = Instant::now();
         self.all.iter_mut().for_each(|channel| channel.end_pause_if_due(now));
+        self.exits.advance(&mut self.all, now, shim)?;
         self.request_descriptors(shim)?;
         self.all.iter_mut().try_for_each(|channel| request_input(channel, shim))
     }
@@ -238,6 +242,13 @@ impl Channels {
             self.pending.add(pid, id, bytes, shim)?;
         }
         Ok(())
+    }
+
+    /// The split-off process `pid` has exited: see [`pending_exits`].
+    fn await_exit(&mut self, pid: i32, end: End, shim: &mut impl Sink) -> Result<()> {
+        self.exits.add(pid, end);
+        self.exits.advance(&mut self.all, Instant::now(), shim)?;
+        self.all.iter_mut().try_for_each(|channel| request_input(channel, shim))
     }
 
     /// Copies the input that the frozen processes `pids` have not read.

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
-use mosix_protocol::agent::{ChannelSpec, FromAgent, Socket};
+use mosix_protocol::agent::{ChannelSpec, End, FromAgent, Socket};
 
 use super::credit::Credit;
 use super::terminal::TerminalChannel;
@@ -117,6 +117,11 @@ impl<S: OutputSink> Relay<'_, S> {
         }
         self.shim.send(FromAgent::Took { pid })?;
         self.channels.await_output_of(pid, outputs, &mut self.shim)
+    }
+
+    /// The split-off process `pid` has exited.
+    pub(crate) fn await_exit(&mut self, pid: i32, end: End) -> Result<()> {
+        self.channels.await_exit(pid, end, &mut self.shim)
     }
 
     /// Sends all available output. Returns false if home must grant credit first.

@@ -70,6 +70,7 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::Connect { .. }
         | ToAgent::EndOfInput { .. }
         | ToAgent::Closed { .. }
+        | ToAgent::AwaitExit { .. }
         | ToAgent::Terminal { .. } => true,
         ToAgent::Setup(_)
         | ToAgent::ServesDescriptors { .. }

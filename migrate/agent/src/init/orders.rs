@@ -131,6 +131,7 @@ impl Agent {
             ToAgent::Echo(count) => {
                 self.recalls.memory.fence().into_iter().chain(&mut self.files.pid_fence).for_each(|fence| fence.arrived = count)
             }
+            ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,
             ToAgent::ServesKill => self.recalls.is_kill_served = true,
             ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
             ToAgent::Root { pid, pgid } => {

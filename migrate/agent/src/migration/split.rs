@@ -85,6 +85,7 @@ fn dump(
                 criu_dump::all_are_dumped(freezer, images_dir)?;
                 criu_dump::has_no_locks(freezer)?;
                 let pids = freezer.members();
+                check_writes(&pids)?;
                 let served = served(&pids, &setup.served).context("cannot list the open files of the process")?;
                 let carried = Carried { max_tid: highest_thread(&pids), served, sockets: spec.sockets.clone(), ..Carried::default() };
                 DumpStep::Held { carried, frozen_us: u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX) }
@@ -95,6 +96,19 @@ fn dump(
         if goes_on { Ok(()) } else { wait_for_word(control, moment) }
     };
     criu_dump::dump(setup, freezer, &spec.external, images_dir, skeleton, &mut beside).map(drop)
+}
+
+/// Fails if a write has failed after it was acknowledged: only close(2) on this node can still report that.
+fn check_writes(pids: &[i32]) -> Result<()> {
+    for (pid, fd) in pids.iter().flat_map(|pid| procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| (*pid, fd))) {
+        let path = std::fs::read_link(format!("/proc/{pid}/fd/{fd}"))?;
+        let writes = procfs::open_flags(&procfs::fdinfo(pid, fd)?).is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY);
+        if writes && path.is_absolute() && !mosix_files::is_served_file(&path) {
+            let closed = nix::unistd::close(mosix_sys::sys::fd_of(pid, fd)?);
+            closed.with_context(|| format!("the process can move when it has closed {}, to which a write has failed", path.display()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Which of the descriptors of the stopped processes are which of home's files. Home has all that was written there when this returns.

@@ -7,6 +7,7 @@
 
 pub(crate) mod attributes;
 pub(crate) mod group;
+mod judged;
 pub(crate) mod kills;
 pub(crate) mod origin;
 pub(crate) mod placeholder;

@@ -1,6 +1,6 @@
 //! Ties a split-off group to the guest that it comes from, until it has left placeholders there or has rejoined it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,10 +9,8 @@ use anyhow::{Context, Result, bail};
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::{Freezer, enter_or_gone};
 use mosix_criu::images::signals::{Signals, signals};
-use mosix_eligibility::facts::descendants;
 use mosix_model::{Features, Request};
 use mosix_protocol::agent::{ChannelSpec, ClockOffsets, PartSpec};
-use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Process;
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
@@ -22,6 +20,7 @@ use mosix_sys::procfs::innermost_pid;
 use tokio::sync::mpsc;
 
 use super::group::GuestGroup;
+use super::judged::Judged;
 use super::placeholder::{Left, PlaceholderEvent};
 use crate::Event;
 
@@ -71,6 +70,7 @@ type AllSignals = Arc<Mutex<BTreeMap<i32, Signals>>>;
 /// State of a split-off group that ties it to its original guest.
 pub(crate) struct Origin {
     whole: Whole,
+    judged: Arc<Judged>,
     /// All its processes, by pid on this node.
     pids: Vec<i32>,
     /// All its processes except the first one, by pid at home.
@@ -85,8 +85,9 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    pub(super) fn new(whole: Whole, pids: Vec<i32>, others: Vec<i32>, spec: PartSpec, outputs: Vec<u16>) -> Self {
-        Self { whole, pids, others, spec, ends: Vec::new(), outputs, signals: AllSignals::default() }
+    pub(super) fn new(whole: Whole, judged: Judged, others: Vec<i32>, spec: PartSpec, outputs: Vec<u16>) -> Self {
+        let pids = judged.plan.members().map(|member| member.pid).collect();
+        Self { whole, judged: Arc::new(judged), pids, others, spec, ends: Vec::new(), outputs, signals: AllSignals::default() }
     }
 
     pub(super) fn whole(&self) -> &Whole {
@@ -121,7 +122,7 @@ impl Origin {
     }
 
     pub(crate) fn membership_check(&self, images_dir: PathBuf) -> MembershipCheck {
-        MembershipCheck { pids: self.pids.clone(), images_dir, signals: self.signals.clone() }
+        MembershipCheck { judged: self.judged.clone(), images_dir, signals: self.signals.clone() }
     }
 
     /// Moves its processes from the original guest's cgroup into `freezer`.
@@ -240,22 +241,17 @@ fn make_placeholders(
     pids.iter().filter(|pid| stubs.contains(pid)).map(numbers).collect()
 }
 
-/// Checks that the group still has the processes that home knows, once it is frozen and its images are complete. Also reads the pending
+/// Checks that the group still has the processes and channels that home knows, once it is frozen and its images are complete. Also reads the pending
 /// signals from the images.
 pub(crate) struct MembershipCheck {
-    pids: Vec<i32>,
+    judged: Arc<Judged>,
     images_dir: PathBuf,
     signals: AllSignals,
 }
 
 impl MembershipCheck {
     pub(crate) fn check(&self) -> Result<()> {
-        let Some(root) = self.pids.first() else { return Ok(()) };
-        let mut now = descendants(*root)?;
-        now.retain(|pid| !has_ended(*pid));
-        if now.iter().collect::<BTreeSet<_>>() != self.pids.iter().collect() {
-            bail!(MoveError::transient("a descendant of the process has just started or exited; try again"));
-        }
+        self.judged.still_holds()?;
         *self.signals.lock().unwrap_or_else(PoisonError::into_inner) = signals(&self.images_dir)?;
         Ok(())
     }

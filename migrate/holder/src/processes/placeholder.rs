@@ -75,6 +75,8 @@ pub(crate) struct Placeholders<E> {
     reattaching: BTreeSet<i32>,
     /// Split-off processes whose pipes and sockets the agent is taking over.
     taken: BTreeMap<i32, Left>,
+    /// Processes whose exits wait for the agent.
+    exiting: BTreeSet<i32>,
     /// Exit statuses of processes whose placeholders are not watched yet.
     ended: BTreeMap<i32, StubEnd>,
     /// Stop signals of processes whose placeholders are not watched yet; `None`: continued.
@@ -101,6 +103,7 @@ impl<E: From<PlaceholderEvent> + 'static> Placeholders<E> {
             detached: Arc::default(),
             reattaching: BTreeSet::new(),
             taken: BTreeMap::new(),
+            exiting: BTreeSet::new(),
             ended: BTreeMap::new(),
             stops: BTreeMap::new(),
             open: BTreeSet::new(),
@@ -122,10 +125,10 @@ impl<E: From<PlaceholderEvent> + 'static> Placeholders<E> {
         self.detached.clone()
     }
 
-    /// Whether all memory has arrived (`is_filled`), no process is being split off, and all placeholders are watched. Until then the guest
+    /// Whether all memory has arrived (`is_filled`), no process is being split off or exiting, and all placeholders are watched. Until then the guest
     /// cannot be dumped, and home's messages about unknown placeholders are kept.
     pub(crate) fn is_complete(&self, is_filled: bool) -> bool {
-        is_filled && self.reattaching.is_empty() && self.taken.is_empty() && Arc::strong_count(&self.hold) == 1
+        is_filled && self.reattaching.is_empty() && self.taken.is_empty() && self.exiting.is_empty() && Arc::strong_count(&self.hold) == 1
     }
 
     /// Stops watching a placeholder. Returns its pid on this node if it was watched.
@@ -259,8 +262,15 @@ impl<E: From<PlaceholderEvent> + 'static> Placeholders<E> {
         links.tell_home(FromHolder::PartSignal(signal)).await;
     }
 
-    /// Home reports how a process has ended.
+    /// Home reports how a process has ended. Its parent must first get its output, and see its changes to files.
+    pub(crate) async fn await_exit(&mut self, pid: i32, end: End, links: &Links) {
+        self.exiting.insert(pid);
+        links.tell_agent(ToAgent::AwaitExit { pid, end }).await;
+    }
+
+    /// The agent's answer to that.
     pub(crate) async fn process_ended(&mut self, pid: i32, end: End, is_filled: bool) {
+        self.exiting.remove(&pid);
         let end = match end {
             End::Exited(code) => StubEnd::Exited(code as u8),
             End::Signaled { signal, core } => StubEnd::Signaled { signal, core },

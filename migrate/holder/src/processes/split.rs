@@ -24,7 +24,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Member, Plan};
-use mosix_eligibility::judging::{JudgeError, judge_guest};
+use mosix_eligibility::judging::JudgeError;
 use mosix_files::protocol::WRITE_BEHIND;
 use mosix_model::Request;
 use mosix_protocol::agent::{Direction, PartSpec, ServedSpec};
@@ -40,6 +40,7 @@ use mosix_wire::tls::Stream;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::sync::{mpsc, oneshot};
 
+use super::judged::Judged;
 use super::origin::{Origin, Whole};
 use super::placeholder::PlaceholderEvent;
 use crate::Host;
@@ -85,10 +86,10 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder, is_at
     let init = whole.init;
     let known = Known::of(&whole, is_at_home);
     let judging = tokio::task::spawn_blocking(move || {
-        let plan = judge_guest(outer, init)?;
-        let (keys, crossing) = channels(&plan, &known)?;
-        let members = plan.members().map(with_home_pids).collect::<Result<Vec<_>>>()?;
-        Ok::<_, SplitError>((plan, keys, crossing, members))
+        let judged = Judged::of(outer, init)?;
+        let (keys, crossing) = channels(&judged.plan, &known)?;
+        let members = judged.plan.members().map(with_home_pids).collect::<Result<Vec<_>>>()?;
+        Ok::<_, SplitError>((judged, keys, crossing, members))
     });
     let judged = judging.await?;
     match &judged {
@@ -98,7 +99,8 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder, is_at
         Err(SplitError::SharedDescriptor(_)) => host.node.scheduler.tell(FromShim::Bound { pid: outer, program: None }),
         _ => {}
     }
-    let (plan, keys, crossing, mut members) = judged.map_err(SplitError::into_inner)?;
+    let (judged, keys, crossing, mut members) = judged.map_err(SplitError::into_inner)?;
+    let plan = &judged.plan;
     let pids: Vec<i32> = plan.members().map(|member| member.pid).collect();
     let there = whole.freezer.read_members()?;
     // A process outside the guest's cgroup is frozen for its own move and must not be thawed by this one.
@@ -115,7 +117,7 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder, is_at
     // All that was written to a served file is at home before the process leaves.
     let is_pipe = |id: &u16| whole.process.channels.iter().any(|channel| channel.id == *id);
     let outputs = part.keys.iter().map(|(id, _)| *id).filter(is_pipe).collect();
-    Ok((part, Origin::new(whole, pids, others, PartSpec { init, external, sockets }, outputs)))
+    Ok((part, Origin::new(whole, judged, others, PartSpec { init, external, sockets }, outputs)))
 }
 
 /// Why a process cannot be split off.

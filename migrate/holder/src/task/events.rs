@@ -230,7 +230,7 @@ impl GuestTask {
                 }
             }
             ToHolder::PartStopped { pid, signal } => self.placeholders.process_stopped(pid, signal, is_filled, links).await,
-            ToHolder::PartEnded { pid, end } => self.placeholders.process_ended(pid, end, is_filled).await,
+            ToHolder::PartEnded { pid, end } => self.placeholders.await_exit(pid, end, links).await,
             ToHolder::Beat => {}
             ToHolder::Agent(order @ ToAgent::Root { pid, pgid }) => {
                 self.group.replace_root(pid, pgid);
@@ -265,6 +265,10 @@ impl GuestTask {
             FromAgent::Kill(kill) => self.kills.forward(kill, &self.group, &self.links),
             FromAgent::Took { pid } => {
                 self.placeholders.ends_are_taken(pid, self.hop_state.is_filled(), &self.links).await;
+                self.hop_if_complete().await;
+            }
+            FromAgent::ExitIsDue { pid, end } => {
+                self.placeholders.process_ended(pid, end, self.hop_state.is_filled()).await;
                 self.hop_if_complete().await;
             }
             other => self.channels.on_agent_message(other, &self.links).await,

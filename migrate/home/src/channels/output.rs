@@ -7,12 +7,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::Write;
+use std::os::fd::AsFd;
 use std::rc::Rc;
 
-use mosix_protocol::agent::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, in_lines, message_cost};
+use mosix_protocol::agent::{Modes, OUTPUT_WINDOW_BYTES, OVERDRAFT_BYTES, enlarge_pipe, in_lines, message_cost};
 use nix::sys::socket::sockopt::{SndBuf, SndBufForce};
 use nix::sys::socket::{getsockopt, setsockopt};
-use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, mpsc};
 
@@ -77,21 +77,12 @@ impl Outlet {
         if self.is_enlarged.replace(true) {
             return;
         }
-        // Whole lines may fill only half of each page.
-        let room = 2 * bytes;
         match &self.output {
-            Output::Stream(pipe) => {
-                let Ok(size) = fcntl_getpipe_size(pipe) else { return };
-                // Without CAP_SYS_RESOURCE the limit is `pipe-max-size`.
-                let mut wanted = (size + room).next_power_of_two();
-                while wanted > size && fcntl_setpipe_size(pipe, wanted).is_err() {
-                    wanted /= 2;
-                }
-            }
+            Output::Stream(pipe) => enlarge_pipe(pipe.as_fd(), bytes),
             Output::Socket(socket) => {
                 // A Unix socket is writable for poll(2) while a quarter of its buffer is used, and the kernel doubles this value.
                 let socket = socket.as_fd();
-                let _ = getsockopt(&socket, SndBuf).and_then(|size| setsockopt(&socket, SndBufForce, &(2 * (size + room))));
+                let _ = getsockopt(&socket, SndBuf).and_then(|size| setsockopt(&socket, SndBufForce, &(2 * (size + 2 * bytes))));
             }
             Output::Terminal(_) => {}
         }

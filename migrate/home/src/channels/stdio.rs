@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
-use mosix_protocol::agent::{ChannelSpec, DatagramSpec, Direction, Modes, Window};
+use mosix_protocol::agent::{CHUNK_BYTES, ChannelSpec, DatagramSpec, Direction, Modes, Window};
 use mosix_protocol::peer::ToHolder;
 use mosix_protocol::sender::Sender;
 use mosix_runtime::sys;
@@ -283,6 +283,25 @@ impl Stdio {
         })
     }
 
+    /// Takes the data that a pipe or stream socket holds now: `all`, or as much as its window allows.
+    pub(crate) fn take_queued(&mut self, id: u16, all: bool) -> Vec<Vec<u8>> {
+        let file = self.input_file(id).filter(|_| !self.socket(id).is_some_and(|socket| socket.has_packets()));
+        let (mut left, mut parts) = (file.and_then(|file| rustix::io::ioctl_fionread(file).ok()).unwrap_or(0), Vec::new());
+        while left > 0
+            && (all || self.flow_control.room(id) > 0)
+            && let Input::Bytes(bytes) = self.read(id, CHUNK_BYTES)
+        {
+            left = left.saturating_sub(bytes.len() as u64);
+            self.has_sent(id, bytes.len());
+            parts.push(bytes);
+        }
+        parts
+    }
+
+    fn input_file(&self, id: u16) -> Option<BorrowedFd<'_>> {
+        self.inputs.get(&id).map(|file| file.get_ref().as_fd()).or_else(|| Some(self.sockets.get(&id)?.as_fd()))
+    }
+
     /// The input has reached end-of-file. On a terminal (^D) that is not permanent.
     pub(crate) fn end_input(&mut self, id: u16) {
         if id != TERMINAL {
@@ -313,8 +332,7 @@ impl Stdio {
 
     /// Whether this input has neither data nor end-of-file at present.
     pub(crate) fn is_drained(&self, id: u16) -> bool {
-        let file = self.inputs.get(&id).map(|file| file.get_ref().as_fd());
-        file.or_else(|| Some(self.sockets.get(&id)?.as_fd())).is_some_and(|file| !sys::has_input(file)) && !self.pauses.has(id, Flow::Input)
+        self.input_file(id).is_some_and(|file| !sys::has_input(file)) && !self.pauses.has(id, Flow::Input)
     }
 
     /// The guest has closed this channel. Queued output is still written; input is no longer read.

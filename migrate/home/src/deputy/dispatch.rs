@@ -117,7 +117,7 @@ impl DeputyTask {
             FromHolder::Joined { id, number } => self.joined(id, number),
             FromHolder::Returned { id, number, given, parts } => self.peer_output_closed(id, number, given, parts).await,
             FromHolder::Parted { id, number, room, given } => self.peer_input_closed(id, number, room, given),
-            FromHolder::PartSettled { pid } => self.splits.settled(pid),
+            FromHolder::PartSettled { pid } => self.split_has_settled(pid),
             FromHolder::PartSignal(signal) => self.splits.signal(signal, self.plan.root.pid),
             FromHolder::PartForgotten { pid } => self.splits.forget(pid),
             FromHolder::Part(_) => tracing::warn!(pid = self.plan.root.pid, "its holder tells of a part for which nobody has asked"),
@@ -167,6 +167,7 @@ impl DeputyTask {
             | FromAgent::Prepared
             | FromAgent::Running { .. }
             | FromAgent::Filled
+            | FromAgent::ExitIsDue { .. }
             | FromAgent::Took { .. }
             | FromAgent::Failed { .. }
             | FromAgent::Memory(_)

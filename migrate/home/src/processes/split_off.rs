@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd;
 
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::ChannelKind;
-use mosix_protocol::agent::ChannelSpec;
+use mosix_protocol::agent::{ChannelSpec, Direction, ToAgent};
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_protocol::peer::ToHolder;
 use mosix_stub::Watcher;
@@ -34,7 +34,29 @@ impl DeputyTask {
 
     /// Reports the pending stops and exits of split-off processes to the group's holder.
     pub(crate) fn report_split_off(&mut self) {
-        self.splits.take_reports().into_iter().for_each(|report| self.holder.send(report));
+        for report in self.splits.take_reports() {
+            if let ToHolder::PartEnded { pid, .. } = report {
+                self.forward_last_output(pid);
+            }
+            self.holder.send(report);
+        }
+    }
+
+    /// The holder has the placeholders and channels for the tree of `root`.
+    pub(crate) fn split_has_settled(&mut self, root: i32) {
+        self.splits.settled(root);
+        if self.machine.at_rest() {
+            self.report_split_off();
+        }
+    }
+
+    /// Sends the input that precedes the exit of `pid`. Its own pipes are emptied beyond their windows, and marked: see [`ToAgent::AwaitExit`].
+    fn forward_last_output(&mut self, pid: i32) {
+        let own = self.splits.take_pipes(pid);
+        for id in self.plan.channels.iter().map(|channel| channel.id).collect::<Vec<_>>() {
+            let queued = self.channels.stdio_mut().map(|stdio| stdio.take_queued(id, own.contains(&id))).unwrap_or_default();
+            queued.into_iter().chain(own.contains(&id).then(Vec::new)).for_each(|bytes| self.tell_guest(ToAgent::Data { id, bytes }));
+        }
     }
 
     /// Describes the group for the deputy of a process that is to be split off.
@@ -115,16 +137,19 @@ impl DeputyTask {
             // Events that a stub has already reported are forwarded by `stub_event`.
             let _ = self.watcher_call(*pid, hand_over).await;
         }
-        let ends = split_channels.into_iter().filter_map(|channel| self.stay_connected(channel)).collect();
+        let ends = split_channels.into_iter().filter_map(|channel| self.stay_connected(root, channel)).collect();
         let relatives = self.splits.hand_over_relatives(&living, &signal_queue);
         let _ = reply.send(TakeoverReply { living, ends, relatives });
     }
 
     /// Adds a channel to the remaining group, for its end of a connection with a split-off process. `None`: the connection breaks.
-    fn stay_connected(&mut self, end: SplitChannel) -> Option<ChannelSpec> {
+    fn stay_connected(&mut self, root: i32, end: SplitChannel) -> Option<ChannelSpec> {
         match self.channels.connect_split(&mut self.plan, end) {
             Ok(spec) => {
                 self.splits.add_channel(spec.id);
+                if spec.direction == Direction::Input {
+                    self.splits.add_pipe(root, spec.id);
+                }
                 Some(spec)
             }
             Err(error) => {

@@ -46,6 +46,8 @@ pub(crate) struct Splits {
     left: BTreeMap<i32, Arc<SignalQueue>>,
     /// Channels that connect the remaining processes with the split-off ones.
     channels: BTreeSet<u16>,
+    /// Those of them that are input pipes, by the root of the split-off group, until its exit is reported.
+    pipes: BTreeMap<i32, Vec<u16>>,
     /// Root processes of split-off groups whose placeholders do not exist yet.
     settling: BTreeSet<i32>,
     /// Exits and stops that have not been reported to the holder of the placeholders yet.
@@ -242,6 +244,15 @@ impl Splits {
         self.channels.insert(id);
     }
 
+    /// The tree of `root` writes to this pipe of the remaining group.
+    pub(super) fn add_pipe(&mut self, root: i32, id: u16) {
+        self.pipes.entry(root).or_default().push(id);
+    }
+
+    pub(super) fn take_pipes(&mut self, root: i32) -> Vec<u16> {
+        self.pipes.remove(&root).unwrap_or_default()
+    }
+
     /// These processes were remote before, and their stubs have moved along as placeholders.
     pub(crate) fn set_placeholders(&mut self, stubs: Vec<(i32, Arc<SignalQueue>)>) {
         self.left = stubs.into_iter().collect();
@@ -310,7 +321,9 @@ impl Splits {
     /// Takes the stops and exits that the holder of the placeholders does not know yet.
     pub(super) fn take_reports(&mut self) -> Vec<ToHolder> {
         let stops = std::mem::take(&mut self.stopped).into_iter().map(|(pid, signal)| ToHolder::PartStopped { pid, signal });
-        stops.chain(self.ended.drain(..).map(|(pid, end)| ToHolder::PartEnded { pid, end })).collect()
+        // The holder has no channels for the output of a process until the split has settled.
+        let ended = self.ended.extract_if(.., |(pid, _)| !(self.settling.contains(pid) && self.pipes.contains_key(pid)));
+        stops.chain(ended.map(|(pid, end)| ToHolder::PartEnded { pid, end })).collect()
     }
 
     /// The tree of `root` may have unwritten output on this channel. `written` is dropped when it has none left.

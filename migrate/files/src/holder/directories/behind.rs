@@ -223,12 +223,17 @@ impl Behind {
         self.steps.front().is_some_and(|taken| taken.number <= seen)
     }
 
-    /// Something was not done, and nobody has been told who closed or synchronized the file.
+    /// Something was not done, and the file is neither released nor synchronized.
     pub(super) fn has_errors(&self) -> bool {
         self.files.values().any(|file| file.error.is_some())
     }
 
-    /// Why something was not done, for somebody who closes or synchronizes the file.
+    /// Why something was not done. Each close(2) reports it, because CRIU and child processes close their duplicates without checking.
+    pub(super) fn error(&self, handle: u64) -> Option<i32> {
+        self.files.get(&handle)?.error
+    }
+
+    /// The same for fsync(2), which reports it once.
     pub(super) fn take_error(&mut self, handle: u64) -> Option<i32> {
         self.files.get_mut(&handle)?.error.take()
     }

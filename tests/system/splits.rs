@@ -1,0 +1,126 @@
+//! A child that was split off behaves towards its tree as if it were there.
+
+use std::fs;
+
+use crate::bed::{Bed, eventually};
+use crate::home_trees::separate;
+use crate::steps::{self, FailPoint, Route};
+use crate::way_home::Program;
+
+/// `child(WORK)` forks a process that calls WORK, and writes its PID to the file `child`.
+const PRELUDE: &str = r#"
+def child(work):
+    if (pid := os.fork()) == 0: work(), os._exit(0)
+    with open("child", "w") as file: file.write(str(pid))
+    print("forked", flush=True)
+    return pid
+def until(name):
+    while not os.path.exists(name): time.sleep(0.01)
+"#;
+
+/// Starts a program, and moves it to `node2`. Returns it with the PID of its child.
+fn tree_away(bed: &Bed, code: &str) -> (Program, i32) {
+    let program = Program::start(bed, "tree", &format!("{PRELUDE}{code}"));
+    program.reaches("forked");
+    bed.must_move(program.child.pid(), "node2");
+    (program, fs::read_to_string(bed.file("srv/job/child")).unwrap().parse().unwrap())
+}
+
+/// `{ job; echo END; } | reader`, with a slow reader.
+const PIPELINE: &str = r#"
+source, sink = os.pipe()
+LINES = b"".join(b"%d\n" % number for number in range(60000))
+if os.fork() == 0:
+    os.close(source)
+    os.waitpid(child(lambda: (until("go"), os.write(sink, LINES))), 0)
+    os.write(sink, b"END\n"), os._exit(0)
+os.close(sink)
+text = b""
+while part := os.read(source, 4096): text += part; time.sleep(0.02)
+assert text == LINES + b"END\n", (text.find(b"END"), len(text))
+"#;
+
+#[test]
+fn lab_the_output_of_a_child_precedes_that_of_the_next_command() {
+    let Some(bed) = Bed::boot("exitorder", 3, false) else { return };
+    let job = separate(&bed);
+    for hops in [false, true] {
+        let (tree, child) = tree_away(&bed, PIPELINE);
+        bed.must_move(child, "node3");
+        if hops {
+            eventually("the rest moves on", || bed.migrate(tree.child.pid(), "node1"));
+        }
+        fs::write(job.join("go"), "").unwrap();
+        tree.succeeds();
+        fs::remove_file(job.join("go")).unwrap();
+    }
+    bed.assert_nothing_left();
+}
+
+const WAITS_FIRST: &str = r#"
+source, sink = os.pipe()
+LINES = (b"x" * 2500 + b"\n") * 26
+pid = child(lambda: (os.close(source), until("go"), os.write(sink, LINES)))
+os.close(sink), os.waitpid(pid, 0), os.set_blocking(source, False)
+assert os.read(source, 1 << 20) == LINES
+"#;
+
+#[test]
+fn lab_a_parent_finds_all_output_after_wait() {
+    let Some(bed) = Bed::boot("waitfirst", 3, false) else { return };
+    let job = separate(&bed);
+    let (tree, child) = tree_away(&bed, WAITS_FIRST);
+    bed.must_move(child, "node3");
+    fs::write(job.join("go"), "").unwrap();
+    tree.succeeds();
+    bed.assert_nothing_left();
+}
+
+const CHANGES: &str = r#"
+import socket
+def work():
+    until("socket")
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind(("127.0.0.1", 0)), step("end")
+assert os.waitpid(child(work), 0)[1] == 0
+"#;
+
+#[test]
+fn lab_a_child_stays_if_it_opens_a_socket_during_its_split() {
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot("changes", 3, false)).flatten() else { return };
+    let job = separate(&bed);
+    let (tree, child) = tree_away(&bed, CHANGES);
+    bed.must_move(tree.child.pid(), "node1");
+    let change = || fs::write(job.join("socket"), "").map(|()| tree.reaches("end")).unwrap();
+    let why = Route::AWAY.move_with(&bed, child, FailPoint::Copied, change).0.unwrap_err();
+    assert!(why.contains("network socket"), "{why}");
+    fs::write(job.join("end"), "").unwrap();
+    tree.succeeds();
+    bed.assert_nothing_left();
+}
+
+const FULL_DISK: &str = r#"
+def work():
+    until("write")
+    assert os.write(fd := opened("small/result"), bytes(8192)) == 8192
+    step("written")
+    try: os.close(fd)
+    except OSError as error: os._exit(error.errno)
+assert (status := os.waitpid(child(work), 0)[1] >> 8) == 28, status
+"#;
+
+#[test]
+fn lab_a_move_does_not_hide_a_failed_write() {
+    let Some(bed) = Bed::boot("hidden", 3, false) else { return };
+    let job = separate(&bed);
+    crate::home_trees::run(&bed, 0, "mkdir /srv/job/small && mount -t tmpfs -o size=4k tmpfs /srv/job/small");
+    let (tree, child) = tree_away(&bed, FULL_DISK);
+    fs::write(job.join("write"), "").unwrap();
+    tree.reaches("written");
+    for pid in [child, tree.child.pid()] {
+        let why = bed.migrate(pid, "node3").unwrap_err();
+        assert!(why.contains("when it has closed"), "{why}");
+    }
+    fs::write(job.join("written"), "").unwrap();
+    tree.succeeds();
+}
