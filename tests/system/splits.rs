@@ -1,4 +1,4 @@
-//! A child that was split off behaves towards its tree as if it were there.
+//! A child on another node behaves towards its tree as if it were there.
 
 use std::fs;
 
@@ -18,12 +18,21 @@ def until(name):
     while not os.path.exists(name): time.sleep(0.01)
 "#;
 
-/// Starts a program, and moves it to `node2`. Returns it with the PID of its child.
-fn tree_away(bed: &Bed, code: &str) -> (Program, i32) {
+fn start(bed: &Bed, code: &str) -> Program {
     let program = Program::start(bed, "tree", &format!("{PRELUDE}{code}"));
     program.reaches("forked");
+    program
+}
+
+fn number_in(bed: &Bed, name: &str) -> i32 {
+    fs::read_to_string(bed.file("srv/job").join(name)).unwrap().parse().unwrap()
+}
+
+/// Starts a program, and moves it to `node2`. Returns it with the PID of its child.
+fn tree_away(bed: &Bed, code: &str) -> (Program, i32) {
+    let program = start(bed, code);
     bed.must_move(program.child.pid(), "node2");
-    (program, fs::read_to_string(bed.file("srv/job/child")).unwrap().parse().unwrap())
+    (program, number_in(bed, "child"))
 }
 
 /// `{ job; echo END; } | reader`, with a slow reader.
@@ -55,6 +64,65 @@ fn lab_the_output_of_a_child_precedes_that_of_the_next_command() {
         fs::remove_file(job.join("go")).unwrap();
     }
     bed.assert_nothing_left();
+}
+
+/// The job leaves a process behind, and the reader pauses for longer than exits wait.
+const LINGERS: &str = r#"
+source, sink = os.pipe()
+LINES = b"".join(b"%d\n" % number for number in range(60000))
+def job():
+    until("go")
+    if os.fork() == 0: os.close(sink), until("end")
+    else: os.write(sink, LINES)
+if os.fork() == 0:
+    os.close(source), os.waitpid(child(job), 0), os.write(sink, b"END\n"), os._exit(0)
+os.close(sink), until("go"), time.sleep(4)
+text = b""
+while len(text) < len(LINES) + 4: text += os.read(source, 16384); time.sleep(0.02)
+opened("end")
+assert text == LINES + b"END\n", (text.find(b"END"), len(text))
+"#;
+
+#[test]
+fn lab_the_output_of_a_job_precedes_its_exit_although_its_child_lives_on() {
+    let Some(bed) = Bed::boot("lingers", 3, false) else { return };
+    let job = separate(&bed);
+    let shell = start(&bed, LINGERS);
+    bed.must_move(number_in(&bed, "child"), "node2");
+    fs::write(job.join("go"), "").unwrap();
+    shell.succeeds();
+}
+
+/// Nobody reads the terminal until the child has written before and after its split.
+const TERMINAL: &str = r#"
+import pty
+def count(numbers): print(*numbers, flush=True)
+def work(): until("first"), count(range(20000)), opened("half"), until("second"), count(range(20000, 40000)), opened("all")
+leader, master = pty.fork()
+if leader == 0:
+    if (tree := os.fork()) == 0: os.waitpid(child(work), 0), os._exit(0)
+    with open("tree", "w") as file: file.write(str(tree))
+    print("started", flush=True), os.wait(), print("end", flush=True), until("read"), os._exit(0)
+text = b""
+while text.count(b"\n") < 2: text += os.read(master, 99)
+print("forked", flush=True), until("all")
+text = b""
+while b"end" not in text: text += os.read(master, 4096); time.sleep(0.002)
+opened("read")
+assert text.split()[:-1] == [b"%d" % number for number in range(40000)]
+"#;
+
+#[test]
+fn lab_output_to_a_terminal_stays_in_order_across_a_split() {
+    let Some(bed) = Bed::boot("splittty", 3, false) else { return };
+    let job = separate(&bed);
+    let terminal = start(&bed, TERMINAL);
+    bed.must_move(number_in(&bed, "tree"), "node2");
+    fs::write(job.join("first"), "").unwrap();
+    eventually("the first half is written", || fs::metadata(job.join("half")).map_err(|error| error.to_string()));
+    bed.must_move(number_in(&bed, "child"), "node3");
+    fs::write(job.join("second"), "").unwrap();
+    terminal.succeeds();
 }
 
 const WAITS_FIRST: &str = r#"

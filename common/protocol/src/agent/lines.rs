@@ -11,12 +11,16 @@ use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, tee};
 use super::{CHUNK_BYTES, read_with};
 
 const PIPE_BUF: usize = 4096;
+/// NUL counts where there is no newline, as in the output of `find -print0`.
+const LINE_ENDS: [u8; 2] = *b"\n\0";
 
 /// What of `bytes` to write into a pipe at a time.
 #[must_use]
 pub fn in_lines(bytes: &[u8]) -> &[u8] {
     match bytes.get(..PIPE_BUF) {
-        Some(most) if bytes.len() > PIPE_BUF => most.iter().rposition(|byte| *byte == b'\n').map_or(most, |end| &most[..=end]),
+        Some(most) if bytes.len() > PIPE_BUF => {
+            LINE_ENDS.iter().find_map(|end| most.iter().rposition(|byte| byte == end)).map_or(most, |end| &most[..=end])
+        }
         _ => bytes,
     }
 }
@@ -40,13 +44,13 @@ fn rest_of_line(pipe: &File) -> io::Result<usize> {
     let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
     let mut next = vec![0; tee(pipe, write, PIPE_BUF, SpliceFlags::NONBLOCK)?];
     File::from(read).read_exact(&mut next)?;
-    Ok(next.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1))
+    Ok(LINE_ENDS.iter().find_map(|end| next.iter().position(|byte| byte == end)).map_or(0, |end| end + 1))
 }
 
 /// Makes room in a pipe for `bytes` more, as far as the kernel allows: without `CAP_SYS_RESOURCE`, up to `pipe-max-size`.
 pub fn enlarge_pipe(pipe: std::os::fd::BorrowedFd<'_>, bytes: usize) {
-    /// Bounds a pipe that is enlarged again and again.
-    const MAX_BYTES: usize = 64 << 20;
+    /// Bounds a pipe that is enlarged again and again. Its contents must fit into a message.
+    const MAX_BYTES: usize = super::MAX_MESSAGE_BYTES / 2;
     let Ok(size) = rustix::pipe::fcntl_getpipe_size(pipe) else { return };
     // Whole lines may fill only half of each page.
     let mut wanted = (size + 2 * bytes).next_power_of_two().min(MAX_BYTES);
@@ -84,6 +88,7 @@ mod tests {
             (left, pieces) = (&left[piece.len()..], pieces + 1);
         }
         assert_eq!(pieces, 6);
+        assert_eq!(in_lines(&b"name\0".repeat(1000)).len(), 4095);
         assert_eq!((in_lines(&[0; 5000]).len(), in_lines(b"").len(), in_lines(&[b'\n'; 4096]).len()), (4096, 0, 4096));
     }
 }

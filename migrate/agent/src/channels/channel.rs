@@ -22,6 +22,7 @@ use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{AddressFamily, Shutdown, SockFlag, SockType, shutdown, socket};
 use nix::unistd::pipe2;
+use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 
 use super::credit::Credit;
 use super::pipe_fairness::Turns;
@@ -382,8 +383,12 @@ impl Channel {
         let is_pipe = self.spec.direction == Direction::Input;
         if let (Some(end), Some(front)) = (self.end.as_mut().filter(|_| is_pipe), self.backlog.front_mut())
             && rustix::io::ioctl_fionread(&*end).is_ok_and(|bytes| bytes == 0)
-            && let Ok(count) = io::Write::write(end, front)
         {
+            if fcntl_getpipe_size(&*end).is_ok_and(|size| size < front.len()) {
+                // The former pipe was as large. If this one cannot be, the rest follows.
+                let _ = fcntl_setpipe_size(&*end, front.len());
+            }
+            let count = io::Write::write(end, front).unwrap_or(0);
             front.drain(..count);
         }
         self.flush();
@@ -442,9 +447,12 @@ impl Channel {
         match (self.spec.direction, self.end.as_ref()) {
             (Direction::Input, Some(end)) if is_first => {
                 let reader = reopen(end.as_fd(), OpenOptions::new().read(true))?;
+                // One piece, so that all of it is in the next pipe before the guest can write there.
+                let mut contents = Vec::new();
                 while let Output::Bytes(bytes) = read_pipe(&reader) {
-                    unread.push(bytes);
+                    contents.extend(bytes);
                 }
+                unread.extend((!contents.is_empty()).then_some(contents));
             }
             // Nothing can be given again behind its end, so it is only looked at.
             (Direction::Both(socket), Some(_)) if self.end_of_input && self.backlog.is_empty() => {
@@ -506,6 +514,16 @@ fn reopen(end: BorrowedFd<'_>, how: &mut OpenOptions) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_contents_of_an_enlarged_pipe_fit_into_the_next_one() {
+        let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None, is_file: false };
+        let [(mut old, (_, old_end)), (mut new, (_, new_end))] = [spec.clone(), spec].map(|spec| Channel::open(spec).unwrap());
+        fcntl_setpipe_size(&old_end, 4 * CHUNK_BYTES).unwrap();
+        old.deliver(vec![1; 200_000]);
+        old.unread(&[], true).unwrap().into_iter().for_each(|bytes| new.bring(bytes));
+        assert_eq!(rustix::io::ioctl_fionread(new_end), Ok(200_000));
+    }
 
     #[test]
     fn what_was_looked_at_can_still_be_read_to_its_end() {

@@ -25,7 +25,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use mosix_criu::freezer::Freezer;
 use mosix_criu::images::sockets::Replaced;
-use mosix_protocol::agent::{ChannelSpec, Direction, End, FromAgent};
+use mosix_protocol::agent::{CHUNK_BYTES, ChannelSpec, Direction, End, FromAgent};
 use nix::poll::PollFlags;
 
 use crate::control::Sink;
@@ -154,6 +154,15 @@ impl Channels {
         Ok(())
     }
 
+    fn drain_pipes_once(&mut self, shim: &mut impl OutputSink) -> Result<()> {
+        for index in 0..self.all.len() {
+            for _ in 0..self.all.get(index).map_or(0, Channel::waiting_bytes).div_ceil(CHUNK_BYTES) {
+                self.forward_output(index, shim)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Sends one message. Returns whether it contained data.
     fn forward_output(&mut self, index: usize, shim: &mut impl OutputSink) -> Result<bool> {
         let Some(channel) = self.all.get_mut(index) else { return Ok(false) };
@@ -246,7 +255,7 @@ impl Channels {
 
     /// The split-off process `pid` has exited: see [`pending_exits`].
     fn await_exit(&mut self, pid: i32, end: End, shim: &mut impl Sink) -> Result<()> {
-        self.exits.add(pid, end);
+        self.exits.add(pid, end, &self.all, Instant::now());
         self.exits.advance(&mut self.all, Instant::now(), shim)?;
         self.all.iter_mut().try_for_each(|channel| request_input(channel, shim))
     }

@@ -16,39 +16,50 @@ const STALL: Duration = Duration::from_secs(2);
 
 /// At most one exit for each placeholder.
 #[derive(Default)]
-pub(super) struct PendingExits {
-    exits: Vec<(i32, End)>,
+pub(super) struct PendingExits(Vec<Exit>);
+
+struct Exit {
+    pid: i32,
+    end: End,
+    /// The channels with its output.
+    pipes: Vec<u16>,
     /// The bytes that were left at the last check, and the time at which that counts as a stall.
-    progress: Option<(usize, Instant)>,
+    left: usize,
+    stall: Instant,
 }
 
 impl PendingExits {
-    pub(super) fn add(&mut self, pid: i32, end: End) {
-        self.exits.push((pid, end));
+    /// Home sends the marks of a process directly before its exit, so they are those that no other exit waits for.
+    pub(super) fn add(&mut self, pid: i32, end: End, channels: &[Channel], now: Instant) {
+        let marked = channels.iter().filter(|channel| channel.bytes_before_exit() > 0).map(Channel::id);
+        let pipes = marked.filter(|id| self.0.iter().all(|exit| !exit.pipes.contains(id))).collect();
+        self.0.push(Exit { pid, end, pipes, left: 0, stall: now + STALL });
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        self.progress.map(|(_, due)| due)
+        self.0.iter().map(|exit| exit.stall).min()
     }
 
     /// Reports the exits that need not wait any longer.
     pub(super) fn advance(&mut self, channels: &mut [Channel], now: Instant, shim: &mut impl Sink) -> Result<()> {
-        if self.exits.is_empty() {
-            return Ok(());
+        let mut due = self.0.extract_if(.., |exit| exit.is_due(channels, now));
+        due.try_for_each(|Exit { pid, end, .. }| shim.send(FromAgent::ExitIsDue { pid, end }))
+    }
+}
+
+impl Exit {
+    fn is_due(&mut self, channels: &mut [Channel], now: Instant) -> bool {
+        let mut pipes: Vec<&mut Channel> = channels.iter_mut().filter(|channel| self.pipes.contains(&channel.id())).collect();
+        let left = pipes.iter().map(|pipe| pipe.bytes_before_exit()).sum();
+        if std::mem::replace(&mut self.left, left) != left {
+            self.stall = now + STALL;
         }
-        let left = |channels: &[Channel]| channels.iter().map(Channel::bytes_before_exit).sum::<usize>();
-        let is_killed = |(_, end): &(i32, End)| matches!(end, End::Signaled { .. });
-        let has_stalled = self.progress.take_if(|(bytes, due)| *bytes == left(channels) && now >= *due).is_some();
-        if has_stalled || self.exits.iter().any(is_killed) {
-            channels.iter_mut().for_each(Channel::enlarge_for_exit);
+        let is_killed = matches!(self.end, End::Signaled { .. });
+        if is_killed || now >= self.stall {
+            self.stall = now + STALL;
+            pipes.iter_mut().for_each(|pipe| pipe.enlarge_for_exit());
         }
-        let left = left(channels);
-        let mut due = self.exits.extract_if(.., |exit| left == 0 || is_killed(exit));
-        due.try_for_each(|(pid, end)| shim.send(FromAgent::ExitIsDue { pid, end }))?;
-        drop(due);
-        let unchanged = self.progress.filter(|(bytes, _)| *bytes == left);
-        self.progress = (!self.exits.is_empty()).then(|| unchanged.unwrap_or((left, now + STALL)));
-        Ok(())
+        is_killed || pipes.iter().all(|pipe| pipe.bytes_before_exit() == 0)
     }
 }
 
@@ -58,13 +69,14 @@ mod tests {
 
     use super::*;
 
-    /// The number of reported exits, at once and after a stall. All `bytes` must be in the pipe in the end.
+    /// The number of reported exits, at once and after a stall. One process has written `bytes`, and a later one nothing.
     fn reported(bytes: usize, end: End) -> [usize; 2] {
         let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None, is_file: false };
         let (mut channel, (_, reader)) = Channel::open(spec).unwrap();
         [vec![0; bytes], Vec::new()].into_iter().for_each(|data| channel.deliver(data));
         let (mut exits, mut channels, mut sent, start) = (PendingExits::default(), [channel], Vec::new(), Instant::now());
-        exits.add(7, end);
+        exits.add(7, end, &channels, start);
+        exits.add(8, End::Exited(0), &channels, start);
         let counts = [start, start + STALL].map(|now| exits.advance(&mut channels, now, &mut sent).map(|()| sent.len()).unwrap());
         assert_eq!((rustix::io::ioctl_fionread(reader), exits.due()), (Ok(bytes as u64), None));
         counts
@@ -72,8 +84,8 @@ mod tests {
 
     #[test]
     fn an_exit_follows_its_output_even_if_nobody_reads() {
-        assert_eq!(reported(100, End::Exited(0)), [1, 1]);
-        assert_eq!(reported(200_000, End::Exited(0)), [0, 1]);
-        assert_eq!(reported(200_000, End::Signaled { signal: libc::SIGTERM, core: false }), [1, 1]);
+        assert_eq!(reported(100, End::Exited(0)), [2, 2]);
+        assert_eq!(reported(200_000, End::Exited(0)), [1, 2]);
+        assert_eq!(reported(200_000, End::Signaled { signal: libc::SIGTERM, core: false }), [2, 2]);
     }
 }

@@ -115,6 +115,8 @@ impl<S: OutputSink> Relay<'_, S> {
             let id = spec.id;
             if self.channels.adopt(spec, members) { self.request_more(id) } else { self.shim.send(FromAgent::Eof { id }) }?;
         }
+        // Home holds back the process's later output to the terminal until it has written this.
+        self.with_overdraft(|relay| relay.terminal.drain(&mut relay.shim))?;
         self.shim.send(FromAgent::Took { pid })?;
         self.channels.await_output_of(pid, outputs, &mut self.shim)
     }
@@ -141,10 +143,19 @@ impl<S: OutputSink> Relay<'_, S> {
 
     /// Sends all output of a guest that is frozen or has exited, beyond home's credit. Returns false if it exceeds the overdraft, too.
     pub(crate) fn drain_with_overdraft(&mut self) -> Result<bool> {
+        self.with_overdraft(Self::drain)
+    }
+
+    /// Sends the present contents of the output pipes, beyond home's credit. Running processes may be refilling them.
+    pub(crate) fn drain_pipes_once(&mut self) -> Result<()> {
+        self.with_overdraft(|relay| relay.channels.drain_pipes_once(&mut relay.shim))
+    }
+
+    fn with_overdraft<T>(&mut self, send: impl FnOnce(&mut Self) -> T) -> T {
         self.credits().for_each(Credit::overdraw);
-        let drained = self.drain();
+        let result = send(self);
         self.credits().for_each(Credit::repay);
-        drained
+        result
     }
 
     fn credits(&mut self) -> impl Iterator<Item = &mut Credit> {

@@ -68,6 +68,8 @@ impl Agent {
     }
 
     fn report_root_exit(&mut self) -> Result<()> {
+        // Home orders the exit after the output that it has.
+        self.relay().drain_pipes_once()?;
         self.report_forks(Look::Everything)?;
         self.processes.remove_root(self.setup.pid).map_or(Ok(()), |message| self.send(message))?;
         self.parent.disconnect();

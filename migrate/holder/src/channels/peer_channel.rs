@@ -279,6 +279,10 @@ impl<E: From<PeerChannelEvent> + 'static> PeerChannels<E> {
         self.reap(links).await;
     }
 
+    pub(crate) async fn end_all_outputs(&mut self, links: &Links) {
+        self.end_outputs(&self.out.keys().copied().collect::<Vec<_>>(), links).await;
+    }
+
     pub(crate) async fn on(&mut self, event: PeerChannelEvent, links: &Links) {
         match event {
             PeerChannelEvent::Reached { id, number, stream } => self.reached(id, number, stream, links).await,

@@ -254,6 +254,8 @@ impl GuestTask {
             FromAgent::Exited { pid, .. } => {
                 if pid == self.group.process.pid {
                     self.group.info.borrow_mut().running = false;
+                    // Home orders the exit only after output that passes through it.
+                    self.channels.peers().end_all_outputs(&self.links).await;
                 }
                 self.links.tell_home(FromHolder::Agent(message)).await;
             }

@@ -72,10 +72,10 @@ impl Outlet {
         if let Output::Stream(file) = &self.output { Some(file.get_ref()) } else { None }
     }
 
-    /// Enlarges the buffer of a pipe or socket for `bytes` more, as far as the kernel allows; but only once.
-    pub(super) fn enlarge(&self, bytes: usize) {
+    /// Enlarges the buffer of a pipe or socket for `bytes` more, as far as the kernel allows; but only once, and returns true then.
+    pub(super) fn enlarge(&self, bytes: usize) -> bool {
         if self.is_enlarged.replace(true) {
-            return;
+            return false;
         }
         match &self.output {
             Output::Stream(pipe) => enlarge_pipe(pipe.as_fd(), bytes),
@@ -84,8 +84,9 @@ impl Outlet {
                 let socket = socket.as_fd();
                 let _ = getsockopt(&socket, SndBuf).and_then(|size| setsockopt(&socket, SndBufForce, &(2 * (size + 2 * bytes))));
             }
-            Output::Terminal(_) => {}
+            Output::Terminal(_) => return false,
         }
+        true
     }
 
     pub(super) fn new(output: Output) -> Self {
@@ -145,7 +146,7 @@ impl Outputs {
 /// event queue, so both could deadlock.
 #[derive(Default)]
 pub(super) struct Backlog {
-    /// Pieces with their credit. The data of a stream is merged into one piece, unless terminal settings separate it.
+    /// Pieces with their credit. Messages of a stream are merged as far as one atomic write takes them, so that none is cut.
     parts: RefCell<VecDeque<(Piece, usize)>>,
     has_packets: bool,
     /// Total credit of `parts`.
@@ -194,7 +195,7 @@ impl Backlog {
         let mut parts = self.parts.borrow_mut();
         let is_apart = self.has_packets || self.held.get().is_some_and(|apart| parts.len() <= apart);
         match parts.back_mut() {
-            Some((Piece::Bytes(last), sum)) if !is_apart => {
+            Some((Piece::Bytes(last), sum)) if !is_apart && last.len() + bytes.len() <= libc::PIPE_BUF => {
                 last.extend_from_slice(bytes);
                 *sum += cost;
             }
@@ -325,6 +326,14 @@ mod tests {
             }
             assert_eq!(taken, 0);
         }
+    }
+
+    #[test]
+    fn merging_keeps_messages_within_atomic_writes() {
+        let backlog = Backlog::new(false);
+        (0..5).for_each(|_| assert!(backlog.put(&[1; 1500]).is_some()));
+        let lengths = backlog.parts.take().into_iter().map(|(piece, _)| if let Piece::Bytes(bytes) = piece { bytes.len() } else { 0 });
+        assert_eq!(lengths.collect::<Vec<_>>(), [3000, 3000, 1500]);
     }
 
     #[tokio::test]

@@ -126,11 +126,11 @@ impl Writers {
         self.unwritten.values().all(|left| *left == 0)
     }
 
-    /// Makes room for the unwritten output in its pipes and sockets.
-    pub(crate) fn enlarge(&self) {
-        for (id, bytes) in self.unwritten.iter().filter(|(_, bytes)| **bytes > 0) {
-            self.writing.get(id).and_then(Weak::upgrade).into_iter().for_each(|outlet| outlet.enlarge(*bytes));
-        }
+    /// Makes room for the unwritten output in its pipes and sockets. Returns whether any of them had not been enlarged before.
+    pub(crate) fn enlarge(&self) -> bool {
+        let enlarge =
+            |(id, bytes): &(&u16, &usize)| self.writing.get(id).and_then(Weak::upgrade).is_some_and(|outlet| outlet.enlarge(**bytes));
+        self.unwritten.iter().filter(|(_, bytes)| **bytes > 0).filter(enlarge).count() > 0
     }
 
     /// Whether only pipes and sockets have unwritten output.

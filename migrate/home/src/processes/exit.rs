@@ -108,7 +108,13 @@ impl DeputyTask {
         if self.members.last_exit_is_urgent(now) {
             stdio.writers.enlarge();
         }
-        self.members.exits_are_overdue(now) && stdio.writers.only_pipes_wait()
+        let are_overdue = self.members.exits_are_overdue(now) && stdio.writers.only_pipes_wait();
+        // The root's parent is outside the group, and may write to the same pipe next.
+        if are_overdue && self.members.is_exiting(self.plan.root.pid) && stdio.writers.enlarge() {
+            self.members.delay_exits(now);
+            return false;
+        }
+        are_overdue
     }
 
     /// Closes home's ends of all channels.

@@ -242,6 +242,16 @@ impl Members {
         !self.exits.is_empty()
     }
 
+    pub(super) fn is_exiting(&self, pid: i32) -> bool {
+        self.exits.iter().any(|(exiting, _)| *exiting == pid)
+    }
+
+    /// The exits begin to wait for their output anew.
+    pub(super) fn delay_exits(&mut self, now: Instant) {
+        self.patience.reset();
+        self.patience.is_over(now);
+    }
+
     /// For exits that wait for unwritten output: whether they have waited long enough, and other members live that may have written it.
     pub(super) fn exits_are_overdue(&mut self, now: Instant) -> bool {
         self.patience.is_over(now) && !self.is_empty && !self.alive.is_empty()

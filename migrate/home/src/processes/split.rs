@@ -86,7 +86,8 @@ async fn begin(home: &Rc<Home>, old_group: OldGroup, pid: i32) -> Result<mpsc::S
         channels.push(channel);
         files.push(file);
     }
-    let is_pumped = |id: &u16| old_group.plan.channels.iter().any(|channel| channel.id == *id && !channel.kind.is_served());
+    let is_pumped =
+        |id: &u16| *id == TERMINAL || old_group.plan.channels.iter().any(|channel| channel.id == *id && !channel.kind.is_served());
     let common = part.keys.iter().map(|(id, _)| *id).filter(is_pumped).collect();
     let info = Rc::new(Watched::new(info(&old_group, &part, stamp), &home.node.changed));
     let plan = plan(part, &old_group.plan, channels);

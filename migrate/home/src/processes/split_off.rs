@@ -14,6 +14,7 @@ use super::SplitEvent;
 use super::split::{SplitRequest, split_and_move};
 use super::splits::{OldGroup, TakeoverReply, TakeoverRequest};
 use crate::channels::split_channels::{SplitChannel, own};
+use crate::channels::stdio::TERMINAL;
 use crate::deputy::DeputyTask;
 use crate::migration::link::Link;
 
@@ -42,9 +43,10 @@ impl DeputyTask {
         }
     }
 
-    /// The holder has the placeholders and channels for the tree of `root`.
+    /// The holder has the placeholders and channels for the tree of `root`, and has sent its output to the terminal.
     pub(crate) fn split_has_settled(&mut self, root: i32) {
         self.splits.settled(root);
+        self.splits.output_received(root, TERMINAL, self.channels.stdio().map_or(0, |stdio| stdio.writers.unwritten(TERMINAL)));
         if self.machine.at_rest() {
             self.report_split_off();
         }
