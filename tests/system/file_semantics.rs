@@ -105,3 +105,17 @@ fn lab_private_files_without_a_name_are_not_copied() {
     program.succeeds();
     assert_eq!(fs::read_to_string(job.join("own/result")).unwrap(), "abcd");
 }
+
+#[test]
+fn lab_served_descriptors_answer_as_the_real_ones() {
+    let Some(bed) = Bed::boot("servedcalls", 3, false) else { return };
+    let job = separate(&bed);
+    let program = Program::start(&bed, "calls", include_str!("served_calls.py"));
+    fs::write(job.join("unmoved"), "").unwrap();
+    for node in ["node2", "node3", "node1"] {
+        program.reaches(node);
+        bed.must_move(fs::read_to_string(job.join("child")).unwrap().parse().unwrap(), node);
+        fs::write(job.join(node), "").unwrap();
+    }
+    program.succeeds();
+}

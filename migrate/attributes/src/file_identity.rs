@@ -14,6 +14,7 @@
 mod alias;
 pub mod direct;
 pub(crate) mod generic;
+mod pipes;
 mod served;
 pub mod started;
 mod thunk;
@@ -146,13 +147,16 @@ fn patch(pid: i32, Carried { places, may_patch, .. }: &Carried, devices: &[(u64,
     let (code, jumps) = places.patch().ok_or_else(unexpected)?;
     let area = read(places.area, thunk::AREA_BYTES)?;
     let is_new = area.iter().all(|byte| *byte == 0);
-    if is_new && (devices.is_empty() || !may_patch) {
+    let has_pipes = pipes::are_used_by(pid);
+    if is_new && (devices.is_empty() && !has_pipes || !may_patch) {
         return Ok(());
     }
     let (old_code, old_table) = area.split_at(code.len());
-    if !is_new && old_code != code {
+    let extended = pipes::extended(&code).ok_or_else(unexpected)?;
+    if !is_new && old_code != code && old_code != extended {
         return Err(unexpected());
     }
+    let code = if has_pipes || old_code == extended { extended } else { code };
     let mut missing = Vec::new();
     for (call, jump) in places.calls.iter().zip(&jumps) {
         let found = read(call.address, call.instructions().len())?;

@@ -41,6 +41,7 @@ pub mod protocol;
 mod sys;
 pub mod trees;
 
+pub use holder::descriptors::filesystem::PIPE_BLOCKS;
 pub use holder::descriptors::handles::is_served_file;
 pub use holder::descriptors::seek::{seek_at_home, update_position};
 pub use holder::fence::{Fence, Fenced};

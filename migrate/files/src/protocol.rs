@@ -11,7 +11,7 @@ use mosix_protocol::agent::{self, ProtocolError};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::memory::MemoryCall;
-use crate::trees::protocol::{Call, Outcome, User};
+use crate::trees::protocol::{Call, Outcome, Space, User};
 
 /// Most bytes that are read or written at a time.
 pub const CHUNK_BYTES: u32 = 256 << 10;
@@ -109,6 +109,17 @@ pub enum What {
     Delegation(Option<(User, u64)>, Delegation),
     /// About shared memory, and no description. Only for a home that has let a process with such memory leave.
     Memory(Box<MemoryCall>),
+    /// fallocate(2).
+    Allocate {
+        /// Its flags.
+        mode: u32,
+        /// Start of the range.
+        offset: u64,
+        /// Length of the range.
+        bytes: u64,
+    },
+    /// fstatvfs(3): [`Done::Space`].
+    Space,
 }
 
 /// A step in the life of a lock delegation.
@@ -142,6 +153,8 @@ pub enum Jump {
     To(u64),
     /// From where it was.
     By(i64),
+    /// To the end of the file, in one step with a write.
+    End,
 }
 
 /// Whose a lock is.
@@ -214,6 +227,8 @@ pub enum Done {
     Delegated(Lock),
     /// The contents of a cell of shared memory.
     Cell(u128),
+    /// See [`Space`].
+    Space(Space),
 }
 
 /// How often others have changed the cached files.

@@ -77,6 +77,8 @@ pub(crate) struct FileLayout {
     is_root_served: bool,
     /// Home does not serve all directories.
     has_direct: bool,
+    /// Pipes are served, which look like regular files to a program that is not patched.
+    has_pipes: bool,
     /// The served files whose position others can change, each with its access mode.
     shared: Vec<(u16, i32)>,
 }
@@ -90,7 +92,12 @@ impl FileLayout {
             .filter(|file| !file.stream && file.access & CACHED == 0)
             .map(|file| (file.id, file.access & libc::O_ACCMODE))
             .collect();
-        Self { is_root_served, has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served), shared }
+        Self {
+            is_root_served,
+            has_pipes: setup.served.iter().any(|file| file.stream),
+            has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served),
+            shared,
+        }
     }
 }
 

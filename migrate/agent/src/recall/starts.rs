@@ -26,11 +26,12 @@ pub(super) struct Starts {
 
 impl Starts {
     /// Answers the call, or returns it as a recall.
-    pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held) -> Option<HeldCall> {
+    pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held, is_home: bool) -> Option<HeldCall> {
         let program = std::fs::read_link(format!("/proc/{}/exe", call.tid)).unwrap_or_default();
         let is_among = |names: &[&str]| names.iter().any(|name| program.ends_with(name));
         let recall = |stay| Some(HeldCall { stay, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
         match self.patcher.prepare(call.tid, devices()) {
+            Ok(_) if is_home => {}
             Ok(Started::Patched) if is_among(&DEBUGGERS) => return recall(Stay::ForAWhile),
             // The filter misses the `stat` calls of a program that lies among the libraries. The next move gives it that program's addresses.
             Ok(Started::WithoutLibrary) if !is_program_address(call.address) && !is_among(&LDCONFIG) => return recall(Stay::IfRepeated),

@@ -63,7 +63,8 @@ impl PendingProgram {
         let end = first.saturating_add(count);
         let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
         let program = filter::with_exemptions(&program, &own, has_network);
-        let has_starts = !self.site.is_home && self.files.is_root_served && started::is_allowed(Path::new(&setup.images_dir));
+        let needs_thunk = !self.site.is_home && self.files.is_root_served || self.files.has_pipes;
+        let has_starts = needs_thunk && started::is_allowed(Path::new(&setup.images_dir));
         let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
         let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.addresses(Kind::Values));
         ensure!(program.len() <= MAX_PROGRAM_BYTES, "it has too many semaphores for a seccomp filter");
@@ -161,7 +162,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
                 match site.is_home {
                     _ if is_restorer(call.tid) => Notifier::run(notifier, &call),
                     _ if is(&call, libc::SYS_arch_prctl) => {
-                        starts.answer(notifier, &call).into_iter().for_each(|held| recall(notifier, &call, held, libc::EIO))
+                        starts.answer(notifier, &call, site.is_home).into_iter().for_each(|held| recall(notifier, &call, held, libc::EIO))
                     }
                     _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),
                     _ if has_network && is(&call, libc::SYS_listen) => {

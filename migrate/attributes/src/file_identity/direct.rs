@@ -86,6 +86,10 @@ pub fn status(path: &str, form: Form, devices: &[(u64, u64)]) -> io::Result<Vec<
             (sys::statx(&path, flags, mask)?, offsets, as_in_statx)
         }
     };
+    match form {
+        Form::Stat => super::pipes::correct(&mut bytes, offset_of!(stat, st_mode), offset_of!(stat, st_blocks)),
+        Form::Statx { .. } => super::pipes::correct(&mut bytes, offset_of!(statx, stx_mode), offset_of!(statx, stx_blocks)),
+    }
     let word = |at: usize| bytes[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
     let Some(place) = devices.iter().position(|(own, _)| encode(*own) == word(device_at)) else { return Ok(bytes) };
     let is_plain = place != 0 || word(block_at) as u32 == PLAIN_BLOCK_BYTES;

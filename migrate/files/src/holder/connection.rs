@@ -92,6 +92,7 @@ impl Home {
         let own = all.get(&file)?;
         match what {
             What::Read { .. } | What::Write { .. } | What::Truncate { .. } | What::Stat | What::Sync { .. } | What::Find { .. } => {}
+            What::Allocate { .. } | What::Space => {}
             What::Move(_) if own.is_description => {}
             // Its locks end with the last descriptor, and this is one.
             What::Close => {

@@ -8,14 +8,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use fuser::{BackingId, Errno, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, PollNotifier};
+use fuser::{BackingId, Errno, FileAttr, FileHandle, FileType, INodeNo, OpenFlags};
 
 use super::call::Call;
 use super::connection::Home;
 use super::descriptors::cache::Cache;
 use super::descriptors::delegation::{Coherence, Delegations, Description, Key, LockCall, Route, wait_for};
-use super::descriptors::filesystem::attributes;
+use super::descriptors::filesystem::{PIPE_BLOCKS, attributes};
 use super::descriptors::handles::{Bound, Copy, Handle, Handles, Holder, Unsettled, holders};
+use super::descriptors::polls::Polls;
 use super::descriptors::reopen::{Unlocks, reopen};
 use super::descriptors::write_behind::WriteBehind;
 use super::maps;
@@ -23,7 +24,7 @@ use super::restart;
 use super::server::Shown;
 use super::waiters::Waiters;
 use crate::lock;
-use crate::protocol::{Done, Lock, NO_FILE, Owner, Place, Stat, What};
+use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, What};
 use crate::trees::protocol::APPENDS;
 
 /// Threads of the guest that wait for a pipe or a lock at a time.
@@ -59,8 +60,7 @@ pub(crate) struct Shared {
     writers: Mutex<BTreeSet<(u16, i32)>>,
     /// Files with locks of any kind, now or earlier.
     locked: Mutex<BTreeSet<u16>>,
-    /// Who is told when a file is ready, by its number; somebody asks home already if there is a list.
-    polls: Mutex<BTreeMap<u16, Vec<PollNotifier>>>,
+    polls: Polls,
     pub(crate) cache: Cache,
     pub(crate) outputs: WriteBehind,
     /// The agent has told which description is which: from now on it matters what a cached file looks like.
@@ -95,7 +95,7 @@ impl Shared {
             lockers: Mutex::default(),
             writers: Mutex::default(),
             locked: Mutex::default(),
-            polls: Mutex::default(),
+            polls: Polls::default(),
             backings: Mutex::default(),
             unlocks: Unlocks::default(),
         }
@@ -353,18 +353,20 @@ impl Shared {
         // file, and to find the position behind an append.
         let matters =
             self.is_running() || (shown.cached || !shown.stream && shown.access == libc::O_RDWR) && self.settles.load(Ordering::SeqCst);
+        let show =
+            |stat: Stat| attributes(node, FileType::RegularFile, &if shown.stream { Stat { blocks: PIPE_BLOCKS, ..stat } } else { stat });
         if !matters {
-            return Ok(attributes(node, FileType::RegularFile, &Stat { mode: 0o600, links: 1, ..Stat::default() }));
+            return Ok(show(Stat { mode: 0o600, links: 1, ..Stat::default() }));
         }
         let asked = match self.cache.stat(shown.node) {
-            Some(Ok(stat)) => return Ok(attributes(node, FileType::RegularFile, &stat)),
+            Some(Ok(stat)) => return Ok(show(stat)),
             Some(Err(moment)) => Some(moment),
             None => None,
         };
         match self.ask(self.open_description(&shown), &What::Stat).map_err(Errno::from_i32)? {
             Done::Stat(stat) => {
                 asked.into_iter().for_each(|asked| self.cache.learn(asked, stat));
-                Ok(attributes(node, FileType::RegularFile, &stat))
+                Ok(show(stat))
             }
             _ => Err(Errno::EIO),
         }
@@ -375,6 +377,11 @@ impl Shared {
         let same_file =
             |handle: &Arc<Handle>| (handle.node == shown.node).then(|| lock(&handle.bound).as_ref().map(|bound| bound.file)).flatten();
         self.handles.all().iter().find_map(same_file).unwrap_or(shown.file)
+    }
+
+    /// Whether a handle is bound to this description.
+    pub(crate) fn is_open(&self, file: u16) -> bool {
+        self.handles.all().iter().any(|handle| lock(&handle.bound).as_ref().is_some_and(|bound| bound.file == file))
     }
 
     /// Does something with the description of a handle.
@@ -406,13 +413,15 @@ impl Shared {
             return Ok((file, Place::Here(None)));
         }
         let appends = writes && flags.0 & libc::O_APPEND != 0;
+        let home_appends = || self.home.own(file).is_some() || self.home.can(APPENDS);
         // As for `>>/dev/stdout`: home's description has its own position, and may lack `O_APPEND`.
-        if appends && self.with(handle, |bound| bound.anew)? && self.home.can(APPENDS) {
+        if appends && self.with(handle, |bound| bound.anew)? && home_appends() {
             return Ok((file, Place::End));
         }
         let goes_on = caller.and_then(Call::of).is_some_and(|call| call.goes_on(writes));
         if goes_on && appends {
-            return Ok((file, Place::Here(None)));
+            // The guest may have set the flag here, as `make` does.
+            return Ok((file, Place::Here(home_appends().then_some(Jump::End))));
         }
         Ok((file, if goes_on { self.with(handle, |bound| bound.place(offset))? } else { Place::At(offset) }))
     }
@@ -465,21 +474,9 @@ impl Shared {
         });
     }
 
-    /// Tells all who poll a file when one of `events` has come.
-    pub(crate) fn notify_later(self: &Arc<Self>, file: u16, events: i16, notifier: PollNotifier) {
-        let is_first = {
-            let mut polls = lock(&self.polls);
-            let list = polls.entry(file).or_default();
-            list.push(notifier);
-            list.len() == 1
-        };
-        if is_first {
-            let shared = self.clone();
-            self.home.ask_then(file, &What::Await { events }, move |_| {
-                let notifiers = lock(&shared.polls).remove(&file).unwrap_or_default();
-                notifiers.into_iter().for_each(|notifier| drop(notifier.notify()));
-            });
-        }
+    /// See [`Polls::notify_later`].
+    pub(crate) fn notify_later(&self, handle: FileHandle, file: u16, events: i16) {
+        self.handles.get(handle.0).into_iter().for_each(|handle| self.polls.notify_later(&self.home, &handle, file, events));
     }
 
     /// The process takes locks on a file.
@@ -521,9 +518,31 @@ impl Shared {
 
     /// Nobody has a descriptor of the file any more, but it is mapped, and so still read from home. What ends are the locks of its descriptions.
     fn unlock(&self, node: u16) {
-        for file in self.files.iter().filter(|file| file.node == node).map(|file| file.file) {
-            for owner in [Owner::Description, Owner::Flock] {
-                let _ = self.home.ask(file, &What::Lock(Lock { owner, ..Lock::none_of(0) }));
+        self.files.iter().filter(|file| file.node == node).for_each(|file| self.unlock_description(file.file));
+    }
+
+    fn unlock_description(&self, file: u16) {
+        for owner in [Owner::Description, Owner::Flock] {
+            let _ = self.home.ask(file, &What::Lock(Lock { owner, ..Lock::none_of(0) }));
+        }
+    }
+
+    /// The locks of a description end with its last descriptor, although the `holders` still have the file open. They may be waiting for these locks.
+    fn close_if_unused(&self, handle: &Handle, file: u16, holders: &[Holder]) {
+        let is_used = holders.iter().any(|holder| self.description_of(*holder).is_none_or(|other| other == file));
+        if is_used || maps::anybody(|pid| maps::has_mapped(pid, handle.node)) {
+            return;
+        }
+        // The cache reads through any description, and none of a cached file is shared at home.
+        if self.is_cached(file) { self.unlock_description(file) } else { self.close_where(handle.node, |bound| bound.file == file) }
+    }
+
+    /// Closes these descriptions of a file at home.
+    fn close_where(&self, node: u16, ends: impl Fn(&Bound) -> bool) {
+        for other in self.handles.all().into_iter().filter(|other| other.node == node) {
+            let ended = lock(&other.bound).take_if(|bound| !bound.anew && ends(bound));
+            if let Some(Bound { file, .. }) = ended {
+                let _ = self.home.ask(file, &What::Close);
             }
         }
     }
@@ -545,19 +564,17 @@ impl Shared {
         }
         // The two ends of a pipe are one file, and end one by one.
         let has_it = |holder: &Holder| holder.node == handle.node && stream.is_none_or(|end| end.access == holder.access);
-        if self.holders().iter().any(has_it) {
+        let holders: Vec<Holder> = self.holders().into_iter().filter(has_it).collect();
+        if !holders.is_empty() {
+            if stream.is_none() {
+                self.close_if_unused(handle, file, &holders);
+            }
             return;
         }
         if self.is_cached(file) && maps::anybody(|pid| maps::has_mapped(pid, handle.node)) {
             return self.unlock(handle.node);
         }
-        let ends = |bound: &Bound| !bound.anew && (stream.is_none() || bound.file == file);
-        for other in self.handles.all().into_iter().filter(|other| other.node == handle.node) {
-            let ended = lock(&other.bound).take_if(|bound| ends(bound));
-            if let Some(Bound { file, .. }) = ended {
-                let _ = self.home.ask(file, &What::Close);
-            }
-        }
+        self.close_where(handle.node, |bound| stream.is_none() || bound.file == file);
     }
 }
 

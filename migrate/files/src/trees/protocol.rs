@@ -142,7 +142,7 @@ pub const REOPENS: u64 = 7;
 /// The same if its deputy also answers the agent's `Echo`.
 pub const ECHOES: u64 = 8;
 
-/// The same if it also knows [`Place::End`](crate::protocol::Place::End).
+/// The same if it also knows `Place::End`, `Jump::End`, `What::Allocate` and `What::Space` of [`crate::protocol`].
 pub const APPENDS: u64 = 9;
 
 /// The answer of this version.

@@ -361,14 +361,16 @@ impl Served {
                     crate::channels::pipe_turns::note_full(stream, Instant::now());
                 }
             }),
-            (what @ (What::Write { .. } | What::Truncate { .. }), Io::File(io)) => {
+            (what @ (What::Write { .. } | What::Truncate { .. } | What::Allocate { .. }), Io::File(io)) => {
                 let (io, originals) = (io.clone(), self.originals.borrow().clone());
+                // The guest waits for an allocation, and learns of its failure.
+                let may_be_lost = !matches!(what, What::Allocate { .. });
                 let write = move || match originals {
                     Some(originals) => originals.write(file, io, what),
                     None => execute(&io, &what),
                 };
                 let result = tokio::task::spawn_blocking(write).await.unwrap_or(Err(libc::EIO));
-                if let (Err(error), false) = (&result, description.is_lost.replace(result.is_err())) {
+                if may_be_lost && let (Err(error), false) = (&result, description.is_lost.replace(result.is_err())) {
                     self.tell_loss(&description, file, *error).await;
                 }
                 result

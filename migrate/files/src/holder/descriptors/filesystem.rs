@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner,
     OpenFlags, PollEvents, PollFlags, PollNotifier, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
-    ReplyOpen, ReplyPoll, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 
 use super::delegation::{Key, LockCall};
@@ -22,7 +22,7 @@ use crate::holder::server::Shown;
 use crate::holder::shared::{Patience, Shared};
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Place, Stat, What};
-use crate::trees::protocol::{Call as TreeCall, Changes, SETS_SERVED, User};
+use crate::trees::protocol::{APPENDS, Call as TreeCall, Changes, SETS_SERVED, Space, User};
 use crate::trees::{time, user_of};
 
 /// Names and their files never change; what fstat(2) says does, and is never kept.
@@ -33,6 +33,9 @@ pub(crate) const MAX_BACKGROUND: u16 = 1024;
 const MAX_STACK_DEPTH: u32 = 2;
 /// The answer to an fsync(2) by which the agent makes a description known: no real one ends so.
 pub(crate) const MET: i32 = libc::ENOTUNIQ;
+
+/// `st_blocks` of a served pipe, which no real file has. `mosix_attributes::file_identity` gives such a file the type of a pipe.
+pub const PIPE_BLOCKS: u64 = u64::MAX - 1;
 
 /// The kernel's side of it.
 pub(crate) struct FileSystem(pub(crate) Arc<Shared>);
@@ -86,12 +89,11 @@ impl Filesystem for FileSystem {
     ) {
         let result = match (size, handle) {
             (Some(bytes), Some(handle)) => self.0.with(handle, |bound| bound.file).and_then(|file| {
-                self.0.writes(file);
-                let result = self.0.ask(file, &What::Truncate { bytes });
-                self.0.writes(file);
-                result.map_err(Errno::from_i32)?;
+                self.change(file, &What::Truncate { bytes })?;
                 self.0.attributes(node)
             }),
+            // A pipe ignores `O_TRUNC`.
+            (Some(0), None) if self.0.shown(node).is_some_and(|shown| shown.stream) => self.0.attributes(node),
             _ => self.set(user_of(request), node, Changes { mode, uid, gid, size, accessed: atime.map(time), modified: mtime.map(time) }),
         };
         match result {
@@ -104,10 +106,11 @@ impl Filesystem for FileSystem {
         let Some(shown) = self.0.shown(node) else { return reply.error(Errno::ENOENT) };
         let wanted = flags.0 & libc::O_ACCMODE;
         let fits = |file: &&Shown| file.node == shown.node && (file.access == wanted || file.access == libc::O_RDWR);
-        let allowed = self.0.files().iter().find(fits).map(|file| file.file);
+        let allowed = self.0.files().iter().filter(fits).map(|file| file.file).min_by_key(|file| !self.0.is_open(*file));
         let backing = self.0.backing(shown, |file| reply.open_backing(file));
-        if backing.is_some() && self.0.is_running() && allowed.is_none() {
-            // The kernel would open it as root.
+        let is_read_only = self.0.files().iter().all(|file| file.node != shown.node || file.access == libc::O_RDONLY);
+        // The kernel would open a backing file as root. And it would truncate a file that the guest then cannot write.
+        if self.0.is_running() && allowed.is_none() && (backing.is_some() || is_read_only && !shown.stream) {
             return reply.error(Errno::EACCES);
         }
         // By the guest itself, through /proc/self/fd. What the description does not allow home's kernel refuses.
@@ -155,7 +158,14 @@ impl Filesystem for FileSystem {
         let what = What::Read { at, bytes: size.min(CHUNK_BYTES) };
         let all = self.0.clone();
         self.0.ask_or_wait(file, what, patience, move |shared, result| match result {
+            Err(libc::EAGAIN) => {
+                shared.notify_later(handle, file, libc::POLLIN);
+                reply.error(Errno::EAGAIN);
+            }
             Ok(Done::Bytes(bytes)) => {
+                if flags.0 & libc::O_NONBLOCK != 0 && (1..size as usize).contains(&bytes.len()) {
+                    shared.notify_later(handle, file, libc::POLLIN);
+                }
                 if matches!(at, Place::Here(_)) {
                     let _ = shared.with(handle, |bound| bound.went_on(offset, bytes.len() as u64));
                 }
@@ -205,8 +215,16 @@ impl Filesystem for FileSystem {
             self.0.flush_writes();
         }
         let (tid, appends) = (request.pid(), flags.0 & libc::O_APPEND != 0 && !self.0.is_stream(file));
+        let length = data.len();
         let then = move |shared: &Shared, result: Result<Done, i32>| match result {
+            Err(libc::EAGAIN) => {
+                shared.notify_later(handle, file, libc::POLLOUT);
+                reply.error(Errno::EAGAIN);
+            }
             Ok(Done::Count(count)) => {
+                if (count as usize) < length {
+                    shared.notify_later(handle, file, libc::POLLOUT);
+                }
                 if appends && matches!(at, Place::Here(_)) {
                     let _ = shared.with(handle, |bound| bound.appended(offset + u64::from(count)));
                 } else if matches!(at, Place::Here(_)) {
@@ -273,6 +291,23 @@ impl Filesystem for FileSystem {
             self.0.outputs.error(file).map_or(done, Err).map_err(Errno::from_i32)
         });
         answer(reply, result);
+    }
+
+    fn fallocate(&self, _request: &Request, _node: INodeNo, handle: FileHandle, offset: u64, bytes: u64, mode: i32, reply: ReplyEmpty) {
+        if !self.0.home.can(APPENDS) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
+        let allocate = What::Allocate { mode: mode.cast_unsigned(), offset, bytes };
+        answer(reply, self.0.with(handle, |bound| bound.file).and_then(|file| self.change(file, &allocate)));
+    }
+
+    fn statfs(&self, _request: &Request, node: INodeNo, reply: ReplyStatfs) {
+        // Before the guest runs it is CRIU that asks, which needs only the type.
+        let shown = self.0.shown(node).filter(|shown| !shown.stream && self.0.is_running() && self.0.home.can(APPENDS));
+        match shown.map(|shown| self.0.home.ask(self.0.open_description(&shown), &What::Space)) {
+            Some(Ok(Done::Space(space))) => tell_space(reply, &space),
+            _ => tell_space(reply, &Space { block_sizes: (4096, 4096), name_bytes: 255, ..Space::default() }),
+        }
     }
 
     fn getlk(
@@ -355,12 +390,16 @@ impl Filesystem for FileSystem {
         if !self.0.is_stream(file) {
             return reply.poll(PollEvents::POLLIN | PollEvents::POLLRDNORM | PollEvents::POLLOUT | PollEvents::POLLWRNORM);
         }
+        let notifies = flags.contains(PollFlags::FUSE_POLL_SCHEDULE_NOTIFY);
+        if let Some(handle) = self.0.handles.get(handle.0).filter(|_| notifies) {
+            *lock(&handle.notifier) = Some(notifier);
+        }
         match self.0.home.ask(file, &What::Poll) {
             Ok(Done::Events(now)) => {
                 let now = PollEvents::from_bits_truncate(u32::from(now.cast_unsigned()));
                 let always = PollEvents::POLLERR | PollEvents::POLLHUP;
-                if !now.intersects(events | always) && flags.contains(PollFlags::FUSE_POLL_SCHEDULE_NOTIFY) {
-                    self.0.notify_later(file, events.bits() as i16, notifier);
+                if !now.intersects(events | always) && notifies {
+                    self.0.notify_later(handle, file, events.bits() as i16);
                 }
                 reply.poll(now);
             }
@@ -416,12 +455,16 @@ impl FileSystem {
         if !self.0.home.can(SETS_SERVED) {
             return Err(Errno::EPERM);
         }
-        let file = self.0.open_description(&shown);
-        self.0.writes(file);
-        let result = self.0.ask(file, &What::Tree(user, Box::new(TreeCall::SetServed(changes))));
-        self.0.writes(file);
-        result.map_err(Errno::from_i32)?;
+        self.change(self.0.open_description(&shown), &What::Tree(user, Box::new(TreeCall::SetServed(changes))))?;
         self.0.attributes(node)
+    }
+
+    /// Makes a request that outdates the cached attributes.
+    fn change(&self, file: u16, what: &What) -> Result<Done, Errno> {
+        self.0.writes(file);
+        let result = self.0.ask(file, what);
+        self.0.writes(file);
+        result.map_err(Errno::from_i32)
     }
 
     fn write_behind(&self, file: u16, handle: FileHandle, at: Place, offset: u64, data: &[u8], reply: ReplyWrite) {
@@ -450,6 +493,12 @@ fn answer(reply: ReplyEmpty, result: Result<Done, Errno>) {
 /// A call on a file in non-blocking mode does not wait.
 fn patience(request: &Request, flags: OpenFlags, event: i16) -> Option<Patience> {
     (flags.0 & libc::O_NONBLOCK == 0).then(|| Patience { tid: request.pid(), events: Some(event) })
+}
+
+pub(crate) fn tell_space(reply: ReplyStatfs, space: &Space) {
+    let ((all, free, usable), (inodes, unused), (block, fragment)) = (space.blocks, space.inodes, space.block_sizes);
+    let size = |bytes: u64| u32::try_from(bytes).unwrap_or(4096);
+    reply.statfs(all, free, usable, inodes, unused, size(block), size(space.name_bytes), size(fragment));
 }
 
 /// Answers a test for a lock on these bytes.

@@ -117,6 +117,8 @@ pub(crate) struct Handle {
     /// The file's number.
     pub(crate) node: u16,
     pub(crate) bound: Mutex<Option<Bound>>,
+    /// Set once it has been [polled](super::polls).
+    pub(crate) notifier: Mutex<Option<fuser::PollNotifier>>,
 }
 
 /// All handles, by the number that the kernel got.
@@ -128,7 +130,7 @@ impl Handles {
         let mut all = lock(&self.0);
         all.0 += 1;
         let number = all.0;
-        all.1.insert(number, Arc::new(Handle { node, bound: Mutex::new(bound) }));
+        all.1.insert(number, Arc::new(Handle { node, bound: Mutex::new(bound), notifier: Mutex::default() }));
         number
     }
 

@@ -15,7 +15,7 @@ use crate::holder::connection::Home;
 use crate::holder::server::Shown;
 use crate::holder::shared::FolderTrees;
 use crate::lock;
-use crate::protocol::{CHUNK_BYTES, Done, Place, What};
+use crate::protocol::{CHUNK_BYTES, Done, Jump, Place, What};
 
 /// Most bytes of a file that home has not written yet. Whoever writes more waits.
 const MAX_UNWRITTEN_BYTES: usize = 4 * CHUNK_BYTES as usize;
@@ -64,9 +64,9 @@ impl Piece {
     /// Whether a write at `at` can be done together with this one.
     fn goes_on(&self, at: Place, length: usize) -> bool {
         let is_next = match (self.at, at) {
+            (Place::End | Place::Here(Some(Jump::End)), _) => at == self.at,
             (Place::Here(_), Place::Here(jump)) => jump.is_none(),
             (Place::At(start), Place::At(next)) => start + self.bytes.len() as u64 == next,
-            (Place::End, Place::End) => true,
             _ => false,
         };
         is_next && self.writer.is_none() && self.bytes.len() + length <= CHUNK_BYTES as usize
@@ -76,9 +76,9 @@ impl Piece {
     fn skip(&mut self, bytes: usize) {
         self.bytes.drain(..bytes);
         self.at = match self.at {
+            Place::End | Place::Here(Some(Jump::End)) => self.at,
             Place::Here(_) => Place::Here(None),
             Place::At(start) => Place::At(start + bytes as u64),
-            Place::End => Place::End,
         };
     }
 }

@@ -294,12 +294,7 @@ impl Filesystem for TreeSystem {
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
         let file = some!(self.0.place(node.0, None), reply);
         self.0.call(self.0.user(request), Call::Space(file), |_, _, result| match result {
-            Ok(Value::Space(space)) => {
-                let ((all, free, usable), (inodes, unused)) = (space.blocks, space.inodes);
-                let size = |bytes: u64| u32::try_from(bytes).unwrap_or(4096);
-                let (block, fragment) = space.block_sizes;
-                reply.statfs(all, free, usable, inodes, unused, size(block), size(space.name_bytes), size(fragment));
-            }
+            Ok(Value::Space(space)) => crate::holder::descriptors::filesystem::tell_space(reply, &space),
             result => reply.error(result.err().unwrap_or(Errno::EIO)),
         });
     }

@@ -6,9 +6,10 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
-use rustix::fs::{AtFlags, FlockOperation, SeekFrom, StatxFlags};
+use rustix::fs::{AtFlags, FallocateFlags, FlockOperation, SeekFrom, StatxFlags};
 use rustix::io::ReadWriteFlags;
 
+use crate::home::directories::syscalls::space;
 use crate::home::lock_gate;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Owner, Place, Stat, What};
 
@@ -27,6 +28,10 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         What::Sync { data_only: true } => rustix::fs::fdatasync(file).map(|()| Done::Nothing),
         What::Sync { data_only: false } => rustix::fs::fsync(file).map(|()| Done::Nothing),
         What::Find { offset, hole } => find(file, *offset, *hole),
+        What::Allocate { mode, offset, bytes } => {
+            rustix::fs::fallocate(file, FallocateFlags::from_bits_retain(*mode), *offset, *bytes).map(|()| Done::Nothing)
+        }
+        What::Space => space(file).map(Done::Space),
         What::Poll => return poll(file),
         What::Lock(lock) => return lock_gate::pass(|| take(file, lock)),
         What::TestLock(lock) => return lock_gate::pass(|| test(file, lock)),
@@ -76,6 +81,8 @@ fn write(file: &File, at: Place, bytes: &[u8]) -> rustix::io::Result<Done> {
     let count = match at {
         Place::At(offset) => rustix::io::pwrite(file, bytes, offset)?,
         Place::End => rustix::io::pwritev2(file, &[IoSlice::new(bytes)], 0, ReadWriteFlags::APPEND)?,
+        // This offset stands for the position, which then moves.
+        Place::Here(Some(Jump::End)) => rustix::io::pwritev2(file, &[IoSlice::new(bytes)], u64::MAX, ReadWriteFlags::APPEND)?,
         Place::Here(jump) => {
             jump.map(|jump| go_to(file, jump)).transpose()?;
             rustix::io::write(file, bytes)?
@@ -88,6 +95,7 @@ fn go_to(file: &File, jump: Jump) -> rustix::io::Result<u64> {
     let to = match jump {
         Jump::To(offset) => SeekFrom::Start(offset),
         Jump::By(bytes) => SeekFrom::Current(bytes),
+        Jump::End => SeekFrom::End(0),
     };
     rustix::fs::seek(file, to)
 }

@@ -134,7 +134,7 @@ pub(super) fn time(time: Option<Time>) -> Timespec {
     }
 }
 
-pub(super) fn space(fd: impl AsFd) -> Result<Space> {
+pub(crate) fn space(fd: impl AsFd) -> Result<Space> {
     let found = rustix::fs::fstatvfs(fd)?;
     Ok(Space {
         block_sizes: (found.f_bsize, found.f_frsize),
