@@ -119,3 +119,73 @@ fn lab_served_descriptors_answer_as_the_real_ones() {
     }
     program.succeeds();
 }
+
+/// Parent and child create each directory at about the same time.
+const MAKERS: &str = r#"
+os.chmod(".", 0o777), os.setuid(1000)
+if (child := os.fork()) == 0:
+    with open("child", "w") as file: file.write(str(os.getpid()))
+    print("forked", flush=True)
+while not os.path.exists("go"): time.sleep(0.01)
+for _ in range(200):
+    time.sleep(0.02 - time.time() % 0.02)
+    os.makedirs(f"d{round(time.time() * 50)}", exist_ok=True)
+sys.exit(child and os.wait()[1] != 0)
+"#;
+
+#[test]
+fn lab_a_directory_that_mkdir_has_found_exists() {
+    let Some(bed) = Bed::boot("makedirs", 3, false) else { return };
+    let job = separate(&bed);
+    let makers = Program::start(&bed, "makers", MAKERS);
+    makers.reaches("forked");
+    bed.must_move(fs::read_to_string(job.join("child")).unwrap().parse().unwrap(), "node2");
+    fs::write(job.join("go"), "").unwrap();
+    makers.succeeds();
+}
+
+/// A thread appends to a log that the process also reads and renames, while others change its directory.
+const ROTATOR: &str = r#"
+import threading
+os.chmod(".", 0o777), os.setuid(1000), step("go")
+writer, reader = open("log", "ab", 0), open("log", "rb", 0)
+(thread := threading.Thread(target=lambda: [writer.write(b"x") and reader.read() for _ in range(300)])).start()
+while thread.is_alive(): os.rename("log", "log.1"), os.rename("log.1", "log"), os.path.exists("other")
+opened("done")
+assert reader.tell() == 300
+"#;
+
+#[test]
+fn lab_a_log_is_rotated_in_a_busy_directory() {
+    let Some(bed) = Bed::boot("rotation", 3, false) else { return };
+    separate(&bed);
+    let rotator = Program::start(&bed, "rotator", ROTATOR);
+    rotator.reaches("go");
+    bed.must_move(rotator.child.pid(), "node2");
+    let other = "opened('go')\nwhile not os.path.exists('done'): os.mkdir('other'), os.rmdir('other'), time.sleep(0.01)";
+    [Program::start(&bed, "other", other), rotator].into_iter().for_each(Program::succeeds);
+}
+
+const NODE: &str = r#"
+import subprocess
+source, sink = os.pipe()
+node = subprocess.Popen(["/usr/bin/node", "-e", "console.log(1); process.stdin.resume()"], stdin=subprocess.PIPE, stdout=sink)
+os.read(source, 2)
+with open("child", "w") as file: file.write(str(node.pid))
+step("started"), node.communicate()
+assert node.returncode == 0 and os.get_blocking(sink)
+"#;
+
+#[test]
+fn lab_node_js_leaves_its_output_blocking_for_the_next_command() {
+    if !std::path::Path::new("/usr/bin/node").exists() {
+        return println!("skipped: no Node.js");
+    }
+    let Some(bed) = Bed::boot("nodepipe", 3, false) else { return };
+    let job = separate(&bed);
+    let shell = Program::start(&bed, "shell", NODE);
+    shell.reaches("started");
+    bed.must_move(fs::read_to_string(job.join("child")).unwrap().parse().unwrap(), "node2");
+    fs::write(job.join("started"), "").unwrap();
+    shell.succeeds();
+}

@@ -1,12 +1,16 @@
 # Uses pipes and files that its parent shares, after each of its moves. Every check also holds without a move.
-import select, stat, subprocess
+import select, stat, subprocess, termios
 
 def is_a_pipe(source, sink):
     found = os.fstat(source)
     assert stat.S_ISFIFO(found.st_mode) and found.st_blocks == 0, found
     assert subprocess.check_output("test -p /dev/stdin && stat -c %F -", shell=True, stdin=source) == b"fifo\n"
     with open(f"/dev/fd/{sink}", "w") as reopened: reopened.write("x")
-    assert os.read(source, 9) == b"x"
+    assert fcntl.ioctl(source, termios.FIONREAD, bytes(4)) == struct.pack("i", 1)
+    reader, writer = os.pipe()
+    try: copied = os.splice(source, writer, 9)
+    except OSError as error: copied = error.errno == 22 and os.write(writer, os.read(source, 9))
+    assert copied == 1 and os.read(reader, 9) == b"x"
 
 def gives_each_edge(source, sink):
     os.set_blocking(source, False)

@@ -41,8 +41,8 @@ pub mod protocol;
 mod sys;
 pub mod trees;
 
-pub use holder::descriptors::filesystem::PIPE_BLOCKS;
 pub use holder::descriptors::handles::is_served_file;
+pub use holder::descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, unread_bytes};
 pub use holder::descriptors::seek::{seek_at_home, update_position};
 pub use holder::fence::{Fence, Fenced};
 pub use holder::mapped_locks::check_mapped_locks;

@@ -118,7 +118,7 @@ pub enum What {
         /// Length of the range.
         bytes: u64,
     },
-    /// fstatvfs(3): [`Done::Space`].
+    /// fstatvfs(3): [`Done::Space`]. For a pipe, the number of blocks is that of its unread bytes.
     Space,
 }
 

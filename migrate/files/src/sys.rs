@@ -223,3 +223,9 @@ pub(crate) fn whole_handle(bytes: &[u8]) -> Option<&[u8]> {
     let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
     bytes.get(..HANDLE_HEAD.checked_add(length)?)
 }
+
+/// tgkill(2).
+pub(crate) fn signal_thread(pid: i32, tid: i32, signal: i32) -> io::Result<()> {
+    // SAFETY: the call takes only integers.
+    if unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, signal) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}

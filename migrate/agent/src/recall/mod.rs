@@ -30,6 +30,7 @@ mod messages;
 pub(crate) mod notifier;
 mod positions;
 pub(crate) mod register;
+mod served_pipes;
 pub(crate) mod special;
 mod starts;
 pub(crate) mod supervisor;

@@ -28,7 +28,7 @@ use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{FileLayout, abstract_names, direct_stat, examine, messages, positions, starts};
+use super::{FileLayout, abstract_names, direct_stat, examine, messages, positions, served_pipes, starts};
 use crate::home_memory::{HomeMemory, buffers, server};
 use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
 use crate::sys::{self, Fork};
@@ -66,6 +66,7 @@ impl PendingProgram {
         let needs_thunk = !self.site.is_home && self.files.is_root_served || self.files.has_pipes;
         let has_starts = needs_thunk && started::is_allowed(Path::new(&setup.images_dir));
         let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
+        let program = if self.files.has_pipes { filter::with_served_pipes(&program) } else { program };
         let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.addresses(Kind::Values));
         ensure!(program.len() <= MAX_PROGRAM_BYTES, "it has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
@@ -165,6 +166,8 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
                         starts.answer(notifier, &call, site.is_home).into_iter().for_each(|held| recall(notifier, &call, held, libc::EIO))
                     }
                     _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),
+                    _ if served_pipes::answer(notifier, &call) => {}
+                    true if served_pipes::source_of(&call).is_some() => notifier.run(&call),
                     _ if has_network && is(&call, libc::SYS_listen) => {
                         listening::wait_for_home(&call, &namespaces);
                         notifier.run(&call);

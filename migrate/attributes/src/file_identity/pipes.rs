@@ -6,9 +6,8 @@
 use std::mem::offset_of;
 
 use libc::{stat, statx};
-use mosix_files::PIPE_BLOCKS;
+use mosix_files::{PIPE_BLOCKS, is_served_pipe};
 use mosix_sys::procfs;
-use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 /// The extension lies in the unused end of the thunk, directly before the table.
 const BYTES: usize = 48;
@@ -19,8 +18,7 @@ const TYPE_BITS: u8 = ((libc::S_IFREG ^ libc::S_IFIFO) >> 8) as u8;
 
 /// Whether the process has a served pipe open. No server is asked.
 pub(super) fn are_used_by(pid: i32) -> bool {
-    let found = |fd| rustix::fs::statx(CWD, format!("/proc/{pid}/fd/{fd}"), AtFlags::STATX_DONT_SYNC, StatxFlags::BLOCKS);
-    procfs::fds(pid).unwrap_or_default().into_iter().any(|fd| found(fd).is_ok_and(|found| found.stx_blocks == PIPE_BLOCKS))
+    procfs::fds(pid).unwrap_or_default().into_iter().any(|fd| is_served_pipe(format!("/proc/{pid}/fd/{fd}").as_ref()))
 }
 
 /// Adds the extension to `code`, which ends with the thunk.

@@ -129,6 +129,21 @@ pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> V
         let head = [load(2), Instruction(IF_ABOVE, fds.len() as u8 + 1, 0, libc::SEEK_END as u32), load(0)];
         native.extend(call(libc::SYS_lseek, [&head[..], &fds].concat()));
     }
+    prepend_native(native, program)
+}
+
+/// Makes `program` hold the calls that read a pipe and that FUSE does not pass on: splice(2), sendfile(2) and `FIONREAD`.
+#[must_use]
+pub fn with_served_pipes(program: &[u8]) -> Vec<u8> {
+    let hold_if = |value: u32| [Instruction(IF_EQUAL, 0, 1, value), HOLD];
+    let mut native = vec![Instruction(LOAD, 0, 0, NUMBER)];
+    native.extend([libc::SYS_splice as u32, libc::SYS_sendfile as u32].into_iter().flat_map(hold_if));
+    native.extend([Instruction(IF_EQUAL, 0, 3, libc::SYS_ioctl as u32), load(1)]);
+    native.extend(hold_if(libc::FIONREAD as u32));
+    prepend_native(native, program)
+}
+
+fn prepend_native(native: Vec<Instruction>, program: &[u8]) -> Vec<u8> {
     let head = [Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 0, native.len() as u8, NATIVE_ARCH)];
     head.into_iter().chain(native).flat_map(bytes).chain(program.iter().copied()).collect()
 }

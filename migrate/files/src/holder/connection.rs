@@ -144,7 +144,8 @@ impl Home {
         let mut answer = if events.is_some() { Err(libc::EAGAIN) } else { self.ask(file, what) };
         while answer == Err(libc::EAGAIN) {
             match events {
-                Some(events) => self.await_events(tid, file, events)?,
+                // A thread that was killed meanwhile must take no input.
+                Some(events) => self.await_events(tid, file, events).and_then(|()| let_go_if_called(tid))?,
                 None => {
                     let_go_if_called(tid)?;
                     std::thread::sleep(pause);

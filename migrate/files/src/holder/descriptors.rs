@@ -4,6 +4,7 @@ pub(crate) mod cache;
 pub(crate) mod delegation;
 pub(crate) mod filesystem;
 pub(crate) mod handles;
+pub(crate) mod pipes;
 pub(crate) mod polls;
 pub(crate) mod reopen;
 pub(crate) mod seek;

@@ -374,9 +374,11 @@ fn serve_trees(
     hooks: Hooks,
     shared: &Arc<Shared>,
 ) -> io::Result<Arc<Guest>> {
+    let writers_kernel = Kernel::open(device.as_fd(), Some(system.try_clone()?))?;
     let kernel = Kernel::open(device.as_fd(), Some(system))?;
     shared.outputs.count_in(fence.behind.as_fd().try_clone_to_owned()?);
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
+    let _ = trees.writers_kernel.set(writers_kernel);
     let _ = trees.kernel.set(Kernel::open(device.as_fd(), None)?);
     if let Some(callback) = hooks.before_write {
         let _ = trees.before_write.set(callback);

@@ -14,8 +14,9 @@ use super::call::Call;
 use super::connection::Home;
 use super::descriptors::cache::Cache;
 use super::descriptors::delegation::{Coherence, Delegations, Description, Key, LockCall, Route, wait_for};
-use super::descriptors::filesystem::{PIPE_BLOCKS, attributes};
+use super::descriptors::filesystem::attributes;
 use super::descriptors::handles::{Bound, Copy, Handle, Handles, Holder, Unsettled, holders};
+use super::descriptors::pipes::PIPE_BLOCKS;
 use super::descriptors::polls::Polls;
 use super::descriptors::reopen::{Unlocks, reopen};
 use super::descriptors::write_behind::WriteBehind;
@@ -51,7 +52,7 @@ pub(crate) struct Shared {
     /// The guest runs: what is opened or closed now is by it.
     runs: AtomicBool,
     waiting: AtomicUsize,
-    waiters: Arc<Waiters>,
+    pub(crate) waiters: Arc<Waiters>,
     /// All copies that the agent has made.
     copies: Mutex<Vec<Copy>>,
     /// Processes that may have locks of their own, by the file.

@@ -249,7 +249,8 @@ impl GuestTask {
         let (events, shortcut) = (self.events.clone(), self.shortcut.clone());
         let trees = Trees { folders: std::mem::take(&mut arrival.trees), is_root: group.process.uid == 0 };
         // Such a call may be seccomp(2), whose strict mode and listener exclude another filter. The agent then installs none for signals.
-        let needs_no_filter = self.network.is_none() && mosix_home::is_recalled_for_good(&group.host.home, group.id());
+        let has_served_pipes = setup.served.iter().any(|file| file.stream);
+        let needs_no_filter = self.network.is_none() && !has_served_pipes && mosix_home::is_recalled_for_good(&group.host.home, group.id());
         let criu_installs_filter = !needs_no_filter && node.criu.features().is_ok_and(|features| features.filter());
         let site = Some(Site { is_home: group.is_at_home(), criu_installs_filter });
         let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &arrival.own_files, async move |news| {

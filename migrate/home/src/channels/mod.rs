@@ -3,10 +3,12 @@
 //! - [`Channels`] is their state in a deputy task, and [`relay`] passes data between them and the guest;
 //! - [`stdio`] owns the descriptors, with [`input`], [`writers`] and [`output`], [`terminal`], [`socket`], [`unix_datagrams`], [`flow_control`] and [`planned`];
 //! - [`descriptors`] passes file descriptors through sockets;
+//! - [`blocking`] resets a flag that a process has left on its pipes;
 //! - [`data_path`] lets data bypass the deputy's event queue;
 //! - [`peer_channel`] and [`peer_setup`] connect two guests directly, without home;
 //! - [`split_channels`] keeps a split-off process connected with the rest of its group.
 
+pub(crate) mod blocking;
 pub(crate) mod data_path;
 pub(crate) mod descriptors;
 mod flow_control;

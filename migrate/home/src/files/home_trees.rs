@@ -72,8 +72,10 @@ pub(super) struct Connected {
     group: Rc<Group>,
     /// Opened on first use.
     trees: OnceCell<Arc<Trees>>,
-    /// Ends the wait for events when a file must be polled.
+    /// Ends the wait for events when a file must be polled, or when another call has read them.
     polls: Notify,
+    /// [`Trees::logged`] after the last call.
+    logged: std::cell::Cell<u64>,
     pub(super) turns: Turns,
 }
 
@@ -108,7 +110,8 @@ impl HomeTrees {
     /// Creates the state for a new connection.
     pub(super) fn connected(&self) -> Rc<Connected> {
         let (folders, group) = (self.folders.clone(), self.group.clone());
-        let new = Rc::new(Connected { folders, group, trees: OnceCell::new(), polls: Notify::new(), turns: Turns::default() });
+        let new =
+            Rc::new(Connected { folders, group, trees: OnceCell::new(), polls: Notify::new(), logged: 0.into(), turns: Turns::default() });
         let mut connected = self.connected.borrow_mut();
         connected.retain(|one| one.strong_count() > 0);
         connected.push(Rc::downgrade(&new));
@@ -131,7 +134,8 @@ impl Connected {
         let Call::Await(after) = call else {
             let opens = matches!(call, Call::Open { .. } | Call::Create { .. });
             let answer = run_call(trees, user, call).await;
-            if opens && trees.polls() {
+            let logged = trees.logged();
+            if self.logged.replace(logged) != logged || opens && trees.polls() {
                 self.polls.notify_one();
             }
             return answer;

@@ -28,7 +28,7 @@ use mosix_runtime::{Node, sys};
 use mosix_shm::home::Objects;
 use mosix_stub::{RecordLock, StubError, Watcher};
 use mosix_wire::frame;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, WriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::FileEvent;
@@ -505,7 +505,12 @@ async fn wait(stream: &File, events: i16) -> i16 {
             }
             // Registered anew each time: a FIFO that all processes have closed may be reopened, but the event loop treats it as closed for ever.
             let Ok(stream) = stream.try_clone().and_then(sys::watch) else { return libc::POLLERR };
-            let ready = if events & libc::POLLIN != 0 { stream.readable().await } else { stream.writable().await };
+            let interest = match (events & libc::POLLIN != 0, events & libc::POLLOUT != 0) {
+                (true, true) => Interest::READABLE | Interest::WRITABLE,
+                (true, false) => Interest::READABLE,
+                (false, _) => Interest::WRITABLE,
+            };
+            let ready = stream.ready(interest).await;
             if ready.is_err() {
                 return libc::POLLERR;
             }

@@ -256,6 +256,7 @@ impl DeputyTask {
         }
         self.step(migration_id, On::Released).await;
         self.channels.stdio_mut().into_iter().for_each(Stdio::watch_inputs);
+        self.members.alive().iter().copied().for_each(crate::channels::blocking::restore);
         self.propagate_closes().await;
         for pid in killed {
             self.was_killed(pid).await;

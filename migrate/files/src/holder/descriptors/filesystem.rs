@@ -34,9 +34,6 @@ const MAX_STACK_DEPTH: u32 = 2;
 /// The answer to an fsync(2) by which the agent makes a description known: no real one ends so.
 pub(crate) const MET: i32 = libc::ENOTUNIQ;
 
-/// `st_blocks` of a served pipe, which no real file has. `mosix_attributes::file_identity` gives such a file the type of a pipe.
-pub const PIPE_BLOCKS: u64 = u64::MAX - 1;
-
 /// The kernel's side of it.
 pub(crate) struct FileSystem(pub(crate) Arc<Shared>);
 
@@ -154,7 +151,8 @@ impl Filesystem for FileSystem {
             // The mount does not allow it; less than that would be taken for the end of the file.
             return reply.error(Errno::EIO);
         }
-        let patience = if is_cached { None } else { patience(request, flags, libc::POLLIN) };
+        // The kernel splits a large read, which must not wait once it has data.
+        let patience = if is_cached || offset > 0 && self.0.is_stream(file) { None } else { patience(request, flags, libc::POLLIN) };
         let what = What::Read { at, bytes: size.min(CHUNK_BYTES) };
         let all = self.0.clone();
         self.0.ask_or_wait(file, what, patience, move |shared, result| match result {
@@ -235,8 +233,7 @@ impl Filesystem for FileSystem {
             Ok(_) => reply.error(Errno::EIO),
             Err(error) => {
                 if error == libc::EPIPE {
-                    let thread = nix::unistd::Pid::from_raw(tid.cast_signed());
-                    let _ = nix::sys::signal::kill(thread, nix::sys::signal::Signal::SIGPIPE);
+                    let _ = crate::sys::signal_thread(process_of(tid), tid.cast_signed(), libc::SIGPIPE);
                 }
                 reply.error(Errno::from_i32(error));
             }
@@ -303,7 +300,7 @@ impl Filesystem for FileSystem {
 
     fn statfs(&self, _request: &Request, node: INodeNo, reply: ReplyStatfs) {
         // Before the guest runs it is CRIU that asks, which needs only the type.
-        let shown = self.0.shown(node).filter(|shown| !shown.stream && self.0.is_running() && self.0.home.can(APPENDS));
+        let shown = self.0.shown(node).filter(|_| self.0.is_running() && self.0.home.can(APPENDS));
         match shown.map(|shown| self.0.home.ask(self.0.open_description(&shown), &What::Space)) {
             Some(Ok(Done::Space(space))) => tell_space(reply, &space),
             _ => tell_space(reply, &Space { block_sizes: (4096, 4096), name_bytes: 255, ..Space::default() }),
@@ -398,8 +395,10 @@ impl Filesystem for FileSystem {
             Ok(Done::Events(now)) => {
                 let now = PollEvents::from_bits_truncate(u32::from(now.cast_unsigned()));
                 let always = PollEvents::POLLERR | PollEvents::POLLHUP;
-                if !now.intersects(events | always) && notifies {
-                    self.0.notify_later(handle, file, events.bits() as i16);
+                // An edge-triggered epoll waits for one direction while the other is ready.
+                let missing = (events - now) & (PollEvents::POLLIN | PollEvents::POLLOUT);
+                if notifies && !now.intersects(always) && !(missing.is_empty() && now.intersects(events)) {
+                    self.0.notify_later(handle, file, (events - now).bits() as i16);
                 }
                 reply.poll(now);
             }

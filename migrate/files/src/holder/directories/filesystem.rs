@@ -454,7 +454,7 @@ impl Filesystem for TreeSystem {
                 names.refresh(node.0, moment, attributes);
                 let is_stale = !is_cached && names.bypass(node.0);
                 drop(names);
-                if is_stale { guest.forget_contents_then(node.0, move || reply.written(count)) } else { reply.written(count) }
+                if is_stale { guest.forget_bypassed_then(node.0, move || reply.written(count)) } else { reply.written(count) }
             }
             result => reply.error(result.err().unwrap_or(Errno::EIO)),
         });

@@ -68,6 +68,8 @@ pub(crate) struct Guest {
     pub(crate) before_write: OnceLock<BeforeWrite>,
     /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
     pub(crate) kernel: OnceLock<Kernel>,
+    /// A third one, for [`Self::forget_bypassed_then`].
+    pub(crate) writers_kernel: OnceLock<Kernel>,
 }
 
 /// Small files whose contents wait for the first read.
@@ -121,6 +123,7 @@ impl Guest {
             on_special_file: OnceLock::new(),
             before_write: OnceLock::new(),
             kernel: OnceLock::new(),
+            writers_kernel: OnceLock::new(),
         }
     }
 
@@ -185,23 +188,35 @@ impl Guest {
         call: Call,
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
     ) {
+        // The answer may lack any write that is queued while the call waits.
+        let asked = lock(&self.names).now();
         let last = self.last_before(&call);
         // A new name publishes a file: others may run or lock it at once.
         let (publishes, follows_outputs) = (matches!(call, Call::Rename { .. } | Call::Link { .. }), self.follows_outputs(&call));
         if last == 0 && !publishes && !follows_outputs {
-            return self.ask(user, call, then);
+            return self.ask(user, call, asked, then);
         }
         let guest = self.clone();
         let make = move || {
             guest.clone().store_then(last, move || {
-                if publishes { guest.clone().when_closed(move || guest.ask(user, call, then)) } else { guest.ask(user, call, then) }
+                if publishes {
+                    guest.clone().when_closed(move || guest.ask(user, call, asked, then))
+                } else {
+                    guest.ask(user, call, asked, then)
+                }
             });
         };
         if follows_outputs { self.shared.outputs.when_finished(make) } else { make() }
     }
 
-    fn ask(self: &Arc<Self>, user: User, call: Call, then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static) {
-        let (guest, asked) = (self.clone(), lock(&self.names).now());
+    fn ask(
+        self: &Arc<Self>,
+        user: User,
+        call: Call,
+        asked: u64,
+        then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
+    ) {
+        let guest = self.clone();
         let inodes = call.inodes();
         self.shared.home.ask_then(NO_FILE, &What::Tree(user, Box::new(call)), move |result| {
             let (as_of, result) = match result {
@@ -237,7 +252,25 @@ impl Guest {
             touch(&mut names);
             let asked = names.now();
             drop(names);
-            then(guest, Moment { asked, ..moment }, result);
+            let moment = Moment { asked, ..moment };
+            match result {
+                Err(error) if changes_names && [libc::EEXIST, libc::ENOENT, libc::ENOTEMPTY].contains(&error.code()) => {
+                    guest.catch_up_then(move |guest| then(guest, moment, Err(error)));
+                }
+                result => then(guest, moment, result),
+            }
+        });
+    }
+
+    /// Takes in all changes so far. An error has revealed one of them, and the guest may look at that name next, as
+    /// `mkdir -p` does. This cannot wait for the kernel, which has locked the folder; from Linux 6.6 on it forgets that name by itself.
+    fn catch_up_then(self: &Arc<Self>, then: impl FnOnce(&Arc<Self>) + Send + 'static) {
+        let after = lock(&self.names).applied();
+        self.call(NOBODY, Call::Check(after), move |guest, _, result| {
+            if let Ok(Value::News(news)) = result {
+                guest.apply(news, Box::new(|| ()));
+            }
+            then(guest);
         });
     }
 
@@ -309,6 +342,19 @@ impl Guest {
     /// Calls `then` when the kernel has dropped the contents of a file, and home has what was written there through mappings.
     pub(super) fn forget_contents_then(&self, node: u64, then: impl FnOnce() + Send + 'static) {
         self.order(([Task::Contents(node)].into(), Box::new(then)));
+    }
+
+    /// The same for a write that has bypassed the cache, and has locked the file. It must not queue behind other orders: these may wait for the lock of
+    /// its folder, whose owner may be renaming the file.
+    pub(super) fn forget_bypassed_then(self: &Arc<Self>, node: u64, then: impl FnOnce() + Send + 'static) {
+        let guest = self.clone();
+        self.shared.waiters.take(move || {
+            if let Some(kernel) = guest.writers_kernel.get() {
+                kernel.drop_contents(node);
+                kernel.settle_size_of(node);
+            }
+            then();
+        });
     }
 
     // --- open files ------------------------------------------------------------------------------------------------------

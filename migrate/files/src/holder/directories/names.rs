@@ -100,6 +100,8 @@ struct Node {
     /// The guest has changed names in the folder since: only its times, size and links may be others.
     is_old: bool,
     watch: u32,
+    /// Known once it has had a watch.
+    is_folder: bool,
     /// The last change of it or of a name in it: by others, and by the guest.
     changed: u64,
     touched: u64,
@@ -265,8 +267,11 @@ impl Names {
         let is_current = node.is_as_of(moment, unknown);
         // That of a folder may have ended since.
         if ![0, UNWATCHED, node.watch].contains(&attributes.watch) && (is_current || !attributes.is_folder()) {
-            self.watched.remove(&node.watch);
-            (node.watch, node.is_left) = (attributes.watch, false);
+            // The end of a folder's former watch is still to come, and stands for changes that home has not reported.
+            if !attributes.is_folder() {
+                self.watched.remove(&node.watch);
+            }
+            (node.watch, node.is_left, node.is_folder) = (attributes.watch, false, attributes.is_folder());
             self.watched.insert(attributes.watch, number);
         }
         if is_current {

@@ -15,7 +15,7 @@ use super::behind::{Answer, Behind};
 use super::guest::{Guest, NOBODY};
 use crate::holder::fence::{ALL_DONE, SOME_LOST};
 use crate::lock;
-use crate::trees::protocol::{Attributes, Call, Changes, MAY_LEAVE, Place, STORES_ALL, User, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, Entry, MAY_LEAVE, Place, STORES_ALL, User, Value};
 
 /// Nothing waits longer than two of these.
 const LOOK: Duration = Duration::from_millis(2);
@@ -184,6 +184,7 @@ impl Guest {
         }
         let names = lock(&self.names);
         let at = |place: &Place| Some(names.number_of(&place.inode));
+        let named = |entry: &Entry| names.named(names.number_of(&entry.folder.inode), &entry.name);
         let of = |handle: u64| lock(&self.files).get(&handle).map(|file| file.node);
         let file = match call {
             Call::Root(_)
@@ -211,11 +212,12 @@ impl Guest {
             | Call::Lock { .. }
             | Call::LockAndCheck { .. } => return lock(&self.behind).last(),
             Call::Open { flags, .. } if flags & libc::O_TRUNC != 0 => return lock(&self.behind).last(),
-            Call::List { folder, .. } => {
+            Call::Look(entry) if named(entry).is_some() => named(entry),
+            // A name that is not cached may be that of any file in its folder.
+            Call::List { folder, .. } | Call::Look(Entry { folder, .. }) => {
                 let folder = names.number_of(&folder.inode);
                 return lock(&self.behind).last_of(|node| names.parent(node) == folder);
             }
-            Call::Look(entry) => names.named(names.number_of(&entry.folder.inode), &entry.name),
             Call::Stat(file) | Call::Path(file) | Call::ReadLink(file) | Call::ListAttributes(file) => at(file),
             Call::Access { file, .. } | Call::Open { file, .. } | Call::Sync { file, .. } | Call::GetAttribute { file, .. } => at(file),
             Call::Read { handle, .. } | Call::Find { handle, .. } | Call::TestLock { handle, .. } => of(*handle),

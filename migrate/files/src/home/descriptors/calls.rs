@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::FileTypeExt;
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -12,6 +13,7 @@ use rustix::io::ReadWriteFlags;
 use crate::home::directories::syscalls::space;
 use crate::home::lock_gate;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Owner, Place, Stat, What};
+use crate::trees::protocol::Space;
 
 /// Does it. Pipes must be in non-blocking mode. Locks of processes are taken by their stubs, what waits, closes or asks for
 /// versions is the caller's business: here all of them are `ENOSYS`.
@@ -30,6 +32,9 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         What::Find { offset, hole } => find(file, *offset, *hole),
         What::Allocate { mode, offset, bytes } => {
             rustix::fs::fallocate(file, FallocateFlags::from_bits_retain(*mode), *offset, *bytes).map(|()| Done::Nothing)
+        }
+        What::Space if file.metadata().is_ok_and(|found| found.file_type().is_fifo()) => {
+            rustix::io::ioctl_fionread(file).and_then(|unread| Ok(Done::Space(Space { blocks: (unread, 0, 0), ..space(file)? })))
         }
         What::Space => space(file).map(Done::Space),
         What::Poll => return poll(file),

@@ -134,6 +134,10 @@ impl Calls {
         self.rights.identity(user, self.groups.of(user))
     }
 
+    pub(super) fn logged(&self) -> u64 {
+        self.watch.logged()
+    }
+
     /// Changes attributes of a file that is served outside the trees.
     pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
         assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;

@@ -101,6 +101,11 @@ impl Trees {
         self.calls.polls()
     }
 
+    /// Number of the last known change. Each call reads the pending events, so this can grow without anybody seeing [`Self::events`] readable.
+    pub fn logged(&self) -> u64 {
+        self.calls.logged()
+    }
+
     /// The file that the guest has open by a handle.
     pub fn file(&self, handle: u64) -> Option<Arc<File>> {
         self.calls.handle(handle).ok()

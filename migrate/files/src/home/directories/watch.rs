@@ -302,6 +302,11 @@ impl Watch {
         known.log.newest
     }
 
+    /// The same, as far as the events have been read.
+    pub(super) fn logged(&self) -> u64 {
+        lock(&self.known).log.newest
+    }
+
     /// Whether others have deleted or renamed anything since this was asked last, as far as it has been heard.
     pub(super) fn has_lost_names(&self) -> bool {
         std::mem::take(&mut lock(&self.known).has_lost_names)

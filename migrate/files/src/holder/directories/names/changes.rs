@@ -22,6 +22,7 @@ impl Names {
                         continue;
                     };
                     if change.ends_watch() {
+                        self.watched.remove(&change.watch);
                         self.leave(number, change.number, &mut tasks);
                     } else if change.name.is_empty() {
                         self.changed(number, change.number, change.is_written, &mut tasks);
@@ -99,7 +100,7 @@ impl Names {
     fn leave(&mut self, folder: u64, change: u64, tasks: &mut BTreeSet<Task>) {
         self.forget_names(folder, change, tasks);
         self.changed(folder, change, false, tasks);
-        if let Some(known) = self.nodes.get_mut(&folder) {
+        if let Some(known) = self.nodes.get_mut(&folder).filter(|known| known.is_folder) {
             (known.is_complete, known.is_left) = (false, true);
             self.watched.remove(&std::mem::take(&mut known.watch));
         }
@@ -123,6 +124,10 @@ impl Names {
                 tasks.insert(if node.caching > 0 { Task::Contents(*number) } else { Task::Attributes(*number) });
             }
         }
+        // The end of any folder's watch may be among the lost changes.
+        let folders: Vec<u64> = self.nodes.iter().filter(|(_, node)| node.is_folder).map(|(number, _)| *number).collect();
+        folders.into_iter().for_each(|folder| self.leave(folder, newest, tasks));
+        self.watched.retain(|watch, number| self.nodes.get(number).is_some_and(|node| node.watch == *watch));
     }
 
     /// Home has not found an inode. The kernel looks its path up again, and must get home's answer.

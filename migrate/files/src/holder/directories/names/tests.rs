@@ -209,3 +209,21 @@ fn names_are_asked_for_again_when_others_may_look_for_them() {
     assert_eq!(others.apply(change(1, 1, "", false)), expected);
     assert_eq!(others.find(HOME, b"c"), Known::AskFolder);
 }
+
+#[test]
+fn a_new_watch_does_not_hide_the_end_of_the_former_one() {
+    let mut names = names();
+    assert!(names.miss(HOME, b"done", as_of(0)));
+    names.refresh(HOME, as_of(1), attributes(HOME, libc::S_IFDIR, 2));
+    assert!(names.apply(change(1, 1, "", true)).contains(&Task::Name(HOME, b"done".into())));
+    assert_ne!(names.find(HOME, b"done"), Known::Absent);
+}
+
+#[test]
+fn after_lost_changes_a_folder_is_cached_only_when_home_has_confirmed_its_watch() {
+    let mut names = names();
+    names.apply(News { newest: 1, changes: None });
+    assert!(!names.miss(HOME, b"done", as_of(1)));
+    names.refresh(HOME, as_of(1), attributes(HOME, libc::S_IFDIR, 1));
+    assert!(names.miss(HOME, b"done", as_of(1)));
+}

@@ -1,0 +1,21 @@
+//! Clears the `O_NONBLOCK` that Node.js has set on its standard streams.
+//!
+//! Node.js does that itself at its exit, but then only for the guest's descriptions. The shell shares those at home, so its next command would fail
+//! with `EAGAIN`. The relay has descriptions of its own.
+
+use mosix_runtime::sys;
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+
+const PROGRAMS: [&str; 2] = ["node", "nodejs"];
+
+/// `stub` stands for a process that has left for good. Errors mean that it has been killed.
+pub(crate) fn restore(stub: i32) {
+    let link = |name: &str| std::fs::read_link(format!("/proc/{stub}/{name}")).unwrap_or_default();
+    if !link("exe").file_name().is_some_and(|name| PROGRAMS.iter().any(|program| name == *program)) {
+        return;
+    }
+    let pipes = (0..=libc::STDERR_FILENO).filter(|fd| link(&format!("fd/{fd}")).to_string_lossy().starts_with("pipe:"));
+    for pipe in pipes.filter_map(|fd| sys::take_descriptor(stub, fd).ok()) {
+        let _ = fcntl_getfl(&pipe).and_then(|flags| fcntl_setfl(&pipe, flags - OFlags::NONBLOCK));
+    }
+}
