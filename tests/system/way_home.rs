@@ -535,3 +535,27 @@ assert os.stat("own/file").st_size == 3
     fs::write(job.join("away"), "").unwrap();
     program.succeeds();
 }
+
+const SEMAPHORE: &str = r#"
+import ctypes
+libc, SEM_UNDO, IPC_RMID = ctypes.CDLL(None), 0x1000, 0
+step("home")
+assert libc.semop(number := libc.semget(0, 1, 0o600), struct.pack("Hhh", 0, 1, SEM_UNDO), 1) == 0
+step("taken")
+libc.semctl(number, 0, IPC_RMID)
+"#;
+
+#[test]
+fn lab_a_process_stays_with_a_semaphore_that_it_has_taken_back_home() {
+    let Some(bed) = Bed::boot("semhome", 3, false) else { return };
+    let job = separate(&bed);
+    let program = Program::start(&bed, "semaphore", SEMAPHORE);
+    program.reaches("home");
+    ["node2", "node1"].into_iter().for_each(|node| drop(bed.must_move(program.child.pid(), node)));
+    fs::write(job.join("home"), "").unwrap();
+    program.reaches("taken");
+    let why = bed.migrate(program.child.pid(), "node2").unwrap_err();
+    assert!(why.contains("System V semaphore"), "{why}");
+    fs::write(job.join("taken"), "").unwrap();
+    program.succeeds();
+}

@@ -1,6 +1,6 @@
 //! Exits of split-off processes that wait for their output. After wait(2) a shell runs the next command, which may write to the same pipe.
 //!
-//! More output can be under way than the pipe holds, and its reader may call wait(2) first. So the pipe is enlarged if the reader stalls, and at
+//! More output can be under way than the pipe holds, and its reader may call wait(2) first. So the pipe is enlarged after a while, and at
 //! once for a process that was killed.
 
 use std::time::{Duration, Instant};
@@ -11,8 +11,8 @@ use mosix_protocol::agent::{End, FromAgent};
 use super::channel::Channel;
 use crate::control::Sink;
 
-/// A reader that makes no room for this long has stalled.
-const STALL: Duration = Duration::from_secs(2);
+/// Time for which the reader may make room itself. The guest cannot move meanwhile.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// At most one exit for each placeholder.
 #[derive(Default)]
@@ -23,9 +23,8 @@ struct Exit {
     end: End,
     /// The channels with its output.
     pipes: Vec<u16>,
-    /// The bytes that were left at the last check, and the time at which that counts as a stall.
-    left: usize,
-    stall: Instant,
+    /// When these are enlarged next.
+    deadline: Instant,
 }
 
 impl PendingExits {
@@ -33,11 +32,11 @@ impl PendingExits {
     pub(super) fn add(&mut self, pid: i32, end: End, channels: &[Channel], now: Instant) {
         let marked = channels.iter().filter(|channel| channel.bytes_before_exit() > 0).map(Channel::id);
         let pipes = marked.filter(|id| self.0.iter().all(|exit| !exit.pipes.contains(id))).collect();
-        self.0.push(Exit { pid, end, pipes, left: 0, stall: now + STALL });
+        self.0.push(Exit { pid, end, pipes, deadline: now + PATIENCE });
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        self.0.iter().map(|exit| exit.stall).min()
+        self.0.iter().map(|exit| exit.deadline).min()
     }
 
     /// Reports the exits that need not wait any longer.
@@ -50,13 +49,9 @@ impl PendingExits {
 impl Exit {
     fn is_due(&mut self, channels: &mut [Channel], now: Instant) -> bool {
         let mut pipes: Vec<&mut Channel> = channels.iter_mut().filter(|channel| self.pipes.contains(&channel.id())).collect();
-        let left = pipes.iter().map(|pipe| pipe.bytes_before_exit()).sum();
-        if std::mem::replace(&mut self.left, left) != left {
-            self.stall = now + STALL;
-        }
         let is_killed = matches!(self.end, End::Signaled { .. });
-        if is_killed || now >= self.stall {
-            self.stall = now + STALL;
+        if is_killed || now >= self.deadline {
+            self.deadline = now + PATIENCE;
             pipes.iter_mut().for_each(|pipe| pipe.enlarge_for_exit());
         }
         is_killed || pipes.iter().all(|pipe| pipe.bytes_before_exit() == 0)
@@ -69,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    /// The number of reported exits, at once and after a stall. One process has written `bytes`, and a later one nothing.
+    /// The number of reported exits, at once and after the deadline. One process has written `bytes`, and a later one nothing.
     fn reported(bytes: usize, end: End) -> [usize; 2] {
         let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None, is_file: false };
         let (mut channel, (_, reader)) = Channel::open(spec).unwrap();
@@ -77,7 +72,7 @@ mod tests {
         let (mut exits, mut channels, mut sent, start) = (PendingExits::default(), [channel], Vec::new(), Instant::now());
         exits.add(7, end, &channels, start);
         exits.add(8, End::Exited(0), &channels, start);
-        let counts = [start, start + STALL].map(|now| exits.advance(&mut channels, now, &mut sent).map(|()| sent.len()).unwrap());
+        let counts = [start, start + PATIENCE].map(|now| exits.advance(&mut channels, now, &mut sent).map(|()| sent.len()).unwrap());
         assert_eq!((rustix::io::ioctl_fionread(reader), exits.due()), (Ok(bytes as u64), None));
         counts
     }

@@ -78,8 +78,8 @@ pub(crate) struct FileLayout {
     is_root_served: bool,
     /// Home does not serve all directories.
     has_direct: bool,
-    /// Pipes are served, which look like regular files to a program that is not patched.
-    has_pipes: bool,
+    /// The served pipes, each with its access mode. They look like regular files to the kernel, and to a program that is not patched.
+    pipes: Vec<(u16, i32)>,
     /// The served files whose position others can change, each with its access mode.
     shared: Vec<(u16, i32)>,
 }
@@ -95,7 +95,7 @@ impl FileLayout {
             .collect();
         Self {
             is_root_served,
-            has_pipes: setup.served.iter().any(|file| file.stream),
+            pipes: setup.served.iter().filter(|file| file.stream).map(|file| (file.id, file.access & libc::O_ACCMODE)).collect(),
             has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served),
             shared,
         }

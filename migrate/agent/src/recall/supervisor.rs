@@ -63,10 +63,11 @@ impl PendingProgram {
         let end = first.saturating_add(count);
         let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
         let program = filter::with_exemptions(&program, &own, has_network);
-        let needs_thunk = !self.site.is_home && self.files.is_root_served || self.files.has_pipes;
+        let pipes = shared_descriptors(&self.files.pipes, placed);
+        let needs_thunk = !self.site.is_home && self.files.is_root_served || !pipes.is_empty();
         let has_starts = needs_thunk && started::is_allowed(Path::new(&setup.images_dir));
         let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
-        let program = if self.files.has_pipes { filter::with_served_pipes(&program) } else { program };
+        let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
         let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.addresses(Kind::Values));
         ensure!(program.len() <= MAX_PROGRAM_BYTES, "it has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;

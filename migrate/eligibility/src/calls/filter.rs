@@ -117,30 +117,35 @@ pub fn with_exemptions(program: &[u8], own: &[Range<i32>], has_network: bool) ->
 /// its thread pointer, and lseek(2) with `SEEK_SET`, `SEEK_CUR` or `SEEK_END` on the first `MAX_OUTPUTS` file descriptors of `outputs`.
 #[must_use]
 pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> Vec<u8> {
-    let call = |number: i64, body: Vec<Instruction>| {
-        [vec![Instruction(LOAD, 0, 0, NUMBER), Instruction(IF_EQUAL, 0, body.len() as u8, number as u32)], body].concat()
-    };
     let mut native = Vec::new();
     if has_starts {
-        native.extend(call(libc::SYS_arch_prctl, vec![load(0), Instruction(IF_EQUAL, 0, 1, ARCH_SET_FS), HOLD]));
+        native.extend(if_call(libc::SYS_arch_prctl, vec![load(0), Instruction(IF_EQUAL, 0, 1, ARCH_SET_FS), HOLD]));
     }
     if !outputs.is_empty() {
-        let fds: Vec<_> = outputs.iter().take(MAX_OUTPUTS).flat_map(|fd| [Instruction(IF_EQUAL, 0, 1, fd.cast_unsigned()), HOLD]).collect();
+        let fds = hold_descriptors(outputs);
         let head = [load(2), Instruction(IF_ABOVE, fds.len() as u8 + 1, 0, libc::SEEK_END as u32), load(0)];
-        native.extend(call(libc::SYS_lseek, [&head[..], &fds].concat()));
+        native.extend(if_call(libc::SYS_lseek, [&head[..], &fds].concat()));
     }
     prepend_native(native, program)
 }
 
-/// Makes `program` hold the calls that read a pipe and that FUSE does not pass on: splice(2), sendfile(2) and `FIONREAD`.
+/// Makes `program` hold the calls that read a pipe and that FUSE does not pass on: splice(2), and on the first `MAX_OUTPUTS` of `pipes`
+/// sendfile(2) and `FIONREAD`. On other descriptors a signal must not interrupt these two.
 #[must_use]
-pub fn with_served_pipes(program: &[u8]) -> Vec<u8> {
-    let hold_if = |value: u32| [Instruction(IF_EQUAL, 0, 1, value), HOLD];
-    let mut native = vec![Instruction(LOAD, 0, 0, NUMBER)];
-    native.extend([libc::SYS_splice as u32, libc::SYS_sendfile as u32].into_iter().flat_map(hold_if));
-    native.extend([Instruction(IF_EQUAL, 0, 3, libc::SYS_ioctl as u32), load(1)]);
-    native.extend(hold_if(libc::FIONREAD as u32));
-    prepend_native(native, program)
+pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
+    let on_pipes = |argument| [vec![load(argument)], hold_descriptors(pipes)].concat();
+    let unread = [vec![load(1), Instruction(IF_EQUAL, 0, on_pipes(0).len() as u8, libc::FIONREAD as u32)], on_pipes(0)].concat();
+    let calls = [(libc::SYS_splice, vec![HOLD]), (libc::SYS_sendfile, on_pipes(1)), (libc::SYS_ioctl, unread)];
+    calls.into_iter().fold(program.to_vec(), |program, (number, body)| prepend_native(if_call(number, body), &program))
+}
+
+fn if_call(number: i64, body: Vec<Instruction>) -> Vec<Instruction> {
+    [vec![Instruction(LOAD, 0, 0, NUMBER), Instruction(IF_EQUAL, 0, body.len() as u8, number as u32)], body].concat()
+}
+
+/// Holds the call if the loaded argument is one of these.
+fn hold_descriptors(fds: &[i32]) -> Vec<Instruction> {
+    fds.iter().take(MAX_OUTPUTS).flat_map(|fd| [Instruction(IF_EQUAL, 0, 1, fd.cast_unsigned()), HOLD]).collect()
 }
 
 fn prepend_native(native: Vec<Instruction>, program: &[u8]) -> Vec<u8> {

@@ -49,6 +49,7 @@ pub use own::Own;
 pub use parse::{Device, Mapping, is_silly_rename};
 pub use semaphores::has_semaphores;
 pub use sys::shares_memory;
+pub use system_v::semaphore_users;
 pub use threads::{Thread, usable_cpus};
 pub use unix::{Connections, UnixSocket, connections, datagram_names};
 

@@ -12,13 +12,20 @@ const CALLS: [i64; 4] = [libc::SYS_semop, libc::SYS_semtimedop, libc::SYS_msgsnd
 
 /// Marks those of `members` that use some. A kernel without them has no such files.
 pub(super) fn survey(members: &mut [&mut Facts]) {
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/sysvipc/{name}")).unwrap_or_default();
-    let (sets, queues) = (read("sem"), read("msg"));
-    let changed = semaphores(&sets).take(MAX_SEMAPHORES).filter_map(|(set, number)| sys::last_user(set, number));
-    let users: BTreeSet<i32> = queue_users(&queues).chain(changed).collect();
+    let users: BTreeSet<i32> = queue_users(&list("msg")).chain(semaphore_users()).collect();
     for facts in members {
         facts.system_v = users.contains(&facts.pid) || facts.threads.iter().any(|thread| waits(thread.tid));
     }
+}
+
+/// The PID of the last user of each System V semaphore.
+#[must_use]
+pub fn semaphore_users() -> BTreeSet<i32> {
+    semaphores(&list("sem")).take(MAX_SEMAPHORES).filter_map(|(set, number)| sys::last_user(set, number)).collect()
+}
+
+fn list(name: &str) -> String {
+    std::fs::read_to_string(format!("/proc/sysvipc/{name}")).unwrap_or_default()
 }
 
 fn waits(tid: i32) -> bool {

@@ -61,6 +61,8 @@ pub(crate) struct Shared {
     writers: Mutex<BTreeSet<(u16, i32)>>,
     /// Files with locks of any kind, now or earlier.
     locked: Mutex<BTreeSet<u16>>,
+    /// Those of them on which a process has asked for a POSIX lock here.
+    with_record_locks: Mutex<BTreeSet<u16>>,
     polls: Polls,
     pub(crate) cache: Cache,
     pub(crate) outputs: WriteBehind,
@@ -96,6 +98,7 @@ impl Shared {
             lockers: Mutex::default(),
             writers: Mutex::default(),
             locked: Mutex::default(),
+            with_record_locks: Mutex::default(),
             polls: Polls::default(),
             backings: Mutex::default(),
             unlocks: Unlocks::default(),
@@ -256,6 +259,7 @@ impl Shared {
         then: impl FnOnce(Result<Done, i32>) + Send + 'static,
     ) {
         let (shared, node) = (self.clone(), self.node_of(file));
+        crate::lock(&self.with_record_locks).extend(matches!(lock.owner, Owner::Process(_)).then_some(node));
         let answer = move |route| {
             let Route::Home(ticket) = route else { return then(Ok(Done::Nothing)) };
             // The moment is taken before the question.
@@ -534,8 +538,13 @@ impl Shared {
         if is_used || maps::anybody(|pid| maps::has_mapped(pid, handle.node)) {
             return;
         }
-        // The cache reads through any description, and none of a cached file is shared at home.
-        if self.is_cached(file) { self.unlock_description(file) } else { self.close_where(handle.node, |bound| bound.file == file) }
+        if self.is_cached(file) {
+            // The cache reads through any description, and none of a cached file is shared at home.
+            self.unlock_description(file);
+        } else if !lock(&self.with_record_locks).contains(&handle.node) {
+            // All stubs close it, which would end their POSIX locks on the file.
+            self.close_where(handle.node, |bound| bound.file == file);
+        }
     }
 
     /// Closes these descriptions of a file at home.

@@ -9,6 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use mosix_commit::MigrationId;
 use mosix_criu::freezer::Freezer;
+use mosix_eligibility::facts::semaphore_users;
 use mosix_eligibility::in_progress::unfinished_call;
 use mosix_files::trees::shared_deleted_file;
 use mosix_model::Features;
@@ -209,6 +210,10 @@ impl Check for HopCheck {
             bail!(MoveError::transient(
                 "the process has started a program or loaded a library, which may use CPU features that the destination lacks; try again"
             ));
+        }
+        // The kernel would apply its `SEM_UNDO` adjustments when the original ends.
+        if self.at_home.as_ref().is_some_and(|freezer| !semaphore_users().is_disjoint(&freezer.members().into_iter().collect())) {
+            bail!("the process uses a System V semaphore of its home: it can move when that is removed");
         }
         if let Some((name, pid)) =
             self.at_home.as_ref().filter(|_| self.part.is_none()).and_then(|freezer| shared_deleted_file(&freezer.members()))

@@ -223,14 +223,16 @@ impl Behind {
         self.steps.front().is_some_and(|taken| taken.number <= seen)
     }
 
-    /// Something was not done, and the file is neither released nor synchronized.
+    /// Something was not done, and the guest may not know that.
     pub(super) fn has_errors(&self) -> bool {
         self.files.values().any(|file| file.error.is_some())
     }
 
-    /// Why something was not done. Each close(2) reports it, because CRIU and child processes close their duplicates without checking.
-    pub(super) fn error(&self, handle: u64) -> Option<i32> {
-        self.files.get(&handle)?.error
+    /// Why something was not done. Until a write has reported it each close(2) does, because CRIU and child processes close their duplicates
+    /// without checking.
+    pub(super) fn error_at_close(&mut self, handle: u64) -> Option<i32> {
+        let file = self.files.get_mut(&handle)?;
+        if file.has_failed { file.error.take() } else { file.error }
     }
 
     /// The same for fsync(2), which reports it once.

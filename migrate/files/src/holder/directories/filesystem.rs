@@ -468,7 +468,7 @@ impl Filesystem for TreeSystem {
         }
         let last = lock(&self.0.behind).last_of(|other| other == node.0);
         self.0.store_then(last, move || {
-            let error = lock(&guest.behind).error(handle.0);
+            let error = lock(&guest.behind).error_at_close(handle.0);
             guest.may_close(node.0, handle.0);
             guest.unlock_then(user, (node.0, handle.0), tid, move || match error {
                 Some(error) => reply.error(Errno::from_i32(error)),

@@ -364,6 +364,11 @@ impl Names {
         }
     }
 
+    /// Whether a name has led to `node`, even if the names of its folder are not cached.
+    pub(super) fn may_lead_to(&self, folder: u64, name: &[u8], node: u64) -> bool {
+        self.named(folder, name) == Some(node) || self.nodes.get(&node).is_some_and(|node| node.parent == folder && node.name == name)
+    }
+
     /// The guest has removed a name.
     pub(super) fn remove(&mut self, folder: u64, name: &[u8], moment: Moment) {
         self.link(folder, name, moment, Link::Absent);

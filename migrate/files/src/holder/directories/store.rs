@@ -184,7 +184,6 @@ impl Guest {
         }
         let names = lock(&self.names);
         let at = |place: &Place| Some(names.number_of(&place.inode));
-        let named = |entry: &Entry| names.named(names.number_of(&entry.folder.inode), &entry.name);
         let of = |handle: u64| lock(&self.files).get(&handle).map(|file| file.node);
         let file = match call {
             Call::Root(_)
@@ -212,9 +211,11 @@ impl Guest {
             | Call::Lock { .. }
             | Call::LockAndCheck { .. } => return lock(&self.behind).last(),
             Call::Open { flags, .. } if flags & libc::O_TRUNC != 0 => return lock(&self.behind).last(),
-            Call::Look(entry) if named(entry).is_some() => named(entry),
-            // A name that is not cached may be that of any file in its folder.
-            Call::List { folder, .. } | Call::Look(Entry { folder, .. }) => {
+            Call::Look(Entry { folder, name }) => {
+                let folder = names.number_of(&folder.inode);
+                return lock(&self.behind).last_of(|node| names.may_lead_to(folder, name, node));
+            }
+            Call::List { folder, .. } => {
                 let folder = names.number_of(&folder.inode);
                 return lock(&self.behind).last_of(|node| names.parent(node) == folder);
             }
