@@ -63,7 +63,7 @@ fn reported_changes_are_forgotten_here_and_in_the_kernel() {
     assert_eq!(names.find(HOME, b"c"), Known::AskName);
     let all = names.apply(News { newest: 9, changes: None });
     assert!(all.contains(&Task::Name(HOME, b"b".into())) && all.contains(&Task::Attributes(21)));
-    assert_eq!(names.find(HOME, b"b"), Known::AskName);
+    assert_eq!(names.find(HOME, b"b"), Known::AskFolder, "a listing renews the watch");
 }
 
 #[test]
