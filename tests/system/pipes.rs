@@ -271,3 +271,30 @@ fn lab_who_ends_while_a_hop_begins_keeps_its_status_and_its_unread_output() {
     assert_eq!(bed::status(&mut child).code(), Some(7));
     bed.assert_nothing_left();
 }
+
+/// The kernel never interleaves writes of up to `PIPE_BUF` bytes, whatever they contain.
+#[test]
+fn lab_records_of_several_writers_are_never_split() {
+    const RECORDS: usize = 20_000;
+    const WRITER: &str = r#"my $record = "\n\0\0\0\0" x 20; <STDIN>; syswrite STDOUT, $record for 1 .. $ARGV[0]"#;
+    let Some(bed) = Bed::boot("records", 2, false) else { return };
+    let ((stdin, start), (mut reader, mut writer)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+    let argv = ["perl", "-e", WRITER, &RECORDS.to_string()].map(Into::into).to_vec();
+    let mut child = bed.start(bed.program("records", argv).stdin(stdin).stdout(writer.try_clone().unwrap()));
+    bed.must_move(child.pid(), "node2");
+    let (theirs, ours) = (b"\n\0\0\0\0".repeat(20), [b'x'; 100]);
+    let counter = thread::spawn(move || {
+        let mut record = [0; 100];
+        let records = std::iter::from_fn(|| reader.read_exact(&mut record).is_ok().then_some(record));
+        records.filter(|record| *record != ours).map(|record| record[..] == theirs).collect::<Vec<bool>>()
+    });
+    drop(start);
+    let status = bed::eventually("the writer exits", || {
+        (0..RECORDS).for_each(|_| writer.write_all(&ours).unwrap());
+        child.try_wait().unwrap().ok_or_else(|| "it runs".into())
+    });
+    drop(writer);
+    assert!(status.success());
+    let are_whole = counter.join().unwrap();
+    assert_eq!((are_whole.len(), are_whole.iter().position(|is_whole| !is_whole)), (RECORDS, None));
+}

@@ -1,50 +1,105 @@
-//! Lines in a pipe in which several write.
+//! Relays data from one pipe to another without splitting an atomic write.
 //!
-//! Up to 4096 bytes (PIPE_BUF) that are written at once nobody else's come in between, and programs that share a pipe rely on that for their lines. What we carry from one pipe to another are many
-//! of these together: so nothing is cut within a line, neither where it is read nor where it is written.
+//! pipe(7) promises that a write of up to `PIPE_BUF` bytes is not interleaved with other writers' data. The kernel puts such a write into one
+//! of the pipe's page buffers, so a relay keeps the promise if it splits data only between buffers. A message therefore consists of full
+//! buffers, followed by at most one that is not full.
+//!
+//! Longer writes of text span buffers, and programs rely on their lines, too. So a buffer that ends within a line does not end a message, and
+//! text is split behind a newline.
 
+use std::cell::OnceCell;
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::OwnedFd;
 
-use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, tee};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, tee};
 
 use super::{CHUNK_BYTES, read_with};
 
-const PIPE_BUF: usize = 4096;
-/// NUL counts where there is no newline, as in the output of `find -print0`.
-const LINE_ENDS: [u8; 2] = *b"\n\0";
+const PIPE_BUF: usize = libc::PIPE_BUF;
 
-/// What of `bytes` to write into a pipe at a time.
+/// The part of a message to write into a pipe with one call. The kernel splits it only between pages.
 #[must_use]
 pub fn in_lines(bytes: &[u8]) -> &[u8] {
-    match bytes.get(..PIPE_BUF) {
-        Some(most) if bytes.len() > PIPE_BUF => {
-            LINE_ENDS.iter().find_map(|end| most.iter().rposition(|byte| byte == end)).map_or(most, |end| &most[..=end])
-        }
-        _ => bytes,
+    if bytes.len() <= PIPE_BUF {
+        return bytes;
     }
+    &bytes[..end_of_last_line(&bytes[..PIPE_BUF]).unwrap_or(bytes.len() - bytes.len() % PIPE_BUF)]
 }
 
-/// Reads what is in a pipe; if that is more than [`CHUNK_BYTES`], so much and the rest of a line.
+/// `None` unless `bytes` are text with a newline.
+fn end_of_last_line(bytes: &[u8]) -> Option<usize> {
+    const BELL: u8 = 7;
+    let newline = bytes.iter().rposition(|byte| *byte == b'\n')?;
+    (bytes.iter().min() >= Some(&BELL)).then_some(newline + 1)
+}
+
+/// Reads one message from a pipe in non-blocking mode: at most [`CHUNK_BYTES`], and the rest of a line. The pipe may have more.
 ///
 /// # Errors
 /// Those of read(2). Nothing is read then.
 pub fn read_lines(mut pipe: &File) -> io::Result<Vec<u8>> {
-    let mut bytes = read_with(CHUNK_BYTES, |room| pipe.read(room))?;
-    if bytes.len() == CHUNK_BYTES && bytes.last() != Some(&b'\n') {
-        let mut rest = vec![0; rest_of_line(pipe).unwrap_or(0)];
-        let count = pipe.read(&mut rest).unwrap_or(0);
-        bytes.extend_from_slice(&rest[..count]);
+    // All that is in a pipe consists of whole writes.
+    if let Ok(all @ 1..=PIPE_BUF) = rustix::io::ioctl_fionread(pipe).map(|bytes| bytes as usize) {
+        return read_with(all, |room| pipe.read(room));
     }
-    Ok(bytes)
+    let mut message = Vec::new();
+    loop {
+        let start = message.len();
+        match read_buffer(pipe, &mut message) {
+            Err(error) if start == 0 => return Err(error),
+            Err(_) | Ok(0) => return Ok(message),
+            Ok(_) => {}
+        }
+        let buffer = &message[start..];
+        let is_within_line = end_of_last_line(buffer).is_some_and(|end| end < buffer.len());
+        if is_within_line && message.len() >= CHUNK_BYTES {
+            read_rest_of_line(pipe, &mut message);
+        }
+        if message.len() >= CHUNK_BYTES || !is_within_line && message.len() - start != PIPE_BUF {
+            return Ok(message);
+        }
+    }
 }
 
-/// Looks at what comes next, which stays there.
-fn rest_of_line(pipe: &File) -> io::Result<usize> {
-    let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-    let mut next = vec![0; tee(pipe, write, PIPE_BUF, SpliceFlags::NONBLOCK)?];
-    File::from(read).read_exact(&mut next)?;
-    Ok(LINE_ENDS.iter().find_map(|end| next.iter().position(|byte| byte == end)).map_or(0, |end| end + 1))
+fn read_buffer(mut pipe: &File, message: &mut Vec<u8>) -> io::Result<usize> {
+    let start = message.len();
+    let length = match peek(pipe, message) {
+        Ok(length) => length,
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
+        // Without a second pipe, a page is the best guess.
+        Err(_) => PIPE_BUF,
+    };
+    message.resize(start + length, 0);
+    let count = pipe.read(&mut message[start..]);
+    message.truncate(start + *count.as_ref().unwrap_or(&0));
+    count
+}
+
+fn read_rest_of_line(mut pipe: &File, message: &mut Vec<u8>) {
+    let start = message.len();
+    let _ = peek(pipe, message);
+    let rest = message[start..].iter().position(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
+    let count = pipe.read(&mut message[start..start + rest]).unwrap_or(0);
+    message.truncate(start + count);
+}
+
+/// Appends the pipe's first buffer, which stays there. tee(2) copies just that into a pipe with room for one.
+fn peek(pipe: &File, message: &mut Vec<u8>) -> io::Result<usize> {
+    thread_local!(static SLOT: OnceCell<(OwnedFd, OwnedFd)> = const { OnceCell::new() });
+    SLOT.with(|slot| {
+        let (reader, writer) = match slot.get() {
+            Some(ends) => ends,
+            None => {
+                let ends = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+                fcntl_setpipe_size(&ends.1, PIPE_BUF)?;
+                slot.get_or_init(|| ends)
+            }
+        };
+        let (start, length) = (message.len(), tee(pipe, writer, PIPE_BUF, SpliceFlags::NONBLOCK)?);
+        message.resize(start + length, 0);
+        Ok(rustix::io::read(reader, &mut message[start..])?)
+    })
 }
 
 /// Makes room in a pipe for `bytes` more, as far as the kernel allows: without `CAP_SYS_RESOURCE`, up to `pipe-max-size`.
@@ -61,34 +116,70 @@ pub fn enlarge_pipe(pipe: std::os::fd::BorrowedFd<'_>, bytes: usize) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::io::Write;
 
     use super::*;
 
-    #[test]
-    fn a_line_is_read_whole_however_full_the_pipe_is() {
-        let (read, mut write) = io::pipe().unwrap();
-        rustix::pipe::fcntl_setpipe_size(&write, 4 * CHUNK_BYTES).unwrap();
-        let text: String = (0..CHUNK_BYTES / 4).map(|number| format!("{number}\n")).collect();
-        write.write_all(text.as_bytes()).unwrap();
-        drop(write);
-        let read = File::from(std::os::fd::OwnedFd::from(read));
-        let parts: Vec<Vec<u8>> = std::iter::from_fn(|| read_lines(&read).ok().filter(|part| !part.is_empty())).collect();
-        assert!(parts.len() > 1 && parts.iter().all(|part| part.ends_with(b"\n") && part.len() < CHUNK_BYTES + PIPE_BUF));
-        assert_eq!(parts.concat(), text.as_bytes());
+    /// Makes these writes to a pipe, and returns the offsets at which a relay lets other writers in.
+    fn splits(writes: &[Vec<u8>]) -> BTreeSet<usize> {
+        let (reader, mut writer) = io::pipe().unwrap();
+        fcntl_setpipe_size(&writer, 1 << 20).unwrap();
+        writes.iter().for_each(|bytes| writer.write_all(bytes).unwrap());
+        drop(writer);
+        let (reader, mut relayed, mut splits) = (File::from(OwnedFd::from(reader)), Vec::new(), BTreeSet::new());
+        while let Some(message) = Some(read_lines(&reader).unwrap()).filter(|message| !message.is_empty()) {
+            assert!(message.len() <= CHUNK_BYTES + 2 * PIPE_BUF);
+            let mut rest = message.as_slice();
+            while !rest.is_empty() {
+                // A full pipe accepts only some of the pages.
+                for page in in_lines(rest).chunks(PIPE_BUF) {
+                    relayed.extend_from_slice(page);
+                    splits.insert(relayed.len());
+                    rest = &rest[page.len()..];
+                }
+            }
+        }
+        assert!(relayed == writes.concat());
+        splits
+    }
+
+    fn assert_whole(writes: &[Vec<u8>]) {
+        let ends = writes.iter().scan(0, |end, bytes| {
+            *end += bytes.len();
+            Some(*end)
+        });
+        assert!(splits(writes).is_subset(&ends.collect()));
     }
 
     #[test]
-    fn no_line_is_cut_that_a_pipe_takes_at_once() {
-        let text: String = (0..5000).map(|number| format!("{number}\n")).collect();
-        let (mut left, mut pieces) = (text.as_bytes(), 0);
-        while !left.is_empty() {
-            let piece = in_lines(left);
-            assert!(piece.len() <= 4096 && piece.ends_with(b"\n"));
-            (left, pieces) = (&left[piece.len()..], pieces + 1);
+    fn binary_records_are_never_split() {
+        for size in [8, 64, 100, 3000, PIPE_BUF] {
+            assert_whole(
+                &(0..300_000 / size).map(|number| (number..number + size).map(|it| (it % 11) as u8).collect()).collect::<Vec<_>>(),
+            );
         }
-        assert_eq!(pieces, 6);
-        assert_eq!(in_lines(&b"name\0".repeat(1000)).len(), 4095);
-        assert_eq!((in_lines(&[0; 5000]).len(), in_lines(b"").len(), in_lines(&[b'\n'; 4096]).len()), (4096, 0, 4096));
+    }
+
+    #[test]
+    fn records_of_several_lines_are_never_split() {
+        assert_whole(&(0..5000).map(|number| format!(">{number}\n{}\n", "ACGT".repeat(number % 30)).into_bytes()).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn long_writes_of_text_are_split_between_lines() {
+        let lines: Vec<String> = (0..50_000).map(|number| format!("{number}\n")).collect();
+        let text = lines.concat().into_bytes();
+        for count in [900, 1500, lines.len()] {
+            let writes: Vec<Vec<u8>> = lines.chunks(count).map(|lines| lines.concat().into_bytes()).collect();
+            assert!(splits(&writes).iter().all(|end| text[end - 1] == b'\n'), "{count} lines in each write");
+        }
+    }
+
+    #[test]
+    fn bulk_data_is_relayed_in_large_pieces() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(&vec![0; CHUNK_BYTES]).unwrap();
+        assert_eq!(in_lines(&read_lines(&File::from(OwnedFd::from(reader))).unwrap()).len(), CHUNK_BYTES);
     }
 }

@@ -482,7 +482,7 @@ pub(crate) fn read_some(from: &mut impl Read, most: usize) -> Output {
     output(|| read_with(most, |room| from.read(room)))
 }
 
-/// Reads from a pipe, whatever credit there is: so no line is cut in which another process could write.
+/// Reads from a pipe, whatever credit there is, so that no atomic write is split.
 fn read_pipe(pipe: &File) -> Output {
     output(|| read_lines(pipe))
 }

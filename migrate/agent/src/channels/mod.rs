@@ -25,7 +25,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use mosix_criu::freezer::Freezer;
 use mosix_criu::images::sockets::Replaced;
-use mosix_protocol::agent::{CHUNK_BYTES, ChannelSpec, Direction, End, FromAgent};
+use mosix_protocol::agent::{ChannelSpec, Direction, End, FromAgent};
 use nix::poll::PollFlags;
 
 use crate::control::Sink;
@@ -149,26 +149,33 @@ impl Channels {
     /// Sends all output for which there is credit.
     fn drain(&mut self, shim: &mut impl OutputSink) -> Result<()> {
         for index in 0..self.all.len() {
-            while self.forward_output(index, shim)? {}
+            while self.forward_output(index, shim)?.is_some() {}
         }
         Ok(())
     }
 
     fn drain_pipes_once(&mut self, shim: &mut impl OutputSink) -> Result<()> {
         for index in 0..self.all.len() {
-            for _ in 0..self.all.get(index).map_or(0, Channel::waiting_bytes).div_ceil(CHUNK_BYTES) {
-                self.forward_output(index, shim)?;
+            let mut left = self.all.get(index).map_or(0, Channel::waiting_bytes);
+            while left > 0
+                && let Some(sent) = self.forward_output(index, shim)?
+            {
+                left = left.saturating_sub(sent);
             }
         }
         Ok(())
     }
 
-    /// Sends one message. Returns whether it contained data.
-    fn forward_output(&mut self, index: usize, shim: &mut impl OutputSink) -> Result<bool> {
-        let Some(channel) = self.all.get_mut(index) else { return Ok(false) };
+    /// Sends one message. Returns the length of its data, if it had any.
+    fn forward_output(&mut self, index: usize, shim: &mut impl OutputSink) -> Result<Option<usize>> {
+        let Some(channel) = self.all.get_mut(index) else { return Ok(None) };
         let id = channel.id();
         match channel.take_output(self.init) {
-            Output::Bytes(bytes) => return self.send_data(id, bytes, shim).map(|()| true),
+            Output::Bytes(bytes) => {
+                let length = bytes.len();
+                shim.send_output(FromAgent::Data { id, bytes })?;
+                return self.pending.advance(id, length, shim).map(|()| Some(length));
+            }
             Output::WroteAll => shim.send(FromAgent::WroteAll { id })?,
             Output::Eof => {
                 self.pending.advance(id, usize::MAX, shim)?;
@@ -181,13 +188,7 @@ impl Channels {
             }
             Output::Nothing => {}
         }
-        Ok(false)
-    }
-
-    fn send_data(&mut self, id: u16, bytes: Vec<u8>, shim: &mut impl OutputSink) -> Result<()> {
-        let length = bytes.len();
-        shim.send_output(FromAgent::Data { id, bytes })?;
-        self.pending.advance(id, length, shim)
+        Ok(None)
     }
 
     /// Home has descriptors for this channel.

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::rc::Rc;
 
+use mosix_protocol::agent::read_lines;
 use mosix_protocol::agent::socket::Received;
-use mosix_protocol::agent::{CHUNK_BYTES, read_lines};
 use tokio::io::unix::AsyncFd;
 
 use super::ChannelEvent;
@@ -59,13 +59,13 @@ pub(super) async fn forward_input(id: u16, source: &Source, shortcut: &DataPath)
         };
         match input {
             Input::Bytes(bytes) => {
-                // A short read means that the pipe is empty; another read would only confirm that.
+                direct.send_input(id, bytes);
+                // Cheaper than another turn of this loop.
                 if let Source::Pipe(file) = source
-                    && bytes.len() < CHUNK_BYTES
+                    && rustix::io::ioctl_fionread(file) == Ok(0)
                 {
                     clear_readiness(file);
                 }
-                direct.send_input(id, bytes);
             }
             Input::Nothing => {}
             other => return Some(Event::Channel(ChannelEvent::Input(id, other))),
@@ -84,7 +84,7 @@ pub(super) fn read_socket(socket: &Socket, most: usize) -> Input {
     }
 }
 
-/// The guest's pipe may have other writers, so lines must not be split, even if they exceed the window.
+/// The guest's pipe may have other writers, so atomic writes must not be split, even if they exceed the window.
 pub(super) fn read_pipe(file: &AsyncFd<File>) -> Input {
     input_of(file, read_lines(file.get_ref()))
 }
