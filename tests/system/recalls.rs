@@ -143,3 +143,23 @@ fn lab_a_call_fails_if_its_process_cannot_come_home() {
         if events.contains("shmget(2) has failed") { Ok(()) } else { Err(events) }
     });
 }
+
+/// Each program reads a file that its caller cannot.
+#[test]
+fn lab_set_id_and_execute_only_programs_run_at_home() {
+    const SCRIPT: &str = r#"cd /srv/job; echo secret >secret; chmod 600 secret; chmod 755 .
+        install -m 4755 /usr/bin/cat set-user-id; install -m 711 /usr/bin/echo execute-only
+        exec setpriv --reuid 65534 --regid 65534 --clear-groups bash -c 'echo ready; while read -r line; do eval "$line" 2>&1; done'"#;
+    let Some(bed) = Bed::boot("set-id", 3, false) else { return };
+    separate(&bed);
+    let ((stdin, orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+    let child = bed.start(bed.script("set-id", SCRIPT, &[]).stdin(stdin).stdout(stdout));
+    let mut shell = Side { child, orders, answers: BufReader::new(answers) };
+    assert_eq!(shell.run(":"), "ready");
+    for command in ["./set-user-id secret", "./execute-only ran", "{ chage -l nobody 2>&1; echo $?; } | tail -n 1"] {
+        let (pid, unmoved) = (shell.child.pid(), shell.run(command));
+        eventually("it moves", || bed.migrate(pid, "node2"));
+        assert_eq!(shell.run(command), unmoved, "{command}");
+        eventually(command, || if bed.place_of(pid) == "node1" && !bed.is_moving(pid) { Ok(()) } else { Err(bed.place_of(pid)) });
+    }
+}

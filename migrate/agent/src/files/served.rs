@@ -376,7 +376,8 @@ fn serve(
     setsid()?;
     ignore_terminal_signals()?;
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
-    let hooks = Hooks::default().with_direct(direct).with_memory(memory).on_special_file(crate::recall::special::on_lookup());
+    let hooks = Hooks::default().with_direct(direct).with_memory(memory);
+    let hooks = crate::recall::special::with_callbacks(hooks);
     let hooks = hooks.before_write(pid_files::before_write(pid_fence, new_pids));
     Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)
 }

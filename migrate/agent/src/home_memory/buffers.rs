@@ -51,9 +51,20 @@ fn addresses(tid: i32, number: i64, arguments: &[u64; 6]) -> Vec<u64> {
         // `aio_buf` of each `struct iocb`.
         libc::SYS_io_submit => fields(third, second, 1, 0).into_iter().flat_map(|request| fields(request, 1, 4, 3)).collect(),
         libc::SYS_futex_waitv => fields(first, second, 3, 1),
+        libc::SYS_execve => [vec![first, third], strings(tid, second), strings(tid, third)].concat(),
+        libc::SYS_execveat => [vec![third, fourth], strings(tid, third), strings(tid, fourth)].concat(),
+        libc::SYS_ioctl => return [vec![third], words(tid, third, size_of::<libc::ifreq>() / 8)].concat(),
         _ => return pointer_arguments(number).iter().map(|index| arguments[*index]).collect(),
     };
     [vec![second], indirect].concat()
+}
+
+/// An array of pointers that ends with a null pointer.
+fn strings(tid: i32, array: u64) -> Vec<u64> {
+    /// execve(2) refuses more than 6 MiB of arguments.
+    const MAX_PAGES: u64 = 6 << 8;
+    let pages = (0..MAX_PAGES).map(|page| words(tid, array.wrapping_add(page << 12), 512)).take_while(|words| !words.is_empty());
+    pages.flatten().take_while(|pointer| *pointer != 0).collect()
 }
 
 fn words(tid: i32, address: u64, count: usize) -> Vec<u64> {
@@ -83,5 +94,8 @@ mod tests {
         assert_eq!([1, 2].map(|count| finds(libc::SYS_recvmmsg, [3, at(&messages), count])), [false, true]);
         assert!(finds(libc::SYS_sendmsg, [3, at(&named), 0]) && finds(libc::SYS_io_submit, [0, 1, at(&requests)]));
         assert!(finds(libc::SYS_futex_waitv, [at(&waiters), 2, 0]));
+        let strings = [vec![8; 600], vec![VALUE, 0]].concat();
+        assert!(finds(libc::SYS_execve, [8, 0, at(&strings)]) && !finds(libc::SYS_execve, [8, at(&[8, 0, VALUE]), 0]));
+        assert!(finds(libc::SYS_ioctl, [3, libc::SIOCGIFCONF, at(&[64, VALUE])]));
     }
 }

@@ -1,12 +1,13 @@
 //! Recalls a guest that opens a FIFO or a device in a served directory, or sends to a socket there. This node's kernel would do that by itself; the
-//! file server only sees the lookup of the name, and holds it.
+//! file server only sees the lookup of the name, and holds it. It also holds execve(2) of a program that only home can execute.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use mosix_eligibility::calls;
-use mosix_files::trees::{OnSpecialFile, SpecialKind, SpecialLookup};
+use mosix_files::Hooks;
+use mosix_files::trees::{PrivilegedStart, SpecialKind, SpecialLookup};
 use mosix_protocol::agent::HeldCall;
 use mosix_sys::procfs;
 
@@ -16,19 +17,32 @@ use super::register::{self, Ending};
 const SLEEP_LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
-/// The callback for the file server. Its thread starts with the first lookup; the queue holds at most one lookup of each thread.
-pub(crate) fn on_lookup() -> OnSpecialFile {
+/// Adds the callbacks for the file server.
+pub(crate) fn with_callbacks(hooks: Hooks) -> Hooks {
+    hooks.on_special_file(in_thread(answer, SpecialLookup::fail)).on_privileged_program(in_thread(recall_start, PrivilegedStart::fail))
+}
+
+/// A callback whose thread starts with the first request. Its queue holds at most one request of each of the guest's threads.
+fn in_thread<T: Send + 'static>(answer: fn(T), fail: fn(T, i32)) -> Arc<dyn Fn(T) + Send + Sync> {
     let queue = OnceLock::new();
-    Arc::new(move |lookup| {
+    Arc::new(move |request| {
         let start = || {
             let (queue, queued) = mpsc::channel();
             std::thread::Builder::new().spawn(move || queued.into_iter().for_each(answer)).map(|_| queue)
         };
         match queue.get_or_init(start) {
-            Ok(queue) => drop(queue.send(lookup)),
-            Err(_) => lookup.fail(libc::ENOMEM),
+            Ok(queue) => drop(queue.send(request)),
+            Err(_) => fail(request, libc::ENOMEM),
         }
     })
+}
+
+fn recall_start(start: PrivilegedStart) {
+    let call = HeldCall::new("execve(2)", &start.path.display().to_string(), false);
+    register::hold(start.tid.cast_signed(), call, libc::EIO, |ending| match ending {
+        Ending::Interrupted => start.fail(libc::EINTR),
+        Ending::Failed(errno) => start.fail(errno),
+    });
 }
 
 fn answer(lookup: SpecialLookup) {

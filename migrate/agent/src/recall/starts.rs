@@ -32,6 +32,8 @@ impl Starts {
         let recall = |stay| Some(HeldCall { stay, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
         match self.patcher.prepare(call.tid, devices()) {
             Ok(_) if is_home => {}
+            // Home would serve its files with the permissions of the group's user.
+            Ok(_) if is_privileged(call.tid) => return recall(Stay::ForAWhile),
             Ok(Started::Patched) if is_among(&DEBUGGERS) => return recall(Stay::ForAWhile),
             // The filter misses the `stat` calls of a program that lies among the libraries. The next move gives it that program's addresses.
             Ok(Started::WithoutLibrary) if !is_program_address(call.address) && !is_among(&LDCONFIG) => return recall(Stay::IfRepeated),
@@ -49,4 +51,11 @@ impl Starts {
         }
         None
     }
+}
+
+/// Whether execve(2) has given the process another user, group or capabilities: see `AT_SECURE` in getauxval(3).
+fn is_privileged(pid: i32) -> bool {
+    let vector = std::fs::read(format!("/proc/{pid}/auxv")).unwrap_or_default();
+    let words: Vec<u64> = vector.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect();
+    words.as_chunks().0.contains(&[libc::AT_SECURE, 1])
 }

@@ -14,6 +14,7 @@ pub(crate) mod locks;
 pub(crate) mod mappings;
 pub(crate) mod mount_points;
 pub(crate) mod names;
+pub(crate) mod programs;
 pub(crate) mod renamed;
 pub(crate) mod served_locks;
 pub(crate) mod special;

@@ -26,7 +26,7 @@ use super::kernel::Kernel;
 use super::shared::Shared;
 use crate::protocol::{Placed, receive, send};
 use crate::trees::nameless::Nameless;
-use crate::trees::{Descriptor, Guest, OnSpecialFile, TreeSystem, locked_descriptors, locked_file, locked_mapping};
+use crate::trees::{Descriptor, Guest, OnPrivilegedProgram, OnSpecialFile, TreeSystem, locked_descriptors, locked_file, locked_mapping};
 
 /// Requests of the guest that are worked on at a time, but for those that wait for somebody.
 const THREADS: usize = 4;
@@ -210,6 +210,7 @@ pub struct ServedTrees {
 #[derive(Clone, Default)]
 pub struct Hooks {
     on_special_file: Option<OnSpecialFile>,
+    on_privileged_program: Option<OnPrivilegedProgram>,
     before_write: Option<BeforeWrite>,
     direct: Vec<String>,
     memory: Option<Arc<UnixStream>>,
@@ -249,6 +250,13 @@ impl Hooks {
     #[must_use]
     pub fn on_special_file(mut self, callback: OnSpecialFile) -> Self {
         self.on_special_file = Some(callback);
+        self
+    }
+
+    /// Passes each execve(2) of a set-ID or execute-only program in a served tree to `callback`. Without one they fail with `EACCES`.
+    #[must_use]
+    pub fn on_privileged_program(mut self, callback: OnPrivilegedProgram) -> Self {
+        self.on_privileged_program = Some(callback);
         self
     }
 }
@@ -385,6 +393,9 @@ fn serve_trees(
     }
     if let Some(callback) = hooks.on_special_file {
         let _ = trees.on_special_file.set(callback);
+    }
+    if let Some(callback) = hooks.on_privileged_program {
+        let _ = trees.on_privileged_program.set(callback);
     }
     let session = Session::from_fd(TreeSystem(trees.clone()), device, SessionACL::All, config())?;
     let (orders, worker) = (trees.open(), trees.clone());

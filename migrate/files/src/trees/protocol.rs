@@ -7,6 +7,9 @@ use crate::protocol::Lock;
 /// Most bytes of names and attributes in one [`Value::Listing`], and of names in one [`News`].
 pub const MAX_LISTING_BYTES: usize = 192 << 10;
 
+/// The kernel's flag (`__FMODE_EXEC`) of a file that is opened to be run.
+pub(crate) const EXECUTES: i32 = 0x20;
+
 /// Largest [`Value::Opened::contents`].
 pub const MAX_CONTENTS_BYTES: usize = 64 << 10;
 

@@ -53,6 +53,11 @@ pub const INDIRECT_CALLS: [i64; 7] = [
     libc::SYS_futex_waitv,
 ];
 
+/// The same for the calls that take arrays of strings.
+const EXECUTING_CALLS: [i64; 2] = [libc::SYS_execve, libc::SYS_execveat];
+/// The type of the ioctl(2) requests for sockets. Of those that a guest can make, only these have pointers in their argument.
+const SOCKET_REQUESTS: u32 = 0x8900;
+
 /// The bits of a futex operation without `FUTEX_CLOCK_REALTIME`.
 const FUTEX_OPERATION: u32 = 0xff;
 
@@ -76,7 +81,9 @@ pub fn with_home_memory(program: &[u8], semaphores: &[Range<u64>], values: &[Ran
             let exempt = FREQUENT_CALLS.iter().filter(|(_, arguments)| !arguments.contains(&argument)).map(|(number, _)| *number);
             body.extend(except_calls(&exempt.collect::<Vec<_>>(), hold_within(argument, values)));
         }
-        body.extend(for_calls(&[&VECTOR_CALLS[..], &MESSAGE_CALLS, &INDIRECT_CALLS].concat(), vec![HOLD]));
+        body.extend(for_calls(&[&VECTOR_CALLS[..], &MESSAGE_CALLS, &INDIRECT_CALLS, &EXECUTING_CALLS].concat(), vec![HOLD]));
+        let request_type = [load(1), Instruction(AND, 0, 0, 0xff00)];
+        body.extend(for_calls(&[libc::SYS_ioctl], [&request_type[..], &if_any(&[SOCKET_REQUESTS], vec![HOLD])].concat()));
     }
     if body.is_empty() {
         return program.to_vec();
@@ -137,5 +144,8 @@ mod tests {
         assert!(is_held(libc::SYS_uname, VALUES.start, 0) && is_held(libc::SYS_getrusage, 0, VALUES.start));
         assert!(!is_held(libc::SYS_getrusage, 0, VALUES.end) && !is_held(libc::SYS_write, VALUES.start, 0));
         assert!(!is_held(libc::SYS_getpid, VALUES.start, VALUES.start) && is_held(libc::SYS_shmget, 0, 0));
+        assert!(
+            is_held(libc::SYS_execve, 0, 0) && is_held(libc::SYS_ioctl, 3, libc::SIOCGIFCONF) && !is_held(libc::SYS_ioctl, 0, libc::TCGETS)
+        );
     }
 }

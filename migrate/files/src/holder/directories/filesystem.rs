@@ -26,6 +26,7 @@ use super::guest::Guest;
 use super::listing::{self, Item, read_plus, read_then};
 use super::mount_points;
 use super::names::{Known, NO_NAME, ROOT, Shown};
+use super::programs;
 use crate::holder::descriptors::delegation::wait_for;
 use crate::holder::descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
 use crate::holder::shared::Patience;
@@ -33,7 +34,7 @@ use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
 use crate::trees::nameless::NEXT_TMPFILE;
-use crate::trees::protocol::{Attributes, Call, Changes, ECHOES, New, REOPENS, Reference, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, ECHOES, EXECUTES, New, REOPENS, Reference, Value};
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 11] = [
@@ -304,7 +305,7 @@ impl Filesystem for TreeSystem {
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let (file, handle) = (some!(self.0.place(node.0, None), reply), self.0.new_handle());
         let changed = if flags.0 & libc::O_TRUNC != 0 { vec![node.0] } else { Vec::new() };
-        let user = self.0.user(request);
+        let (user, tid, executes) = (self.0.user(request), request.pid(), flags.0 & EXECUTES != 0);
         let names = lock(&self.0.names);
         let (reads, is_new) = (flags.0 & !IGNORED == libc::O_RDONLY, names.is_new(node.0));
         let is_known = reads && self.0.trusts(user) && names.reopens(node.0, user.uid);
@@ -321,6 +322,11 @@ impl Filesystem for TreeSystem {
             });
         }
         self.0.change(user, changed, call, move |guest, moment, result| match result {
+            Ok(Value::Opened { attributes, .. }) if executes && programs::changes_ids(&attributes, user) => {
+                guest.call(user, Call::Close(handle), |_, _, _| ());
+                programs::refer(guest, (user, tid), node.0, reply);
+            }
+            Err(Errno::EACCES) if executes => programs::refer(guest, (user, tid), node.0, reply),
             Ok(Value::Opened { attributes, is_watched, contents }) => {
                 let mut names = lock(&guest.names);
                 if flags.0 & libc::O_TRUNC == 0 {

@@ -15,6 +15,7 @@ use super::behind::Behind;
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
+use super::programs::OnPrivilegedProgram;
 use super::special::OnSpecialFile;
 use crate::holder::kernel::Kernel;
 use crate::holder::shared::{FolderTrees, Shared};
@@ -65,6 +66,7 @@ pub(crate) struct Guest {
     /// See [`NEXT_TMPFILE`](crate::trees::nameless::NEXT_TMPFILE).
     pub(super) next_tmpfile: Mutex<Option<Reference>>,
     pub(crate) on_special_file: OnceLock<OnSpecialFile>,
+    pub(crate) on_privileged_program: OnceLock<OnPrivilegedProgram>,
     pub(crate) before_write: OnceLock<BeforeWrite>,
     /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
     pub(crate) kernel: OnceLock<Kernel>,
@@ -121,6 +123,7 @@ impl Guest {
             learning,
             next_tmpfile: Mutex::default(),
             on_special_file: OnceLock::new(),
+            on_privileged_program: OnceLock::new(),
             before_write: OnceLock::new(),
             kernel: OnceLock::new(),
             writers_kernel: OnceLock::new(),

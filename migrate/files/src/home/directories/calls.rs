@@ -37,8 +37,8 @@ use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, What};
 use crate::trees::groups::Groups;
 use crate::trees::openers::{Opener, id_of, openers};
 use crate::trees::protocol::{
-    ABILITIES, Attributes, Call, Changes, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place, Reference,
-    Step, User, Value,
+    ABILITIES, Attributes, Call, Changes, EXECUTES, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place,
+    Reference, Step, User, Value,
 };
 
 /// Files that a guest has open.
@@ -47,8 +47,6 @@ const MAX_HANDLES: usize = 16_384;
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 /// Names that a listing may have, whatever their length.
 const MAX_NAMES: usize = 1000;
-/// The kernel's flag (`__FMODE_EXEC`) of a file that is opened to be run.
-const EXECUTES: i32 = 0x20;
 /// Of a name in a listing beside the name itself.
 const NAMED_BYTES: usize = 100;
 
