@@ -14,3 +14,4 @@ pub(crate) mod restart;
 pub(crate) mod server;
 pub(crate) mod shared;
 pub(crate) mod waiters;
+pub(crate) mod write_queue;

@@ -6,7 +6,7 @@
 //! earlier writes in such directories: its reader may open these files next.
 //! If home cannot write, the rest is dropped, and the next call on the file tells why.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -14,14 +14,12 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use crate::holder::connection::Home;
 use crate::holder::server::Shown;
 use crate::holder::shared::FolderTrees;
+use crate::holder::write_queue::{Queued, Then, WriteQueue};
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Place, What};
 
 /// Most bytes of a file that home has not written yet. Whoever writes more waits.
 const MAX_UNWRITTEN_BYTES: usize = 4 * CHUNK_BYTES as usize;
-
-type Then = Box<dyn FnOnce(Result<(), i32>) + Send>;
-type Waiter = Box<dyn FnOnce() + Send>;
 
 /// The outputs of a guest.
 pub(crate) struct WriteBehind {
@@ -39,47 +37,55 @@ struct Output {
 
 #[derive(Default)]
 struct State {
-    /// Those that home has not been asked to write.
-    pieces: VecDeque<Piece>,
-    /// Home is writing one.
-    is_writing: bool,
-    /// Length of all of them.
-    bytes: usize,
+    queue: WriteQueue<Piece>,
     /// Why the guest's last writes were dropped.
     error: Option<i32>,
     /// A write has been answered with it. The kernel may have hidden that: of a long one it tells how much was written before. So the next one is, too.
     is_told: bool,
-    /// Those who wait, each with the number of bytes that precede it. Later writes must not starve them.
-    waiting: Vec<(usize, Waiter)>,
+}
+
+impl State {
+    /// The result of a write.
+    fn report(&mut self) -> Result<(), i32> {
+        let Some(error) = self.error else { return Ok(()) };
+        if std::mem::replace(&mut self.is_told, true) {
+            self.error = None;
+        }
+        Err(error)
+    }
 }
 
 struct Piece {
     at: Place,
     bytes: Vec<u8>,
-    /// Who wrote it, if that waits.
-    writer: Option<Then>,
 }
 
-impl Piece {
-    /// Whether a write at `at` can be done together with this one.
-    fn goes_on(&self, at: Place, length: usize) -> bool {
-        let is_next = match (self.at, at) {
-            (Place::End | Place::Here(Some(Jump::End)), _) => at == self.at,
+impl Queued for Piece {
+    fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn absorb(&mut self, next: &Self) -> bool {
+        let is_next = match (self.at, next.at) {
+            (Place::End | Place::Here(Some(Jump::End)), _) => next.at == self.at,
             (Place::Here(_), Place::Here(jump)) => jump.is_none(),
             (Place::At(start), Place::At(next)) => start + self.bytes.len() as u64 == next,
             _ => false,
         };
-        is_next && self.writer.is_none() && self.bytes.len() + length <= CHUNK_BYTES as usize
+        (is_next && self.bytes() + next.bytes() <= CHUNK_BYTES as usize).then(|| self.bytes.extend_from_slice(&next.bytes)).is_some()
     }
+}
 
+impl Piece {
     /// What is left when so much has been written.
-    fn skip(&mut self, bytes: usize) {
-        self.bytes.drain(..bytes);
+    fn rest(mut self, bytes: usize) -> Option<Self> {
+        self.bytes.drain(..bytes.min(self.bytes.len()));
         self.at = match self.at {
             Place::End | Place::Here(Some(Jump::End)) => self.at,
             Place::Here(_) => Place::Here(None),
             Place::At(start) => Place::At(start + bytes as u64),
         };
+        (!self.bytes.is_empty()).then_some(self)
     }
 }
 
@@ -111,31 +117,27 @@ impl WriteBehind {
 
     /// Whether home lacks a write.
     pub(crate) fn is_behind(&self) -> bool {
-        self.outputs.values().any(|output| lock(&output.state).bytes > 0)
+        self.outputs.values().any(|output| output.is_behind())
     }
 
     /// Takes what the guest writes; `then` learns when it may go on.
     pub(crate) fn write(&self, file: u16, at: Place, bytes: Vec<u8>, then: impl FnOnce(Result<(), i32>) + Send + 'static) {
         let Some(output) = self.outputs.get(&file) else { return then(Err(libc::EBADF)) };
         let mut state = lock(&output.state);
-        if let Some(error) = state.error {
-            if std::mem::replace(&mut state.is_told, true) {
-                state.error = None;
-            }
+        if let error @ Err(_) = state.report() {
             drop(state);
-            return then(Err(error));
+            return then(error);
         }
-        let unwritten = state.bytes + bytes.len();
-        output.set_unwritten(&mut state, unwritten);
-        if state.bytes > MAX_UNWRITTEN_BYTES {
-            state.pieces.push_back(Piece { at, bytes, writer: Some(Box::new(then)) });
-            drop(state);
+        output.change(&mut state, |queue| queue.push(Piece { at, bytes }));
+        let must_wait = state.queue.unfinished_bytes() > MAX_UNWRITTEN_BYTES;
+        drop(state);
+        if must_wait {
+            let own = output.clone();
+            output.when_written(Box::new(move || {
+                let result = lock(&own.state).report();
+                then(result);
+            }));
         } else {
-            match state.pieces.back_mut() {
-                Some(last) if last.goes_on(at, bytes.len()) => last.bytes.extend_from_slice(&bytes),
-                _ => state.pieces.push_back(Piece { at, bytes, writer: None }),
-            }
-            drop(state);
             then(Ok(()));
         }
         output.go_on(&self.home);
@@ -156,8 +158,8 @@ impl WriteBehind {
 
     /// Calls `then` when home has written all outputs up to now. Does not wait.
     pub(crate) fn when_finished(&self, then: impl FnOnce() + Send + 'static) {
-        let after = |then: Waiter, output: Arc<Output>| -> Waiter { Box::new(move || output.when_written(then)) };
-        self.outputs.values().filter(|output| lock(&output.state).bytes > 0).cloned().fold(Box::new(then) as Waiter, after)();
+        let after = |then: Then, output: Arc<Output>| -> Then { Box::new(move || output.when_written(then)) };
+        self.outputs.values().filter(|output| output.is_behind()).cloned().fold(Box::new(then) as Then, after)();
     }
 
     /// Why something was not written, if nobody has been told.
@@ -167,40 +169,38 @@ impl WriteBehind {
 }
 
 impl Output {
-    fn when_written(&self, then: Waiter) {
-        let mut state = lock(&self.state);
-        if let unwritten @ 1.. = state.bytes {
-            return state.waiting.push((unwritten, then));
-        }
-        drop(state);
-        then();
+    fn is_behind(&self) -> bool {
+        !lock(&self.state).queue.is_empty()
     }
 
-    fn set_unwritten(&self, state: &mut State, bytes: usize) {
-        let before = std::mem::replace(&mut state.bytes, bytes);
-        let _ = match (self.counter.get(), before, bytes) {
-            (Some(counter), 0, 1..) => rustix::io::write(counter, &1_u64.to_ne_bytes()),
-            (Some(counter), 1.., 0) => rustix::io::read(counter, &mut [0; 8]),
+    fn when_written(&self, then: Then) {
+        let mut state = lock(&self.state);
+        let last = state.queue.last();
+        let ready = state.queue.when_done(last, then);
+        drop(state);
+        ready.into_iter().for_each(|then| then());
+    }
+
+    /// Changes the queue, and keeps the fence's count right.
+    fn change<T>(&self, state: &mut State, act: impl FnOnce(&mut WriteQueue<Piece>) -> T) -> T {
+        let was_empty = state.queue.is_empty();
+        let result = act(&mut state.queue);
+        let _ = match (self.counter.get(), was_empty, state.queue.is_empty()) {
+            (Some(counter), true, false) => rustix::io::write(counter, &1_u64.to_ne_bytes()),
+            (Some(counter), false, true) => rustix::io::read(counter, &mut [0; 8]),
             _ => Ok(0),
         };
+        result
     }
 
     /// Has home write the next piece, if it has nothing to do.
     fn go_on(self: &Arc<Self>, home: &Arc<Home>) {
-        let mut state = lock(&self.state);
-        if state.is_writing {
-            return;
-        }
-        let Some(piece) = state.pieces.pop_front() else { return };
-        state.is_writing = true;
-        drop(state);
+        let Some(piece) = lock(&self.state).queue.begin(|_| false).pop() else { return };
         let what = What::Write { at: piece.at, bytes: piece.bytes.clone() };
         let (output, home) = (self.clone(), home.clone());
         let send = move || {
             home.clone().ask_then(output.file, &what, move |result| {
-                output.take_answer(piece, result);
-                let done: Vec<_> = lock(&output.state).waiting.extract_if(.., |(before, _)| *before == 0).collect();
-                done.into_iter().for_each(|(_, then)| then());
+                output.take_answer(piece, result).into_iter().for_each(|then| then());
                 output.go_on(&home);
             });
         };
@@ -210,55 +210,30 @@ impl Output {
         }
     }
 
-    fn take_answer(&self, mut piece: Piece, result: Result<Done, i32>) {
+    fn take_answer(&self, piece: Piece, result: Result<Done, i32>) -> Vec<Then> {
         let mut state = lock(&self.state);
-        state.is_writing = false;
-        let written = match result {
-            Ok(Done::Count(count @ 1..)) => Ok((count as usize).min(piece.bytes.len())),
-            Ok(_) => Err(libc::EIO),
-            Err(error) => Err(error),
-        };
-        match written {
-            Ok(count) => {
-                let unwritten = state.bytes - count;
-                self.set_unwritten(&mut state, unwritten);
-                state.waiting.iter_mut().for_each(|(before, _)| *before = before.saturating_sub(count));
-                piece.skip(count);
-                if !piece.bytes.is_empty() {
-                    return state.pieces.push_front(piece);
-                }
-                drop(state);
-                piece.writer.into_iter().for_each(|writer| writer(Ok(())));
-            }
-            Err(error) => {
-                // What follows was meant for the place behind it.
-                let lost = std::iter::once(piece).chain(state.pieces.drain(..));
-                let writers: Vec<Then> = lost.filter_map(|piece| piece.writer).collect();
-                self.set_unwritten(&mut state, 0);
-                state.waiting.iter_mut().for_each(|(before, _)| *before = 0);
-                state.error = Some(error);
-                state.is_told = !writers.is_empty();
-                drop(state);
-                writers.into_iter().for_each(|writer| writer(Err(error)));
-            }
+        if let Ok(Done::Count(count @ 1..)) = result {
+            return self.change(&mut state, |queue| queue.finish(piece.rest(count as usize), |_| false));
         }
+        (state.error, state.is_told) = (Some(result.err().unwrap_or(libc::EIO)), false);
+        // What follows was meant for the place behind it.
+        self.change(&mut state, |queue| queue.finish(None, |_| true))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::Jump;
 
     #[test]
     fn only_what_follows_is_written_at_a_time() {
-        let piece = |at| Piece { at, bytes: vec![0; 10], writer: None };
-        assert!(piece(Place::Here(Some(Jump::To(5)))).goes_on(Place::Here(None), 7));
-        assert!(!piece(Place::Here(None)).goes_on(Place::Here(Some(Jump::To(0))), 7));
-        assert!(piece(Place::At(5)).goes_on(Place::At(15), 7) && !piece(Place::At(5)).goes_on(Place::At(5), 7));
-        assert!(!piece(Place::Here(None)).goes_on(Place::Here(None), CHUNK_BYTES as usize));
-        let mut rest = piece(Place::Here(Some(Jump::To(5))));
-        rest.skip(4);
+        let piece = |at, length| Piece { at, bytes: vec![0; length] };
+        let absorbs = |at, next, length| piece(at, 10).absorb(&piece(next, length));
+        assert!(absorbs(Place::Here(Some(Jump::To(5))), Place::Here(None), 7));
+        assert!(!absorbs(Place::Here(None), Place::Here(Some(Jump::To(0))), 7));
+        assert!(absorbs(Place::At(5), Place::At(15), 7) && !absorbs(Place::At(5), Place::At(5), 7));
+        assert!(!absorbs(Place::Here(None), Place::Here(None), CHUNK_BYTES as usize));
+        let rest = piece(Place::Here(Some(Jump::To(5))), 10).rest(4).unwrap();
         assert_eq!((rest.at, rest.bytes.len()), (Place::Here(None), 6));
     }
 }

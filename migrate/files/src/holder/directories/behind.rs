@@ -7,9 +7,10 @@
 //! If home cannot do one, what follows for the same open file is dropped. The next write fails, and so does closing or synchronizing the file. Until that is told
 //! the guest waits for home each time.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::closing::{Closing, Then};
+use super::closing::Closing;
+use crate::holder::write_queue::{Queued, Then, WriteQueue};
 use crate::protocol::CHUNK_BYTES;
 use crate::trees::protocol::{Attributes, Call, Changes, Step, Time, User};
 
@@ -20,34 +21,44 @@ const ENOUGH_BYTES: usize = CHUNK_BYTES as usize / 2;
 /// Most of a step beside its data.
 const STEP_BYTES: usize = 128;
 
-/// Steps are numbered from 1 in the order in which the guest made them.
 #[derive(Default)]
 pub(super) struct Behind {
     /// Files that the guest may write to, by handle.
     files: BTreeMap<u64, Written>,
     /// Attributes of those that are new, as the guest's kernel has them, by node. Times may differ from home's.
     new: BTreeMap<u64, Attributes>,
-    /// Those that home has not been asked to do.
-    steps: VecDeque<Taken>,
-    /// Of these.
-    bytes: usize,
-    /// Handles and bytes of those that home is doing.
-    storing: Option<(BTreeSet<u64>, usize)>,
-    /// Number of the last step, and of the last one until which home has done all.
-    last: u64,
-    done: u64,
-    /// What is to be done when home has done all until there.
-    waiting: BTreeMap<u64, Vec<Then>>,
+    queue: WriteQueue<Taken>,
+    /// Handles of the steps that home is doing.
+    storing: BTreeSet<u64>,
     /// The last step at the last look.
     seen: u64,
     pub(super) closing: Closing,
 }
 
 struct Taken {
-    /// Of the first one, if this is several writes together.
-    number: u64,
     handle: u64,
     step: Step,
+}
+
+impl Queued for Taken {
+    fn bytes(&self) -> usize {
+        match &self.step {
+            Step::Write { bytes, .. } | Step::Append(bytes) => bytes.len() + STEP_BYTES,
+            Step::Set(_) => STEP_BYTES,
+        }
+    }
+
+    fn absorb(&mut self, next: &Self) -> bool {
+        let fits = self.handle == next.handle && self.bytes() + next.bytes() <= ENOUGH_BYTES;
+        let (own, more) = match (&mut self.step, &next.step) {
+            (Step::Write { offset: start, bytes }, Step::Write { offset, bytes: more }) if *start + bytes.len() as u64 == *offset => {
+                (bytes, more)
+            }
+            (Step::Append(bytes), Step::Append(more)) => (bytes, more),
+            _ => return false,
+        };
+        fits.then(|| own.extend_from_slice(more)).is_some()
+    }
 }
 
 struct Written {
@@ -99,17 +110,17 @@ impl Behind {
 
     /// Home lacks something.
     pub(super) fn is_behind(&self) -> bool {
-        self.done < self.last || self.closing.is_any()
+        !self.queue.is_empty() || self.closing.is_any()
     }
 
     /// The last step.
     pub(super) fn last(&self) -> u64 {
-        self.last
+        self.queue.last()
     }
 
     /// The last one that concerns such a node; 0: none that home has not done.
     pub(super) fn last_of(&self, is_meant: impl Fn(u64) -> bool) -> u64 {
-        self.files.values().filter(|file| file.last > self.done && is_meant(file.node)).map(|file| file.last).max().unwrap_or(0)
+        self.files.values().filter(|file| !self.queue.is_done(file.last) && is_meant(file.node)).map(|file| file.last).max().unwrap_or(0)
     }
 
     /// The same for an open file.
@@ -128,30 +139,10 @@ impl Behind {
         if let Some(new) = self.new.get_mut(&file.node) {
             new.size = new.size.max(offset.unwrap_or(new.size) + data.len() as u64);
         }
-        self.last += 1;
-        file.last = self.last;
-        let fits = self.bytes + data.len() <= ENOUGH_BYTES;
-        let before = self.steps.back_mut().filter(|taken| fits && taken.handle == handle);
-        let goes_on = before.and_then(|taken| match (&mut taken.step, offset) {
-            (Step::Write { offset: start, bytes }, Some(offset)) if *start + bytes.len() as u64 == offset => Some(bytes),
-            (Step::Append(bytes), None) => Some(bytes),
-            _ => None,
-        });
-        if let Some(bytes) = goes_on {
-            bytes.extend_from_slice(data);
-            self.bytes += data.len();
-        } else {
-            let bytes = data.to_vec();
-            self.push(handle, if let Some(offset) = offset { Step::Write { offset, bytes } } else { Step::Append(bytes) });
-        }
-        let storing = self.storing.as_ref().map_or(0, |(_, bytes)| *bytes);
-        Answer::Written { waits: self.bytes + storing > MAX_BYTES }
-    }
-
-    /// As the last step.
-    fn push(&mut self, handle: u64, step: Step) {
-        self.bytes += size(&step);
-        self.steps.push_back(Taken { number: self.last, handle, step });
+        let bytes = data.to_vec();
+        let step = if let Some(offset) = offset { Step::Write { offset, bytes } } else { Step::Append(bytes) };
+        file.last = self.queue.push(Taken { handle, step });
+        Answer::Written { waits: self.queue.unfinished_bytes() > MAX_BYTES }
     }
 
     /// Takes changes of attributes if they will certainly be allowed. Returns the new ones.
@@ -160,67 +151,50 @@ impl Behind {
         // Home does it as the user who has opened the file.
         let (handle, file) = self.files.iter_mut().find(|(_, file)| file.node == node && file.user == user && file.error.is_none())?;
         change(attributes, changes);
-        self.last += 1;
-        file.last = self.last;
-        let (handle, attributes) = (*handle, *attributes);
-        self.push(handle, Step::Set(*changes));
-        Some(attributes)
+        file.last = self.queue.push(Taken { handle: *handle, step: Step::Set(*changes) });
+        Some(*attributes)
     }
 
     /// What home is to do next, and to which files, unless it still has something to do.
     pub(super) fn next(&mut self) -> Option<(User, Vec<u64>, Call)> {
-        let user_of = |taken: &Taken| self.files.get(&taken.handle).map(|file| file.user);
-        let user = self.steps.front().filter(|_| self.storing.is_none()).and_then(user_of)?;
-        let mut bytes = 0;
-        let fits = |taken: &&Taken| {
-            bytes += size(&taken.step);
-            bytes <= CHUNK_BYTES as usize && user_of(taken) == Some(user)
-        };
-        // One that has all the room is alone.
-        let count = self.steps.iter().take_while(fits).count().max(1);
-        let steps: Vec<(u64, Step)> = self.steps.drain(..count).map(|taken| (taken.handle, taken.step)).collect();
-        let bytes = steps.iter().map(|(_, step)| size(step)).sum();
-        self.bytes -= bytes;
-        let handles: BTreeSet<u64> = steps.iter().map(|(handle, _)| *handle).collect();
-        let nodes = handles.iter().filter_map(|handle| self.files.get(handle)).map(|file| file.node).collect();
-        self.storing = Some((handles, bytes));
-        Some((user, nodes, Call::StoreAll(steps)))
+        let (mut bytes, mut user) = (0, None);
+        let batch = self.queue.begin(|taken| {
+            let own = self.files.get(&taken.handle).map(|file| file.user);
+            bytes += taken.bytes();
+            *user.get_or_insert(own) == own && bytes <= CHUNK_BYTES as usize
+        });
+        // A file is removed only when home has done its steps.
+        let user = user??;
+        self.storing = batch.iter().map(|taken| taken.handle).collect();
+        let nodes = self.storing.iter().filter_map(|handle| self.files.get(handle)).map(|file| file.node).collect();
+        Some((user, nodes, Call::StoreAll(batch.into_iter().map(|taken| (taken.handle, taken.step)).collect())))
     }
 
     /// Home has done that, but for what it could not do by these handles; or nothing. Returns who has waited for it.
     pub(super) fn stored(&mut self, failed: Result<Vec<(u64, i32)>, i32>) -> Vec<Then> {
-        let Some((handles, _)) = self.storing.take() else { return Vec::new() };
-        let failed = failed.unwrap_or_else(|error| handles.into_iter().map(|handle| (handle, error)).collect());
-        for (handle, error) in failed {
-            if let Some(file) = self.files.get_mut(&handle) {
-                (file.error, file.has_failed) = (Some(error), false);
+        let failed = failed.unwrap_or_else(|error| self.storing.iter().map(|handle| (*handle, error)).collect());
+        for (handle, error) in &failed {
+            if let Some(file) = self.files.get_mut(handle) {
+                (file.error, file.has_failed) = (Some(*error), false);
             }
-            self.steps.retain(|taken| taken.handle != handle);
         }
-        self.bytes = self.steps.iter().map(|taken| size(&taken.step)).sum();
-        self.done = self.steps.front().map_or(self.last, |next| next.number - 1);
-        let later = self.waiting.split_off(&(self.done + 1));
-        std::mem::replace(&mut self.waiting, later).into_values().flatten().collect()
+        self.queue.finish(None, |taken| failed.iter().any(|(handle, _)| *handle == taken.handle))
     }
 
     /// Home is to do more at once: there is much, or somebody waits.
     pub(super) fn is_urgent(&self) -> bool {
-        self.bytes >= ENOUGH_BYTES || !self.waiting.is_empty()
+        self.queue.queued_bytes() >= ENOUGH_BYTES || self.queue.has_waiters()
     }
 
-    /// Remembers what is to be done when home has done all until this step. Returns it if that is so.
+    /// See [`WriteQueue::when_done`].
     pub(super) fn when_stored(&mut self, number: u64, then: Then) -> Option<Then> {
-        if number <= self.done {
-            return Some(then);
-        }
-        self.waiting.entry(number).or_default().push(then);
-        None
+        self.queue.when_done(number, then)
     }
 
     /// Whether there are steps that were there at the last look, too.
     pub(super) fn is_old(&mut self) -> bool {
-        let seen = std::mem::replace(&mut self.seen, self.last);
-        self.steps.front().is_some_and(|taken| taken.number <= seen)
+        let seen = std::mem::replace(&mut self.seen, self.queue.last());
+        self.queue.first_queued().is_some_and(|first| first <= seen)
     }
 
     /// Something was not done, and the guest may not know that.
@@ -238,14 +212,6 @@ impl Behind {
     /// The same for fsync(2), which reports it once.
     pub(super) fn take_error(&mut self, handle: u64) -> Option<i32> {
         self.files.get_mut(&handle)?.error.take()
-    }
-}
-
-fn size(step: &Step) -> usize {
-    match step {
-        Step::Write { bytes, .. } => bytes.len() + STEP_BYTES,
-        Step::Append(bytes) => bytes.len() + STEP_BYTES,
-        Step::Set(_) => STEP_BYTES,
     }
 }
 

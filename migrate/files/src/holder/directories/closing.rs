@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::holder::write_queue::Then;
+
 /// A descriptor that was closed is taken for one of several after so many looks. The kernel tells of the last one at once, but this process may have no CPU.
 const MAX_LOOKS: u8 = 50;
-
-pub(super) type Then = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 pub(super) struct Closing {
