@@ -28,7 +28,7 @@ use scripts::SCRIPTS;
 
 /// At a time.
 const JOBS: usize = 3;
-/// Gossip and decision period: jobs live for seconds.
+/// Gossip and decision period for the basic jobs, which live for seconds. The everyday jobs get the default one.
 const PERIOD_MS: u64 = 250;
 /// Between two looks at the jobs.
 const TICK: Duration = Duration::from_millis(5);
@@ -193,6 +193,10 @@ pub fn command(args: &HarmArgs) -> Result<()> {
     let scripts: Vec<_> = SCRIPTS.iter().filter(|script| is_wanted(EVERYDAY, script.name)).collect();
     let mut wrong = Vec::new();
     if !scripts.is_empty() {
+        let defaults =
+            ["timing.period_ms", "automatic.min_age_ms"].map(|key| format!("{key}={}", ClusterSpec::default().period_ms).parse());
+        lab.set_quota(false)?;
+        cluster.configure(&lab, &defaults.into_iter().flatten().collect::<Vec<_>>(), &stop)?;
         let everyday = Everyday::new(&bench, top.path(), args.environments.as_deref())?.run(&scripts, args.repeat, &mut wrong)?;
         print!("Everyday jobs on one of {} workstations{files}:\n{}", args.nodes, everyday.text_with("", "cargo xtask setup --jobs"));
         wrong.iter().for_each(|(kind, why)| println!("WRONG: {kind}: {why}"));
