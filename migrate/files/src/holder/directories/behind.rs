@@ -70,6 +70,8 @@ struct Written {
     error: Option<i32>,
     /// A write has failed because of that. Of a long one the kernel tells only how much was written before.
     has_failed: bool,
+    /// It takes no more steps: home closes it after those that it has.
+    is_closed: bool,
 }
 
 /// What becomes of a write.
@@ -87,11 +89,19 @@ impl Behind {
     /// The guest may write to a file. With `attributes` if home has just made or emptied it.
     pub(super) fn add(&mut self, (node, handle): (u64, u64), user: User, attributes: Option<Attributes>) {
         let is_open = self.files.values().any(|file| file.node == node);
-        self.files.insert(handle, Written { node, user, last: 0, error: None, has_failed: false });
+        self.files.insert(handle, Written { node, user, last: 0, error: None, has_failed: false, is_closed: false });
         match attributes.filter(|_| !is_open) {
             Some(attributes) => self.new.insert(node, attributes),
             None => self.new.remove(&node),
         };
+    }
+
+    /// The guest has closed it. Returns the step after which home may do so.
+    pub(super) fn close(&mut self, handle: u64) -> u64 {
+        self.closing.closes(handle);
+        self.files.entry(handle).and_modify(|file| file.is_closed = true);
+        // Its locks end with it, and so tell others of all that was done before.
+        self.last()
     }
 
     /// The guest has closed it, and home has done all by this handle.
@@ -149,7 +159,8 @@ impl Behind {
     pub(super) fn set(&mut self, node: u64, user: User, changes: &Changes) -> Option<Attributes> {
         let attributes = self.new.get_mut(&node).filter(|file| is_allowed(file, user, changes))?;
         // Home does it as the user who has opened the file.
-        let (handle, file) = self.files.iter_mut().find(|(_, file)| file.node == node && file.user == user && file.error.is_none())?;
+        let (handle, file) =
+            self.files.iter_mut().find(|(_, file)| file.node == node && file.user == user && file.error.is_none() && !file.is_closed)?;
         change(attributes, changes);
         file.last = self.queue.push(Taken { handle: *handle, step: Step::Set(*changes) });
         Some(*attributes)
@@ -334,6 +345,14 @@ mod tests {
         let annas = Attributes { mode: libc::S_IFREG | 0o666, uid: 1000, gid: 100, links: 1, ..Attributes::default() };
         behind.add((22, 9), User { uid: 1001, gid: 100 }, Some(annas));
         assert!(behind.set(22, ANNA, &none).is_none(), "another user has opened it, who may not");
+    }
+
+    #[test]
+    fn a_file_that_is_being_closed_takes_no_change() {
+        let mut behind = with_file();
+        behind.write(FILE, Some(0), b"a");
+        let last = behind.close(FILE);
+        assert_eq!((behind.set(20, ANNA, &Changes::default()), behind.last()), (None, last));
     }
 
     #[test]

@@ -145,11 +145,7 @@ impl Guest {
 
     /// The guest has closed a file: home does so when it has done all that came before.
     pub(super) fn close(self: &Arc<Self>, user: User, handle: u64) {
-        let mut behind = lock(&self.behind);
-        behind.closing.closes(handle);
-        // Its locks end with it, and so tell others of all that was done before.
-        let last = behind.last();
-        drop(behind);
+        let last = lock(&self.behind).close(handle);
         let guest = self.clone();
         self.store_then(last, move || {
             lock(&guest.behind).remove(handle);
