@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use mosix_sys::procfs::{innermost_pid, text, threads};
+use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
 use serde::{Deserialize, Serialize};
 
 use crate::cpu_time::{self, CpuClocks, Libraries};
@@ -62,10 +63,20 @@ struct State {
     leaving: Option<BTreeMap<i32, Vec<Attribute>>>,
     /// What the processes have told of themselves, by pid on this node.
     inside: BTreeMap<i32, Inside>,
+    /// The [`layout`] of each process when it was examined.
+    examined: BTreeMap<i32, Option<Layout>>,
     cpu_clocks: CpuClocks,
     stat_calls: StatCalls,
     signal_returns: SignalReturns,
     oom_scores: OwnScores,
+}
+
+/// Changes with each execve(2), and with each library that is loaded.
+type Layout = (Range<u64>, Option<u64>, Option<u64>);
+
+fn layout(pid: i32) -> Option<Layout> {
+    let stat = Stat::read(pid).ok()?;
+    Some((stat.arguments()?, stat.end_code(), number(&text(pid, "status").ok()?, "VmLib")))
 }
 
 /// What came with a group's images.
@@ -135,6 +146,7 @@ impl Group {
     /// Prepares what takes too long for the blackout. The processes still run.
     pub fn examine(&self, processes: &[i32]) {
         let mut libraries = Libraries::default();
+        self.lock().examined = processes.iter().map(|pid| (*pid, layout(*pid))).collect();
         let stat_calls = StatCalls::among(processes, &mut libraries, self.carries_cpu_clocks);
         self.lock().stat_calls = stat_calls;
         if self.carries_cpu_clocks {
@@ -171,6 +183,10 @@ impl Group {
     /// # Errors
     /// The file cannot be written.
     pub fn store(&self, processes: &[i32], dir: &Path) -> io::Result<()> {
+        // A process may have been forked, or have started a program, since it was examined.
+        if processes.iter().any(|pid| self.lock().examined.get(pid).is_none_or(|then| *then != layout(*pid))) {
+            self.examine(processes);
+        }
         let state = self.lock();
         state.cpu_clocks.store(dir)?;
         state.stat_calls.store(dir)?;
@@ -407,5 +423,22 @@ mod tests {
         group.stay();
         assert!(group.change(pid, pid, &change));
         end(child);
+    }
+
+    #[test]
+    fn a_program_that_starts_after_the_examination_is_patched_too() {
+        use std::io::{Read, Write};
+        use std::process::{Command, Stdio};
+        let mut child =
+            Command::new("sh").args(["-c", "echo; read line; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (pid, mut input, mut output) = (child.id().cast_signed(), child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let (group, dir) = (Group::at_home(Cpus::of(pid).unwrap()).with_cpu_clocks(true), tempfile::tempdir().unwrap());
+        output.read_exact(&mut [0]).unwrap();
+        group.examine(&[pid]);
+        input.write_all(b"\n\n").and_then(|()| output.read_exact(&mut [0])).unwrap();
+        group.store(&[pid], dir.path()).unwrap();
+        assert_eq!(file_identity::restore(&[pid], dir.path()), Vec::<String>::new());
+        drop(input);
+        assert!(child.wait().unwrap().success());
     }
 }
