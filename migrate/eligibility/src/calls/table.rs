@@ -30,9 +30,11 @@ pub(super) const UNCATCHABLE: Test = Test::Is(1, &[libc::SIGKILL as u32, libc::S
 /// sendto(2) has an address; send(2) is the same call without one.
 pub(super) const ADDRESSED: Test = Test::IsNot(5, 0);
 const SHARED: u32 = libc::MAP_SHARED as u32;
-/// The requests of chattr(1) and lsattr(1), which home's trees do not serve: `FS_IOC_GETFLAGS`, `FS_IOC_SETFLAGS`, `FS_IOC_FSGETXATTR`,
-/// `FS_IOC_FSSETXATTR`, `FS_IOC_GETVERSION` and `FS_IOC_SETVERSION`.
-const INODE_FLAGS: &[u32] = &[0x8008_6601, 0x4008_6602, 0x801c_581f, 0x401c_5820, 0x8008_7601, 0x4008_7602];
+/// The requests of chattr(1), lsattr(1) and filefrag(8), which home's trees do not serve: `FS_IOC_GETFLAGS`, `FS_IOC_SETFLAGS`, `FS_IOC_FSGETXATTR`,
+/// `FS_IOC_FSSETXATTR`, `FS_IOC_GETVERSION`, `FS_IOC_SETVERSION` and `FS_IOC_FIEMAP`.
+const INODE_FLAGS: &[u32] = &[0x8008_6601, 0x4008_6602, 0x801c_581f, 0x401c_5820, 0x8008_7601, 0x4008_7602, 0xc020_660b];
+/// The modes of fallocate(2) that FUSE passes on.
+const SERVED_ALLOCATIONS: u32 = (libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) as u32;
 
 /// All calls. To classify a new one, add it to the group whose comment describes it.
 pub const TABLE: &[Call] = table! {
@@ -49,6 +51,7 @@ pub const TABLE: &[Call] = table! {
     when(Test::HasBit(1, (libc::LOCK_SH | libc::LOCK_EX) as u32), Decision::Lock) => { flock = 73 }
     when(Test::Is(1, &[libc::F_SETLEASE as u32, libc::F_NOTIFY as u32]), Decision::Recall) => { fcntl = 72 }
     when(Test::Is(1, INODE_FLAGS), Decision::Recall) => { ioctl = 16 }
+    when(Test::HasBit(1, !SERVED_ALLOCATIONS), Decision::Recall) => { fallocate = 285 }
     when(Test::HasBit(0, NEW_NAMESPACES), Decision::Recall) => { clone = 56 }
     // Its flags are in memory, which a filter cannot read.
     when(Test::Any, Decision::Clone) => { clone3 = 435 }
@@ -127,7 +130,7 @@ pub const TABLE: &[Call] = table! {
         pwritev2 = 328, lseek = 8, sendfile = 40, splice = 275, tee = 276, vmsplice = 278, copy_file_range = 326, io_submit = 209,
         open = 2, openat = 257, openat2 = 437, creat = 85, close = 3, close_range = 436, stat = 4, fstat = 5, lstat = 6,
         newfstatat = 262, statx = 332, statfs = 137, fstatfs = 138, access = 21, faccessat = 269, faccessat2 = 439, truncate = 76,
-        ftruncate = 77, fallocate = 285, fsync = 74, fdatasync = 75, sync_file_range = 277, fadvise64 = 221, readahead = 187,
+        ftruncate = 77, fsync = 74, fdatasync = 75, sync_file_range = 277, fadvise64 = 221, readahead = 187,
         cachestat = 451, getdents = 78, getdents64 = 217, getcwd = 79, chdir = 80, fchdir = 81, chroot = 161, rename = 82,
         renameat = 264, renameat2 = 316, mkdir = 83, mkdirat = 258, rmdir = 84, link = 86, linkat = 265, unlink = 87,
         unlinkat = 263, symlink = 88, symlinkat = 266, readlink = 89, readlinkat = 267, chmod = 90, fchmod = 91, fchmodat = 268,
