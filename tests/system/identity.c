@@ -1,4 +1,4 @@
-/* For each line of input, prints the device and inode numbers of the files in its arguments, asked for in the way that the line names. */
+/* For each line of input, prints the device, inode number and block size of the files in its arguments, asked for in the way that the line names. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -39,8 +39,9 @@ static int ask(const char *way, const char *path)
     if (extended.stx_mask) {
         found.st_dev = makedev(extended.stx_dev_major, extended.stx_dev_minor);
         found.st_ino = extended.stx_ino;
+        found.st_blksize = extended.stx_blksize;
     }
-    printf("%lu:%lu ", found.st_dev, found.st_ino);
+    printf("%lu:%lu:%ld ", found.st_dev, found.st_ino, found.st_blksize);
     close(fd);
     return failed;
 }

@@ -12,6 +12,7 @@
 //! The guest's supervisor holds the calls that a program makes without glibc ([`direct`]).
 
 mod alias;
+mod block_size;
 pub mod direct;
 pub(crate) mod generic;
 mod pipes;
@@ -147,16 +148,17 @@ fn patch(pid: i32, Carried { places, may_patch, .. }: &Carried, devices: &[(u64,
     let (code, jumps) = places.patch().ok_or_else(unexpected)?;
     let area = read(places.area, thunk::AREA_BYTES)?;
     let is_new = area.iter().all(|byte| *byte == 0);
-    let has_pipes = pipes::are_used_by(pid);
-    if is_new && (devices.is_empty() && !has_pipes || !may_patch) {
+    if is_new && (!may_patch || devices.is_empty() && !pipes::are_used_by(pid)) {
         return Ok(());
     }
     let (old_code, old_table) = area.split_at(code.len());
-    let extended = pipes::extended(&code).ok_or_else(unexpected)?;
-    if !is_new && old_code != code && old_code != extended {
+    // Older nodes write one of the first two, and do not update the table of any other.
+    let with_pipes = pipes::extended(&code).ok_or_else(unexpected)?;
+    let known = [code, with_pipes.clone(), block_size::extended(&with_pipes).ok_or_else(unexpected)?];
+    if !is_new && !known.iter().any(|code| code == old_code) {
         return Err(unexpected());
     }
-    let code = if has_pipes || old_code == extended { extended } else { code };
+    let [.., code] = known;
     let mut missing = Vec::new();
     for (call, jump) in places.calls.iter().zip(&jumps) {
         let found = read(call.address, call.instructions().len())?;

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::Path;
 
-use mosix_files::trees::identity::{FILE_ATTRIBUTE, PLAIN_BLOCK_BYTES, as_in_statx};
+use mosix_files::trees::identity::{FILE_ATTRIBUTE, PLAIN_BLOCK_BYTES, as_in_statx, block_bytes_at_home};
 use mosix_sys::procfs;
 
 use crate::cpu_time::LIBC;
@@ -92,10 +92,14 @@ pub fn status(path: &str, form: Form, devices: &[(u64, u64)]) -> io::Result<Vec<
     }
     let word = |at: usize| bytes[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
     let Some(place) = devices.iter().position(|(own, _)| encode(*own) == word(device_at)) else { return Ok(bytes) };
-    let is_plain = place != 0 || word(block_at) as u32 == PLAIN_BLOCK_BYTES;
+    let mark = word(block_at) as u32;
+    let is_plain = place != 0 || mark == PLAIN_BLOCK_BYTES;
     let (device, inode) = if is_plain { None } else { numbers_at_home(word(inode_at)) }.unwrap_or((devices[place].1, word(inode_at)));
     bytes[device_at..][..8].copy_from_slice(&encode(device).to_le_bytes());
     bytes[inode_at..][..8].copy_from_slice(&inode.to_le_bytes());
+    if place == 0 {
+        bytes[block_at..][..4].copy_from_slice(&block_bytes_at_home(mark).to_le_bytes());
+    }
     Ok(bytes)
 }
 

@@ -1,7 +1,6 @@
 //! Makes a served pipe look like one. FUSE can serve it only as a regular file, in which programs such as `head` and `tail` would seek.
 //!
-//! The server marks it by [`PIPE_BLOCKS`], and an extension of the [thunk](super::thunk) corrects the result. Older nodes do not update the table of an
-//! extended thunk, so only processes with such a pipe get one.
+//! The server marks it by [`PIPE_BLOCKS`], and an extension of the [thunk](super::thunk) corrects the result.
 
 use std::mem::offset_of;
 
@@ -10,7 +9,7 @@ use mosix_files::{PIPE_BLOCKS, is_served_pipe};
 use mosix_sys::procfs;
 
 /// The extension lies in the unused end of the thunk, directly before the table.
-const BYTES: usize = 48;
+pub(super) const BYTES: usize = 48;
 /// The thunk's `lea r11, [rip + ...]`, which a `call` and a two-byte `nop` replace. A thread may be frozen at any instruction, so no other one moves.
 const HOOK: [u8; 3] = [0x4c, 0x8d, 0x1d];
 /// The bits in which the second bytes of the two modes differ.

@@ -7,7 +7,7 @@
 //! | bytes | content |
 //! |---|---|
 //! | 32 for each of [`FUNCTIONS`] | stubs |
-//! | 384 | thunk, which may end with the extension for [pipes](super::pipes) |
+//! | 384 | thunk, which may end with the extensions for [block sizes](super::block_size) and [pipes](super::pipes) |
 //! | 8 | generation: changes with each move |
 //! | 32 for each device, then 32 zeros | its number here and at home, as in `struct stat`; the same as in `struct statx` |
 

@@ -2,7 +2,8 @@
 //!
 //! FUSE cannot set `st_dev`, and needs inode numbers that are unique across all of home's file systems. So code in the guest corrects the results of
 //! stat(2) (`mosix_attributes::file_identity`). Most files need only the device number of home's root directory. The others are marked by an
-//! `st_blksize` other than [`PLAIN_BLOCK_BYTES`], and the code asks for their numbers by an extended attribute of its root directory.
+//! `st_blksize` other than [`PLAIN_BLOCK_BYTES`], and the code asks for their numbers by an extended attribute of its root directory. The code then
+//! replaces the mark by home's block size.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -14,8 +15,11 @@ use super::guest::{Guest, NOBODY};
 use crate::lock;
 use crate::trees::protocol::{Attributes, Call, Value};
 
-/// `st_blksize` of a file that has home's inode number, and is on the device of home's root directory. Programs buffer so much: each write goes home.
+/// The mark of a file that has home's inode number, is on the device of home's root directory, and has the usual block size.
 pub const PLAIN_BLOCK_BYTES: u32 = 64 << 10;
+/// The mark of any other file is its block size, shifted left by this.
+pub const MARK_SHIFT: u32 = 5;
+const USUAL_BLOCK_BYTES: u32 = 4096;
 /// Beginning of the attribute for one file. Its `st_ino` follows, as 16 letters from `a` to `p`, the lowest 4 bits first. The value is three 64-bit
 /// words: `st_dev`, `st_ino`, and the device as in `struct statx`. Processes keep the code that asks for it across upgrades.
 pub const FILE_ATTRIBUTE: &[u8; 16] = b"user.mosix.file.";
@@ -49,12 +53,29 @@ pub fn as_in_statx(device: u64) -> u64 {
     u64::from(libc::major(device)) | u64::from(libc::minor(device)) << 32
 }
 
+/// The block size for which a mark stands.
+#[must_use]
+pub fn block_bytes_at_home(mark: u32) -> u32 {
+    if mark == PLAIN_BLOCK_BYTES { USUAL_BLOCK_BYTES } else { mark >> MARK_SHIFT }
+}
+
+/// FUSE rounds a mark down to a power of two, and that of 2 KiB is taken.
+fn mark(block_bytes: u32, has_plain_numbers: bool) -> u32 {
+    match 1 << (block_bytes.clamp(512, 1 << 25).ilog2() + MARK_SHIFT) {
+        mark if mark == USUAL_BLOCK_BYTES << MARK_SHIFT && has_plain_numbers => PLAIN_BLOCK_BYTES,
+        PLAIN_BLOCK_BYTES => USUAL_BLOCK_BYTES << MARK_SHIFT,
+        mark => mark,
+    }
+}
+
 /// The `st_blksize` of a node.
 pub(crate) fn block_bytes(node: u64, attributes: &Attributes) -> u32 {
     let inode = attributes.inode;
     // Mount points and absent names have no inode.
-    let is_plain = inode.number == 0 || inode.device == *ROOT_DEVICE.get_or_init(|| inode.device) && inode.number == node;
-    attributes.block_size.max(if is_plain { PLAIN_BLOCK_BYTES } else { 2 * PLAIN_BLOCK_BYTES })
+    if inode.number == 0 {
+        return PLAIN_BLOCK_BYTES;
+    }
+    mark(attributes.block_size, inode.device == *ROOT_DEVICE.get_or_init(|| inode.device) && inode.number == node)
 }
 
 impl Guest {
@@ -96,6 +117,14 @@ fn node_in(letters: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mark_gives_the_block_size_and_is_plain_only_for_plain_numbers() {
+        for bytes in [512, 1024, 4096, 128 << 10, 16 << 20] {
+            assert_eq!([true, false].map(|is_plain| block_bytes_at_home(mark(bytes, is_plain))), [bytes; 2]);
+        }
+        assert!((0..32).all(|bits| mark(1 << bits, false) != PLAIN_BLOCK_BYTES) && mark(4096, true) == PLAIN_BLOCK_BYTES);
+    }
 
     #[test]
     fn a_node_is_spelled_with_its_lowest_bits_first() {
