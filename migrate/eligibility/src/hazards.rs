@@ -12,7 +12,26 @@ pub fn hazards(plan: &Plan) -> Vec<String> {
     let filtered =
         filtered.map(|member| format!("process {} has a seccomp filter, so its CPU clocks and device numbers would change", member.pid));
     let has_posix_lock = |end: &Descriptor| procfs::fdinfo(end.pid, end.fd).is_ok_and(|info| info.contains(" POSIX "));
-    filtered.into_iter().chain(plan.channels.iter().find_map(|channel| of_channel(channel, &plan.channels, has_posix_lock))).collect()
+    let of_channels = plan.channels.iter().find_map(|channel| of_channel(channel, &plan.channels, has_posix_lock));
+    let may_restore_mode = |end: &Descriptor| {
+        let flags = procfs::fdinfo(end.pid, end.fd).ok().and_then(|info| procfs::open_flags(&info));
+        flags.is_some_and(|flags| flags & libc::O_NONBLOCK != 0) && !plan.members().any(|member| is_node_js(member.pid))
+    };
+    let of_streams = plan.channels.iter().find_map(|channel| of_standard_stream(channel, may_restore_mode));
+    [filtered, of_channels, of_streams].into_iter().flatten().collect()
+}
+
+/// Whether the process runs Node.js, which is known to make its standard streams blocking again at its exit.
+#[must_use]
+pub fn is_node_js(pid: i32) -> bool {
+    std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| program.ends_with("node") || program.ends_with("nodejs"))
+}
+
+/// A guest clears `O_NONBLOCK` only in its own description, so the next command of its shell would get `EAGAIN`.
+fn of_standard_stream(channel: &Channel, may_restore_mode: impl Fn(&Descriptor) -> bool) -> Option<String> {
+    let is_shared = matches!(channel.kind, ChannelKind::PipeOut { alone: false } | ChannelKind::Served { stream: true, .. });
+    let Descriptor { pid, fd } = channel.fds.iter().find(|end| is_shared && end.fd <= libc::STDERR_FILENO && may_restore_mode(end))?;
+    Some(format!("fd {fd} of process {pid} is a shared pipe in non-blocking mode, which would remain so for its other users"))
 }
 
 /// Whether a thread of this process has a seccomp filter. For a group's first process, [`crate::eligible::automatic`] reports this hazard.
@@ -41,6 +60,15 @@ mod tests {
 
     fn channel(kind: ChannelKind, pids: &[i32]) -> Channel {
         Channel { id: 0, kind, key: "file".into(), external: None, fds: pids.iter().map(|&pid| Descriptor { pid, fd: 3 }).collect() }
+    }
+
+    #[test]
+    fn only_a_shared_standard_stream_in_non_blocking_mode_is_a_hazard() {
+        let is_hazard = |(alone, fd, is_non_blocking)| {
+            let pipe = Channel { fds: vec![Descriptor { pid: 7, fd }], ..channel(ChannelKind::PipeOut { alone }, &[]) };
+            of_standard_stream(&pipe, |_| is_non_blocking).is_some()
+        };
+        assert_eq!([(false, 1, true), (true, 1, true), (false, 3, true), (false, 1, false)].map(is_hazard), [true, false, false, false]);
     }
 
     #[test]

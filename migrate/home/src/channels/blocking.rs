@@ -3,15 +3,14 @@
 //! Node.js does that itself at its exit, but then only for the guest's descriptions. The shell shares those at home, so its next command would fail
 //! with `EAGAIN`. The relay has descriptions of its own.
 
+use mosix_eligibility::hazards::is_node_js;
 use mosix_runtime::sys;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-
-const PROGRAMS: [&str; 2] = ["node", "nodejs"];
 
 /// `stub` stands for a process that has left for good. Errors mean that it has been killed.
 pub(crate) fn restore(stub: i32) {
     let link = |name: &str| std::fs::read_link(format!("/proc/{stub}/{name}")).unwrap_or_default();
-    if !link("exe").file_name().is_some_and(|name| PROGRAMS.iter().any(|program| name == *program)) {
+    if !is_node_js(stub) {
         return;
     }
     let pipes = (0..=libc::STDERR_FILENO).filter(|fd| link(&format!("fd/{fd}")).to_string_lossy().starts_with("pipe:"));
