@@ -120,6 +120,39 @@ fn lab_served_descriptors_answer_as_the_real_ones() {
     program.succeeds();
 }
 
+/// The child writes long records while its parent writes short ones: by a shared output, a shared description, and descriptions of their own.
+const LONG_RECORDS: &str = r#"
+files = [os.open("output", os.O_CREAT | os.O_WRONLY), opened("shared")]
+if (child := os.fork()) == 0:
+    with open("child", "w") as file: file.write(str(os.getpid()))
+    print("forked", flush=True)
+while not os.path.exists("go"): time.sleep(0.01)
+files.append(os.open("appended", os.O_CREAT | os.O_WRONLY | os.O_APPEND))
+long, parts = b"x" * 1_500_000 + b"\n", [b"y" * 40] * 999 + [b"\n"]
+if child == 0:
+    for fd in files * 4: assert os.write(fd, long) == len(long) and os.writev(fd, parts) == len(b"".join(parts))
+    os.ftruncate(source := opened("source"), size := 70 << 20), os.pwrite(source, b"z", size - 1)
+    assert os.copy_file_range(source, copy := opened("copy"), 1 << 40) == size and os.pread(copy, 9, size - 1) == b"z"
+    sys.exit()
+while (status := os.waitpid(child, os.WNOHANG))[0] == 0:
+    for fd in files: os.write(fd, b"-\n"), time.sleep(0.0001)
+for name in "output", "shared", "appended":
+    records = [line for line in open(name, "rb") if line != b"-\n"]
+    assert records == [long, b"".join(parts)] * 4, (name, list(map(len, records)))
+sys.exit(status[1] != 0)
+"#;
+
+#[test]
+fn lab_long_writes_and_copies_stay_whole() {
+    let Some(bed) = Bed::boot("longwrites", 3, false) else { return };
+    let job = separate(&bed);
+    let program = Program::start(&bed, "records", LONG_RECORDS);
+    program.reaches("forked");
+    bed.must_move(fs::read_to_string(job.join("child")).unwrap().parse().unwrap(), "node2");
+    fs::write(job.join("go"), "").unwrap();
+    program.succeeds();
+}
+
 /// Parent and child create each directory at about the same time.
 const MAKERS: &str = r#"
 os.chmod(".", 0o777), os.setuid(1000)

@@ -6,6 +6,7 @@ pub(crate) mod descriptors;
 pub(crate) mod directories;
 pub(crate) mod fence;
 pub(crate) mod kernel;
+pub(crate) mod long_writes;
 pub(crate) mod mapped_locks;
 pub(crate) mod maps;
 mod memory;

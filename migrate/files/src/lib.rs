@@ -33,6 +33,7 @@
 //! nothing has run yet, the agent tells which descriptor of which process is which description ([`Placed`]); the server takes a copy of each, by which it
 //! also knows where the guest's own position stands, and whether anybody still has the file.
 
+mod fragments;
 mod holder;
 mod home;
 mod lock_ranges;
@@ -41,8 +42,9 @@ pub mod protocol;
 mod sys;
 pub mod trees;
 
+pub use fragments::Fragments;
 pub use holder::descriptors::handles::is_served_file;
-pub use holder::descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, unread_bytes};
+pub use holder::descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, pipe_size, unread_bytes};
 pub use holder::descriptors::seek::{seek_at_home, update_position};
 pub use holder::fence::{Fence, Fenced};
 pub use holder::mapped_locks::check_mapped_locks;

@@ -56,7 +56,7 @@ pub enum What {
     Write {
         /// To there.
         at: Place,
-        /// At most [`CHUNK_BYTES`].
+        /// At most [`CHUNK_BYTES`], unless it is sent in fragments.
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
@@ -120,6 +120,64 @@ pub enum What {
     },
     /// fstatvfs(3): [`Done::Space`]. For a pipe, the number of blocks is that of its unread bytes.
     Space,
+    /// A part of a request that exceeds a frame; only the whole one is answered. See [`Fragments`](crate::Fragments).
+    Fragment {
+        /// At most [`CHUNK_BYTES`] of its encoding.
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+        /// The request is complete.
+        is_last: bool,
+    },
+    /// A call with the credentials of this user.
+    As(User, UserCall),
+}
+
+/// A call on a served description for which the kernel checks the caller.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UserCall {
+    /// getxattr(2) of this name: [`Done::Bytes`].
+    GetAttribute(Vec<u8>),
+    /// listxattr(2): [`Done::Bytes`].
+    ListAttributes,
+    /// setxattr(2), or removexattr(2) without a value.
+    SetAttribute {
+        /// Name of the attribute.
+        name: Vec<u8>,
+        /// Its new value.
+        value: Option<Vec<u8>>,
+        /// `XATTR_CREATE` or `XATTR_REPLACE`.
+        flags: i32,
+    },
+    /// `F_SETPIPE_SZ`, or `F_GETPIPE_SZ` without a size: [`Done::Count`].
+    PipeSize(Option<u32>),
+    /// Checks that the user can open the file with this access mode.
+    Reopen(i32),
+    /// pread(2) through a new description: [`Done::Bytes`].
+    Read {
+        /// Start of the range.
+        offset: u64,
+        /// At most [`CHUNK_BYTES`].
+        bytes: u32,
+    },
+    /// pwrite(2) through a new description: [`Done::Count`].
+    Write {
+        /// `None`: the end of the file.
+        offset: Option<u64>,
+        /// At most [`CHUNK_BYTES`].
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+    },
+}
+
+impl What {
+    /// Whether it must be sent as [`What::Fragment`]s.
+    pub(crate) fn exceeds_frame(&self) -> bool {
+        match self {
+            Self::Write { bytes, .. } => bytes.len() > CHUNK_BYTES as usize,
+            Self::Tree(_, call) => matches!(&**call, Call::Write { bytes, .. } if bytes.len() > CHUNK_BYTES as usize),
+            _ => false,
+        }
+    }
 }
 
 /// A step in the life of a lock delegation.

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use mosix_files::protocol::{Done, receive, send};
 use mosix_files::trees::protocol::{Call, User};
 use mosix_files::trees::{Held, Rights, SpecialKind, SpecialLookup, Trees, has_news, locked_file};
-use mosix_files::{Answer, Ask, Fence, Hooks, Mount, Orders, ServedTrees, Server, What};
+use mosix_files::{Answer, Ask, Fence, Fragments, Hooks, Mount, Orders, ServedTrees, Server, What};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{ForkResult, fork};
 use tempfile::TempDir;
@@ -86,7 +86,9 @@ fn serve_group(pid: i32, is_root: bool, held: Arc<Held>) -> Option<Served> {
     let trees = Arc::new(Trees::open(std::slice::from_ref(&home), Rights::of(&[pid]).unwrap(), held).unwrap());
     let writer = Arc::new(Mutex::new(answers.try_clone().unwrap()));
     std::thread::spawn(move || {
-        while let Ok(Ask { id, what, .. }) = receive(&mut answers) {
+        let mut fragments = Fragments::default();
+        while let Ok(ask) = receive(&mut answers) {
+            let Some(Ask { id, what, .. }) = fragments.join(ask).unwrap() else { continue };
             let writer = writer.clone();
             let answer = move |result| drop(send(&mut *writer.lock().unwrap(), &Answer { id, result }));
             let What::Tree(user, call) = what else {

@@ -122,20 +122,21 @@ pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> V
         native.extend(if_call(libc::SYS_arch_prctl, vec![load(0), Instruction(IF_EQUAL, 0, 1, ARCH_SET_FS), HOLD]));
     }
     if !outputs.is_empty() {
-        let fds = hold_descriptors(outputs);
+        let fds = hold_values(outputs);
         let head = [load(2), Instruction(IF_ABOVE, fds.len() as u8 + 1, 0, libc::SEEK_END as u32), load(0)];
         native.extend(if_call(libc::SYS_lseek, [&head[..], &fds].concat()));
     }
     prepend_native(native, program)
 }
 
-/// Makes `program` hold the calls that read a pipe and that FUSE does not pass on: splice(2), and on the first `MAX_OUTPUTS` of `pipes`
+/// Makes `program` hold the calls on a pipe that FUSE does not pass on: splice(2), those about its size, and on the first `MAX_OUTPUTS` of `pipes`
 /// sendfile(2) and `FIONREAD`. On other descriptors a signal must not interrupt these two.
 #[must_use]
 pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
-    let on_pipes = |argument| [vec![load(argument)], hold_descriptors(pipes)].concat();
+    let on_pipes = |argument| [vec![load(argument)], hold_values(pipes)].concat();
     let unread = [vec![load(1), Instruction(IF_EQUAL, 0, on_pipes(0).len() as u8, libc::FIONREAD as u32)], on_pipes(0)].concat();
-    let calls = [(libc::SYS_splice, vec![HOLD]), (libc::SYS_sendfile, on_pipes(1)), (libc::SYS_ioctl, unread)];
+    let size = [vec![load(1)], hold_values(&[libc::F_GETPIPE_SZ, libc::F_SETPIPE_SZ])].concat();
+    let calls = [(libc::SYS_splice, vec![HOLD]), (libc::SYS_fcntl, size), (libc::SYS_sendfile, on_pipes(1)), (libc::SYS_ioctl, unread)];
     calls.into_iter().fold(program.to_vec(), |program, (number, body)| prepend_native(if_call(number, body), &program))
 }
 
@@ -144,8 +145,8 @@ fn if_call(number: i64, body: Vec<Instruction>) -> Vec<Instruction> {
 }
 
 /// Holds the call if the loaded argument is one of these.
-fn hold_descriptors(fds: &[i32]) -> Vec<Instruction> {
-    fds.iter().take(MAX_OUTPUTS).flat_map(|fd| [Instruction(IF_EQUAL, 0, 1, fd.cast_unsigned()), HOLD]).collect()
+fn hold_values(values: &[i32]) -> Vec<Instruction> {
+    values.iter().take(MAX_OUTPUTS).flat_map(|value| [Instruction(IF_EQUAL, 0, 1, value.cast_unsigned()), HOLD]).collect()
 }
 
 fn prepend_native(native: Vec<Instruction>, program: &[u8]) -> Vec<u8> {

@@ -56,6 +56,21 @@ impl Call {
         }
     }
 
+    /// Address and length of each buffer that thread `tid` writes with this call; `None` if they cannot be read.
+    pub(crate) fn written_buffers(&self, tid: u32) -> Option<Vec<(u64, usize)>> {
+        let [_, address, count, ..] = self.arguments;
+        match self.number {
+            libc::SYS_write | libc::SYS_pwrite64 => Some(vec![(address, count as usize)]),
+            libc::SYS_writev | libc::SYS_pwritev | libc::SYS_pwritev2 => {
+                let mut vector = vec![0; count.min(libc::UIO_MAXIOV as u64) as usize * size_of::<libc::iovec>()];
+                mosix_sys::sys::read_memory(tid.cast_signed(), address, &mut vector).ok().filter(|read| *read == vector.len())?;
+                let buffer = |[address, length]: &[[u8; 8]; 2]| (u64::from_ne_bytes(*address), usize::from_ne_bytes(*length));
+                Some(vector.as_chunks().0.as_chunks().0.iter().map(buffer).filter(|(_, length)| *length > 0).collect())
+            }
+            _ => Some(Vec::new()),
+        }
+    }
+
     /// It opens a file for reading only.
     pub(crate) fn opens_to_read(&self) -> bool {
         let flags = match self.number {

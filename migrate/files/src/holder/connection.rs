@@ -112,7 +112,16 @@ impl Home {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         lock(&self.open).insert(id, Box::new(then));
         // An error is the loss of home.
-        let _ = send(&mut *lock(&self.stream), &Question { id, file, what });
+        let _ = self.send(id, file, what);
+    }
+
+    fn send(&self, id: u64, file: u16, what: &What) -> io::Result<()> {
+        if !what.exceeds_frame() {
+            return send(&mut *lock(&self.stream), &Question { id, file, what });
+        }
+        let encoded = postcard::to_stdvec(what).map_err(io::Error::other)?;
+        let mut stream = lock(&self.stream);
+        crate::fragments::split(&encoded).try_for_each(|what| send(&mut *stream, &Question { id, file, what: &what }))
     }
 
     /// Asks, and waits for the answer.

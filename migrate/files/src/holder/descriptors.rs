@@ -1,5 +1,6 @@
 //! Open files that stay at home: the FUSE file system that turns each call into a request, with its cache and lock delegation.
 
+mod attributes;
 pub(crate) mod cache;
 pub(crate) mod delegation;
 pub(crate) mod filesystem;
@@ -10,3 +11,4 @@ pub(crate) mod reopen;
 pub(crate) mod seek;
 pub(crate) mod unlock_rate;
 pub(crate) mod write_behind;
+mod writes;

@@ -20,3 +20,4 @@ pub(crate) mod served_locks;
 pub(crate) mod special;
 pub(crate) mod statx;
 pub(crate) mod store;
+mod writes;

@@ -20,13 +20,14 @@ use super::descriptors::pipes::PIPE_BLOCKS;
 use super::descriptors::polls::Polls;
 use super::descriptors::reopen::{Unlocks, reopen};
 use super::descriptors::write_behind::WriteBehind;
+use super::long_writes::LongWrites;
 use super::maps;
 use super::restart;
 use super::server::Shown;
 use super::waiters::Waiters;
 use crate::lock;
-use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, What};
-use crate::trees::protocol::APPENDS;
+use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, UserCall, What};
+use crate::trees::protocol::{APPENDS, USER_CALLS, User};
 
 /// Threads of the guest that wait for a pipe or a lock at a time.
 const MAX_WAITING: usize = 256;
@@ -66,6 +67,7 @@ pub(crate) struct Shared {
     polls: Polls,
     pub(crate) cache: Cache,
     pub(crate) outputs: WriteBehind,
+    pub(crate) long_writes: LongWrites,
     /// The agent has told which description is which: from now on it matters what a cached file looks like.
     settles: AtomicBool,
     /// Home is asked for changes.
@@ -100,6 +102,7 @@ impl Shared {
             locked: Mutex::default(),
             with_record_locks: Mutex::default(),
             polls: Polls::default(),
+            long_writes: LongWrites::default(),
             backings: Mutex::default(),
             unlocks: Unlocks::default(),
         }
@@ -245,6 +248,11 @@ impl Shared {
         self.home.ask(file, what)
     }
 
+    /// The same with the user's credentials. `None`: home is too old, or the guest does not run, so that CRIU is asking.
+    pub(crate) fn ask_as(&self, user: User, file: u16, call: UserCall) -> Option<Result<Done, i32>> {
+        (self.is_running() && self.home.can(USER_CALLS)).then(|| self.ask(file, &What::As(user, call)))
+    }
+
     pub(crate) fn is_cached(&self, file: u16) -> bool {
         self.files.iter().any(|shown| shown.file == file && shown.cached)
     }
@@ -343,6 +351,11 @@ impl Shared {
     /// A regular file that can only be written.
     pub(crate) fn is_output(&self, file: u16) -> bool {
         self.files.iter().any(|shown| shown.file == file && !shown.stream && shown.access == libc::O_WRONLY)
+    }
+
+    /// A regular file that can only be read.
+    pub(crate) fn is_input(&self, file: u16) -> bool {
+        self.files.iter().any(|shown| shown.file == file && !shown.stream && shown.access == libc::O_RDONLY)
     }
 
     pub(crate) fn is_stream(&self, file: u16) -> bool {

@@ -3,3 +3,4 @@
 pub(crate) mod calls;
 pub(crate) mod gate;
 pub(crate) mod originals;
+pub(crate) mod user_calls;

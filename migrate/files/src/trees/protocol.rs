@@ -148,8 +148,14 @@ pub const ECHOES: u64 = 8;
 /// The same if it also knows `Place::End`, `Jump::End`, `What::Allocate` and `What::Space` of [`crate::protocol`].
 pub const APPENDS: u64 = 9;
 
+/// The same if it also knows `What::Fragment`.
+pub const FRAGMENTS: u64 = 10;
+
+/// The same if it also knows `What::As`.
+pub const USER_CALLS: u64 = 11;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = APPENDS;
+pub const ABILITIES: u64 = USER_CALLS;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;
@@ -279,7 +285,7 @@ pub enum Call {
         handle: u64,
         /// To there; `None`: to the end of the file.
         offset: Option<u64>,
-        /// At most [`CHUNK_BYTES`](crate::protocol::CHUNK_BYTES).
+        /// At most [`CHUNK_BYTES`](crate::protocol::CHUNK_BYTES), unless it is sent in fragments.
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mosix_eligibility::eligible::{Descriptor, Plan};
-use mosix_files::protocol::Done;
+use mosix_files::protocol::{Done, UserCall};
 use mosix_files::trees::protocol::{Call, Changes, User};
 use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news};
 use mosix_protocol::agent::HeldCall;
@@ -170,6 +170,13 @@ impl Connected {
     pub(super) async fn set_served(&self, user: User, file: File, changes: Changes) -> Result<Done, i32> {
         let (tell, told) = oneshot::channel();
         self.trees.get_or_try_init(|| self.open()).await?.set_served(user, file, changes, move |result| drop(tell.send(result)));
+        told.await.unwrap_or(Err(libc::EIO))
+    }
+
+    /// Makes another call on a served description in the same way.
+    pub(super) async fn call_served(&self, user: User, file: File, call: UserCall) -> Result<Done, i32> {
+        let (tell, told) = oneshot::channel();
+        self.trees.get_or_try_init(|| self.open()).await?.call_served(user, file, call, move |result| drop(tell.send(result)));
         told.await.unwrap_or(Err(libc::EIO))
     }
 

@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_files::memory::MemoryCall;
-use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, Versions};
+use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, UserCall, Versions};
 use mosix_files::trees::protocol::Call;
-use mosix_files::{Answer, Ask, Originals, What, execute, is_same_file};
+use mosix_files::{Answer, Ask, Fragments, Originals, What, execute, is_same_file};
 use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::deferred_drop::{CLOSING, Shared};
 use mosix_runtime::sys::has_ended;
@@ -206,8 +206,9 @@ impl Served {
         let writing = tokio::task::spawn_local(write_answers(writer, queue));
         let open = Arc::new(Semaphore::new(MAX_OPEN));
         let (trees, delegations) = (self.trees.connected(), Rc::new(Delegations::default()));
-        let mut objects = Objects::new(self.user);
-        while let Ok(Ask { id, file, what }) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await {
+        let (mut objects, mut fragments) = (Objects::new(self.user), Fragments::default());
+        while let Ok(Ok(ask)) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.map(|ask| fragments.join(ask)) {
+            let Some(Ask { id, file, what }) = ask else { continue };
             let Ok(permit) = open.clone().acquire_owned().await else { break };
             if blocks_guest(&what) {
                 self.calls.note(file);
@@ -262,6 +263,15 @@ impl Served {
                 }
                 call => trees.answer(user, call).await,
             },
+            What::As(user, call) => {
+                let copy = match (&self.files.borrow().get(&file).ok_or(libc::EBADF)?.io, &call) {
+                    (Io::File(file), _) => file.try_clone(),
+                    // Opening a pipe could block.
+                    (Io::Stream(_), UserCall::Reopen(_) | UserCall::Read { .. } | UserCall::Write { .. }) => return Err(libc::ESPIPE),
+                    (Io::Stream(pipe), _) => pipe.try_clone(),
+                };
+                trees.call_served(user, copy.map_err(|_| libc::ENFILE)?, call).await
+            }
             What::Poll if file == NO_FILE => Ok(Done::Nothing),
             What::Delegation(in_tree, step) => {
                 let locked = match in_tree {

@@ -5,23 +5,25 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner,
     OpenFlags, PollEvents, PollFlags, PollNotifier, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
-    ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
 use super::delegation::{Key, LockCall};
 use super::handles::{Bound, node_of};
-use super::seek;
+use super::{attributes, seek, writes};
 use crate::holder::call::Call;
+use crate::holder::long_writes::Piece;
 use crate::holder::server::Shown;
 use crate::holder::shared::{Patience, Shared};
 use crate::lock;
-use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Place, Stat, What};
+use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Place, Stat, UserCall, What};
 use crate::trees::protocol::{APPENDS, Call as TreeCall, Changes, SETS_SERVED, Space, User};
 use crate::trees::{time, user_of};
 
@@ -86,6 +88,9 @@ impl Filesystem for FileSystem {
     ) {
         let result = match (size, handle) {
             (Some(bytes), Some(handle)) => self.0.with(handle, |bound| bound.file).and_then(|file| {
+                if self.0.is_input(file) {
+                    return self.set(user_of(request), node, Changes { size, ..Changes::default() });
+                }
                 self.change(file, &What::Truncate { bytes })?;
                 self.0.attributes(node)
             }),
@@ -99,18 +104,25 @@ impl Filesystem for FileSystem {
         }
     }
 
-    fn open(&self, _request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+    fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let Some(shown) = self.0.shown(node) else { return reply.error(Errno::ENOENT) };
         let wanted = flags.0 & libc::O_ACCMODE;
         let fits = |file: &&Shown| file.node == shown.node && (file.access == wanted || file.access == libc::O_RDWR);
         let allowed = self.0.files().iter().filter(fits).map(|file| file.file).min_by_key(|file| !self.0.is_open(*file));
         let backing = self.0.backing(shown, |file| reply.open_backing(file));
         let is_read_only = self.0.files().iter().all(|file| file.node != shown.node || file.access == libc::O_RDONLY);
-        // The kernel would open a backing file as root. And it would truncate a file that the guest then cannot write.
-        if self.0.is_running() && allowed.is_none() && (backing.is_some() || is_read_only && !shown.stream) {
-            return reply.error(Errno::EACCES);
+        if self.0.is_running() && allowed.is_none() && !shown.stream {
+            // The kernel would open a backing file as root. And it would truncate a file that the guest then cannot write.
+            let needs_permission = backing.is_some() || is_read_only;
+            // CRIU reads the beginning of each output, whatever the guest's user may do.
+            let user = Some(user_of(request)).filter(|user| needs_permission || user.uid != 0);
+            match user.and_then(|user| self.0.ask_as(user, self.0.open_description(&shown), UserCall::Reopen(wanted))) {
+                Some(Err(error)) => return reply.error(Errno::from_i32(error)),
+                None if needs_permission => return reply.error(Errno::EACCES),
+                _ => {}
+            }
         }
-        // By the guest itself, through /proc/self/fd. What the description does not allow home's kernel refuses.
+        // By the guest itself, through /proc/self/fd.
         let bound = self.0.is_running().then(|| Bound::new(allowed.unwrap_or(shown.file), true, None));
         let handle = FileHandle(self.0.handles.add(shown.node, bound));
         if let Some(backing) = backing {
@@ -142,9 +154,14 @@ impl Filesystem for FileSystem {
             Err(error) => return reply.error(error),
         };
         if self.0.is_output(file) {
-            // Opened anew to be read, which home's description does not allow. But CRIU maps the beginning, to see whether it is a program: an error, or the end of
-            // the file, would end it. That is read for no process's account.
-            return if owner.is_none() { reply.data(&vec![0; size as usize]) } else { reply.error(Errno::EBADF) };
+            // The guest has reopened it with more access. CRIU does so, too: it maps the beginning to see whether the file is a program, and an
+            // error would end it.
+            return match self.0.ask_as(user_of(request), file, UserCall::Read { offset, bytes: size }) {
+                Some(Ok(Done::Bytes(bytes))) if owner.is_some() || !bytes.is_empty() => reply.data(&bytes),
+                _ if owner.is_none() && user_of(request).uid == 0 => reply.data(&vec![0; size as usize]),
+                Some(Ok(_)) => reply.data(&[]),
+                result => reply.error(result.and_then(Result::err).map_or(Errno::EBADF, Errno::from_i32)),
+            };
         }
         let is_cached = self.0.is_cached(file);
         if is_cached && size > CHUNK_BYTES {
@@ -190,58 +207,23 @@ impl Filesystem for FileSystem {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (file, at) = match self.0.place(Some(request.pid()), handle, offset, true, flags) {
-            Ok(place) => place,
-            Err(error) => return reply.error(error),
-        };
-        if self.0.is_cached(file) {
-            self.0.writes(file);
-            let what = What::Write { at, bytes: data.to_vec() };
-            return self.0.ask_or_wait(file, what, None, move |shared, result| {
-                shared.writes(file);
-                match result {
-                    Ok(Done::Count(count)) => reply.written(count),
-                    Ok(_) => reply.error(Errno::EIO),
-                    Err(error) => reply.error(Errno::from_i32(error)),
-                }
-            });
-        }
-        if self.0.outputs.has(file) {
-            return self.write_behind(file, handle, at, offset, data, reply);
-        }
-        if self.0.is_stream(file) {
-            self.0.flush_writes();
-        }
-        let (tid, appends) = (request.pid(), flags.0 & libc::O_APPEND != 0 && !self.0.is_stream(file));
-        let length = data.len();
-        let then = move |shared: &Shared, result: Result<Done, i32>| match result {
-            Err(libc::EAGAIN) => {
-                shared.notify_later(handle, file, libc::POLLOUT);
-                reply.error(Errno::EAGAIN);
-            }
-            Ok(Done::Count(count)) => {
-                if (count as usize) < length {
-                    shared.notify_later(handle, file, libc::POLLOUT);
-                }
-                if appends && matches!(at, Place::Here(_)) {
-                    let _ = shared.with(handle, |bound| bound.appended(offset + u64::from(count)));
-                } else if matches!(at, Place::Here(_)) {
-                    let _ = shared.with(handle, |bound| bound.went_on(offset, count.into()));
-                }
-                reply.written(count);
-            }
-            Ok(_) => reply.error(Errno::EIO),
-            Err(error) => {
-                if error == libc::EPIPE {
-                    let _ = crate::sys::signal_thread(process_of(tid), tid.cast_signed(), libc::SIGPIPE);
-                }
-                reply.error(Errno::from_i32(error));
-            }
-        };
-        match patience(request, flags, libc::POLLOUT) {
-            Some(_) if self.0.is_stream(file) => self.0.fill_pipe(tid, file, data.to_vec(), 0, Box::new(then)),
-            patience => self.0.ask_or_wait(file, What::Write { at, bytes: data.to_vec() }, patience, then),
-        }
+        writes::write(&self.0, request, Piece { tid: request.pid(), handle: handle.0, offset, bytes: data }, flags, reply);
+    }
+
+    fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        attributes::get(&self.0, user_of(request), node, name.as_bytes(), size, reply);
+    }
+
+    fn listxattr(&self, request: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
+        attributes::list(&self.0, user_of(request), node, size, reply);
+    }
+
+    fn setxattr(&self, request: &Request, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
+        answer(reply, attributes::set(&self.0, user_of(request), node, name.as_bytes(), Some(value), flags));
+    }
+
+    fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        answer(reply, attributes::set(&self.0, user_of(request), node, name.as_bytes(), None, 0));
     }
 
     fn flush(&self, request: &Request, _node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
@@ -273,6 +255,7 @@ impl Filesystem for FileSystem {
         reply: ReplyEmpty,
     ) {
         self.0.handles.remove(handle.0);
+        self.0.long_writes.release(handle.0);
         reply.ok();
     }
 
@@ -465,21 +448,6 @@ impl FileSystem {
         self.0.writes(file);
         result.map_err(Errno::from_i32)
     }
-
-    fn write_behind(&self, file: u16, handle: FileHandle, at: Place, offset: u64, data: &[u8], reply: ReplyWrite) {
-        let (shared, length) = (self.0.clone(), data.len() as u32);
-        if matches!(at, Place::Here(_)) {
-            // The next one may come before home has written this.
-            let _ = shared.with(handle, |bound| bound.went_on(offset, length.into()));
-        }
-        self.0.outputs.write(file, at, data.to_vec(), move |result| match result {
-            Ok(()) => reply.written(length),
-            Err(error) => {
-                let _ = shared.with(handle, Bound::lost_track);
-                reply.error(Errno::from_i32(error));
-            }
-        });
-    }
 }
 
 fn answer(reply: ReplyEmpty, result: Result<Done, Errno>) {
@@ -490,7 +458,7 @@ fn answer(reply: ReplyEmpty, result: Result<Done, Errno>) {
 }
 
 /// A call on a file in non-blocking mode does not wait.
-fn patience(request: &Request, flags: OpenFlags, event: i16) -> Option<Patience> {
+pub(super) fn patience(request: &Request, flags: OpenFlags, event: i16) -> Option<Patience> {
     (flags.0 & libc::O_NONBLOCK == 0).then(|| Patience { tid: request.pid(), events: Some(event) })
 }
 

@@ -182,7 +182,7 @@ pub(super) fn data(reply: ReplyData, result: Result<Value, Errno>) {
 }
 
 /// The kernel asks for the size first, by a size of 0.
-pub(super) fn sized(reply: ReplyXattr, size: u32, result: Result<Value, Errno>) {
+pub(crate) fn sized(reply: ReplyXattr, size: u32, result: Result<Value, Errno>) {
     match result {
         Ok(Value::Bytes(bytes)) if size == 0 => reply.size(u32::try_from(bytes.len()).unwrap_or(u32::MAX)),
         Ok(Value::Bytes(bytes)) if bytes.len() > size as usize => reply.error(Errno::ERANGE),

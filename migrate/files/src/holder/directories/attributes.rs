@@ -17,8 +17,13 @@ pub(super) const LOCKED: &str = "trusted.mosix.locked";
 /// The file's present path at home.
 pub(super) const PATH_AT_HOME: &str = "trusted.mosix.path";
 
-fn is_served(name: &[u8]) -> bool {
+pub(crate) fn is_served(name: &[u8]) -> bool {
     name.starts_with(b"user.") || name.starts_with(b"trusted.") || name.starts_with(b"system.")
+}
+
+/// Filters the result of listxattr(2).
+pub(crate) fn served_names(names: &[u8]) -> Vec<u8> {
+    names.split_inclusive(|byte| *byte == 0).filter(|name| is_served(name)).collect::<Vec<_>>().concat()
 }
 
 pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -68,7 +73,6 @@ pub(super) fn set(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, value
 pub(super) fn list(guest: &Arc<Guest>, user: User, node: u64, size: u32, reply: ReplyXattr) {
     let file = some!(guest.place(node, None), reply);
     guest.call(user, Call::ListAttributes(file), move |_, _, result| {
-        let shown = |names: &[u8]| names.split_inclusive(|byte| *byte == 0).filter(|name| is_served(name)).collect::<Vec<_>>().concat();
-        sized(reply, size, result.map(|value| if let Value::Bytes(names) = value { Value::Bytes(shown(&names)) } else { value }));
+        sized(reply, size, result.map(|value| if let Value::Bytes(names) = value { Value::Bytes(served_names(&names)) } else { value }));
     });
 }

@@ -21,20 +21,21 @@ use super::answers::{
     answer, attr, attributes_are, created, data, entry_is, find, found, kind, look, made, opened, remove, some, time, ttl,
 };
 use super::attributes;
-use super::behind::Answer;
 use super::guest::Guest;
 use super::listing::{self, Item, read_plus, read_then};
 use super::mount_points;
 use super::names::{Known, NO_NAME, ROOT, Shown};
 use super::programs;
+use super::writes::{self, RangeCopy};
 use crate::holder::descriptors::delegation::wait_for;
 use crate::holder::descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
+use crate::holder::long_writes::Piece;
 use crate::holder::shared::Patience;
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
 use crate::trees::nameless::NEXT_TMPFILE;
-use crate::trees::protocol::{Attributes, Call, Changes, ECHOES, EXECUTES, New, REOPENS, Reference, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, EXECUTES, New, REOPENS, Reference, Value};
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 11] = [
@@ -430,40 +431,12 @@ impl Filesystem for TreeSystem {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (is_mapped, length) = (write_flags.contains(WriteFlags::FUSE_WRITE_CACHE), bytes.len() as u32);
-        if let Some(callback) = self.0.before_write.get().filter(|_| !is_mapped && self.0.home_can(ECHOES)) {
-            callback(request.pid().cast_signed(), bytes);
+        let piece = Piece { tid: request.pid(), handle: handle.0, offset, bytes };
+        if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
+            writes::write_through(&self.0, self.0.user(request), node.0, piece, (Some(offset), bytes.to_vec()), reply);
+        } else {
+            writes::write(&self.0, request, node.0, piece, flags.0, reply);
         }
-        match if is_mapped { Answer::AskHome } else { self.0.write_behind((node.0, handle.0), flags.0, offset, bytes) } {
-            Answer::Written { waits: true } => {
-                let last = lock(&self.0.behind).last_by(handle.0);
-                return self.0.store_then(last, move || reply.written(length));
-            }
-            Answer::Written { waits: false } => {
-                reply.written(length);
-                return self.0.store_if_urgent();
-            }
-            Answer::Failed(error) => return reply.error(Errno::from_i32(error)),
-            Answer::AskHome => {}
-        }
-        // Others may have appended, too: only home knows the end.
-        let offset = (is_mapped || flags.0 & libc::O_APPEND == 0).then_some(offset);
-        let call = Call::Write { handle: handle.0, offset, bytes: bytes.to_vec() };
-        let mode = lock(&self.0.names).shown(node.0).map(|shown| shown.attributes.mode);
-        self.0.change(self.0.user(request), vec![node.0], call, move |guest, moment, result| match result {
-            Ok(Value::Written { count, attributes }) => {
-                let is_cached = lock(&guest.files).get(&handle.0).is_some_and(|file| file.is_cached);
-                if mode.is_some_and(|mode| mode != attributes.mode) {
-                    guest.drop_attributes(node.0);
-                }
-                let mut names = lock(&guest.names);
-                names.refresh(node.0, moment, attributes);
-                let is_stale = !is_cached && names.bypass(node.0);
-                drop(names);
-                if is_stale { guest.forget_bypassed_then(node.0, move || reply.written(count)) } else { reply.written(count) }
-            }
-            result => reply.error(result.err().unwrap_or(Errno::EIO)),
-        });
     }
 
     fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
@@ -493,6 +466,7 @@ impl Filesystem for TreeSystem {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        self.0.long_writes.release(handle.0);
         let file = self.0.remove(handle.0);
         lock(&self.0.names).close(node.0, handle.0, file.is_some_and(|file| file.is_cached));
         reply.ok();
@@ -541,16 +515,9 @@ impl Filesystem for TreeSystem {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        /// Others of the guest's calls wait for a thread, and its answer has 32 bits.
-        const MOST: u64 = 64 << 20;
-        let call = Call::Copy { from: (from_handle.0, from_offset), to: (to_handle.0, to_offset), bytes: length.min(MOST) };
         let (guest, user) = (self.0.clone(), self.0.user(request));
-        self.0.when_open(from_handle.0, move || {
-            guest.change(user, vec![to.0], call, |_, _, result| match result {
-                Ok(Value::Count(count)) => reply.written(u32::try_from(count).unwrap_or(0)),
-                result => reply.error(result.err().unwrap_or(Errno::EIO)),
-            });
-        });
+        let copy = RangeCopy { user, node: to.0, from: (from_handle.0, from_offset), to: (to_handle.0, to_offset), bytes: length };
+        self.0.when_open(from_handle.0, move || copy.resume(&guest, 0, reply));
     }
 
     fn getlk(

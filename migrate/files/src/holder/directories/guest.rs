@@ -18,6 +18,7 @@ use super::names::{Moment, Names, Task};
 use super::programs::OnPrivilegedProgram;
 use super::special::OnSpecialFile;
 use crate::holder::kernel::Kernel;
+use crate::holder::long_writes::LongWrites;
 use crate::holder::shared::{FolderTrees, Shared};
 use crate::lock;
 use crate::lock_ranges::Ranges;
@@ -57,6 +58,7 @@ pub(crate) struct Guest {
     orders: OnceLock<Sender<Order>>,
     /// What home has not done yet, though the guest goes on.
     pub(super) behind: Mutex<Behind>,
+    pub(super) long_writes: LongWrites,
     /// Readable while there is any.
     pub(super) is_behind: EventFd,
     /// Home's, once they are known: see [`CHECKS_LOCKS`](crate::trees::protocol::CHECKS_LOCKS).
@@ -117,6 +119,7 @@ impl Guest {
             locks,
             orders,
             behind,
+            long_writes: LongWrites::default(),
             is_behind,
             abilities,
             asks_again,

@@ -47,6 +47,8 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         | What::AwaitChange { .. }
         | What::Tree(..)
         | What::Memory(_)
+        | What::Fragment { .. }
+        | What::As(..)
         | What::Delegation(..) => {
             return Err(libc::ENOSYS);
         }

@@ -17,7 +17,7 @@ use std::time::Instant;
 
 use rustix::fs::{
     Access, AtFlags, CWD, FallocateFlags, FileType, Gid, Mode, OFlags, RawDir, RenameFlags, ResolveFlags, SeekFrom, StatxFlags, Timestamps,
-    Uid, XattrFlags, openat, openat2, statx,
+    Uid, openat, openat2, statx,
 };
 use rustix::io::{Errno, Result};
 
@@ -26,14 +26,16 @@ use super::kept::Kept;
 use super::rights::{Identity, Rights, assume, assume_root};
 use super::service::Held;
 use super::syscalls::{
-    at, attributes, contents, flags_of, inode, link, look_at, name_of, open_with, opening, read, space, time, with_umask, write, write_all,
+    at, attributes, contents, flags_of, get_attribute, inode, link, list_attributes, look_at, name_of, open_with, opening, read,
+    set_attribute, space, time, with_umask, write, write_all,
 };
 use super::watch::Watch;
 use crate::holder::directories::mappings::is_mapped_under_lock;
 use crate::home::descriptors::calls::{self, execute};
 use crate::home::descriptors::originals::is_local;
+use crate::home::descriptors::user_calls;
 use crate::lock;
-use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, What};
+use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, UserCall, What};
 use crate::trees::groups::Groups;
 use crate::trees::openers::{Opener, id_of, openers};
 use crate::trees::protocol::{
@@ -43,8 +45,6 @@ use crate::trees::protocol::{
 
 /// Files that a guest has open.
 const MAX_HANDLES: usize = 16_384;
-/// Largest value of an extended attribute, and longest list of them (XATTR_SIZE_MAX, XATTR_LIST_MAX).
-const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 /// Names that a listing may have, whatever their length.
 const MAX_NAMES: usize = 1000;
 /// Of a name in a listing beside the name itself.
@@ -140,6 +140,12 @@ impl Calls {
     pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
         assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
         self.set(&Found::Open(Arc::new(file)), changes).map(|_| Done::Nothing).map_err(Errno::raw_os_error)
+    }
+
+    /// Makes another call on such a file.
+    pub(super) fn call_served(&self, user: User, file: &File, call: UserCall) -> std::result::Result<Done, i32> {
+        assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
+        user_calls::execute(file, call).map_err(Errno::raw_os_error)
     }
 
     /// Makes a call on the calling thread, which belongs to this guest.
@@ -275,25 +281,10 @@ impl Calls {
                 nothing(rustix::fs::fallocate(&*self.handle(handle)?, FallocateFlags::from_bits_retain(mode), offset, bytes))
             }
             Call::Space(file) => space(self.find(&file)?).map(Value::Space),
-            Call::GetAttribute { file, name } => {
-                let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
-                let length = rustix::fs::getxattr(link(&self.find(&file)?), name, &mut value[..])?;
-                value.truncate(length);
-                Ok(Value::Bytes(value))
-            }
-            Call::ListAttributes(file) => {
-                let mut names = vec![0; MAX_ATTRIBUTE_BYTES];
-                let length = rustix::fs::listxattr(link(&self.find(&file)?), &mut names[..])?;
-                names.truncate(length);
-                Ok(Value::Bytes(names))
-            }
+            Call::GetAttribute { file, name } => get_attribute(&self.find(&file)?, &name).map(Value::Bytes),
+            Call::ListAttributes(file) => list_attributes(&self.find(&file)?).map(Value::Bytes),
             Call::SetAttribute { file, name, value, flags } => {
-                let found = self.find(&file)?;
-                let path = link(&found);
-                nothing(match value {
-                    Some(value) => rustix::fs::setxattr(path, name, &value, XattrFlags::from_bits_retain(flags.cast_unsigned())),
-                    None => rustix::fs::removexattr(path, name),
-                })
+                nothing(set_attribute(&self.find(&file)?, &name, value.as_deref().map(Vec::as_slice), flags))
             }
             Call::Store { handle, steps } => {
                 steps.into_iter().try_for_each(|step| self.store(handle, step))?;

@@ -19,7 +19,7 @@ use super::guards::Guards;
 use super::homecoming::Plan;
 use super::rights::Rights;
 use crate::lock;
-use crate::protocol::Done;
+use crate::protocol::{Done, UserCall};
 use crate::trees::protocol::{Call, Changes, Inode, News, Outcome, User, Value};
 
 /// Calls of one guest that are made at a time; a disk that hangs holds up no other guest.
@@ -89,6 +89,12 @@ impl Trees {
     pub fn set_served(&self, user: User, file: File, changes: Changes, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
         let calls = self.calls.clone();
         self.queue.push(Box::new(move || then(calls.set_served(user, file, &changes))));
+    }
+
+    /// The same for a [`What::As`](crate::What::As) on `file`.
+    pub fn call_served(&self, user: User, file: File, call: UserCall, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
+        let calls = self.calls.clone();
+        self.queue.push(Box::new(move || then(calls.call_served(user, &file, call))));
     }
 
     /// Whether deleted files still take space because the guest may be about to open them. A [`Call::Check`] a moment later releases them.

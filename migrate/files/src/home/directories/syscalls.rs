@@ -12,7 +12,7 @@ use crate::home::descriptors::calls;
 use crate::trees::protocol::{Attributes, Entry, Inode, MAX_CONTENTS_BYTES, Space, Time};
 
 /// The way to an inode by a descriptor, for calls that take a path.
-pub(super) fn link(fd: &impl AsFd) -> String {
+pub(crate) fn link(fd: &impl AsFd) -> String {
     format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())
 }
 
@@ -82,7 +82,7 @@ pub(super) fn with_umask<T>(mask: u32, act: impl FnOnce() -> T) -> T {
     act()
 }
 
-pub(super) fn read(file: &File, offset: u64, most: u32) -> Result<Vec<u8>> {
+pub(crate) fn read(file: &File, offset: u64, most: u32) -> Result<Vec<u8>> {
     let mut bytes = vec![0; most as usize];
     let count = calls::read_all(file, &mut bytes, offset)?;
     bytes.truncate(count);
@@ -99,7 +99,7 @@ pub(super) fn contents(file: &File, found: &Statx) -> Option<Vec<u8>> {
 }
 
 /// What does not fit is an error only if nothing does, as for a program at home.
-pub(super) fn write(file: &File, offset: Option<u64>, bytes: &[u8]) -> Result<u32> {
+pub(crate) fn write(file: &File, offset: Option<u64>, bytes: &[u8]) -> Result<u32> {
     let mut written = 0;
     while written < bytes.len() {
         let rest = &bytes[written..];
@@ -142,4 +142,29 @@ pub(crate) fn space(fd: impl AsFd) -> Result<Space> {
         inodes: (found.f_files, found.f_ffree),
         name_bytes: found.f_namemax,
     })
+}
+
+/// Largest value of an extended attribute, and longest list of them (XATTR_SIZE_MAX, XATTR_LIST_MAX).
+const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
+
+pub(crate) fn get_attribute(file: &impl AsFd, name: &[u8]) -> Result<Vec<u8>> {
+    let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
+    let length = rustix::fs::getxattr(link(file), name, &mut value[..])?;
+    value.truncate(length);
+    Ok(value)
+}
+
+pub(crate) fn list_attributes(file: &impl AsFd) -> Result<Vec<u8>> {
+    let mut names = vec![0; MAX_ATTRIBUTE_BYTES];
+    let length = rustix::fs::listxattr(link(file), &mut names[..])?;
+    names.truncate(length);
+    Ok(names)
+}
+
+/// Without a value the attribute is removed.
+pub(crate) fn set_attribute(file: &impl AsFd, name: &[u8], value: Option<&[u8]>, flags: i32) -> Result<()> {
+    match value {
+        Some(value) => rustix::fs::setxattr(link(file), name, value, rustix::fs::XattrFlags::from_bits_retain(flags.cast_unsigned())),
+        None => rustix::fs::removexattr(link(file), name),
+    }
 }
