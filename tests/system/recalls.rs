@@ -163,3 +163,31 @@ fn lab_set_id_and_execute_only_programs_run_at_home() {
         eventually(command, || if bed.place_of(pid) == "node1" && !bed.is_moving(pid) { Ok(()) } else { Err(bed.place_of(pid)) });
     }
 }
+
+/// Is recalled, and exits as soon as it runs again.
+const HASTY: &str = r#"
+#include <pthread.h>
+#include <sys/inotify.h>
+#include <unistd.h>
+static void *idle(void *argument) { for (;;) pause(); }
+int main(void) {
+    for (int count = 0; count < 100; count++) pthread_create(&(pthread_t){0}, 0, idle, 0);
+    _exit(inotify_init() < 0 ? 1 : 7);
+}
+"#;
+
+#[test]
+fn lab_an_exit_right_after_a_move_kills_no_relative() {
+    for criu in ["criu", crate::plain::PLAIN] {
+        let Some(bed) = crate::plain::boot("hasty", &[criu; 2], &[]) else { return };
+        let program = bed.compile("hasty", HASTY, &["-pthread"]);
+        let ((stdin, orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
+        let child =
+            bed.start(bed.script("hasty", r#"while read -r line; do "$1"; echo $?; done"#, &[&program]).stdin(stdin).stdout(stdout));
+        let mut shell = Side { child, orders, answers: BufReader::new(answers) };
+        for _ in 0..4 {
+            bed.must_move(shell.child.pid(), "node2");
+            assert_eq!(shell.run(""), "7", "{criu}");
+        }
+    }
+}

@@ -46,6 +46,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0026-sparse.patch", include_str!("../../../migrate/criu/patches/0026-sparse.patch")),
     ("0027-orphans.patch", include_str!("../../../migrate/criu/patches/0027-orphans.patch")),
     ("0028-uring.patch", include_str!("../../../migrate/criu/patches/0028-uring.patch")),
+    ("0029-detach.patch", include_str!("../../../migrate/criu/patches/0029-detach.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

@@ -5,6 +5,7 @@
 
 pub(crate) mod clocks;
 mod criu_dump;
+pub(crate) mod detach;
 mod dump;
 mod lazy_memory;
 pub(crate) mod restore;

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use mosix_criu::freezer::{Freezer, WAITING_ROOM};
 use mosix_criu::{Criu, CriuError, Region, Reply, RestoreOptions, RestoreRequest, Stage, WaitingRestore};
 use mosix_protocol::agent::{MemoryOrder, SentSignal, Setup, Supply};
 use mosix_transfer::failure::classify;
@@ -24,6 +23,7 @@ use super::ancestors::Ends;
 use super::proxies::sent_signal;
 use crate::channels::ownership;
 use crate::channels::pty;
+use crate::migration::detach::Detach;
 use crate::recall::supervisor;
 use crate::sys;
 
@@ -137,7 +137,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
         shell_job: setup.sid != setup.pid,
     };
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
-    let criu = Criu::at(&setup.criu);
+    let (criu, mut detach) = (Criu::at(&setup.criu), Detach::new(setup));
     let mut on_stage = |stage| match stage {
         Stage::PostRestore => {
             // CRIU has given it to the guest, which may be a job in the background.
@@ -151,8 +151,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
                 return Reply::Veto(format!("{error:#}"));
             }
             *resumes = true;
-            // It exists only if processes must get their file locks before they run.
-            let _ = Freezer::known(Path::new(&setup.freezer).join(WAITING_ROOM)).freeze();
+            detach.begin(setup);
             ownership::hand_over(setup.pid, &setup.images_dir, ends.terminal.as_ref().map(AsFd::as_fd));
             Reply::Continue
         }
@@ -178,7 +177,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
             ready.go(lazy, deadline, &mut on_stage)?;
         }
     }
-    Ok(())
+    detach.finish().context("cannot thaw the restored processes")
 }
 
 /// Waits for it; returns whether some memory comes later.
