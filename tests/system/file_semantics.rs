@@ -153,6 +153,35 @@ fn lab_long_writes_and_copies_stay_whole() {
     program.succeeds();
 }
 
+const SPARSE_MAPPER: &str = r#"
+import errno
+step("away")
+os.ftruncate(fd := opened("sparse"), 4 << 20)
+table = mmap.mmap(fd, 0)
+table[2 << 20] = 1
+assert os.system("tar -cSf archive sparse && tar -xOf archive | cmp - sparse") == 0
+table[3 << 20] = 2
+assert os.system("cp sparse copy && cmp copy sparse") == 0
+table[0] = 3
+os.utime(fd, (5, 7)), table.close(), os.close(fd)
+assert os.stat("sparse").st_mtime == 7
+try: os.listdir(), os.stat("x" * 300)
+except OSError as error: assert error.errno == errno.ENAMETOOLONG, error
+step("done")
+"#;
+
+#[test]
+fn lab_stores_through_a_mapping_precede_holes_and_times() {
+    let Some(bed) = Bed::boot("sparsemap", 3, false) else { return };
+    let job = separate(&bed);
+    let program = Program::start(&bed, "sparse", SPARSE_MAPPER);
+    program.reaches("away");
+    bed.must_move(program.child.pid(), "node2");
+    fs::write(job.join("away"), "").unwrap();
+    program.reaches("done");
+    assert_eq!(bed.place_of(program.child.pid()), "node2");
+}
+
 /// Parent and child create each directory at about the same time.
 const MAKERS: &str = r#"
 os.chmod(".", 0o777), os.setuid(1000)

@@ -260,6 +260,10 @@ impl Filesystem for TreeSystem {
                 }
             });
         };
+        // A later write-back would change the time again. During a truncation the kernel writes nothing back.
+        if modified.is_some() && size.is_none() {
+            return self.0.write_back_then(node.0, || set(Ok(Value::Nothing)));
+        }
         // truncate(2) needs write permission, also if home uses a descriptor that the guest has opened for writing before.
         let is_by_path = size.is_some() && handle.is_none();
         self.check(request, node.0, if is_by_path { libc::W_OK.cast_unsigned() } else { 0 }, set);
@@ -486,15 +490,21 @@ impl Filesystem for TreeSystem {
         });
     }
 
-    fn lseek(&self, request: &Request, _node: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        let call = Call::Find { handle: handle.0, offset: offset.max(0).cast_unsigned(), hole: whence == libc::SEEK_HOLE };
+    fn lseek(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        let call = Call::Find {
+            handle: handle.0,
+            offset: some!(u64::try_from(offset).map_err(|_| Errno::ENXIO), reply),
+            hole: whence == libc::SEEK_HOLE,
+        };
         let (guest, user) = (self.0.clone(), self.0.user(request));
-        self.0.when_open(handle.0, move || {
+        let find = move || {
             guest.call(user, call, |_, _, result| match result {
                 Ok(Value::Offset(offset)) => reply.offset(offset.cast_signed()),
                 result => reply.error(result.err().unwrap_or(Errno::EIO)),
             });
-        });
+        };
+        let guest = self.0.clone();
+        self.0.when_open(handle.0, move || guest.write_back_then(node.0, find));
     }
 
     fn fallocate(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {

@@ -87,6 +87,12 @@ impl Guest {
         kind == libc::F_WRLCK && self.home_can(GUARDS) && self.place(node, None).is_ok_and(|place| is_mapped_under_lock(&place.path))
     }
 
+    /// Calls `then` when home has all stores through mappings of a file, which the calling request may have locked.
+    pub(super) fn write_back_then(self: &Arc<Self>, node: u64, then: impl FnOnce() + Send + 'static) {
+        let is_mapped = lock(&self.names).is_mapped(node);
+        if is_mapped { self.forget_bypassed_then(node, then) } else { then() }
+    }
+
     /// Asks home for a claim on an open file. When it is granted, the kernel has dropped what others have changed before.
     pub(super) fn claim_then(self: &Arc<Self>, node: u64, is_writable: bool, then: impl FnOnce(Result<(), String>) + Send + 'static) {
         let Some((handle, path)) = self.place(node, None).ok().and_then(|place| Some((place.handle?, place.path))) else {
@@ -97,6 +103,10 @@ impl Guest {
         }
         if !self.home_can(GUARDS) {
             return then(Err("its home runs an older version, which cannot keep others from opening it".into()));
+        }
+        if is_writable {
+            lock(&self.names).map(node);
+            self.drop_attributes(node);
         }
         let guest = self.clone();
         self.when_open(handle, move || {

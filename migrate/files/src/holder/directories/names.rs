@@ -20,6 +20,7 @@ pub(super) const ROOT: u64 = 1;
 pub(super) const NO_NAME: &[u8] = b"/";
 /// Numbers for inodes whose own number another one has.
 const FIRST_SPARE: u64 = 1 << 63;
+const NAME_MAX: usize = 255;
 /// Names of a folder whose order is remembered.
 const MAX_LISTED: usize = 20_000;
 /// Names that are known of a folder, if nothing is there.
@@ -114,6 +115,8 @@ struct Node {
     is_clean: bool,
     /// The kernel may have an old size.
     has_old_size: bool,
+    /// The guest has mapped it shared and writable, and still has it open.
+    is_mapped: bool,
     /// Who has opened it to read, and would be allowed to again.
     reader: Option<u32>,
     /// Of a folder.
@@ -149,7 +152,8 @@ enum Link {
 impl Names {
     /// What is known of a name.
     pub(super) fn find(&self, folder: u64, name: &[u8]) -> Known {
-        let Some(known) = self.nodes.get(&folder) else { return Known::AskName };
+        // Home knows whether a longer name is absent or too long.
+        let Some(known) = self.nodes.get(&folder).filter(|_| name.len() <= NAME_MAX) else { return Known::AskName };
         match known.names.get(name) {
             Some(Link::Node(node)) => self.shown(*node).or_else(|| self.old_folder(*node)).map_or(Known::AskName, Known::Node),
             Some(Link::Absent) => Known::Absent,
@@ -184,7 +188,22 @@ impl Names {
         let known = self.nodes.get(&number).and_then(Node::current);
         let keeps_attributes = known.is_some() && self.keeps_attributes(number);
         let keeps_name = self.is_linked(number) && SpecialKind::of(attributes.mode).is_none();
-        Shown { node: number, attributes: known.unwrap_or(attributes), keeps_name, keeps_attributes }
+        let mut attributes = known.unwrap_or(attributes);
+        if self.is_mapped(number) {
+            // tar(1) does not read a file without blocks.
+            attributes.blocks = attributes.blocks.max(attributes.size.min(4096).div_ceil(512));
+        }
+        Shown { node: number, attributes, keeps_name, keeps_attributes }
+    }
+
+    /// The guest is about to map an open file shared and writable.
+    pub(super) fn map(&mut self, node: u64) {
+        self.nodes.entry(node).and_modify(|node| node.is_mapped = true);
+    }
+
+    /// Whether the kernel may have stores that home lacks.
+    pub(super) fn is_mapped(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.is_mapped)
     }
 
     /// A folder that has been listed, and that nobody has looked into. Its attributes may be old.
@@ -507,6 +526,7 @@ impl Names {
     pub(super) fn close(&mut self, number: u64, handle: u64, is_cached: bool) {
         let Some(node) = self.nodes.get_mut(&number) else { return };
         node.handles.retain(|open| *open != handle);
+        node.is_mapped &= !node.handles.is_empty();
         node.caching -= usize::from(is_cached && node.caching > 0);
         let is_last = node.caching == 0;
         if is_last && !self.keeps_attributes(number) {
