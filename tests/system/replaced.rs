@@ -1,4 +1,4 @@
-//! Another process replaces a file between the dump and the restore of its user.
+//! A name or a descriptor comes to lead to another file during a move.
 
 use std::fs;
 
@@ -43,4 +43,28 @@ fn lab_a_process_keeps_files_that_are_replaced_during_its_move() {
     fs::write(job.join("moved"), "").unwrap();
     user.succeeds();
     bed.assert_nothing_left();
+}
+
+/// Its descriptors alternate between a deleted file and a named one, as in a shell's redirections.
+const REDIRECTOR: &str = r#"
+pairs = [(opened(f"named{number}"), os.dup(2), opened(f"deleted{number}")) for number in range(20)]
+for number in range(20): os.unlink(f"deleted{number}")
+print("ready", flush=True)
+while not os.path.exists("moved"):
+    for turn in 0, 2:
+        for pair in pairs: os.dup2(pair[turn], pair[1])
+for named, _, deleted in pairs: assert os.write(deleted, b"x") and os.fstat(named).st_size == 0
+"#;
+
+#[test]
+fn lab_a_redirection_during_a_hop_confuses_no_files() {
+    let Some(bed) = Bed::boot("redirected", 3, false) else { return };
+    let job = separate(&bed);
+    let user = Program::start(&bed, "user", REDIRECTOR);
+    user.reaches("ready");
+    for node in ["node2", "node3"].repeat(4) {
+        bed.must_move(user.child.pid(), node);
+    }
+    fs::write(job.join("moved"), "").unwrap();
+    user.succeeds();
 }

@@ -39,7 +39,7 @@ pub(crate) use crate::holder::directories::leaving::{Descriptor, locked_descript
 pub use crate::holder::directories::mappings::{claim_mapping, claim_mappings_of};
 pub use crate::holder::directories::mount_points::declare_mount_points;
 pub use crate::holder::directories::programs::{OnPrivilegedProgram, PrivilegedStart};
-pub use crate::holder::directories::renamed::{Misnamed, misnamed_files, renamed_files};
+pub use crate::holder::directories::renamed::{Misnamed, misnamed_files, pin_misnamed_files, renamed_files};
 pub use crate::holder::directories::special::{OnSpecialFile, SpecialKind, SpecialLookup};
 pub use crate::home::directories::deleted::shared_deleted_file;
 pub use crate::home::directories::homecoming::Homecoming;

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use mosix_files::trees::nameless::Nameless;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::shared_memory::{Kind, MAX_OBJECTS, StandIn};
 use mosix_sys::procfs::{self, MapEntry};
-use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, XattrFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, XattrFlags, statx};
 use serde::{Deserialize, Serialize};
 
 /// In the image directory: the list of objects.
@@ -61,12 +62,16 @@ impl Mapped {
     }
 
     fn object(&self, key: &str) -> io::Result<Object> {
+        // The process runs, and may have mapped another object at the same address.
+        let file = rustix::fs::open(&self.link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+        status(&link).filter(|now| id_of(now) == self.id()).ok_or(ErrorKind::NotFound)?;
         let original = if self.is_stand_in {
             let mut value = [0; MAX_ORIGINAL_BYTES];
-            let length = rustix::fs::getxattr(&self.link, ORIGINAL, &mut value[..])?;
+            let length = rustix::fs::getxattr(&link, ORIGINAL, &mut value[..])?;
             postcard::from_bytes(&value[..length]).map_err(io::Error::other)?
         } else {
-            Nameless::at(&self.link, None)?
+            Nameless::at(&link, None)?
         };
         Ok(Object { key: key.to_owned(), original, bytes: self.status.stx_size })
     }

@@ -203,9 +203,9 @@ impl Files {
         shared.find(|entry| entry.name.starts_with("/dev/shm/") && !entry.name.ends_with(" (deleted)")).map(|entry| entry.name.to_owned())
     }
 
-    /// See [`mosix_files::trees::misnamed_files`].
-    pub(crate) fn misnamed(&self, pids: impl FnOnce() -> Vec<i32>) -> Misnamed {
-        self.trees_device.map(|device| mosix_files::trees::misnamed_files(&pids(), device)).unwrap_or_default()
+    /// See [`mosix_files::trees::pin_misnamed_files`].
+    pub(crate) fn misnamed(&self, pids: impl FnOnce() -> Vec<i32>) -> (Misnamed, Vec<OwnedFd>) {
+        self.trees_device.map(|device| mosix_files::trees::pin_misnamed_files(&pids(), device)).unwrap_or_default()
     }
 
     /// See [`Orders::hand_over_locks`].

@@ -1,5 +1,6 @@
 //! The phases of a dump: from a running guest to frozen processes and complete images.
 
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ const MAX_UNREAD_BYTES: usize = MAX_MESSAGE_BYTES - (256 << 10);
 struct External {
     keys: Vec<String>,
     misnamed: Misnamed,
+    /// Keep the keys of these files valid.
+    _pins: Vec<OwnedFd>,
 }
 
 impl Agent {
@@ -106,11 +109,11 @@ impl Agent {
         // A cached name still leads to a file that has just been renamed at home.
         self.files.refresh(&mut self.control)?;
         let mut keys = self.files.external();
-        let misnamed = self.files.misnamed(|| self.freezer.members());
+        let (misnamed, _pins) = self.files.misnamed(|| self.freezer.members());
         keys.extend(misnamed.renamed.keys().chain(misnamed.unlinked.iter().flat_map(|file| &file.key)).cloned());
         keys.extend(self.channels.sockets().chain(self.datagrams.sockets()).map(|(_, inode)| format!("unix[{inode}]")));
         keys.extend(self.terminal.external(&self.setup, &self.freezer)?);
-        Ok(External { keys, misnamed })
+        Ok(External { keys, misnamed, _pins })
     }
 
     fn store_stopped_state(&mut self, images_dir: &Path) -> Result<()> {

@@ -7,7 +7,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
@@ -80,6 +80,13 @@ fn open_path(path: impl AsRef<Path>) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path.as_ref(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
 
+/// Opens the file behind a link in `/proc`, and returns a link that keeps leading to it. A running process can reuse a descriptor's number at any time.
+pub(crate) fn pin(link: impl AsRef<Path>) -> io::Result<(OwnedFd, String)> {
+    let file = open_path(link)?;
+    let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+    Ok((file, link))
+}
+
 impl Nameless {
     /// The file behind a link in `/proc`.
     ///
@@ -87,9 +94,9 @@ impl Nameless {
     /// It has gone, or its file system has no handles.
     pub fn at(link: &str, key: Option<String>) -> io::Result<Self> {
         let mut value = [0; MAX_REFERENCE_BYTES];
-        let file = open_path(link)?;
+        let (file, link) = pin(link)?;
         let reference = Reference::of(file.as_fd()).or_else(|_| {
-            let length = rustix::fs::getxattr(link, REFERENCE, &mut value[..])?;
+            let length = rustix::fs::getxattr(&link, REFERENCE, &mut value[..])?;
             Reference::from_bytes(&value[..length])
         })?;
         let path = fs::read_link(link)?.into_os_string().into_vec();

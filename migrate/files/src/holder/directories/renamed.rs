@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::attributes::PATH_AT_HOME;
-use crate::trees::nameless::Nameless;
+use crate::trees::nameless::{Nameless, pin};
 
 /// The files in home's trees whose old names do not lead to them any more. Deleted files are left out.
 #[derive(Debug, Default)]
@@ -28,8 +29,13 @@ pub fn renamed_files(pids: &[i32], device: u64) -> BTreeMap<String, PathBuf> {
 
 /// Searches the descriptors, mappings and working directories of these processes. `device` is that of the served trees.
 pub fn misnamed_files(pids: &[i32], device: u64) -> Misnamed {
-    let (mut seen, mut misnamed) = (BTreeSet::new(), Misnamed::default());
-    for link in pids.iter().flat_map(|pid| links(*pid, device)) {
+    pin_misnamed_files(pids, device).0
+}
+
+/// The same, with descriptors that keep other files from getting the inode numbers in the keys. The processes may be running.
+pub fn pin_misnamed_files(pids: &[i32], device: u64) -> (Misnamed, Vec<OwnedFd>) {
+    let (mut seen, mut misnamed, mut pins) = (BTreeSet::new(), Misnamed::default(), Vec::new());
+    for (pin, link) in pids.iter().flat_map(|pid| links(*pid, device)).flat_map(pin) {
         // No other file system is asked anything.
         let Some((mount, file)) = identity(Path::new(&link), AtFlags::STATX_DONT_SYNC).filter(|(_, file)| file.0 == device) else {
             continue;
@@ -47,9 +53,12 @@ pub fn misnamed_files(pids: &[i32], device: u64) -> Misnamed {
             misnamed.renamed.insert(key, path.to_owned());
         } else if std::fs::metadata(&link).is_ok_and(|found| found.is_file() && found.nlink() > 0) {
             misnamed.unlinked.extend(Nameless::at(&link, Some(key)));
+        } else {
+            continue;
         }
+        pins.push(pin);
     }
-    misnamed
+    (misnamed, pins)
 }
 
 fn links(pid: i32, device: u64) -> Vec<String> {
