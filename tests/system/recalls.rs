@@ -191,3 +191,15 @@ fn lab_an_exit_right_after_a_move_kills_no_relative() {
         }
     }
 }
+
+#[test]
+fn lab_a_recall_outlasts_the_root_of_its_group() {
+    let Some(bed) = Bed::boot("rootless", 2, false) else { return };
+    for seconds in ["0.01", "0.03", "0.09"] {
+        let ((stdin, mut orders), fifo) = (std::io::pipe().unwrap(), bed.file(seconds));
+        let child = bed.start(bed.script("rootless", r#"read -r seconds; mkfifo "$1" & sleep "$seconds""#, &[&fifo]).stdin(stdin));
+        bed.must_move(child.pid(), "node2");
+        writeln!(orders, "{seconds}").unwrap();
+        eventually("the orphan's call has run", || fifo.metadata().map_err(|error| format!("after {seconds} s: {error}")));
+    }
+}

@@ -79,6 +79,8 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
         let error = match attempt.result.await {
             Ok(Err(error)) if error.cause != Cause::Gone => error,
             _ if attempt.is_part => continue,
+            // The root has exited, but the caller may still wait.
+            Ok(Err(error)) => MoveError::transient(error.why),
             _ => return Ok(()),
         };
         if attempt.is_output_waiting {
