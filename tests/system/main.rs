@@ -48,6 +48,7 @@ mod interrupted;
 mod introspection;
 mod io_uring;
 mod keepers;
+mod kernel_state;
 mod kills;
 mod leaves;
 mod members;

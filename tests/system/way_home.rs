@@ -36,7 +36,7 @@ impl Program {
         Self { child: bed.start(bed.program(name, argv.into()).stdout(file.try_clone().unwrap()).stderr(file)), output }
     }
 
-    fn said(&self) -> String {
+    pub(crate) fn said(&self) -> String {
         fs::read_to_string(&self.output).unwrap()
     }
 

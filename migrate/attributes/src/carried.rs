@@ -157,8 +157,13 @@ impl Group {
         }
     }
 
-    /// The processes are about to be stopped and dumped. Must come before CRIU reads anything: what is changed later is then either in the images or
-    /// known as a change. A process that is named again keeps the settings of the first call.
+    /// Call this before CRIU reads anything: from now on [`Self::change`] refuses, because the images might lack the change.
+    pub fn refuse_changes(&self) {
+        self.lock().leaving.get_or_insert_default();
+    }
+
+    /// Records the settings with which the processes leave. Home takes a later change for an order to the guest, so they should be stopped, but
+    /// not yet dumped. A process that is named again keeps the settings of the first call.
     pub fn leave(&self, processes: &[i32]) {
         let mut state = self.lock();
         let found = processes.iter().filter_map(|pid| Some((*pid, self.settings_of(&state, *pid, *pid).ok()?)));
@@ -252,6 +257,10 @@ impl Group {
         let mut state = self.lock();
         for Line { thread: number, attribute } in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
             let Some(thread) = here.get(&number) else { continue };
+            // The patched CRIU has restored it, and the thread may change it as soon as it runs.
+            if matches!(attribute, Attribute::Personality(wanted) if hexadecimal(*thread, "personality").is_ok_and(|has| has == wanted)) {
+                continue;
+            }
             if attribute.is_own() {
                 restored.own.entry(*thread).or_default().push(attribute);
             } else if let Err(error) = self.give(&mut state, (*thread, number), &attribute) {

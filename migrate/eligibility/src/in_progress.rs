@@ -31,9 +31,12 @@ pub fn unfinished_call(pids: impl IntoIterator<Item = i32>) -> Option<String> {
 pub(crate) fn passed_descriptor(group: &Group) -> Option<String> {
     let sockets = || group.members().flat_map(|member| member.fds.iter().filter(|fd| fd.unix.is_some()).map(|fd| (member.pid, fd)));
     let inside: BTreeSet<u64> = sockets().map(|(_, fd)| fd.inode).collect();
+    // An end of a pipe that is queued within the group is invisible, so the pipe would be taken for one to another process.
+    let is_lone_end = |fd: &Fd| fd.link.starts_with("pipe:") && fd.holders.is_empty();
+    let has_lone_end = group.members().flat_map(|member| &member.fds).any(is_lone_end);
     let (pid, fd) = sockets().find(|(pid, fd)| {
         let peer = fd.unix.as_ref().and_then(|unix| unix.peer).filter(|peer| !inside.contains(peer));
-        peer.is_some_and(|peer| passes_descriptors(*pid, fd, peer))
+        peer.is_some_and(|peer| passes_descriptors(*pid, fd, peer)) || has_lone_end && has_queued_descriptors(*pid, fd)
     })?;
     let (pid, fd) = (procfs::innermost_pid(pid).unwrap_or(pid), fd.fd);
     Some(format!("fd {fd} of process {pid} is a Unix connection that passes file descriptors, which cannot cross nodes"))
@@ -41,12 +44,14 @@ pub(crate) fn passed_descriptor(group: &Group) -> Option<String> {
 
 /// Whether descriptors are queued at this end, or either end waits for some.
 fn passes_descriptors(pid: i32, fd: &Fd, peer: u64) -> bool {
-    let queued = procfs::fdinfo(pid, fd.fd).ok().and_then(|info| procfs::number::<u32>(&info, "scm_fds"));
     // The kernel names only the process that has made the other end, which usually still has it.
     let peer_pid = || getsockopt(&sys::fd_of(pid, fd.fd).ok()?, sockopt::PeerCredentials).ok().map(|credentials| credentials.pid());
+    has_queued_descriptors(pid, fd) || awaits_descriptors(pid, fd.inode) || peer_pid().is_some_and(|pid| awaits_descriptors(pid, peer))
+}
+
+fn has_queued_descriptors(pid: i32, fd: &Fd) -> bool {
+    let queued = procfs::fdinfo(pid, fd.fd).ok().and_then(|info| procfs::number::<u32>(&info, "scm_fds"));
     queued.is_some_and(|count| count > 0)
-        || awaits_descriptors(pid, fd.inode)
-        || peer_pid().is_some_and(|pid| awaits_descriptors(pid, peer))
 }
 
 fn awaits_descriptors(pid: i32, socket: u64) -> bool {

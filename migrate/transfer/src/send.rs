@@ -253,8 +253,8 @@ fn send_images(
             live_state = found;
             pids.into_iter().try_for_each(check_mappings_of)
         }
-        DumpStage::Quiet => check.before().and_then(|()| with_orphans(pid).map_err(Into::into)).map(|pids| attributes.leave(&pids)),
-        DumpStage::Stopped => Ok(()),
+        DumpStage::Quiet => check.before().map(|()| attributes.refuse_changes()),
+        DumpStage::Stopped => Ok(with_orphans(pid).map(|pids| attributes.leave(&pids))?),
         DumpStage::Held { since, carried } => send(since, carried, &live_state),
     })
 }
@@ -429,15 +429,15 @@ impl<'scope> Stages<'scope, '_> {
             }
             (DumpStage::Quiet, copying) => {
                 check.before()?;
-                self.attributes.leave(&with_orphans(self.pid)?);
+                self.attributes.refuse_changes();
                 copying
             }
             (DumpStage::Stopped, State::Copying(mut copying)) => {
-                let (pid, attributes, dir) = (self.pid, self.attributes.clone(), self.dir.to_owned());
+                let (pids, attributes, dir) = (with_orphans(self.pid)?, self.attributes.clone(), self.dir.to_owned());
+                attributes.leave(&pids);
                 State::Scanning(
                     Builder::new()
                         .spawn_scoped(scope, move || {
-                            let pids = with_orphans(pid)?;
                             store_stopped(&pids, &attributes, &dir)?;
                             copying.source.follow_still(&pids)?;
                             copying.source.freeze_round(&mut copying.outlet)?;

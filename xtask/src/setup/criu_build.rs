@@ -47,6 +47,12 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0027-orphans.patch", include_str!("../../../migrate/criu/patches/0027-orphans.patch")),
     ("0028-uring.patch", include_str!("../../../migrate/criu/patches/0028-uring.patch")),
     ("0029-detach.patch", include_str!("../../../migrate/criu/patches/0029-detach.patch")),
+    ("0030-personality.patch", include_str!("../../../migrate/criu/patches/0030-personality.patch")),
+    ("0031-oneshot.patch", include_str!("../../../migrate/criu/patches/0031-oneshot.patch")),
+    ("0032-pty.patch", include_str!("../../../migrate/criu/patches/0032-pty.patch")),
+    ("0033-packets.patch", include_str!("../../../migrate/criu/patches/0033-packets.patch")),
+    ("0034-options.patch", include_str!("../../../migrate/criu/patches/0034-options.patch")),
+    ("0035-resets.patch", include_str!("../../../migrate/criu/patches/0035-resets.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

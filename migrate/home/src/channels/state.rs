@@ -126,12 +126,14 @@ impl Channels {
         }
     }
 
-    /// Messages that a new holder needs again: the terminal has input, and which input pipes have reached end-of-file.
-    pub(crate) fn input_state(&self, channels: &[Channel]) -> Vec<ToAgent> {
-        let has_ended =
-            |channel: &&Channel| channel.kind == ChannelKind::PipeIn && self.stdio().is_some_and(|stdio| !stdio.has_input(channel.id));
-        let ends = channels.iter().filter(has_ended).map(|channel| ToAgent::EndOfInput { id: channel.id });
-        self.terminal_pending.then_some(ToAgent::Pending).into_iter().chain(ends).collect()
+    /// Messages that a new holder needs again: the terminal has input, and which pipes are closed at home.
+    pub(crate) fn reminders(&self, channels: &[Channel]) -> Vec<ToAgent> {
+        let closed = |&Channel { id, kind, .. }: &Channel| match kind {
+            ChannelKind::PipeIn if !self.stdio()?.has_input(id) => Some(ToAgent::EndOfInput { id }),
+            ChannelKind::PipeOut { .. } if !self.stdio()?.writers.writes(id) => Some(ToAgent::Closed { id }),
+            _ => None,
+        };
+        self.terminal_pending.then_some(ToAgent::Pending).into_iter().chain(channels.iter().filter_map(closed)).collect()
     }
 
     pub(super) fn set_terminal_pending(&mut self, is_pending: bool) {

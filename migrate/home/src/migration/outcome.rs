@@ -146,7 +146,7 @@ impl DeputyTask {
         self.accept_waiting_clients();
         if is_new {
             self.tell_unseen();
-            for message in self.channels.input_state(&self.plan.channels) {
+            for message in self.channels.reminders(&self.plan.channels) {
                 self.tell_guest(message);
             }
         }
