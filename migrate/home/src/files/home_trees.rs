@@ -44,6 +44,8 @@ pub(crate) struct HomeTrees {
 struct Group {
     /// The group's processes, whose permissions apply.
     pids: Vec<i32>,
+    /// Read once: by a later connection these processes may have exited, and others may have their PIDs.
+    rights: OnceCell<Rights>,
     deputy: mpsc::Sender<Event>,
     held: OnceCell<Arc<Held>>,
 }
@@ -82,7 +84,11 @@ pub(super) struct Connected {
 impl HomeTrees {
     pub(super) fn new(plan: &Plan, deputy: mpsc::Sender<Event>, folders: Vec<PathBuf>) -> Self {
         let pids = plan.members().map(|member| member.pid).collect();
-        Self { folders, group: Rc::new(Group { pids, deputy, held: OnceCell::new() }), connected: RefCell::default() }
+        Self {
+            folders,
+            group: Rc::new(Group { pids, rights: OnceCell::new(), deputy, held: OnceCell::new() }),
+            connected: RefCell::default(),
+        }
     }
 
     pub(super) fn contain(&self, path: &Path) -> bool {
@@ -194,7 +200,8 @@ impl Connected {
     async fn open(&self) -> Result<Arc<Trees>, i32> {
         let held = self.group.held().await?;
         let (folders, pids) = (self.folders.clone(), self.group.pids.clone());
-        blocking(move || Ok(Arc::new(Trees::open(&folders, Rights::of(&pids)?, held)?))).await
+        let rights = self.group.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await?.clone();
+        blocking(move || Ok(Arc::new(Trees::open(&folders, rights, held)?))).await
     }
 }
 
