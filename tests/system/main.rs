@@ -55,6 +55,7 @@ mod members;
 mod missing;
 mod neighbours;
 mod network;
+mod orphans;
 mod others;
 mod outage;
 mod pairs;

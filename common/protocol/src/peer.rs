@@ -54,6 +54,7 @@
 //!   reports signals that the guest sends to these processes. Older nodes close the stream: then the guest does not see them.
 //! * *Recall* (`Opening::Recall`): the holder asks home to take a guest back that waits in a system call. Older homes close the stream, and are
 //!   sent `Evict` instead.
+//! * *New root* (`Opening::NeedsRoot`): the holder asks home to make an orphan the root of a guest. Older homes close the stream.
 //! * *Kill stream* (`Opening::Kills`): home answers `true`. The holder then sends each [`crate::agent::kill::Kill`] of the guest, and home answers
 //!   it. Older homes close the stream: then the calls run on the holder.
 //! * *Load query* (`Opening::Record`): the answer is the node's load record. An [`AdvanceRequest`] may follow, which older nodes do not

@@ -30,6 +30,7 @@ impl Subject {
             | Opening::SeesFor { stamp, .. }
             | Opening::CompareFiles { stamp, .. }
             | Opening::Files { stamp }
+            | Opening::NeedsRoot { stamp }
             | Opening::Recall { stamp, .. }
             | Opening::Direct { to: Whom::Guest(stamp), .. } => stamp.group,
             Opening::Part(order) => order.whole.group,

@@ -43,6 +43,7 @@ use mosix_transfer::failure::classify;
 use mosix_wire::control::Moved;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
 pub use processes::kills::serve as serve_kills;
+pub use processes::orphans::replace_root;
 use processes::pid_ranges::Ranges;
 use processes::process_list::Processes;
 pub use processes::settings;

@@ -190,6 +190,15 @@ async fn relay(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName,
     Ok(())
 }
 
+/// A holder whose guest has left does not wait for the answer.
+async fn answer_holder(mut stream: Stream, result: Result<(), String>) -> Result<()> {
+    let answered = async {
+        frame::write_frame(&mut stream, &result).await?;
+        Ok(stream.shutdown().await?)
+    };
+    answered.await.or_else(|error| if result.is_ok() { Ok(()) } else { Err(error) })
+}
+
 async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening: Opening) -> Result<()> {
     match opening {
         Opening::Offer(offer) => accept_offer(host, stream, peer, *offer, Vec::new()).await,
@@ -227,15 +236,8 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             true => mosix_home::serve_files(&host.home, stamp, peer.name, Box::new(stream)).await,
             false => handover::serve_files(&host.node, stamp, peer.name, stream).await,
         },
-        Opening::Recall { stamp, call } => {
-            let result = mosix_home::recall(&host.home, stamp, call).await;
-            let answered = async {
-                frame::write_frame(&mut stream, &result).await?;
-                Ok(stream.shutdown().await?)
-            };
-            // A holder whose guest has left does not wait for the answer.
-            answered.await.or_else(|error| if result.is_ok() { Ok(()) } else { Err(error) })
-        }
+        Opening::Recall { stamp, call } => answer_holder(stream, mosix_home::recall(&host.home, stamp, call).await).await,
+        Opening::NeedsRoot { stamp } => answer_holder(stream, mosix_home::replace_root(&host.home, stamp).await).await,
         Opening::Kills { group } => mosix_home::serve_kills(&host.home, group, peer.id, stream).await,
         Opening::Body { stamp } => mosix_holder::receive_body(host, stamp, &peer, stream).await,
         Opening::Tunnel { stamp } => mosix_holder::connect_tunnel(host, stamp, &peer, stream).await,

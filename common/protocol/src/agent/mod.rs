@@ -217,11 +217,11 @@ pub enum ToAgent {
     Site(Site),
     /// The guest cannot go home: its held calls fail.
     Stays,
-    /// If the guest's first process has ended, this orphan takes its place. Only sent to a holder that has asked for a recall.
+    /// If the guest's first process has ended, this orphan takes its place. Only sent to a holder that has asked for a recall or a new root.
     Root {
         /// The orphan.
         pid: i32,
-        /// Its process group. Its session is that of the first process.
+        /// Its process group, as far as home knows.
         pgid: i32,
     },
     /// The shim answers [`FromAgent::Kill`].

@@ -135,6 +135,11 @@ pub enum Opening {
         /// The guest's group.
         group: u64,
     },
+    /// To home: the guest's root has exited, and an orphan of any session can succeed it. The answer is a `Result<(), String>`.
+    NeedsRoot {
+        /// The guest's group and epoch.
+        stamp: MigrationId,
+    },
 }
 
 /// Identifies a file and its state on all nodes that have it from the same file system.

@@ -70,7 +70,7 @@ impl Agent {
     fn report_root_exit(&mut self) -> Result<()> {
         // Home orders the exit after the output that it has.
         self.relay().drain_pipes_once()?;
-        self.report_forks(Look::Everything)?;
+        self.report_survivors()?;
         self.processes.remove_root(self.setup.pid).map_or(Ok(()), |message| self.send(message))?;
         self.parent.disconnect();
         self.setup.pid = 0;
@@ -80,7 +80,7 @@ impl Agent {
     pub(crate) fn report_descendant_exits(&mut self, pids: &[i32]) -> Result<()> {
         if !pids.is_empty() {
             // Their children are reported while home still has the parents' stubs.
-            self.report_forks(Look::Output)?;
+            if self.setup.pid == 0 { self.report_survivors() } else { self.report_forks(Look::Output) }?;
         }
         for pid in pids {
             let message = self.processes.remove(*pid);

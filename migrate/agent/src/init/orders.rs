@@ -134,9 +134,11 @@ impl Agent {
             ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,
             ToAgent::ServesKill => self.recalls.is_kill_served = true,
             ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
-            ToAgent::Root { pid, pgid } => {
-                if self.setup.pid == 0 && self.processes.promote_orphan(pid, pgid, self.setup.sid) {
-                    (self.setup.pid, self.setup.ppid, self.setup.pgid) = (pid, 1, pgid);
+            ToAgent::Root { pid, .. } => {
+                if self.setup.pid == 0
+                    && let Some((pgid, sid)) = self.processes.promote_orphan(pid)
+                {
+                    (self.setup.pid, self.setup.ppid, self.setup.pgid, self.setup.sid) = (pid, 1, pgid, sid);
                 }
             }
             ToAgent::Processes(mut news) => {

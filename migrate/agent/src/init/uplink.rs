@@ -56,6 +56,11 @@ impl Agent {
         self.processes.report_forks(look, self.migration.is_running(), &mut sender).map(drop)
     }
 
+    pub(super) fn report_survivors(&mut self) -> Result<()> {
+        let mut sender = Sender { control: &mut self.control, files: &mut self.files };
+        self.processes.report_survivors(self.migration.is_running(), &mut sender)
+    }
+
     pub(crate) fn relay(&mut self) -> Relay<'_, Uplink<'_>> {
         let is_running = self.migration.is_running();
         let sender = Sender { control: &mut self.control, files: &mut self.files };

@@ -33,6 +33,8 @@ pub(crate) use scan::{LEAST_PAUSE, Look};
 
 /// Maximum number of processes reported to home at a time. Further ones run, but have no stub until others have exited.
 const MAX_REPORTED: usize = 512;
+/// Maximum number of scans before an exit, for a guest that forks all the time.
+const MAX_RESCANS: usize = 8;
 
 /// The guest's processes, and what home knows about them. The root's PID is in [`Setup`].
 pub(crate) struct Processes {
@@ -162,15 +164,26 @@ impl Processes {
         Some(FromAgent::Exited { pid, end, cpu_ms })
     }
 
-    /// Prepares the orphan `pid` to become the root. Returns false if its group or session is not the one that home knows.
-    pub(crate) fn promote_orphan(&mut self, pid: i32, pgid: i32, sid: i32) -> bool {
+    /// Prepares the orphan `pid` to become the root, and returns its process group and session. `None` if it is no live orphan.
+    pub(crate) fn promote_orphan(&mut self, pid: i32) -> Option<(i32, i32)> {
         let process = Some(Pid::from_raw(pid));
-        let is_as_known = getsid(process) == Ok(Pid::from_raw(sid)) && getpgid(process) == Ok(Pid::from_raw(pgid));
-        let is_fit = self.descendants.has(pid) && is_as_known && !descendants::orphans(0, &[pid]).is_empty();
-        if is_fit {
+        let leaders = (getpgid(process).ok()?.as_raw(), getsid(process).ok()?.as_raw());
+        (self.descendants.has(pid) && !descendants::orphans(0, &[pid]).is_empty()).then(|| {
             self.descendants.forget(pid);
+            leaders
+        })
+    }
+
+    /// Reports all processes before an exit that may end the last stub, from which home clones the others. A process can fork and exit during a
+    /// scan, so scans are repeated until one finds nothing.
+    pub(crate) fn report_survivors(&mut self, is_running: bool, shim: &mut impl Sink) -> Result<()> {
+        for _ in 0..MAX_RESCANS {
+            let has_changed = self.report_forks(Look::Everything, is_running, shim)?;
+            if !has_changed && !self.cursor.as_mut().is_some_and(Cursor::has_moved) {
+                break;
+            }
         }
-        is_fit
+        Ok(())
     }
 
     /// Pidfds to poll. There are none while an exit waits for output, because its pidfd would stay readable.

@@ -63,7 +63,7 @@ pub async fn serve_overdue_recall(host: &Host, mut stream: Stream, home: &str, g
     Ok(())
 }
 
-async fn ask(node: &Node, home: &str, opening: &Opening) -> Result<Result<(), String>> {
+pub(crate) async fn ask(node: &Node, home: &str, opening: &Opening) -> Result<Result<(), String>> {
     let mut stream = open(&node.tls, home, node.config.connect_timeout(), opening).await?;
     Ok(frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?)
 }

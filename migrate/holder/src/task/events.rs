@@ -26,6 +26,7 @@ use crate::migration::hop_state::HopOrder;
 use crate::migration::recall;
 use crate::network::direct::Caller;
 use crate::processes::origin::Whole;
+use crate::processes::orphans::request_root;
 use crate::processes::placeholder::{Left, PlaceholderEvent};
 use crate::processes::proxies::Replies;
 
@@ -254,6 +255,7 @@ impl GuestTask {
             FromAgent::Exited { pid, .. } => {
                 if pid == self.group.process.pid {
                     self.group.info.borrow_mut().running = false;
+                    request_root(&self.group, self.events.clone());
                     // Home orders the exit only after output that passes through it.
                     self.channels.peers().end_all_outputs(&self.links).await;
                 }

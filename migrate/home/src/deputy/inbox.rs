@@ -25,14 +25,14 @@ impl Inbox {
         Self { queue, read_ahead: VecDeque::new() }
     }
 
-    /// The next event; `None` if all senders are gone. Safe to cancel.
-    pub(crate) async fn recv(&mut self) -> Option<Event> {
+    /// The next event; `None` if all senders are gone. `root` is the group's root, if it lives. Safe to cancel.
+    pub(crate) async fn recv(&mut self, root: Option<i32>) -> Option<Event> {
         loop {
             let event = match self.read_ahead.pop_front() {
                 Some(event) => event,
                 None => self.queue.recv().await?,
             };
-            if !from_agent(&event).is_some_and(|news| self.is_obsolete(news)) {
+            if !from_agent(&event).is_some_and(|news| self.is_obsolete(news, root)) {
                 return Some(event.current());
             }
         }
@@ -43,9 +43,13 @@ impl Inbox {
         !self.read_ahead.is_empty()
     }
 
-    fn is_obsolete(&mut self, news: &FromAgent) -> bool {
+    fn is_obsolete(&mut self, news: &FromAgent, root: Option<i32>) -> bool {
         match news {
-            FromAgent::Born(kin) => self.queued().any(|later| matches!(later, FromAgent::Exited { pid, .. } if *pid == kin.pid)),
+            // Stubs are cloned from stubs. A process that outlives the root may be the only source for those of its children.
+            FromAgent::Born(kin) => root.is_some_and(|root| {
+                let exits = self.queued().filter_map(|later| if let FromAgent::Exited { pid, .. } = later { Some(*pid) } else { None });
+                exits.take_while(|pid| *pid != root).any(|pid| pid == kin.pid)
+            }),
             FromAgent::Changed(kin) => self.queued().any(|later| matches!(later, FromAgent::Changed(next) if replaces(next, kin))),
             _ => false,
         }
@@ -78,6 +82,8 @@ mod tests {
 
     use super::*;
 
+    const ROOT: i32 = 5;
+
     fn kin(pid: i32, pgid: i32, command_line: &str) -> Kin {
         Kin { pid, ppid: 1, pgid, sid: 1, comm: Vec::new(), command_line: command_line.into() }
     }
@@ -91,7 +97,7 @@ mod tests {
         }
         drop(events);
         let (mut inbox, mut received) = (Inbox::new(queue), Vec::new());
-        while let Some(event) = inbox.recv().await {
+        while let Some(event) = inbox.recv(Some(ROOT)).await {
             received.extend(from_agent(&event).cloned());
             assert_eq!(inbox.has_read_ahead(), received.last() != sent.last());
         }
@@ -102,8 +108,8 @@ mod tests {
     async fn a_birth_is_dropped_if_the_exit_is_queued() {
         let born = |pid| FromAgent::Born(kin(pid, 1, ""));
         let exited = |pid| FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 };
-        // The number 20 is used twice.
-        let sent = [born(20), born(21), FromAgent::Data { id: 1, bytes: vec![7] }, exited(20), born(20), exited(5)];
+        // The number 20 is used twice, and 21 outlives the root.
+        let sent = [born(20), born(21), FromAgent::Data { id: 1, bytes: vec![7] }, exited(20), born(20), exited(ROOT), exited(21)];
         assert_eq!(received(&sent).await, sent[1..]);
     }
 

@@ -73,7 +73,7 @@ pub(crate) async fn run(
         shortcut.open(task.direct().filter(|_| !inbox.has_read_ahead()));
         let is_behind = task.holder.link().is_some_and(Link::is_behind);
         tokio::select! {
-            event = inbox.recv() => {
+            event = inbox.recv((!task.members.root_ended()).then_some(task.plan.root.pid)) => {
                 shortcut.close();
                 match event {
                     Some(Event::Member(MemberEvent::StubHandoff(request))) => task.hand_off_stubs(request, &mut inbox).await,

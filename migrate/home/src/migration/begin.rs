@@ -50,7 +50,7 @@ impl DeputyTask {
         Some(if self.members.has_ended() {
             MoveError::failed("the process has just ended")
         } else if self.members.root_ended() {
-            MoveError::failed("the process with which its tree began has ended: what it has left behind stays where it is, until it ends")
+            MoveError::failed("the first process of the group has exited, and no other has taken its place")
         } else if self.splits.is_in_progress() {
             MoveError::transient("a process of the group is being moved separately; try again in a moment")
         } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {

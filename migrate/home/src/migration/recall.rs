@@ -1,22 +1,22 @@
 //! Brings a group home because it needs something that only home has.
 //!
-//! A move needs a first process. If that has ended, an orphan of its session takes its place; orphans of other sessions are [split off](crate::processes::split), and
-//! come home as groups of their own. If the group cannot come, the process that waits in the call is tried alone.
+//! A move needs a root. If that has exited, [an orphan](crate::processes::orphans) takes its place; failing that, the orphans are
+//! [split off](crate::processes::split), and come home as groups of their own. If the group cannot come, the process that waits in the call is
+//! tried alone.
 
 use std::time::{Duration, Instant};
 
-use mosix_eligibility::eligible::Member;
 use mosix_eligibility::judging::parent_of;
-use mosix_protocol::agent::{HeldCall, ToAgent};
+use mosix_protocol::agent::HeldCall;
 use mosix_protocol::local::{Cause, FromShim, MoveError};
-use mosix_protocol::peer::{Opening, ToHolder};
+use mosix_protocol::peer::Opening;
 use mosix_runtime::Node;
 use mosix_wire::control::Moved;
-use nix::unistd::{Pid, getpgid, getsid};
 use tokio::sync::{mpsc, oneshot};
 
 use super::order::Goal;
 use crate::deputy::DeputyTask;
+use crate::processes::orphans::Sessions;
 use crate::processes::split::{SplitRequest, split_and_move};
 use crate::{Event, MoveOrder, request_to_come_home};
 
@@ -50,6 +50,8 @@ pub enum Scope {
     Tree,
     /// The caller with its descendants, if it is not the root.
     Caller,
+    /// As `Tree`, after the caller could not move alone: an orphan of any session can become the root.
+    AllSessions,
 }
 
 /// A move home that has been ordered.
@@ -88,7 +90,7 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
         }
         let is_failure = !error.is_transient && error.cause != Cause::Refused;
         if scope == Scope::Caller {
-            (scope, may_come_alone) = (Scope::Tree, !is_failure);
+            (scope, may_come_alone) = (if is_failure { Scope::AllSessions } else { Scope::Tree }, !is_failure);
             continue;
         }
         failures += u32::from(is_failure);
@@ -127,8 +129,8 @@ impl DeputyTask {
             Step::Attempt(call, scope, attempt) => {
                 let (reply, result) = oneshot::channel();
                 // The holder has named the caller, so it knows this order.
-                if call.caller.is_some() && self.order().is_none() {
-                    self.ensure_root();
+                if call.caller.is_some() {
+                    self.ensure_root(if scope == Scope::AllSessions { Sessions::Any } else { Sessions::Same });
                 }
                 let part = self.part_to_recall(call.caller, scope);
                 if let Some(part) = part {
@@ -156,31 +158,9 @@ impl DeputyTask {
     fn is_recalled(&self, call: &HeldCall) -> bool {
         // During a move the group's present node says nothing about its next one.
         let is_home = self.order().is_none() && self.info.borrow().node == self.node.id();
-        is_home || self.members.has_ended() || call.caller.is_some_and(|caller| self.splits.contains(caller))
-    }
-
-    /// Whether this is a member whose parent is none. The stubs have the same parents as their processes.
-    fn is_orphan(&self, pid: i32) -> bool {
-        self.body.is_none() && self.members.contains(pid) && parent_of(pid).is_some_and(|parent| !self.members.contains(parent))
-    }
-
-    /// Replaces a root that has ended, if possible. The holder is told each time: it may not have seen that end before.
-    fn ensure_root(&mut self) {
-        let group_of = |pid: i32| {
-            let process = Some(Pid::from_raw(pid));
-            getpgid(process).ok().filter(|_| getsid(process) == Ok(Pid::from_raw(self.plan.root.sid)))
-        };
-        let mut orphans = self.members.alive().iter().copied().filter(|pid| self.members.root_ended() && self.is_orphan(*pid));
-        if let Some((pid, group)) = orphans.find_map(|pid| Some((pid, group_of(pid)?))) {
-            let comm = self.home.deputies.borrow().get(&pid).map(|deputy| deputy.comm.clone()).unwrap_or_default();
-            self.plan.others.retain(|member| member.pid != pid);
-            self.plan.root = Member { pid, ppid: 1, pgid: group.as_raw(), comm, ..self.plan.root.clone() };
-            self.members.root_replaced();
-            self.info.borrow_mut().root = pid;
-        }
-        if !self.members.root_ended() {
-            self.holder.send(ToHolder::Agent(ToAgent::Root { pid: self.plan.root.pid, pgid: self.plan.root.pgid }));
-        }
+        // A caller without a stub can outlive all members. Its call must fail, not wait forever.
+        let has_ended = self.members.has_ended() && !call.caller.is_some_and(|caller| self.members.unseen().contains(&caller));
+        is_home || has_ended || call.caller.is_some_and(|caller| self.splits.contains(caller))
     }
 
     /// The process that must come home next by itself. `None`: the whole group.

@@ -25,6 +25,8 @@ pub enum MemberEvent {
     Killed(i32),
     /// A process that leaves home has some of this group's stubs among its descendants, and needs them handed off.
     StubHandoff(HandoffRequest),
+    /// The holder asks for a new root. The answer is whether no orphan can be one.
+    NeedsRoot(tokio::sync::oneshot::Sender<bool>),
 }
 
 #[derive(Default)]
@@ -69,6 +71,11 @@ impl Members {
         &self.alive
     }
 
+    /// The live members that have not been sent SIGKILL.
+    pub(super) fn surviving(&self) -> impl Iterator<Item = i32> {
+        self.alive.difference(&self.dying).copied()
+    }
+
     pub(crate) fn contains(&self, pid: i32) -> bool {
         self.alive.contains(&pid)
     }
@@ -79,7 +86,7 @@ impl Members {
         self.alive.iter().filter_map(stub).collect()
     }
 
-    pub(super) fn unseen(&self) -> &BTreeSet<i32> {
+    pub(crate) fn unseen(&self) -> &BTreeSet<i32> {
         &self.unseen
     }
 

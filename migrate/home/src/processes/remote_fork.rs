@@ -85,6 +85,10 @@ impl DeputyTask {
         if let Some(deputy) = self.home.deputies.borrow_mut().get_mut(&kin.pid) {
             deputy.comm = String::from_utf8_lossy(&kin.comm).into_owned();
         }
+        // The next destination restores the root into this process group.
+        if (kin.pid, kin.sid) == (self.plan.root.pid, self.plan.root.sid) && (kin.pgid == kin.pid || !self.members.contains(kin.pgid)) {
+            self.plan.root.pgid = kin.pgid;
+        }
         let identity = identity(&kin);
         if let Err(StubError::Gone { pid, .. }) = self.watcher_call(kin.pid, move |watcher, pid| watcher.change(pid, identity)).await {
             self.was_killed(pid).await;

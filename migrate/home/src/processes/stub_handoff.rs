@@ -84,7 +84,7 @@ impl DeputyTask {
         let relative = loop {
             tokio::select! {
                 relative = &mut returned => break relative.ok(),
-                Some(event) = inbox.recv() => waiting.push(event),
+                Some(event) = inbox.recv(None) => waiting.push(event),
             }
         };
         match relative {
