@@ -98,9 +98,14 @@ impl GuestGroup {
     pub(crate) fn replace_root(&mut self, pid: i32, pgid: i32) {
         if pid != self.process.pid {
             (self.process.pid, self.process.ppid, self.process.pgid) = (pid, 1, pgid);
-            let outer = self.outer_pid(pid);
+            self.info.borrow_mut().running = false;
+        }
+        // The last time, the root may have been in the cgroup of a split that has failed since.
+        if !self.info.borrow().running
+            && let outer @ Some(_) = self.outer_pid(pid)
+        {
             let mut info = self.info.borrow_mut();
-            (info.outer_pid, info.running) = (outer, outer.is_some());
+            (info.outer_pid, info.running) = (outer, true);
         }
     }
 

@@ -33,8 +33,8 @@ pub enum MemberEvent {
 pub(crate) struct Members {
     /// Live members, including remotely started ones that have a stub.
     alive: BTreeSet<i32>,
-    /// Members of `alive` that were started remotely, and when they got their stubs.
-    forked: BTreeMap<i32, Instant>,
+    /// Members of `alive` that were started remotely, with their parents and when they got their stubs.
+    forked: BTreeMap<i32, (i32, Instant)>,
     /// Members of `alive` that have been sent SIGKILL. Their stubs wait for their exits.
     dying: BTreeSet<i32>,
     /// Remotely started processes without a stub at home.
@@ -81,7 +81,7 @@ impl Members {
     }
 
     pub(super) fn stubs(&self) -> Vec<Stub> {
-        let is_new = |pid: i32| self.forked.get(&pid).is_some_and(|created| created.elapsed() < NEW_STUB_AGE);
+        let is_new = |pid: i32| self.forked.get(&pid).is_some_and(|(_, created)| created.elapsed() < NEW_STUB_AGE);
         let stub = |&pid: &i32| Some(Stub { pid, pgid: getpgid(Some(Pid::from_raw(pid))).ok()?.as_raw(), is_new: is_new(pid) });
         self.alive.iter().filter_map(stub).collect()
     }
@@ -135,9 +135,15 @@ impl Members {
     }
 
     /// A remotely started process has got a stub.
-    pub(super) fn add_forked(&mut self, pid: i32) {
+    pub(super) fn add_forked(&mut self, pid: i32, parent: i32) {
         self.alive.insert(pid);
-        self.forked.insert(pid, Instant::now());
+        self.forked.insert(pid, (parent, Instant::now()));
+    }
+
+    /// Whether the process that forked this member away lives. The member's stub is an orphan anyway if that process has no stub, or has left the
+    /// session.
+    pub(super) fn has_remote_parent(&self, pid: i32) -> bool {
+        self.forked.get(&pid).is_some_and(|(parent, _)| self.contains(*parent) || self.unseen.contains(parent))
     }
 
     /// A remotely started process gets no stub.

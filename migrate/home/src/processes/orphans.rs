@@ -71,7 +71,7 @@ impl DeputyTask {
         if self.members.root_ended() {
             // The destination makes the group's terminal the controlling one of the root's session.
             let sessions = if self.plan.tty.is_some() { Sessions::Same } else { sessions };
-            let orphans = self.members.surviving().filter_map(|pid| self.orphan(pid));
+            let orphans = self.members.surviving().filter(|pid| !self.members.has_remote_parent(*pid)).filter_map(|pid| self.orphan(pid));
             let Some(Orphan { pid, pgid, sid }) = successor(orphans, self.plan.root.sid, sessions, |pid| self.members.contains(pid)) else {
                 return false;
             };

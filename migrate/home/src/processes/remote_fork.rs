@@ -21,7 +21,7 @@ impl DeputyTask {
         let is_known = self.members.contains(pid) || self.home.deputies.borrow().contains_key(&pid);
         let has_room = self.members.has_room();
         if is_known || !has_room || !self.pid_range().contains(pid) || self.body.is_some() {
-            tracing::debug!(pid, is_known, has_room, "home has no place for what was started away");
+            tracing::info!(pid, is_known, has_room, "home has no place for what was started away");
             return self.has_no_stub(pid);
         }
         // The middle process of a double fork may have ended before its setsid(2) was seen.
@@ -33,7 +33,7 @@ impl DeputyTask {
                 let (events, info, uid) = (self.events.clone(), self.info.clone(), self.plan.root.uid);
                 let deputy = Deputy { events, info, comm: String::from_utf8_lossy(&kin.comm).into_owned(), uid };
                 self.home.deputies.borrow_mut().insert(pid, deputy);
-                self.members.add_forked(pid);
+                self.members.add_forked(pid, kin.ppid);
             }
             // Created when the parent's stub is continued.
             Err(StubError::Stopped { .. }) => {
@@ -41,7 +41,10 @@ impl DeputyTask {
                     self.has_no_stub(pid);
                 }
             }
-            Err(_) => self.has_no_stub(pid),
+            Err(error) => {
+                tracing::info!(pid, "a process that was started away gets no stub: {error}");
+                self.has_no_stub(pid);
+            }
         }
     }
 
