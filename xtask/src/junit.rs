@@ -8,7 +8,7 @@
 pub(crate) struct Counts {
     /// Tests that ran and found nothing wrong.
     pub(crate) passed: usize,
-    /// Tests that failed or were killed.
+    /// Tests that failed or were killed, even if a second try passed.
     pub(crate) failed: usize,
     /// Tests that did not run, or said `skipped:`.
     pub(crate) skipped: usize,
@@ -45,8 +45,8 @@ pub(crate) fn count(xml: &str) -> Counts {
         }
         if case.contains("<flakyFailure") || case.contains("<flakyError") {
             counts.flaky.push(name());
-        }
-        if case.contains("<failure") || case.contains("<error") {
+            counts.failed += 1;
+        } else if case.contains("<failure") || case.contains("<error") {
             counts.failed += 1;
         } else if let Some(why) = skip_reason(&unescape(case)) {
             counts.skipped += 1;
@@ -126,10 +126,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_passes_only_at_the_second_try_is_named() {
+    fn a_test_that_passes_only_at_its_second_try_has_failed() {
         let case = "<testcase name=\"lab_late\"><flakyFailure message=\"panicked\">oh</flakyFailure></testcase>";
         let counts = count(case);
-        assert_eq!((counts.passed, counts.failed, counts.flaky), (1, 0, vec!["lab_late".to_owned()]));
+        assert_eq!((counts.passed, counts.failed, counts.flaky), (0, 1, vec!["lab_late".to_owned()]));
     }
 
     #[test]

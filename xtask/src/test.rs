@@ -24,6 +24,7 @@ const NO_TESTS: i32 = 4;
 pub(crate) fn run(workspace: &Workspace, selection: Selection, arguments: &[OsString]) -> Result<ExitCode> {
     setup::ensure(workspace, setup::Scope::Everything)?;
     if let Some(targets) = selection.programs() {
+        setup::patched_program(workspace).context("lab tests cannot run; `cargo xtask test --quick` runs the others")?;
         build_programs(workspace, targets)?;
     }
     let mut counts = run_nextest(workspace, selection, arguments)?;

@@ -54,13 +54,22 @@ impl PatchedCriu {
 /// # Errors
 /// If it could not be built, or its source is not to be had.
 pub(crate) fn patched(workspace: &Workspace) -> Result<PatchedCriu> {
+    let program = patched_program(workspace)?;
+    let mut log = StepLog::create(&workspace.setup_log_dir(), "criu-source")?;
+    let source = criu_source::fetch(workspace, &mut log)?;
+    Ok(PatchedCriu { program, source: source.tarball, version: source.version })
+}
+
+/// The path of the patched CRIU.
+///
+/// # Errors
+/// Set-up has fallen back to a plain one.
+pub(crate) fn patched_program(workspace: &Workspace) -> Result<PathBuf> {
     let program = workspace.tools_bin().join("criu");
     if !criu_build::is_current(workspace, &program) {
         bail!("there is no CRIU with our patches: `cargo xtask setup --check` says why");
     }
-    let mut log = StepLog::create(&workspace.setup_log_dir(), "criu-source")?;
-    let source = criu_source::fetch(workspace, &mut log)?;
-    Ok(PatchedCriu { program, source: source.tarball, version: source.version })
+    Ok(program)
 }
 
 /// The step.
