@@ -101,10 +101,26 @@ impl Injector {
     /// # Errors
     /// As [`Self::call`].
     pub fn call_after(&mut self, number: libc::c_long, args: &[u64], at_entry: impl FnOnce()) -> Result<io::Result<u64>, Failure> {
+        self.call_around(number, args, at_entry, |()| ())
+    }
+
+    /// As [`Self::call_after`]. `meanwhile` gets the result of `at_entry`, and runs while the tracee executes the call.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn call_around<T>(
+        &mut self,
+        number: libc::c_long,
+        args: &[u64],
+        at_entry: impl FnOnce() -> T,
+        meanwhile: impl FnOnce(T),
+    ) -> Result<io::Result<u64>, Failure> {
         self.set_up(number, args)?;
         self.next_stop()?;
-        at_entry();
-        self.next_stop()?;
+        let entered = at_entry();
+        self.resume()?;
+        meanwhile(entered);
+        self.await_stop()?;
         self.result()
     }
 
@@ -149,10 +165,17 @@ impl Injector {
 
     /// Resumes to the next system call stop.
     fn next_stop(&mut self) -> Result<Stop, Failure> {
+        self.resume()?;
+        self.await_stop()
+    }
+
+    fn resume(&self) -> Result<(), Failure> {
+        // ESRCH: it was killed, and wait will say so
+        sys::resume_to_syscall(self.pid).or_else(ignore_gone).map_err(os("resuming"))
+    }
+
+    fn await_stop(&mut self) -> Result<Stop, Failure> {
         loop {
-            // ESRCH: it was killed, and wait will say so
-            let resumed = sys::resume_to_syscall(self.pid);
-            resumed.or_else(ignore_gone).map_err(os("resuming"))?;
             let stop = wait_stop(self.pid, self.deadline, &mut self.others, "making it run a system call");
             self.is_late |= matches!(stop, Err(Failure::Timeout(_)));
             match stop? {
@@ -163,6 +186,7 @@ impl Injector {
                 Stop::Event { event: libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_EXIT, .. } => {}
                 stop => return Ok(stop),
             }
+            self.resume()?;
         }
     }
 

@@ -4,13 +4,12 @@
 //! It closes its descriptors (the daemon holds home's ends of what the guest has), joins its session and group, and takes its name.
 //!
 //! *The number* is that of the guest. `set_tid` needs CAP_CHECKPOINT_RESTORE in the process that clones; where that is an ordinary user's, the
-//! kernel's next number is set just before the call and put back after it. Somebody else's fork may take it in between; then it is tried again.
+//! kernel's [next number](crate::pid_cursor) is set for the call. Somebody else's fork may take it in between; then it is tried again.
 //!
 //! *Who clones* ([`Way::choose`]): the parent's stub. If the parent has ended (an orphan, a daemon), or has left the session, a *go-between* of the right session does: a
 //! child of some relative that ends at once, so that the new stub is an orphan here, too. It leads the session itself if nobody else does any more. In the
 //! same way a group whose leader has ended is founded by a process with its number that ends at once.
 
-use std::fs::{self, File, TryLockError};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -20,6 +19,7 @@ use mosix_sys::tracee::{self, Failure, Injector};
 
 use crate::error::StubError;
 use crate::keeper::{Handler, Keeper, ORDER_LIMIT, Stub, go_on, pause_again};
+use crate::pid_cursor::{Cursor, Steered};
 use crate::procfs;
 use crate::stub_image;
 
@@ -35,8 +35,6 @@ const CLONE_ARGS_BYTES: u64 = 88;
 /// Longest command line that is shown, bytes. It lies on the stub's stack, far below what the kernel put there.
 const COMMAND_LINE_BYTES: usize = 4096;
 const COMMAND_LINE_BELOW: u64 = 16 << 10;
-/// The kernel's cursor: the number that was given last.
-const CURSOR: &str = "/proc/sys/kernel/ns_last_pid";
 
 /// What others see of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,50 +149,39 @@ impl Newborn {
     fn of(maker: &mut Injector, number: Option<i32>) -> Result<Self, Failure> {
         let doing = "making a process with this number";
         let Some(number) = number else {
-            return clone(maker, None, || ())?.map_err(tracee::os("clone3")).and_then(|pid| Self::at_start(pid, maker));
+            return clone(maker, None, None)?.map_err(tracee::os("clone3")).and_then(|pid| Self::at_start(pid, maker));
         };
-        match clone(maker, Some(number), || ())? {
+        match clone(maker, Some(number), None)? {
             Ok(pid) => return Self::at_start(pid, maker),
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             Err(error) => return Err(Failure::Os(doing, error)),
         }
         let mut taken = 0;
         for _ in 0..ATTEMPTS {
-            let new = Self::next(maker, number)?;
-            if new.0.pid == number {
-                return Ok(new);
-            }
-            new.dismiss();
+            // An attempt cannot succeed now, and would give other processes the PIDs of the next stubs.
             if procfs::family(number).is_some() {
                 taken += 1;
                 if taken == ATTEMPTS_WHILE_TAKEN {
                     break;
                 }
                 std::thread::sleep(PAUSE_WHILE_TAKEN);
+                continue;
             }
+            let new = Self::next(maker, number)?;
+            if new.0.pid == number {
+                return Ok(new);
+            }
+            new.dismiss();
         }
         Err(Failure::Os(doing, io::Error::from_raw_os_error(libc::EEXIST)))
     }
 
     /// Has `maker` clone it with the kernel's cursor set so that the next number is this one; it gets another if somebody has it.
     fn next(maker: &mut Injector, number: i32) -> Result<Self, Failure> {
-        let doing = "steering the numbers of new processes";
-        // If two did so at the same time, one would put back what the other has set, and new processes would take the numbers of guests.
-        let _turn = take_turn(maker.deadline).map_err(tracee::os(doing))?;
-        let before = fs::read_to_string(CURSOR).map_err(tracee::os(doing))?;
-        let mut set = Ok(());
-        let made = clone(maker, None, || set = fs::write(CURSOR, (number - 1).to_string()));
-        if let Err(error) = fs::write(CURSOR, before.trim()) {
-            tracing::warn!(%error, "the kernel's cursor of process numbers could not be put back");
-        }
-        let new = Self::at_start(made?.map_err(tracee::os("clone3"))?, maker)?;
-        match set {
-            Ok(()) => Ok(new),
-            Err(error) => {
-                new.dismiss();
-                Err(Failure::Os(doing, error))
-            }
-        }
+        let cursor = Cursor::lock(number, maker.deadline).map_err(tracee::os("steering the numbers of new processes"))?;
+        let pid = clone(maker, None, Some(&cursor))?.map_err(tracee::os("clone3"))?;
+        drop(cursor);
+        Self::at_start(pid, maker)
     }
 
     fn at_start(pid: i32, maker: &Injector) -> Result<Self, Failure> {
@@ -222,8 +209,8 @@ impl Newborn {
     }
 }
 
-/// Has a stub clone; the new one is traced from its start. `just_before` runs when the stub has entered the call. The inner result is the call's own.
-fn clone(maker: &mut Injector, number: Option<i32>, mut just_before: impl FnMut()) -> Result<io::Result<i32>, Failure> {
+/// Has a stub clone; the new one is traced from its start. `cursor` is steered during the call. The inner result is the call's own.
+fn clone(maker: &mut Injector, number: Option<i32>, cursor: Option<&Cursor>) -> Result<io::Result<i32>, Failure> {
     let place = (maker.base.rsp - 512) & !63;
     let (set_tid, count) = number.map_or((0, 0), |_| (place + CLONE_ARGS_BYTES, 1));
     // flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls, set_tid, set_tid_size, cgroup
@@ -232,25 +219,15 @@ fn clone(maker: &mut Injector, number: Option<i32>, mut just_before: impl FnMut(
     bytes.extend_from_slice(&number.unwrap_or(0).to_le_bytes());
     sys::write_memory(maker.pid, place, &bytes).map_err(tracee::os("writing to a stub"))?;
     loop {
-        match maker.call_after(libc::SYS_clone3, &[place, CLONE_ARGS_BYTES], &mut just_before)? {
+        match maker.call_around(
+            libc::SYS_clone3,
+            &[place, CLONE_ARGS_BYTES],
+            || cursor?.steer(),
+            |steered| steered.into_iter().for_each(Steered::finish),
+        )? {
             // The signal is kept by the next call; and there is the deadline.
             Err(error) if error.raw_os_error() == Some(ERESTARTNOINTR) => {}
             other => return Ok(other.map(|pid| pid as i32)),
-        }
-    }
-}
-
-/// Waits for all others that set the kernel's cursor, until the file is closed.
-fn take_turn(deadline: Instant) -> io::Result<File> {
-    /// Any user can lock this file, and a turn takes less than a millisecond: nobody waits for longer than this.
-    const LONGEST_WAIT: Duration = Duration::from_millis(50);
-    let cursor = File::open(CURSOR)?;
-    let until = deadline.min(Instant::now() + LONGEST_WAIT);
-    loop {
-        match cursor.try_lock() {
-            Err(TryLockError::WouldBlock) if Instant::now() < until => std::thread::sleep(Duration::from_micros(50)),
-            Ok(()) | Err(TryLockError::WouldBlock) => return Ok(cursor),
-            Err(TryLockError::Error(error)) => return Err(error),
         }
     }
 }

@@ -49,6 +49,7 @@ mod keeper;
 mod killed;
 mod locks;
 mod memory;
+mod pid_cursor;
 mod procfs;
 mod send;
 mod strip;
