@@ -239,7 +239,22 @@ fn lab_groups_and_daemons_started_away_are_such_at_home() {
 
 #[test]
 fn lab_a_number_that_is_taken_at_home_is_left_to_its_owner() {
-    let Some(bed) = Bed::boot("taken", 2, false) else { return };
+    with_taken_pid("taken", false);
+}
+
+#[test]
+fn lab_a_process_gets_its_stub_when_its_pid_is_free_at_home() {
+    with_taken_pid("freed", true);
+}
+
+fn is_child(bed: &Bed, pid: i32, parent: i32) -> Result<(), String> {
+    let found = at_home(bed, &format!("ps -o ppid= -p {pid}")).1;
+    if found.trim() == parent.to_string() { Ok(()) } else { Err(found) }
+}
+
+/// A guest's child gets a PID that is in use at home. If `is_freed`, the process at home exits first.
+fn with_taken_pid(name: &str, is_freed: bool) {
+    let Some(bed) = Bed::boot(name, 2, false) else { return };
     let mut shell = Shell::start(&bed, "taken", "sh");
     let root = shell.ask_number("echo $$");
     bed.must_move(root, "node2");
@@ -264,10 +279,16 @@ fn lab_a_number_that_is_taken_at_home_is_left_to_its_owner() {
         assert_eq!(family(&bed, job)[0], root);
     }
     assert_eq!(family(&bed, owner)[0], others_parent);
-    // It has not this one's end, nor this one its.
-    assert_eq!(shell.ask_number(&format!("kill {owner}; wait {owner}; echo $?")), 143);
-    assert!(is_at_home(&bed, owner));
+    if is_freed {
+        bed.signal(owner, "TERM");
+        eventually("it gets a stub", || is_child(&bed, owner, root));
+    } else {
+        // It has not this one's end, nor this one its.
+        assert_eq!(shell.ask_number(&format!("kill {owner}; wait {owner}; echo $?")), 143);
+        assert!(is_at_home(&bed, owner));
+    }
     bed.signal(owner, "TERM");
+    assert!(!is_freed || shell.ask_number(&format!("wait {owner}; echo $?")) == 143);
     assert!(bed::status(&mut other).success());
     for job in [first, jobs[0], jobs[2]] {
         bed.signal(job, "TERM");

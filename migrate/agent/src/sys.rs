@@ -97,10 +97,10 @@ fn clone(flags: u64, pid: Option<i32>) -> io::Result<Fork> {
     }
 }
 
-/// Makes the terminal `slave` the controlling one of the calling session leader.
+/// Makes the terminal `slave` the controlling one of the calling session leader, even if another session has it.
 pub(crate) fn take_terminal(slave: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: TIOCSCTTY takes an integer argument and touches no memory.
-    check(unsafe { libc::ioctl(slave.as_raw_fd(), libc::TIOCSCTTY, 0) })
+    check(unsafe { libc::ioctl(slave.as_raw_fd(), libc::TIOCSCTTY, 1) })
 }
 
 /// First byte of what is read from a master in packet mode: output follows. Any other tells what was done to the slave.

@@ -53,6 +53,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0033-packets.patch", include_str!("../../../migrate/criu/patches/0033-packets.patch")),
     ("0034-options.patch", include_str!("../../../migrate/criu/patches/0034-options.patch")),
     ("0035-resets.patch", include_str!("../../../migrate/criu/patches/0035-resets.patch")),
+    ("0036-daemons.patch", include_str!("../../../migrate/criu/patches/0036-daemons.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

@@ -254,6 +254,11 @@ pub enum ToAgent {
         /// Its status.
         end: End,
     },
+    /// A process that was [`Self::Unseen`] has a stub now. Only sent in answer to a repeated [`FromAgent::Born`].
+    Seen {
+        /// The process.
+        pid: i32,
+    },
 }
 
 impl ToAgent {
@@ -297,6 +302,7 @@ impl ToAgent {
             | Self::OverdueRecall(_)
             | Self::ServesKill
             | Self::Echo(_)
+            | Self::Seen { .. }
             | Self::ServesDescriptors { .. }
             | Self::Killed(_) => false,
             #[allow(deprecated)]

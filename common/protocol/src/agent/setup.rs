@@ -119,8 +119,27 @@ pub struct TtySpec {
 pub struct Window {
     /// Rows and columns.
     pub size: (u16, u16),
-    /// The process group that may read.
+    /// The process group that may read, or [`Self::DETACHED`].
     pub foreground: i32,
+}
+
+impl Window {
+    /// The terminal is not the root's controlling terminal. `/proc/PID/stat` has the same value for that.
+    pub const DETACHED: i32 = -1;
+}
+
+impl Setup {
+    /// Whether the root is a daemon: an orphan that has left the session of the group's terminal.
+    #[must_use]
+    pub fn is_detached(&self) -> bool {
+        self.ppid == 1 && self.tty.as_ref().is_some_and(|tty| tty.window.foreground == Window::DETACHED)
+    }
+
+    /// Whether the root's session or terminal belongs to a process outside the images: CRIU's `--shell-job`.
+    #[must_use]
+    pub fn is_shell_job(&self) -> bool {
+        self.sid != self.pid || self.is_detached()
+    }
 }
 
 /// By how much the guest's clocks are ahead of this node's (negative: behind).

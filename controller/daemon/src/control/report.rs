@@ -90,8 +90,7 @@ pub(crate) fn guests(daemon: &Daemon) -> Vec<GuestRow> {
             rss_bytes: process.rss_bytes,
         })
     };
-    let mut rows: Vec<GuestRow> =
-        guests.values().filter(|guest| guest.running && guest.home != daemon.node.identity.name()).filter_map(row).collect();
+    let mut rows: Vec<GuestRow> = guests.values().filter(|guest| guest.home != daemon.node.identity.name()).filter_map(row).collect();
     rows.sort_by_key(|row| row.pid);
     rows
 }

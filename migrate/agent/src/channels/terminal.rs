@@ -47,13 +47,13 @@ impl TerminalChannel {
     /// CRIU's keys of the terminal at the next dump.
     pub(crate) fn keys(&self, setup: &Setup) -> Result<Vec<(u16, String)>> {
         let Some(pty) = &self.pty else { return Ok(Vec::new()) };
-        Ok(pty.keys(setup.sid == setup.pid)?.into_iter().map(|key| (pty.spec.id, key)).collect())
+        Ok(pty.keys(!setup.is_shell_job())?.into_iter().map(|key| (pty.spec.id, key)).collect())
     }
 
     /// The keys that a dump must declare as external.
     pub(crate) fn external(&self, setup: &Setup, freezer: &Freezer) -> Result<Vec<String>> {
         let Some(pty) = &self.pty else { return Ok(Vec::new()) };
-        let keys = || pty.keys(setup.sid == setup.pid);
+        let keys = || pty.keys(!setup.is_shell_job());
         match pty::general_ones(&freezer.members(), Some(pty.spec.number)) {
             (true, true) => bail!(MoveError::transient(
                 "the group has /dev/tty open on several terminals, which CRIU cannot distinguish; try again when it is closed"
@@ -65,7 +65,7 @@ impl TerminalChannel {
 
     /// Edits the complete images, and reserves the numbers of the pseudo-terminals that CRIU will create.
     pub(crate) fn prepare(&mut self, setup: &Setup) -> Result<()> {
-        let mut numbers = mosix_criu::images::terminals::prepare(Path::new(&setup.images_dir), setup.sid != setup.pid)?;
+        let mut numbers = mosix_criu::images::terminals::prepare(Path::new(&setup.images_dir), setup.is_shell_job())?;
         numbers.retain(|number| setup.tty.as_ref().is_none_or(|tty| tty.number != *number));
         self.reserved = pty::keep_free(&numbers)?;
         Ok(())
@@ -76,7 +76,11 @@ impl TerminalChannel {
     }
 
     /// The guest is about to run.
-    pub(crate) fn begin(&mut self) -> Result<()> {
+    pub(crate) fn begin(&mut self, setup: &Setup) -> Result<()> {
+        // CRIU restores a terminal only into its session. Unlike TIOCNOTTY, taking it from there sends no SIGHUP.
+        if let Some(pty) = self.pty().filter(|_| setup.is_detached()) {
+            crate::sys::take_terminal(pty.slave.as_fd()).context("cannot detach the guest from its terminal")?;
+        }
         self.pty.as_mut().map_or(Ok(()), Terminal::begin)
     }
 

@@ -83,6 +83,7 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::Credit { .. }
         | ToAgent::Take { .. }
         | ToAgent::Unseen { .. }
+        | ToAgent::Seen { .. }
         | ToAgent::Root { .. }
         | ToAgent::Dump { .. }
         | ToAgent::GoOn { .. }

@@ -26,7 +26,12 @@ impl Agent {
         Ok(())
     }
 
-    pub(super) fn root_status(&mut self, status: i32, cpu_ms: u64) -> Result<()> {
+    pub(crate) fn root_status(&mut self, status: i32, cpu_ms: u64) -> Result<()> {
+        // A root that arrives stopped can become init's child before home knows that it has arrived.
+        if self.migration.phase() == Phase::Restoring && libc::WIFSTOPPED(status) {
+            self.processes.early_stop = Some(status);
+            return Ok(());
+        }
         self.processes.root_status(status, cpu_ms).map_or(Ok(()), |message| self.send(message))
     }
 

@@ -134,10 +134,14 @@ impl Agent {
             ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,
             ToAgent::ServesKill => self.recalls.is_kill_served = true,
             ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
+            ToAgent::Seen { pid } => self.processes.mark_with_stub(pid),
             ToAgent::Root { pid, .. } => {
                 if self.setup.pid == 0
                     && let Some((pgid, sid)) = self.processes.promote_orphan(pid)
                 {
+                    if let Some(tty) = self.setup.tty.as_mut().filter(|_| sid != self.setup.sid) {
+                        tty.window.foreground = Window::DETACHED;
+                    }
                     (self.setup.pid, self.setup.ppid, self.setup.pgid, self.setup.sid) = (pid, 1, pgid, sid);
                 }
             }

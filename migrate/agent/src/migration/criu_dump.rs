@@ -41,7 +41,7 @@ pub(crate) fn dump(
     let options = skeleton.map_or(common, |spec| without_memory(spec, common));
     let objects = mosix_shm::departure::listed(Path::new(images_dir))?.into_iter().map(|object| object.key);
     let external: &Vec<String> = &external.iter().cloned().chain(objects).collect();
-    let request = DumpRequest { pid: setup.pid, images_dir: Path::new(images_dir), external, shell_job: setup.sid != setup.pid };
+    let request = DumpRequest { pid: setup.pid, images_dir: Path::new(images_dir), external, shell_job: setup.is_shell_job() };
     let orphans: Vec<u8> = descendants::orphans(setup.pid, &freezer.members()).into_iter().flat_map(i32::to_ne_bytes).collect();
     if !orphans.is_empty() {
         std::fs::write(Path::new(images_dir).join(ORPHANS), orphans).context("cannot list its orphans")?;

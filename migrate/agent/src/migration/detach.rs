@@ -1,6 +1,7 @@
 //! Keeps restored processes frozen while CRIU detaches from their threads one by one.
 //!
-//! A running thread may kill one that CRIU still traces, as exit(3) does. CRIU then kills the whole guest, unless it has patch 0029.
+//! A running thread may kill one that CRIU still traces, as exit(3) does. CRIU then kills the whole guest, unless it has patch 0029. A child of
+//! init also waits for the exit of its temporary parent, which getppid(2) would show.
 
 use std::io;
 use std::path::Path;
@@ -26,7 +27,7 @@ impl Detach {
     /// CRIU is about to detach, and cannot be stopped any more. Processes that wait for locks or semaphores are in the waiting room already.
     pub(crate) fn begin(&mut self, setup: &Setup) {
         // Only the patched CRIU waits for its memory.
-        if !matches!(setup.supply, Supply::Waiting { .. })
+        if (setup.ppid <= 1 || !matches!(setup.supply, Supply::Waiting { .. }))
             && let Err(error) = self.hold(setup)
         {
             eprintln!("mosix-agent: cannot freeze the guest until CRIU has detached: {error:#}");
@@ -37,7 +38,7 @@ impl Detach {
 
     fn hold(&mut self, setup: &Setup) -> anyhow::Result<()> {
         let restored = processes_in(Path::new(&setup.images_dir))?;
-        if restored.len() == 1 && procfs::threads(setup.pid)?.len() == 1 {
+        if setup.ppid > 1 && restored.len() == 1 && procfs::threads(setup.pid)?.len() == 1 {
             return Ok(());
         }
         Freezer::create(self.room.dir())?;

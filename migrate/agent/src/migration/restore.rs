@@ -152,7 +152,7 @@ impl Agent {
         self.processes.begin(pids, self.setup.numbers)?;
         stat_files::cover(Path::new(&self.setup.images_dir))?;
         self.files.settle(&self.migration.take_served())?;
-        self.terminal.begin()
+        self.terminal.begin(&self.setup)
     }
 
     fn start_relaying(&mut self) -> Result<()> {
@@ -162,6 +162,7 @@ impl Agent {
         // Input must not bypass init if cached files have to be refreshed first.
         let inputs = if self.files.are_cached() { Vec::new() } else { self.channels.inputs() };
         self.send(FromAgent::Running { inputs })?;
+        self.processes.early_stop.take().map_or(Ok(()), |status| self.root_status(status, 0))?;
         self.proxies.guest_is_here()?;
         self.forward_parent_exit();
         Ok(())

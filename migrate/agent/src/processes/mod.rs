@@ -41,6 +41,8 @@ pub(crate) struct Processes {
     freezer: Freezer,
     /// Exit status and CPU milliseconds of the root, until they are reported.
     root_exit: Option<(End, u64)>,
+    /// Status of a stop of the root that is reported when the restore is complete.
+    pub(crate) early_stop: Option<i32>,
     /// The reported processes other than the root.
     descendants: Tree,
     census: Census,
@@ -57,6 +59,7 @@ impl Processes {
         Self {
             freezer,
             root_exit: None,
+            early_stop: None,
             descendants: Tree::default(),
             census: Census::default(),
             cursor: None,
@@ -110,7 +113,8 @@ impl Processes {
         let mut changes = self.census.look(&members, look);
         changes.retain(|change| {
             let FromAgent::Born(process) = change else { return true };
-            let is_watched = self.descendants.len() < MAX_REPORTED && self.descendants.add(process.pid);
+            let is_watched =
+                self.descendants.has(process.pid) || self.descendants.len() < MAX_REPORTED && self.descendants.add(process.pid);
             if !is_watched {
                 self.census.forget(process.pid);
             }
@@ -133,6 +137,11 @@ impl Processes {
     /// Home could not create a stub for `pid`.
     pub(crate) fn mark_without_stub(&mut self, pid: i32) {
         self.census.not_seen(pid);
+    }
+
+    /// A later attempt has succeeded.
+    pub(crate) fn mark_with_stub(&mut self, pid: i32) {
+        self.census.seen(pid);
     }
 
     /// Handles a wait(2) status of the root. Returns the message for a stop or a continuation; an exit waits until the output is sent.

@@ -16,7 +16,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::SigSet;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{MsgFlags, recvmsg, send};
-use nix::unistd::{Uid, setresuid};
+use nix::unistd::{Uid, getpid, pause, setresuid, setsid};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::ancestors::Ends;
@@ -25,7 +25,7 @@ use crate::channels::ownership;
 use crate::channels::pty;
 use crate::migration::detach::Detach;
 use crate::recall::supervisor;
-use crate::sys;
+use crate::sys::{self, Fork};
 
 /// Largest packet: a reason in words.
 const MAX_PACKET_BYTES: usize = 16 << 10;
@@ -121,8 +121,29 @@ pub(crate) fn run(setup: &Setup, link: Link, ends: Ends, group: Option<i32>) -> 
         }
     }
     drop(ends.pipes);
-    // A guest whose parent at home is init becomes init's child here, too: when this process ends.
-    if setup.ppid > 1 { accompany(setup, &link, ends.terminal.as_ref()) } else { Ok(()) }
+    if setup.ppid > 1 {
+        accompany(setup, &link, ends.terminal.as_ref())?;
+    }
+    // The exit of a session leader would send SIGHUP to the root's orphans. Home's terminal reports a real hangup itself.
+    if ends.terminal.is_some() && setup.ppid > 1 && setup.sid == setup.ppid {
+        drop((link, ends.terminal));
+        loop {
+            pause();
+        }
+    }
+    Ok(())
+}
+
+/// Makes the guest a child of init: this process exits, and the call returns in a new child of it.
+fn orphan_guest() -> Result<()> {
+    // An exit within the guest's session would orphan its process group, and the kernel would send stopped members SIGHUP.
+    setsid()?;
+    let parent = mosix_sys::sys::pidfd_open(getpid().as_raw())?;
+    if let Fork::Parent(_) = sys::fork()? {
+        std::process::exit(0);
+    }
+    while poll(&mut [PollFd::new(parent.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE) == Err(Errno::EINTR) {}
+    Ok(())
 }
 
 /// Sets `resumes` when CRIU begins to let it go.
@@ -134,7 +155,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
         images_dir: Path::new(&setup.images_dir),
         inherit: &inherit,
         terminal: ends.terminal.as_ref().map(AsFd::as_fd),
-        shell_job: setup.sid != setup.pid,
+        shell_job: setup.is_shell_job(),
     };
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
     let (criu, mut detach) = (Criu::at(&setup.criu), Detach::new(setup));
@@ -176,6 +197,12 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
             let lazy = restore_order(link)?;
             ready.go(lazy, deadline, &mut on_stage)?;
         }
+    }
+    // After an error the guest becomes an orphan a moment later, when this process exits.
+    if setup.ppid <= 1
+        && let Err(error) = orphan_guest()
+    {
+        eprintln!("mosix-agent: cannot make the guest a child of init before it runs: {error:#}");
     }
     detach.finish().context("cannot thaw the restored processes")
 }

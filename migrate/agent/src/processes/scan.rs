@@ -19,6 +19,9 @@ pub(crate) const LEAST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const MOST_PAUSE: Duration = Duration::from_millis(320);
 /// So long after its start a process may be about to join its group or to run its program: it is looked at before each output.
 const YOUTH: Duration = Duration::from_secs(1);
+/// A process without a stub is reported again after this time, which doubles up to [`MAX_RETRIES`] times: its PID may be free at home by then.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const MAX_RETRIES: u32 = 12;
 /// The programs that restore the guest are still there when it begins to run.
 const RESTORER: &[u8] = b"criu";
 
@@ -28,6 +31,9 @@ struct Told {
     since: Instant,
     /// Home has no stub of it.
     unseen: bool,
+    /// When it is reported again for that reason; `None` until home has answered.
+    retry_at: Option<Instant>,
+    retries: u32,
 }
 
 /// What one line of /proc/PID/stat says.
@@ -63,7 +69,7 @@ pub(crate) struct Census {
 impl Census {
     /// Home knows these.
     pub(crate) fn of(pids: impl IntoIterator<Item = i32>) -> Self {
-        let known = |pid| Some((pid, Told { seen: seen(pid)?, since: Instant::now(), unseen: false }));
+        let known = |pid| Some((pid, Told::new(seen(pid)?)));
         Self { told: pids.into_iter().filter_map(known).collect(), noticed: BTreeSet::new() }
     }
 
@@ -88,14 +94,15 @@ impl Census {
         let (now, later): (Vec<i32>, Vec<i32>) = new.partition(|pid| look != Look::Now || self.noticed.contains(pid));
         self.noticed = later.into_iter().collect();
         let born = in_order(now.into_iter().filter_map(|pid| Some((pid, seen(pid)?))).filter(|(_, seen)| seen.comm != RESTORER).collect());
-        let born: Vec<Kin> = born.into_iter().map(|(pid, seen)| self.enter(pid, seen)).collect();
+        let again: Vec<Kin> = self.told.iter_mut().filter_map(|(pid, told)| told.retry(*pid, look)).collect();
+        let born: Vec<Kin> = again.into_iter().chain(born.into_iter().map(|(pid, seen)| self.enter(pid, seen))).collect();
         let changes = |kin: Vec<Kin>| kin.into_iter().map(FromAgent::Changed);
         changes(founded).chain(born.into_iter().map(FromAgent::Born)).chain(changes(changed)).collect()
     }
 
     fn enter(&mut self, pid: i32, seen: Seen) -> Kin {
         let kin = seen.kin(pid, true);
-        self.told.insert(pid, Told { seen, since: Instant::now(), unseen: false });
+        self.told.insert(pid, Told::new(seen));
         kin
     }
 
@@ -108,6 +115,14 @@ impl Census {
     pub(crate) fn not_seen(&mut self, pid: i32) {
         if let Some(told) = self.told.get_mut(&pid) {
             told.unseen = true;
+            told.retry_at = (told.retries < MAX_RETRIES).then(|| Instant::now() + RETRY_PAUSE * 2_u32.pow(told.retries));
+        }
+    }
+
+    /// Home has created its stub after all.
+    pub(crate) fn seen(&mut self, pid: i32) {
+        if let Some(told) = self.told.get_mut(&pid) {
+            (told.unseen, told.retry_at) = (false, None);
         }
     }
 
@@ -118,6 +133,17 @@ impl Census {
 }
 
 impl Told {
+    fn new(seen: Seen) -> Self {
+        Self { seen, since: Instant::now(), unseen: false, retry_at: None, retries: 0 }
+    }
+
+    /// A look at everything precedes the exit of the last stub, and so is the last chance.
+    fn retry(&mut self, pid: i32, look: Look) -> Option<Kin> {
+        self.retry_at.take_if(|due| look == Look::Everything || look == Look::Now && *due <= Instant::now())?;
+        self.retries += 1;
+        Some(seen(pid)?.kin(pid, true))
+    }
+
     fn is_young(&self) -> bool {
         self.since.elapsed() < YOUTH
     }

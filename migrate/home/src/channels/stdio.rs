@@ -363,6 +363,11 @@ impl Stdio {
         self.terminal.as_ref()?.window()
     }
 
+    /// The group has a new root, which decides whether it is in the foreground.
+    pub(crate) fn follow_root(&self, pid: i32) {
+        self.terminal.iter().for_each(|terminal| terminal.follow(pid));
+    }
+
     /// The guest has a new holder, which needs a new report.
     pub(crate) fn forget_window(&mut self) {
         self.terminal.iter().for_each(|terminal| terminal.forget_window());

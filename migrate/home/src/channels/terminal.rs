@@ -21,7 +21,7 @@ pub(super) struct Terminal {
     /// In non-blocking mode.
     pub(super) file: Rc<AsyncFd<File>>,
     /// Stub whose process group must be in the foreground to use the terminal.
-    pid: i32,
+    pid: Cell<i32>,
     /// Last settings known to both home and guest.
     modes: Cell<Option<Modes>>,
     /// Size and foreground process group, as last reported to the holder.
@@ -31,7 +31,11 @@ pub(super) struct Terminal {
 impl Terminal {
     pub(super) fn new(file: File, pid: i32) -> io::Result<Self> {
         let modes = Cell::new(Modes::of(&file).ok());
-        Ok(Self { file: Rc::new(sys::watch(file)?), pid, modes, window: Cell::default() })
+        Ok(Self { file: Rc::new(sys::watch(file)?), pid: pid.into(), modes, window: Cell::default() })
+    }
+
+    pub(super) fn follow(&self, pid: i32) {
+        self.pid.set(pid);
     }
 
     pub(super) fn duplicate(&self) -> Option<OwnedFd> {
@@ -111,7 +115,7 @@ impl Terminal {
 
     /// The stub's process group and the foreground one. Read from /proc, because ioctl(TIOCGPGRP) is limited to the terminal's own session.
     fn groups(&self) -> Option<(i32, i32)> {
-        let stat = mosix_sys::procfs::Stat::read(self.pid).ok()?;
+        let stat = mosix_sys::procfs::Stat::read(self.pid.get()).ok()?;
         stat.pgid().zip(stat.tpgid())
     }
 }

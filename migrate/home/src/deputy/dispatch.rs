@@ -26,7 +26,7 @@ impl DeputyTask {
             Event::Member(MemberEvent::StubHandoff(request)) => self.retry_handoff(request),
             Event::Member(MemberEvent::Killed(pid)) if self.members.contains(pid) => self.was_killed(pid).await,
             Event::Member(MemberEvent::Killed(_)) => {}
-            Event::Member(MemberEvent::NeedsRoot(reply)) => drop(reply.send(!self.members.has_ended() && !self.ensure_root(Sessions::Any))),
+            Event::Member(MemberEvent::NeedsRoot) => self.ensure_root(Sessions::Any),
             Event::Split(event) => self.split_event(event).await,
             Event::NetworkLost => {
                 if self.network.take().is_some() && !self.members.has_ended() {

@@ -49,14 +49,14 @@ impl DeputyTask {
     fn obstacle(&self, order: &MoveOrder) -> Option<MoveError> {
         Some(if self.members.has_ended() {
             MoveError::failed("the process has just ended")
-        } else if self.members.root_ended() {
-            MoveError::failed("the first process of the group has exited, and no other has taken its place")
         } else if self.splits.is_in_progress() {
             MoveError::transient("a process of the group is being moved separately; try again in a moment")
         } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {
             MoveError::failed(format!("what it left at home cannot become its deputy yet, which is tried each second: {why}"))
         } else if self.order().is_some() || !self.machine.at_rest() {
             MoveError::transient("the process is being moved already; try again in a moment")
+        } else if self.members.root_ended() {
+            MoveError::failed("the first process of the group has exited, and no other has taken its place")
         } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint()) {
             MoveError::failed(why)
         } else if order.target == self.info.borrow().node && !order.is_checkpoint() {

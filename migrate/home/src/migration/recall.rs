@@ -111,7 +111,7 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
 
 /// Logs that the call of this process fails, and makes an event of it.
 pub(crate) fn note_failed_recall(node: &Node, pid: i32, call: &HeldCall, why: &str) {
-    let text = format!("{} has failed: it needs the home of the process, which cannot come home: {why}", call.text);
+    let text = format!("{} has failed: it must run at home, but the process cannot return: {why}", call.text);
     tracing::warn!(pid, "{text}");
     node.scheduler.note("recall_failed", pid as u64, text);
 }
@@ -132,7 +132,8 @@ impl DeputyTask {
                 if call.caller.is_some() {
                     self.ensure_root(if scope == Scope::AllSessions { Sessions::Any } else { Sessions::Same });
                 }
-                let part = self.part_to_recall(call.caller, scope);
+                // Another split delays the choice of a new root, and may have the same processes.
+                let part = self.part_to_recall(call.caller, scope).filter(|_| !self.splits.is_in_progress());
                 if let Some(part) = part {
                     self.recall_part(part, call, reply);
                 } else {

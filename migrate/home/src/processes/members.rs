@@ -25,8 +25,8 @@ pub enum MemberEvent {
     Killed(i32),
     /// A process that leaves home has some of this group's stubs among its descendants, and needs them handed off.
     StubHandoff(HandoffRequest),
-    /// The holder asks for a new root. The answer is whether no orphan can be one.
-    NeedsRoot(tokio::sync::oneshot::Sender<bool>),
+    /// The holder asks for a new root.
+    NeedsRoot,
 }
 
 #[derive(Default)]
@@ -134,10 +134,11 @@ impl Members {
         self.forked.len() + self.unseen.len() < MAX_FORKED
     }
 
-    /// A remotely started process has got a stub.
-    pub(super) fn add_forked(&mut self, pid: i32, parent: i32) {
+    /// A remotely started process has got a stub. Returns whether an earlier attempt has failed.
+    pub(super) fn add_forked(&mut self, pid: i32, parent: i32) -> bool {
         self.alive.insert(pid);
         self.forked.insert(pid, (parent, Instant::now()));
+        self.unseen.remove(&pid)
     }
 
     /// Whether the process that forked this member away lives. The member's stub is an orphan anyway if that process has no stub, or has left the

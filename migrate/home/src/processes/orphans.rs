@@ -5,14 +5,13 @@
 
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Member;
-use mosix_protocol::agent::{HeldCall, Stay, ToAgent};
+use mosix_protocol::agent::ToAgent;
 use mosix_protocol::peer::ToHolder;
 use mosix_sys::procfs::Stat;
-use tokio::sync::oneshot;
 
 use super::MemberEvent;
 use crate::deputy::DeputyTask;
-use crate::{Event, Home, deputy_of, recall};
+use crate::{Event, Home, deputy_of};
 
 /// The sessions from which a new root may come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,17 +37,15 @@ fn successor(orphans: impl Iterator<Item = Orphan>, sid: i32, sessions: Sessions
         .min_by_key(|orphan| orphan.sid != sid)
 }
 
-/// Serves a holder's request for a new root. If no orphan can be one, each comes home as a group of its own.
+/// Serves a holder's request for a new root.
 ///
 /// # Errors
-/// The orphans stay where they are, for this reason.
+/// No process of the group has a stub.
 pub async fn replace_root(home: &Home, stamp: MigrationId) -> Result<(), String> {
-    let (deputy, (reply, is_stranded)) = (deputy_of(home, stamp).map_err(|_| "home has no stub of any of them")?, oneshot::channel());
-    let _ = deputy.send(Event::Member(MemberEvent::NeedsRoot(reply))).await;
-    if is_stranded.await != Ok(true) {
-        return Ok(());
-    }
-    recall(home, stamp, HeldCall { text: "detaching from the terminal".into(), stay: Stay::IfRepeated, caller: None }).await
+    let deputy = deputy_of(home, stamp).map_err(|_| "home has no stub of any of them")?;
+    // An error means that the group has ended.
+    let _ = deputy.send(Event::Member(MemberEvent::NeedsRoot)).await;
+    Ok(())
 }
 
 impl DeputyTask {
@@ -62,27 +59,24 @@ impl DeputyTask {
         (!self.members.contains(stat.ppid()?)).then_some(Orphan { pid, pgid: stat.pgid()?, sid: stat.session()? })
     }
 
-    /// Replaces a root that has exited. The holder is told each time: it may not have seen that exit before. Returns false if no orphan
-    /// qualifies.
-    pub(crate) fn ensure_root(&mut self, sessions: Sessions) -> bool {
+    /// Replaces a root that has exited. The holder is told each time: it may not have seen that exit before.
+    pub(crate) fn ensure_root(&mut self, sessions: Sessions) {
         if self.is_unsettled() || self.splits.is_in_progress() {
-            return true;
+            return;
         }
         if self.members.root_ended() {
-            // The destination makes the group's terminal the controlling one of the root's session.
-            let sessions = if self.plan.tty.is_some() { Sessions::Same } else { sessions };
             let orphans = self.members.surviving().filter(|pid| !self.members.has_remote_parent(*pid)).filter_map(|pid| self.orphan(pid));
             let Some(Orphan { pid, pgid, sid }) = successor(orphans, self.plan.root.sid, sessions, |pid| self.members.contains(pid)) else {
-                return false;
+                return;
             };
             let comm = self.home.deputies.borrow().get(&pid).map(|deputy| deputy.comm.clone()).unwrap_or_default();
             self.plan.others.retain(|member| member.pid != pid);
             self.plan.root = Member { pid, ppid: 1, pgid, sid, comm, ..self.plan.root.clone() };
             self.members.root_replaced();
+            self.channels.stdio().into_iter().for_each(|stdio| stdio.follow_root(pid));
             self.info.borrow_mut().root = pid;
         }
         self.holder.send(ToHolder::Agent(ToAgent::Root { pid: self.plan.root.pid, pgid: self.plan.root.pgid }));
-        true
     }
 }
 

@@ -3,12 +3,13 @@
 //! The holder reports a new process before any output that could mention it, on the same stream. So the stub exists before anybody can know
 //! the pid, unless the process has exited by then ([`crate::deputy::inbox`]). If the pid is taken at home, or the stub cannot be created for another reason, the process has none. It lives, and gets signals
 //! that terminal keys send to its process group, but it is not visible at home. The present holder and every later one are told so
-//! (`Unseen`).
+//! (`Unseen`), and repeat the report for about a minute.
 //!
 //! While the bodies are becoming stubs, no stub can have children yet. So the holder's messages wait from the first start, stop or
 //! continuation of a process on ([`super::Members::defer_report`]).
 
 use mosix_protocol::agent::{Kin, ToAgent};
+use mosix_protocol::peer::ToHolder;
 use mosix_stub::{Birth, Identity, StubError};
 use nix::unistd::{Pid, getsid};
 
@@ -21,7 +22,7 @@ impl DeputyTask {
         let is_known = self.members.contains(pid) || self.home.deputies.borrow().contains_key(&pid);
         let has_room = self.members.has_room();
         if is_known || !has_room || !self.pid_range().contains(pid) || self.body.is_some() {
-            tracing::info!(pid, is_known, has_room, "home has no place for what was started away");
+            tracing::debug!(pid, is_known, has_room, "home has no place for what was started away");
             return self.has_no_stub(pid);
         }
         // The middle process of a double fork may have ended before its setsid(2) was seen.
@@ -33,8 +34,11 @@ impl DeputyTask {
                 let (events, info, uid) = (self.events.clone(), self.info.clone(), self.plan.root.uid);
                 let deputy = Deputy { events, info, comm: String::from_utf8_lossy(&kin.comm).into_owned(), uid };
                 self.home.deputies.borrow_mut().insert(pid, deputy);
-                self.members.add_forked(pid, kin.ppid);
+                if self.members.add_forked(pid, kin.ppid) {
+                    self.holder.send(ToHolder::Agent(ToAgent::Seen { pid }));
+                }
             }
+            Err(_) if self.members.unseen().contains(&pid) => self.has_no_stub(pid),
             // Created when the parent's stub is continued.
             Err(StubError::Stopped { .. }) => {
                 if !self.members.defer_fork(kin) {
