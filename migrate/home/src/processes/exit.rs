@@ -110,7 +110,7 @@ impl DeputyTask {
         }
         let are_overdue = self.members.exits_are_overdue(now) && stdio.writers.only_pipes_wait();
         // The root's parent is outside the group, and may write to the same pipe next.
-        if are_overdue && self.members.is_exiting(self.plan.root.pid) && stdio.writers.enlarge() {
+        if are_overdue && self.members.has_root_exit() && stdio.writers.enlarge() {
             self.members.delay_exits(now);
             return false;
         }

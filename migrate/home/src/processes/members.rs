@@ -46,6 +46,8 @@ pub(crate) struct Members {
     signal_queue: Arc<SignalQueue>,
     /// Exit status of members that have ended while their stubs still exist.
     exits: Vec<(i32, End)>,
+    /// One of `exits` is that of a root, which may have a successor by now.
+    has_root_exit: bool,
     /// Limits how long these exits wait for earlier output.
     patience: Patience,
     root_ended: bool,
@@ -192,6 +194,7 @@ impl Members {
         self.root_ended |= pid == root;
         let has_stub = self.remove(pid);
         self.exits.extend(has_stub.then_some((pid, end)));
+        self.has_root_exit |= has_stub && pid == root;
         has_stub
     }
 
@@ -256,8 +259,8 @@ impl Members {
         !self.exits.is_empty()
     }
 
-    pub(super) fn is_exiting(&self, pid: i32) -> bool {
-        self.exits.iter().any(|(exiting, _)| *exiting == pid)
+    pub(super) fn has_root_exit(&self) -> bool {
+        self.has_root_exit
     }
 
     /// The exits begin to wait for their output anew.
@@ -305,6 +308,7 @@ impl Members {
 
     pub(super) fn take_exits(&mut self) -> Vec<(i32, End)> {
         self.patience.reset();
+        self.has_root_exit = false;
         std::mem::take(&mut self.exits)
     }
 
