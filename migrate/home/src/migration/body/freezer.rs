@@ -75,13 +75,18 @@ impl BodyFreezer {
         stubs.iter().copied().for_each(mosix_sys::procfs::remove_overlays);
         let touched: Vec<PathBuf> = self.dump_cgroups.iter().cloned().chain([self.dir.clone()]).collect();
         for _ in 0..MAX_ROUNDS {
-            let inside = freezer.members();
-            let new: Vec<i32> = descendants(self.pid)?.into_iter().filter(|pid| !inside.contains(pid) && !has_ended(*pid)).collect();
+            // In this order: a child that is forked inside the freezer meanwhile must not count as new.
+            let (tree, inside) = (descendants(self.pid)?, freezer.members());
+            let new: Vec<i32> = tree.into_iter().filter(|pid| !inside.contains(pid) && !has_ended(*pid)).collect();
             if new.is_empty() {
                 return Ok(());
             }
             for pid in new {
                 let membership = Membership::of(pid);
+                // fork(2) lists a child in its parent before its cgroup.
+                if membership.is_within(&self.dir) {
+                    continue;
+                }
                 if self.roots.all().into_iter().any(|root| membership.is_within(root)) {
                     bail!(MoveError::transient(format!("PID {pid} of the process tree is being moved separately; try again in a moment")));
                 }
