@@ -5,7 +5,9 @@ use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
 use mosix_lab::Child;
 
 use crate::bed::{Bed, eventually};
+use crate::home_trees::separate;
 use crate::members::ctl;
+use crate::way_home::Program;
 
 /// `identity.c`.
 struct Asker<'a> {
@@ -106,4 +108,28 @@ fn lab_a_static_program_that_is_loaded_among_libraries_starts_at_home() {
     asker.expect(&["fstat", "stat"], "node1");
     asker.go_to("node2");
     asker.expect(&["fstat"], "node2");
+}
+
+/// Stops a child at the loader's first instruction. The loader calls stat(2) for each directory of its search path.
+const LOADING: &str = r#"
+import ctypes, signal
+TRACEME, DETACH, ptrace = 0, 17, ctypes.CDLL(None).ptrace
+if (pid := os.fork()) == 0:
+    ptrace(TRACEME, 0, None, None)
+    os.execve("/bin/sh", ["sh", "-c", "echo loaded; exec sleep 600"], {"LD_LIBRARY_PATH": "/srv/job"})
+os.wait(), ptrace(DETACH, pid, None, ctypes.c_long(signal.SIGSTOP)), os.waitpid(pid, os.WUNTRACED)
+print(pid), step("stopped")
+"#;
+
+#[test]
+fn lab_a_program_that_moves_before_it_has_loaded_glibc_stays_away() {
+    let Some(bed) = Bed::boot("loading", 3, false) else { return };
+    separate(&bed);
+    let parent = Program::start(&bed, "loading", LOADING);
+    parent.reaches("stopped");
+    let pid = parent.said().lines().next().unwrap().parse().unwrap();
+    bed.must_move(pid, "node2");
+    bed.signal(pid, "CONT");
+    parent.reaches("loaded");
+    assert_eq!(bed.place_of(pid), "node2");
 }

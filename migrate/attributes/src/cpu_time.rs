@@ -29,7 +29,7 @@ use mosix_sys::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
 use self::hooks::Hooks;
-pub(crate) use self::hooks::{LIBC, Libraries, jump};
+pub(crate) use self::hooks::{LIBC, LOADER, Libraries, jump};
 use self::table::Table;
 use self::usage::Usage;
 pub(crate) use self::usage::is_filtered;

@@ -23,7 +23,7 @@ use crate::signal_return;
 pub(super) const FUNCTIONS: [&str; 3] = ["clock_gettime", "getrusage", "times"];
 
 pub(crate) const LIBC: &str = "/libc.so.6";
-const LOADER: &str = "/ld-linux-x86-64.so.2";
+pub(crate) const LOADER: &str = "/ld-linux-x86-64.so.2";
 /// Larger files by these names are not read.
 const MAX_LIBRARY_BYTES: u64 = 64 << 20;
 /// The process, its children and 64 threads; each costs time in the blackout.

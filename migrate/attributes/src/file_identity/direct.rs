@@ -13,7 +13,7 @@ use std::path::Path;
 use mosix_files::trees::identity::{FILE_ATTRIBUTE, PLAIN_BLOCK_BYTES, as_in_statx, block_bytes_at_home};
 use mosix_sys::procfs;
 
-use crate::cpu_time::LIBC;
+use crate::cpu_time::{LIBC, LOADER};
 use crate::sys;
 
 /// In the image directory: JSON, a list of pairs of a first address and an end.
@@ -24,10 +24,11 @@ const FILE: &str = "direct-stat-calls";
 pub(super) struct Code(BTreeSet<(u64, u64)>);
 
 impl Code {
-    /// Adds glibc, or all code of a process without it.
+    /// Adds glibc, or all code of a process without it. The loader's calls are never corrected, and a process may not have loaded glibc yet.
     pub(super) fn add_process(&mut self, pid: i32) {
         let maps = procfs::text(pid, "maps").unwrap_or_default();
-        let code = || procfs::maps(&maps).filter(|entry| entry.is_executable() && !entry.name.starts_with("[v"));
+        let code =
+            || procfs::maps(&maps).filter(|entry| entry.is_executable() && !entry.name.starts_with("[v") && !entry.name.ends_with(LOADER));
         let has_glibc = code().any(|entry| entry.name.ends_with(LIBC));
         code().filter(|entry| !has_glibc || entry.name.ends_with(LIBC)).filter_map(|entry| entry.addresses()).for_each(|it| self.add(it));
     }
