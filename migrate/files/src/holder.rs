@@ -2,7 +2,6 @@
 
 pub(crate) mod call;
 pub(crate) mod connection;
-pub(crate) mod descriptors;
 pub(crate) mod directories;
 pub(crate) mod fence;
 pub(crate) mod kernel;
@@ -14,5 +13,6 @@ pub(crate) mod mount;
 pub(crate) mod restart;
 pub(crate) mod server;
 pub(crate) mod shared;
+pub(crate) mod shared_descriptors;
 pub(crate) mod waiters;
 pub(crate) mod write_queue;

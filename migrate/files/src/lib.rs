@@ -6,7 +6,7 @@
 //!
 //! The price is a round trip for each call. A regular file that only the guest's descriptions lead to is therefore *cached*: its pages and its positions are
 //! kept by the guest's kernel. Whatever may tell the guest of a change first has the cache checked: a lock that is granted, input, a signal. Home knows the
-//! changes from its kernel (`home/descriptors/originals.rs`, `holder/descriptors/cache.rs`). All others are served *directly*, call by call.
+//! changes from its kernel (`home/shared_descriptors/originals.rs`, `holder/shared_descriptors/cache.rs`). All others are served *directly*, call by call.
 //!
 //! Each lock is a round trip, too, unless it is *delegated* to the guest's node while nobody else has the file open (`delegation.rs`).
 //!
@@ -43,17 +43,17 @@ mod sys;
 pub mod trees;
 
 pub use fragments::Fragments;
-pub use holder::descriptors::handles::is_served_file;
-pub use holder::descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, pipe_size, unread_bytes};
-pub use holder::descriptors::seek::{seek_at_home, update_position};
 pub use holder::fence::{Fence, Fenced};
 pub use holder::mapped_locks::check_mapped_locks;
 pub use holder::mount::{Mount, TREES};
 pub use holder::server::{Hooks, Orders, ServedTrees, Server, Shown};
-pub use home::descriptors::calls::{execute, is_same_file};
-pub use home::descriptors::gate::OpenGate;
-pub use home::descriptors::originals::{Originals, is_local};
+pub use holder::shared_descriptors::handles::is_served_file;
+pub use holder::shared_descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, pipe_size, unread_bytes};
+pub use holder::shared_descriptors::seek::{seek_at_home, update_position};
 pub use home::lock_gate;
+pub use home::shared_descriptors::calls::{execute, is_same_file};
+pub use home::shared_descriptors::gate::OpenGate;
+pub use home::shared_descriptors::originals::{Originals, is_local};
 pub use protocol::{Answer, Ask, Placed, What};
 pub use sys::is_same as is_same_description;
 

@@ -77,7 +77,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::home::descriptors::calls::execute;
+    use crate::home::shared_descriptors::calls::execute;
     use crate::protocol::{Owner, What};
 
     fn lock(kind: i32, start: i64, length: i64) -> Lock {

@@ -12,8 +12,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::create::{self, Made, is_stop_signal};
 use crate::error::{AdoptError, StubError};
-use crate::inject::{self, Made, is_stop_signal};
 use crate::killed::Killed;
 use crate::procfs;
 use crate::strip::reset_action;
@@ -158,7 +158,7 @@ impl Keeper {
         let mut made = Vec::new();
         let deadline = Instant::now() + ADOPT_LIMIT;
         let known = |pid: i32| self.stubs.contains_key(&pid);
-        let result = inject::make_stubs(&pids, &Cgroup::new(freezer_dir), &known, deadline, &mut made);
+        let result = create::make_stubs(&pids, &Cgroup::new(freezer_dir), &known, deadline, &mut made);
         let mut members: HashMap<i32, Member> = members.into_iter().map(|member| (member.pid, member)).collect();
         for new in made {
             if let Some(member) = members.remove(&new.pid) {

@@ -8,7 +8,7 @@
 //! its parent. [`Watcher::adopt`] keeps exactly that:
 //!
 //! 1. every thread is seized by ptrace and stopped while the cgroup freezer still holds it, so none of
-//!    them ever executes another instruction of the program (module `inject`);
+//!    them ever executes another instruction of the program (module `create`);
 //! 2. its other threads end, its memory is unmapped, and a page with a few bytes of code takes their place (module `strip`; the
 //!    [code](stub_image)'s only instruction is `pause()`). No program is executed: all that is named above remains, and home's tools go on
 //!    seeing the process that was there;
@@ -43,8 +43,8 @@
 compile_error!("mosix-stub injects x86_64 Linux system calls and runs nowhere else");
 
 mod birth;
+mod create;
 mod error;
-mod inject;
 mod keeper;
 mod killed;
 mod locks;

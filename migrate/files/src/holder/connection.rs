@@ -14,7 +14,7 @@ use std::time::Duration;
 use mosix_sys::procfs;
 use serde::Serialize;
 
-use crate::home::descriptors::calls::execute;
+use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
 use crate::protocol::{Answer, Done, NO_FILE, What, receive, send};
 use crate::trees::protocol::{Call, Outcome, User, Value};

@@ -12,7 +12,7 @@ use std::thread;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-use super::descriptors::handles::Copy;
+use super::shared_descriptors::handles::Copy;
 use crate::sys;
 
 /// How often the kernel is told a size that it does not take.

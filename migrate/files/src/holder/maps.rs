@@ -2,7 +2,7 @@
 
 use mosix_sys::procfs::{self, MapEntry};
 
-use super::descriptors::handles::name_of;
+use super::shared_descriptors::handles::name_of;
 
 /// Whether a process has mapped the file so that what it writes there goes to the file.
 pub(crate) fn writes_to(pid: i32, node: u16) -> bool {

@@ -5,8 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 
-use super::descriptors::delegation::wait_for;
 use super::shared::Shared;
+use super::shared_descriptors::delegation::wait_for;
 use crate::lock;
 use crate::memory::MemoryCall;
 use crate::protocol::{Answer, Ask, NO_FILE, What, receive, send};

@@ -13,7 +13,7 @@ use rustix::mount::{
     move_mount,
 };
 
-use super::descriptors::handles::name_of;
+use super::shared_descriptors::handles::name_of;
 use crate::protocol::CHUNK_BYTES;
 
 /// Type of the file system with home's folder trees, as mounts show it.

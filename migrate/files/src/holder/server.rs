@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 
 use super::connection::Home;
 use super::connection::Own;
-use super::descriptors::delegation::wait_for;
-use super::descriptors::filesystem::{FileSystem, MET};
-use super::descriptors::handles::{Bound, Copy, Holder};
 use super::directories::guest::BeforeWrite;
 use super::fence::Fenced;
 use super::kernel::Kernel;
 use super::shared::Shared;
+use super::shared_descriptors::delegation::wait_for;
+use super::shared_descriptors::filesystem::{FileSystem, MET};
+use super::shared_descriptors::handles::{Bound, Copy, Holder};
 use crate::protocol::{Placed, receive, send};
 use crate::trees::nameless::Nameless;
 use crate::trees::{Descriptor, Guest, OnPrivilegedProgram, OnSpecialFile, TreeSystem, locked_descriptors, locked_file, locked_mapping};

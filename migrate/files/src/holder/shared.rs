@@ -12,18 +12,18 @@ use fuser::{BackingId, Errno, FileAttr, FileHandle, FileType, INodeNo, OpenFlags
 
 use super::call::Call;
 use super::connection::Home;
-use super::descriptors::cache::Cache;
-use super::descriptors::delegation::{Coherence, Delegations, Description, Key, LockCall, Route, wait_for};
-use super::descriptors::filesystem::attributes;
-use super::descriptors::handles::{Bound, Copy, Handle, Handles, Holder, Unsettled, holders};
-use super::descriptors::pipes::PIPE_BLOCKS;
-use super::descriptors::polls::Polls;
-use super::descriptors::reopen::{Unlocks, reopen};
-use super::descriptors::write_behind::WriteBehind;
 use super::long_writes::LongWrites;
 use super::maps;
 use super::restart;
 use super::server::Shown;
+use super::shared_descriptors::cache::Cache;
+use super::shared_descriptors::delegation::{Coherence, Delegations, Description, Key, LockCall, Route, wait_for};
+use super::shared_descriptors::filesystem::attributes;
+use super::shared_descriptors::handles::{Bound, Copy, Handle, Handles, Holder, Unsettled, holders};
+use super::shared_descriptors::pipes::PIPE_BLOCKS;
+use super::shared_descriptors::polls::Polls;
+use super::shared_descriptors::reopen::{Unlocks, reopen};
+use super::shared_descriptors::write_behind::WriteBehind;
 use super::waiters::Waiters;
 use crate::lock;
 use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, UserCall, What};

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::openers::id_of;
 use super::protocol::Reference;
-use crate::home::descriptors::originals::is_local;
+use crate::home::shared_descriptors::originals::is_local;
 use crate::sys;
 
 /// The value of this attribute is the [`Reference`] to a served file.

@@ -14,7 +14,7 @@ use super::guest::{Guest, OpenFile};
 use super::mount_points::is_mount_point;
 use super::names::{Known, Moment, Shown};
 use super::special::answer_lookup;
-use crate::holder::descriptors::filesystem::FOREVER;
+use crate::holder::shared_descriptors::filesystem::FOREVER;
 use crate::lock;
 use crate::trees::protocol::{Attributes, Call, Time, User, Value};
 

@@ -27,10 +27,10 @@ use super::mount_points;
 use super::names::{Known, NO_NAME, ROOT, Shown};
 use super::programs;
 use super::writes::{self, RangeCopy};
-use crate::holder::descriptors::delegation::wait_for;
-use crate::holder::descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
 use crate::holder::long_writes::Piece;
 use crate::holder::shared::Patience;
+use crate::holder::shared_descriptors::delegation::wait_for;
+use crate::holder::shared_descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
@@ -300,7 +300,7 @@ impl Filesystem for TreeSystem {
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
         let file = some!(self.0.place(node.0, None), reply);
         self.0.call(self.0.user(request), Call::Space(file), |_, _, result| match result {
-            Ok(Value::Space(space)) => crate::holder::descriptors::filesystem::tell_space(reply, &space),
+            Ok(Value::Space(space)) => crate::holder::shared_descriptors::filesystem::tell_space(reply, &space),
             result => reply.error(result.err().unwrap_or(Errno::EIO)),
         });
     }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use fuser::Errno;
 
 use super::guest::Guest;
-use crate::holder::descriptors::delegation::{Coherence, Description, Key, LockCall, Route, Ticket, wait_for};
-use crate::holder::descriptors::filesystem::process_of;
 use crate::holder::maps;
 use crate::holder::shared::{FolderTrees, Patience};
+use crate::holder::shared_descriptors::delegation::{Coherence, Description, Key, LockCall, Route, Ticket, wait_for};
+use crate::holder::shared_descriptors::filesystem::process_of;
 use crate::lock;
 use crate::lock_ranges::Ranges;
 use crate::protocol::{Done, Lock, NO_FILE, Owner, What};

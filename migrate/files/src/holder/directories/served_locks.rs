@@ -5,7 +5,7 @@
 use fuser::INodeNo;
 
 use super::guest::{Guest, NOBODY};
-use crate::holder::descriptors::handles::Holder;
+use crate::holder::shared_descriptors::handles::Holder;
 use crate::lock;
 use crate::protocol::{Lock, Owner, What};
 use crate::trees::protocol::{Call, REOPENS};

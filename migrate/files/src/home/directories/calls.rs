@@ -31,9 +31,9 @@ use super::syscalls::{
 };
 use super::watch::Watch;
 use crate::holder::directories::mappings::is_mapped_under_lock;
-use crate::home::descriptors::calls::{self, execute};
-use crate::home::descriptors::originals::is_local;
-use crate::home::descriptors::user_calls;
+use crate::home::shared_descriptors::calls::{self, execute};
+use crate::home::shared_descriptors::originals::is_local;
+use crate::home::shared_descriptors::user_calls;
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, UserCall, What};
 use crate::trees::groups::Groups;

@@ -21,7 +21,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::syscalls::link;
 use crate::holder::call::Call;
-use crate::holder::descriptors::filesystem::process_of;
+use crate::holder::shared_descriptors::filesystem::process_of;
 use crate::lock;
 use crate::sys;
 use crate::trees::openers::{FileId, id_of};

@@ -13,7 +13,7 @@ use mosix_sys::procfs;
 use super::guards::{Claimant, Excludes};
 use super::service::Held;
 use super::visitor::Visitor;
-use crate::holder::descriptors::filesystem::process_of;
+use crate::holder::shared_descriptors::filesystem::process_of;
 use crate::trees::openers::{id_of, openers};
 
 /// Maximum number of stopped processes. Each takes a thread.

@@ -8,7 +8,7 @@ use nix::sys::stat::umask;
 use rustix::fs::{AtFlags, FileType, OFlags, Statx, StatxFlags, Timespec, statx};
 use rustix::io::{Errno, ReadWriteFlags, Result};
 
-use crate::home::descriptors::calls;
+use crate::home::shared_descriptors::calls;
 use crate::trees::protocol::{Attributes, Entry, Inode, MAX_CONTENTS_BYTES, Space, Time};
 
 /// The way to an inode by a descriptor, for calls that take a path.

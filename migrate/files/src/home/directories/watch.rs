@@ -26,7 +26,7 @@ use super::mapped_stores::{Search, Stores};
 use super::retained::Retained;
 use super::syscalls::{inode, link, look_at};
 use super::writers;
-use crate::home::descriptors::originals::is_local;
+use crate::home::shared_descriptors::originals::is_local;
 use crate::lock;
 use crate::sys;
 use crate::trees::openers::FileId;
