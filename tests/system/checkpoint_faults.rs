@@ -96,7 +96,7 @@ fn lab_a_lost_job_goes_on_from_the_older_checkpoint_and_spares_a_shared_log() {
     bed::status(&mut job);
     eventually("it goes on", || {
         let events = ctl(&bed, 0, &["events"])?;
-        if events.contains("saved/1") && events.contains("not cut, because other processes") { Ok(()) } else { Err(events) }
+        if events.contains("saved/1") && events.contains("not truncated, because other processes") { Ok(()) } else { Err(events) }
     });
     let status = ctl(&bed, 0, &["status"]).unwrap();
     assert!(status.contains("a process was lost") && bed.counters(0).lost == 1, "{status}");
@@ -157,7 +157,7 @@ fn lab_a_checkpoint_outlives_an_upgrade_and_runs_only_once() {
     let dir = save(&bed, &job, &file);
     run(&bed, "hostname node1.example.org");
     let said = ctl(&bed, 0, &["restore", "--own-pids", &dir]).unwrap_err();
-    assert!(said.contains("end it, or wait"), "{said}");
+    assert!(said.contains("terminate that process, or wait"), "{said}");
     let pid = job.pid();
     kill(&bed, job);
     fs::remove_file(&shell).and_then(|()| fs::copy("/bin/true", &shell)).unwrap();

@@ -53,7 +53,7 @@ fn lab_a_mapped_file_must_have_the_same_contents() {
         assert!(why.contains(&format!("{target} does not have the same files: {words}")), "{why}");
     };
     expect_refusal("node2", "/run/library.so is another build");
-    expect_refusal("node3", "/run/table has other contents");
+    expect_refusal("node3", "/run/table has different contents");
     give(2, "table", b"one");
     bed.must_move(child.pid(), "node3");
     expect_refusal("node2", "/run/library.so is another build");

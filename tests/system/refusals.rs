@@ -41,7 +41,7 @@ fn lab_a_process_that_cannot_move_stays_with_a_reason() {
     let watched = bed.file("watched");
     std::fs::write(&watched, "").unwrap();
     let parent = bed.start(bed.script("parent", "tail -f \"$1\" & while :; do :; done", &[&watched]));
-    assert_stays(&bed, "parent", parent.pid(), "a watch on files");
+    assert_stays(&bed, "parent", parent.pid(), "a file watch");
     assert!(bed.migrate(1, "node2").is_err(), "the node's first process");
     let none = bed.migrate(999_999, "node2").unwrap_err();
     assert!(none.contains("no process"), "{none}");

@@ -38,7 +38,7 @@ fn lab_a_body_that_cannot_become_a_stub_at_once_becomes_one_later() {
     let Some(bed) = Bed::boot("late-stub", 3, false) else { return };
     let (counter, body) = moved_without_stub(&bed, "late");
     let why = bed.migrate(counter.pid(), "node3").unwrap_err();
-    assert!(why.contains("cannot become its deputy yet"), "{why}");
+    assert!(why.contains("cannot become a stub yet"), "{why}");
     limit_memory(body, None);
     eventually("it has become one", || bed.migrate(counter.pid(), "node3").map(drop));
     counter.assert_one_at(&bed, "node3");

@@ -105,7 +105,7 @@ fn lab_a_process_comes_home_with_its_locks() {
     let rival = Program::start(&bed, "rival", RIVAL);
     rival.reaches("open");
     let why = bed.migrate(pid, "node3").unwrap_err();
-    assert!(why.contains("it can move when it has given that back"), "{why}");
+    assert!(why.contains("can move when it has released the file"), "{why}");
     let why = bed.migrate(pid, "node1").unwrap_err();
     assert!(why.contains("/srv/job/posix") && why.contains("try again"), "{why}");
     allow("open");

@@ -23,7 +23,7 @@ impl Config {
             bail!("node.speed = {speed} is not between 0.001 and 1000");
         }
         if !(node.cpu_share > 0.0 && node.cpu_share <= 1.0) {
-            bail!("node.cpu_share = {} is not above 0 and at most 1", node.cpu_share);
+            bail!("node.cpu_share = {} must be above 0 and at most 1", node.cpu_share);
         }
         if !(1..=10_000).contains(&node.guest_cpu_weight) {
             bail!("node.guest_cpu_weight = {} is not between 1 and 10000", node.guest_cpu_weight);
@@ -89,7 +89,7 @@ impl Config {
             // Joining this cgroup would remove a frozen process from its freezer, and it would run in parallel with its copy.
             if self.freezer_root().is_ok_and(|root| device(dir).is_some_and(|own| device(&root) == Some(own))) {
                 bail!(
-                    "{} is in the hierarchy of the freezers, and a process is in one group of a hierarchy only: put node.freezer_root below it instead",
+                    "{} is in the same hierarchy as the freezer, and a process can be in only one cgroup per hierarchy: put node.freezer_root below it instead",
                     dir.display()
                 );
             }

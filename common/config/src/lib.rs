@@ -164,7 +164,7 @@ mod tests {
     fn no_group_may_take_a_process_out_of_its_freezer() {
         let Ok(root) = parse(LEAST).unwrap().freezer_root() else { return println!("skipped: no cgroup v2") };
         let text = format!("{LEAST}[node]\ndump_cgroups = [{:?}]", root.parent().unwrap());
-        assert!(format!("{:#}", parse(&text).unwrap_err()).contains("in the hierarchy of the freezers"));
+        assert!(format!("{:#}", parse(&text).unwrap_err()).contains("same hierarchy as the freezer"));
     }
 
     #[test]

@@ -92,11 +92,11 @@ impl std::str::FromStr for Hours {
             return Ok(Self::default());
         }
         if text.len() > MAX_BYTES {
-            return Err(format!("it is longer than {MAX_BYTES} bytes: {FORM}"));
+            return Err(format!("the schedule is longer than {MAX_BYTES} bytes: {FORM}"));
         }
         let mut spans = Vec::new();
         for entry in text.split(',') {
-            spans.extend(entry_of(entry.trim()).ok_or_else(|| format!("{:?} is no part of the week: {FORM}", entry.trim()))?);
+            spans.extend(entry_of(entry.trim()).ok_or_else(|| format!("{:?} is not a valid day or time range: {FORM}", entry.trim()))?);
         }
         Ok(Self { text: text.to_owned(), spans })
     }

@@ -55,10 +55,10 @@ impl NamedFile {
         match (found, self.bytes) {
             (Err(why), _) => Some(format!("{path}: {why}")),
             (Ok((is_dir, _)), _) if is_dir != self.is_dir => {
-                Some(format!("{path} is {} a folder there", if is_dir { "only" } else { "not" }))
+                Some(format!("{path} is {} a directory there", if is_dir { "only" } else { "not" }))
             }
             (Ok((_, found)), Some(bytes)) if found != bytes => {
-                Some(format!("{path} is another version: it has {found} bytes there and {bytes} here"))
+                Some(format!("{path} is a different version: it has {found} bytes there and {bytes} here"))
             }
             _ => None,
         }
@@ -84,8 +84,8 @@ mod tests {
     fn only_what_would_be_another_file_is_objected_to() {
         assert_eq!(file("/tmp/a", None).differs(Ok((false, 5))), None);
         assert_eq!(file("/bin/a", Some(5)).differs(Ok((false, 5))), None);
-        assert!(file("/bin/a", Some(5)).differs(Ok((false, 6))).unwrap().contains("another version"));
-        assert!(file("/tmp/a", None).differs(Ok((true, 0))).unwrap().contains("only a folder"));
+        assert!(file("/bin/a", Some(5)).differs(Ok((false, 6))).unwrap().contains("a different version"));
+        assert!(file("/tmp/a", None).differs(Ok((true, 0))).unwrap().contains("only a directory"));
         assert_eq!(file("/nowhere/a", None).objection().unwrap(), "/nowhere/a: No such file or directory");
     }
 

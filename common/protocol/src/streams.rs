@@ -50,7 +50,7 @@ pub async fn open(tls: &Tls, member: &str, limit: Duration, opening: &Opening) -
 pub async fn agrees(stream: &mut (impl AsyncRead + Unpin), limit: Duration) -> Result<()> {
     match tokio::time::timeout(limit, frame::read_frame(stream, ANSWER_BYTES)).await {
         Ok(Ok(true)) => Ok(()),
-        Ok(Ok(false) | Err(_)) => bail!("it does not agree"),
-        Err(_) => bail!("it does not answer"),
+        Ok(Ok(false) | Err(_)) => bail!("the peer refused the connection"),
+        Err(_) => bail!("the peer does not answer"),
     }
 }

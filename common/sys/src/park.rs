@@ -75,7 +75,7 @@ pub fn park_open(tid: i32, limit: Duration, record: impl FnOnce(Parked) -> io::R
 
 fn send_to_pause(tid: i32, now: user_regs_struct, record: impl FnOnce(Parked) -> io::Result<()>) -> io::Result<()> {
     if now.cs != CS_64 {
-        return Err(io::Error::other("it runs 32-bit code"));
+        return Err(io::Error::other("the process runs 32-bit code"));
     }
     let parked = Parked { call: now.orig_rax, blocked: sys::blocked(tid)?, address: now.rip };
     record(parked)?;

@@ -55,9 +55,7 @@ pub enum VisitError {
         end: End,
     },
     /// It did not stop, or not get through a call.
-    #[error(
-        "process {pid} did not get on in the time allowed while {doing}; it may be frozen, or wait in the kernel without reacting to signals"
-    )]
+    #[error("process {pid} timed out while {doing}; it may be frozen, or in uninterruptible sleep")]
     Timeout {
         /// The process.
         pid: i32,
@@ -118,7 +116,7 @@ impl Stopped {
         };
         let result = work(self, scratch);
         if let Err(error) = self.call(libc::SYS_munmap, &[scratch, Self::SCRATCH_BYTES])? {
-            return Ok(Err(io::Error::other(format!("memory of thread {} was not given back: {error}", self.pid))));
+            return Ok(Err(io::Error::other(format!("memory of thread {} was not released: {error}", self.pid))));
         }
         result
     }
@@ -283,7 +281,7 @@ pub(crate) fn seize_others(pid: i32, threads: &mut Vec<i32>) -> Result<(), Visit
             return Ok(());
         }
     }
-    Err(VisitError::Unsuitable { pid, why: "makes new threads without end" })
+    Err(VisitError::Unsuitable { pid, why: "keeps creating threads" })
 }
 
 /// The kernel forgets an interrupted sequence when it sees the thread at our instruction: it must be named again afterwards.
@@ -324,13 +322,13 @@ fn leave_after(mut stopped: Stopped, meanwhile: impl FnOnce()) -> Result<(), Vis
         sys::set_registers(first, partial::continued(first, waits::repeated(stopped.injector.base)))?;
         sys::set_blocked(first, stopped.mask)
     };
-    let done = put_back().or_else(ignore_gone).map_err(os(pid, "putting it back"));
+    let done = put_back().or_else(ignore_gone).map_err(os(pid, "restoring its state"));
     for info in stopped.injector.kept.drain(..) {
         // the kernel holds it until the thread runs again; if that is gone, so is the need
         let _ = sys::kill(pid, info.signo);
     }
     for tid in stopped.threads.iter().filter(|tid| **tid != first) {
-        waits::repeat(*tid).or_else(ignore_gone).map_err(os(pid, "having it wait on"))?;
+        waits::repeat(*tid).or_else(ignore_gone).map_err(os(pid, "restarting its blocking system call"))?;
     }
     meanwhile();
     for tid in stopped.threads {

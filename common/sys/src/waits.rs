@@ -90,11 +90,12 @@ pub fn repeat_waits(pid: i32, limit: Duration) -> Result<(), VisitError> {
         let mut threads = Vec::new();
         seize_others(pid, &mut threads)?;
         for tid in threads {
-            let signal = match wait_stop(tid, deadline, &mut Vec::new(), "looking at its calls").map_err(|failure| failed(pid, failure))? {
-                Stop::Ended(_) => continue,
-                Stop::Signal(signal) => signal,
-                _ => 0,
-            };
+            let signal =
+                match wait_stop(tid, deadline, &mut Vec::new(), "inspecting its system calls").map_err(|failure| failed(pid, failure))? {
+                    Stop::Ended(_) => continue,
+                    Stop::Signal(signal) => signal,
+                    _ => 0,
+                };
             repeat(tid).and_then(|()| sys::detach(tid, signal)).or_else(ignore_gone).map_err(os(pid, "PTRACE_DETACH"))?;
         }
         Ok(())

@@ -46,7 +46,7 @@ pub fn sentence(event: &Event) -> String {
                 Some(pid) => format!("process {pid}: "),
                 None => String::new(),
             };
-            let like_it = if *more > 0 { format!(" (and {more} similar before)") } else { String::new() };
+            let like_it = if *more > 0 { format!(" (and {more} similar earlier)") } else { String::new() };
             format!("{who}{text}{like_it}")
         }
         What::Load { load, cpus, memory_free_bytes, guests, away } => {
@@ -65,7 +65,7 @@ pub fn sentence(event: &Event) -> String {
 pub fn short_sentence(event: &Event) -> String {
     match &event.what {
         What::Moved { of, .. } => clean(&format!("{} {} -> {}{}", own(of), of.from, of.to, because(of))),
-        What::MoveFailed { of, error } => clean(&format!("{} stays on {}, and does not go to {}: {error}", own(of), of.from, of.to)),
+        What::MoveFailed { of, error } => clean(&format!("{} stays on {}, and does not move to {}: {error}", own(of), of.from, of.to)),
         _ => sentence(event),
     }
 }
@@ -124,6 +124,6 @@ mod tests {
         assert_eq!(said(What::Left(Move { from: "b".into(), to: "a".into(), why: String::new(), ..of })), "bu?rn (7 of a) went home");
         assert_eq!(said(What::Node { name: "c".into(), state: "silent".into() }), "c has stopped responding");
         let decision = What::Decision { rule: "stays".into(), pid: Some(9), text: "it is young".into(), more: 2 };
-        assert_eq!(said(decision), "process 9: it is young (and 2 similar before)");
+        assert_eq!(said(decision), "process 9: it is young (and 2 similar earlier)");
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct Options {
     /// New directory. With `--every` it holds all checkpoints; if omitted, mosixd uses a temporary one
     #[arg(value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
-    /// Save now and then at this interval, e.g. `10min`, until the process exits
+    /// Save immediately and then at this interval, e.g. `10min`, until the process exits
     #[arg(long, value_name = "TIME", value_parser = values::interval_s, requires = "pid")]
     every: Option<u64>,
     /// Number of checkpoints to keep

@@ -185,7 +185,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
             if member.address.ip().is_loopback() {
                 // What /etc/hosts of Debian says of a machine's own name.
                 eprintln!(
-                    "mosixctl: {} is this machine only, others cannot reach it: `ip addr` on {name} shows its addresses",
+                    "mosixctl: {} is local to this machine, so other nodes cannot reach it: `ip addr` on {name} shows its addresses",
                     member.address.ip()
                 );
             }

@@ -25,7 +25,7 @@ pub(crate) struct Options {
     /// From `mosixctl cluster create` or `mosixctl cluster token`
     #[arg(long)]
     token: Token,
-    /// Address by which the others reach this node [default: that from which it reaches HOST]
+    /// Address by which the others reach this node [default: the source address used to reach HOST]
     #[arg(long)]
     address: Option<IpAddr>,
     /// Other addresses of this node (IPv6, other networks), by which guests reach it, too

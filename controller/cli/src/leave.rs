@@ -30,7 +30,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     client.ask(&Request::Leave { check: true })?;
     client.ask(&Request::Balance { on: false, observe: false })?;
     client.ask(&Request::Stance { stance: Stance::Evict })?;
-    output.progress("guests go to their homes, and processes of this home come back");
+    output.progress("guests are returning to their home nodes, and this node's processes are coming home");
     let deadline = Instant::now() + Duration::from_secs(options.wait);
     let mut left = bring_home(client)?;
     while !left.is_empty() && Instant::now() < deadline {

@@ -241,8 +241,8 @@ impl Wanted {
     fn told(self) -> (Stance, &'static str) {
         match self {
             Self::Open => (Stance::Open, "this node takes guests"),
-            Self::Evict => (Stance::Evict, "guests leave this node; `mosixctl guests` lists the remaining ones"),
-            Self::Drain => (Stance::Drain, "all movable processes leave this node; `mosixctl ps` lists the remaining ones"),
+            Self::Evict => (Stance::Evict, "evicting guests from this node; `mosixctl guests` lists the remaining ones"),
+            Self::Drain => (Stance::Drain, "moving all movable processes off this node; `mosixctl ps` lists the remaining ones"),
         }
     }
 }

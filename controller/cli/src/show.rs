@@ -66,7 +66,7 @@ pub(crate) fn processes(processes: &[ProcessRow]) -> String {
 /// A table of guests.
 pub(crate) fn guests(guests: &[GuestRow]) -> String {
     if guests.is_empty() {
-        return "no process of another node runs here\n".into();
+        return "no guests are running on this node\n".into();
     }
     let mut table = table(&[">PID", "HOME", ">PID AT HOME", ">UID", "COMMAND", ">SINCE", ">RSS"]);
     for guest in guests {

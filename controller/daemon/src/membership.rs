@@ -83,11 +83,11 @@ fn apply(own: &Membership) {
     let old = own.node.identity.members();
     let new = match cluster::members(&own.node.config.cluster_dir) {
         Ok(members) => members,
-        Err(error) => return tracing::error!("the list of members stays as it was: {error}"),
+        Err(error) => return tracing::error!("the member list is unchanged: {error}"),
     };
     let is_member = new.get(own.node.identity.name()).is_some();
     if !is_member && own.scheduler.is_member() {
-        tracing::warn!("this node is no member any more: it takes no guests, and its daemon would not start again");
+        tracing::warn!("this node is no longer a member: it takes no guests, and its daemon would not start again");
     }
     own.scheduler.set_member(is_member);
     // Processes that this node still has to do with elsewhere are reached by the old list.
@@ -95,11 +95,11 @@ fn apply(own: &Membership) {
         return;
     }
     for gone in old.iter().filter(|member| new.get(&member.name).is_none()) {
-        tracing::info!(name = gone.name, "is no member any more");
+        tracing::info!(name = gone.name, "node is no longer a member");
         own.scheduler.forget_member(&gone.name, NodeId(gone.id));
     }
     for member in new.iter().filter(|member| old.get(&member.name).is_none()) {
-        tracing::info!(name = member.name, address = %member.address, "is a new member");
+        tracing::info!(name = member.name, address = %member.address, "node is a new member");
     }
     own.node.identity.roster().replace(new);
     own.shims.tell_of_members();

@@ -76,7 +76,7 @@ impl OldDaemons {
                         known.processes = rows.into_iter().map(|row| (row.pid, row)).collect();
                     }
                 }
-                Err(error) if lives(&record) => tracing::warn!(pid = record.pid, "an old mosixd does not tell its processes: {error:#}"),
+                Err(error) if lives(&record) => tracing::warn!(pid = record.pid, "an old mosixd does not report its processes: {error:#}"),
                 Err(_) => {
                     tracing::info!(pid = record.pid, "an old mosixd has ended");
                     all.retain(|known| known.record.pid != record.pid);
@@ -121,7 +121,7 @@ async fn ask_for_processes(control: &Path) -> Result<Vec<ProcessRow>> {
 /// # Errors
 /// It has just ended.
 pub(crate) async fn pass_on(control: &Path, request: &Request, writer: &mut (impl AsyncWriteExt + Unpin)) -> Result<Reply> {
-    const ENDED: &str = "the daemon that had this process has just ended, and the process with it";
+    const ENDED: &str = "the daemon that managed this process has just exited, and so has the process";
     let mut stream = UnixStream::connect(control).await.context(ENDED)?;
     let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');

@@ -26,7 +26,7 @@ pub(crate) fn save(orders: &Orders, state_dir: &Path) {
         .and_then(|text| std::fs::write(&new, text))
         .and_then(|()| std::fs::rename(&new, &path));
     if let Err(error) = written {
-        tracing::warn!("a restart of mosixd will forget what was ordered: {}: {error}", path.display());
+        tracing::warn!("this setting will be lost when mosixd restarts: {}: {error}", path.display());
     }
 }
 

@@ -23,7 +23,7 @@ use crate::daemon::Daemon;
 pub(crate) async fn renew(daemon: &Daemon, client: Option<UnixStream>) -> Result<()> {
     let client = client.map(UnixStream::into_std).transpose()?.map(OwnedFd::from);
     let Err(error) = become_next(daemon, client.as_ref()).await;
-    tracing::error!("goes on as it is: {error:#}");
+    tracing::error!("cannot renew mosixd, which keeps running unchanged: {error:#}");
     match client {
         Some(client) => {
             answer(
@@ -55,7 +55,7 @@ async fn become_next(daemon: &Daemon, client: Option<&OwnedFd>) -> Result<std::c
         fcntl(client, FcntlArg::F_SETFD(FdFlag::empty())).context("cannot keep the connection of mosixctl")?;
         next.arg("--client").arg(client.as_raw_fd().to_string());
     }
-    tracing::info!("becomes the program and configuration that are on the disk");
+    tracing::info!("restarting with the installed program and configuration");
     daemon.recorder.flush();
     Err(next.exec()).context("cannot start the new mosixd")
 }

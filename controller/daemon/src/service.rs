@@ -33,7 +33,7 @@ pub(crate) fn extend_timeout(longest: Duration) {
 /// Without a service manager there is nobody to tell.
 fn tell(news: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(news) {
-        tracing::warn!("the service manager could not be told of this daemon: {error}");
+        tracing::warn!("cannot notify the service manager: {error}");
     }
 }
 

@@ -36,9 +36,9 @@ pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result
         rules::take_sample(&rules);
         checkpoints::take_sample(&saved);
     }));
-    spawn_local(told("telling others", gossip::send(daemon.scheduler.clone(), socket.clone())));
-    spawn_local(told("hearing of others", gossip::receive(daemon.scheduler.clone(), socket)));
-    spawn_local(told("passing on the list of members", membership::spread(daemon.membership.clone())));
+    spawn_local(told("sending gossip", gossip::send(daemon.scheduler.clone(), socket.clone())));
+    spawn_local(told("receiving gossip", gossip::receive(daemon.scheduler.clone(), socket)));
+    spawn_local(told("distributing the member list", membership::spread(daemon.membership.clone())));
     spawn_local(balance::run(daemon.scheduler.clone()));
     spawn_local(speed::run(daemon.scheduler.clone()));
     spawn_local(writes::run(daemon.scheduler.clone()));

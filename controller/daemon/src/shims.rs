@@ -114,7 +114,7 @@ impl Migrator for Shims {
             shim.tell(ToShim::Migrate { id, pid, target, request, work_s, lag_s });
             answer
                 .await
-                .unwrap_or_else(|_| Err(MoveError::gone("mosix-shim, which was moving it, has ended. If it had left already, it is lost")))
+                .unwrap_or_else(|_| Err(MoveError::gone("mosix-shim exited during the move. If the process had already left, it is lost")))
         })
     }
 

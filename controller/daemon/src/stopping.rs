@@ -68,7 +68,7 @@ fn patience(expected_s: f64, least: Duration) -> Duration {
 /// Ends what is to end. The next signal ends it all at once.
 pub(crate) async fn stop(link: &Link, daemon: &Daemon, what: Stop, stops: &mut Stops) {
     if what == Stop::Daemon && service::is_one() && !service::is_shutdown().await {
-        return tracing::info!("stopped; mosix-shim carries what has been moved, until mosixd is started again");
+        return tracing::info!("mosixd stopped; mosix-shim keeps serving moved processes until mosixd is started again");
     }
     let least = Duration::from_millis(daemon.node.config.timing.stop_ms);
     let sizes: Vec<u64> = {

@@ -93,22 +93,22 @@ impl fmt::Display for Refusal {
             Self::Closed => f.write_str("the node takes no guests at present"),
             Self::TooManyGuests => f.write_str("the node has reached its limit of guests"),
             Self::GuestMemory { asked_bytes, left_bytes } => {
-                write!(f, "it has {} MiB, and guests may use only {} MiB more there", asked_bytes >> 20, left_bytes >> 20)
+                write!(f, "the process has {} MiB, and guests may use only {} MiB more there", asked_bytes >> 20, left_bytes >> 20)
             }
             Self::Busy { incoming, max_in } => {
                 write!(f, "the node is busy with incoming moves ({incoming} of at most {max_in}): try again soon")
             }
             Self::Memory { would_be_bytes, total_bytes } => {
-                write!(f, "its memory would become scarce: {} of {} MiB would be used", would_be_bytes >> 20, total_bytes >> 20)
+                write!(f, "the node would run low on memory: {} of {} MiB would be used", would_be_bytes >> 20, total_bytes >> 20)
             }
             Self::NoGain { there, here } => {
-                write!(f, "it would not run faster: slowdown {here:.3} at the destination, {there:.3} where it is")
+                write!(f, "the process would not run faster: slowdown {here:.3} at the destination, {there:.3} where it is")
             }
             Self::NotCheaper { there, here } => {
-                write!(f, "it would not be cheaper: a cost of {here:.3} at the destination, {there:.3} where it is")
+                write!(f, "the process would not cost less: a cost of {here:.3} at the destination, {there:.3} where it is")
             }
             Self::NotAhead => f.write_str("the processes there have not had more than their share, or no transfer fits in between"),
-            Self::Features { lacks } => write!(f, "its CPU lacks what the process may use: {lacks}"),
+            Self::Features { lacks } => write!(f, "its CPU lacks features that the process may use: {lacks}"),
             Self::Nonsense => f.write_str("the request has invalid figures: check that both nodes run the same version"),
         }
     }

@@ -298,7 +298,7 @@ fn admission_checks_the_own_state() {
     let manual = Request { manual: true, ..from };
     assert_eq!(ask(own(figures(1, 9)), &manual), Verdict::Accept);
     let Verdict::Refuse(why) = ask(own(full), &manual) else { panic!("accepted beyond its memory") };
-    assert_eq!(why.to_string(), "its memory would become scarce: 8192 of 8192 MiB would be used");
+    assert_eq!(why.to_string(), "the node would run low on memory: 8192 of 8192 MiB would be used");
 }
 
 fn at(figures: Figures, stance: Stance) -> Birthplace {

@@ -18,7 +18,7 @@ pub enum ProbeError {
         r#source: io::Error,
     },
     /// A file of the kernel has a content that this program does not understand.
-    #[error("{path} has an unexpected content: {what}")]
+    #[error("{path} has unexpected content: {what}")]
     Content {
         /// Path of the file.
         path: String,

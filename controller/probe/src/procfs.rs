@@ -213,7 +213,7 @@ impl Collector for ProcCollector {
     }
 
     fn hooks(&self) -> Vec<HookState> {
-        all_missing("not asked for")
+        all_missing("not requested")
     }
 
     fn name(&self) -> String {

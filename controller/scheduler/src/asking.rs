@@ -35,7 +35,7 @@ impl PendingRequests {
         self.since.retain(|key, since| {
             let is_in_time = now.saturating_duration_since(*since) < ANSWER_TIMEOUT;
             if !is_in_time {
-                tracing::warn!(key, "no node has answered whether this process may come");
+                tracing::warn!(key, "no node has answered the request to accept this process");
             }
             is_in_time
         });

@@ -103,7 +103,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     ledger.sample(running.round().clamp(0.0, f64::from(u16::MAX)) as u16, used_bytes, taken_at_s);
     ledger.note_crowd(scheduler.cpus(), taken_at_s);
     for (peer, id) in ledger.expire(taken_at_s) {
-        tracing::warn!(peer, id, "a reserved process did not come in time");
+        tracing::warn!(peer, id, "a process with a reservation did not arrive in time");
     }
     if before > 0 && ledger.committed() == 0 {
         scheduler.idle.notify_one();

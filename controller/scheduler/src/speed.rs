@@ -55,7 +55,7 @@ pub async fn run(scheduler: Rc<Scheduler>) {
         let known = scheduler.measured.speed.get();
         let best = known.best(measured);
         if best != known {
-            tracing::info!(speed = best.value, before = known.value, "this node is faster than it seemed");
+            tracing::info!(speed = best.value, before = known.value, "this node is faster than previously measured");
             // Work is computed with the new speed from now on; rescale the accounts so that the difference does not look like new work.
             scheduler.measured.fairness.borrow_mut().scale_work(best.value / known.value);
             scheduler.measured.speed.set(best);

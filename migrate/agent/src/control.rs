@@ -76,12 +76,12 @@ impl Control {
         loop {
             let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
             match poll(&mut fds, PollTimeout::try_from(silence).unwrap_or(PollTimeout::MAX)) {
-                Ok(0) => bail!("mosix-shim is silent, so the guest has no home any more"),
+                Ok(0) => bail!("mosix-shim is not responding, so the guest has lost contact with its home"),
                 Ok(_) => {}
                 Err(Errno::EINTR) => continue,
                 Err(errno) => return Err(errno).context("waiting for mosix-shim"),
             }
-            let order = self.receive().context("mosix-shim has gone")?;
+            let order = self.receive().context("mosix-shim has disconnected")?;
             if is_it(&order) {
                 return Ok(order);
             }
@@ -97,16 +97,16 @@ impl Control {
             while self.orders.len() < MAX_KEPT
                 && poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1)
             {
-                let order = self.receive().context("mosix-shim has gone")?;
+                let order = self.receive().context("mosix-shim has disconnected")?;
                 // The caller may have seen the socket readable, and then expects an order.
                 if order != ToAgent::Beat || self.orders.is_empty() {
                     self.orders.push_back(order);
                 }
             }
             if begun.elapsed() > silence {
-                ensure!(self.silence() <= silence, "mosix-shim is silent, so the guest has no home any more");
+                ensure!(self.silence() <= silence, "mosix-shim is not responding, so the guest has lost contact with its home");
                 let kills = |order: &ToAgent| matches!(order, ToAgent::Kill | ToAgent::Signal { signo: libc::SIGKILL, .. });
-                ensure!(!self.orders.iter().any(kills), "the guest is killed while home's files do not answer");
+                ensure!(!self.orders.iter().any(kills), "the guest was killed while home's file server was not responding");
             }
         }
         Ok(())
@@ -137,7 +137,7 @@ impl Control {
                 Ok(count) => rest = rest.get(count..).unwrap_or_default(),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => self.take_orders_until_it_has_room()?,
-                Err(errno) => return Err(errno).context("mosix-shim has gone"),
+                Err(errno) => return Err(errno).context("mosix-shim has disconnected"),
             }
         }
         Ok(())
@@ -152,7 +152,7 @@ impl Control {
             }
             let events = fds[0].revents().unwrap_or(PollFlags::empty());
             if events.intersects(!PollFlags::POLLOUT) {
-                let order = self.receive().context("mosix-shim has gone")?;
+                let order = self.receive().context("mosix-shim has disconnected")?;
                 self.orders.push_back(order);
             }
             if events.contains(PollFlags::POLLOUT) {

@@ -28,7 +28,7 @@ pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees,
     clocks::set(setup.clocks).context("cannot set the guest's clocks")?;
     let surroundings = recall::Surroundings { site, network: File::open("/proc/self/ns/net").context("this node's network namespace")? };
     network::enter_namespace(&setup)?;
-    match sys::clone_into_namespaces(surroundings.is_home()).context("cannot make the guest's namespaces")? {
+    match sys::clone_into_namespaces(surroundings.is_home()).context("cannot create the guest's namespaces")? {
         Fork::Child => {
             let code = match init::run(control, home, setup, trees, surroundings) {
                 Ok(()) => 0,

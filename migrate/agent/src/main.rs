@@ -69,7 +69,7 @@ fn control_socket() -> Result<UnixStream> {
     nix::fcntl::fcntl(&stdin, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))?;
     let is_socket = nix::sys::stat::fstat(&stdin).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFSOCK);
     if !is_socket {
-        bail!("standard input is not a socket: mosix-shim starts this program, there is nothing to do by hand");
+        bail!("standard input is not a socket: mosix-shim starts this program; do not run it manually");
     }
     Ok(UnixStream::from(stdin))
 }

@@ -264,7 +264,7 @@ impl Group {
             if attribute.is_own() {
                 restored.own.entry(*thread).or_default().push(attribute);
             } else if let Err(error) = self.give(&mut state, (*thread, number), &attribute) {
-                restored.refused.push(format!("thread {number} cannot have {attribute:?} here: {error}"));
+                restored.refused.push(format!("thread {number}: cannot set {attribute:?} on this node: {error}"));
             }
         }
         Ok(restored)

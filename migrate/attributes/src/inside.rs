@@ -211,7 +211,7 @@ fn name_of(description: &str) -> Option<String> {
     if kind == "keyring" && name.starts_with("_uid") || name == OF_SERVICES {
         return None;
     }
-    Some(if name.is_empty() { "one that it may not see".to_owned() } else { format!("{kind} {name}") })
+    Some(if name.is_empty() { "a key that the process may not view".to_owned() } else { format!("{kind} {name}") })
 }
 
 #[cfg(test)]

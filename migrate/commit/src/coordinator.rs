@@ -255,7 +255,7 @@ impl Coordinator {
     /// copy and ignores this.
     fn stale(epoch: u32, event: &Event) -> Vec<Action> {
         match event {
-            Event::Accepted | Event::Prepared => vec![Action::SendAbort { epoch, why: "that move was given up".to_owned() }],
+            Event::Accepted | Event::Prepared => vec![Action::SendAbort { epoch, why: "that move was aborted".to_owned() }],
             _ => Vec::new(),
         }
     }

@@ -245,7 +245,7 @@ impl Destination {
             (Is::Accepted, On::Restored) => (Is::Prepared, vec![Do::SendPrepared]),
             (Is::Admitting | Is::Accepted, On::RestoreFailed { why }) => (Is::Fenced, vec![Do::Kill, Do::SendFailed { why }]),
             (Is::Admitting | Is::Accepted, On::Timeout) => {
-                let why = "no complete image came in time".to_owned();
+                let why = "no complete image arrived in time".to_owned();
                 (Is::Fenced, vec![Do::Kill, Do::SendFailed { why }])
             }
             // The copy died while it was held, for whatever reason.

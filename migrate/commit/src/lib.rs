@@ -94,7 +94,7 @@ pub enum Record {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ProtocolError {
     /// The message belongs to another group.
-    #[error("a message for group {got} reached the machine of group {own}: it was dropped; its sender mixes up links")]
+    #[error("dropped a message for group {got} that reached group {own}: the sender used the wrong link")]
     WrongGroup {
         /// Group of the machine.
         own: u64,
@@ -102,7 +102,7 @@ pub enum ProtocolError {
         got: u64,
     },
     /// The epoch has not begun here.
-    #[error("a message of epoch {got} came while epoch {own} is the newest: it was dropped; its sender lives in another run")]
+    #[error("dropped a message of epoch {got}, because the newest epoch is {own}: the sender's state does not match this node's")]
     FutureEpoch {
         /// Epoch of the machine.
         own: u32,
@@ -118,7 +118,7 @@ pub enum ProtocolError {
         got: u32,
     },
     /// The event is not valid in this state.
-    #[error("{event} does not fit into state {state}: it was dropped")]
+    #[error("dropped {event}, which is invalid in state {state}")]
     Unexpected {
         /// State of the machine.
         state: String,

@@ -36,7 +36,7 @@ impl Freezer {
         let dir = dir.into();
         match fs::create_dir_all(&dir) {
             Ok(()) => Ok(Self::known(dir)),
-            Err(error) => Err(io::Error::new(error.kind(), format!("cannot make the cgroup {}: {error}", dir.display()))),
+            Err(error) => Err(io::Error::new(error.kind(), format!("cannot create the cgroup {}: {error}", dir.display()))),
         }
     }
 

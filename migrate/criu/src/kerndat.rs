@@ -73,7 +73,7 @@ fn claim_tracking(file: &Path) -> Result<(), CriuError> {
     let problem = |what: String| CriuError::Protocol(format!("the cache of kernel features {}: {what}", file.display()));
     let mut cache = fs::read(file).map_err(|error| problem(error.to_string()))?;
     if !looks_right(&cache) {
-        return Err(problem("has another layout than that of CRIU 4.1.1 and 4.2.1".into()));
+        return Err(problem("has a layout different from that of CRIU 4.1.1 and 4.2.1".into()));
     }
     if let Some(flag) = cache.get_mut(DIRTY_TRACK_OFFSET) {
         *flag = 1;

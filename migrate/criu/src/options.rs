@@ -154,7 +154,7 @@ pub const MAX_TRUSTED_RANGES: usize = 4096;
 /// From the file system, or more than [`MAX_TRUSTED_RANGES`].
 pub fn write_trusted(path: &Path, ranges: &[TrustedRange]) -> io::Result<()> {
     if ranges.len() > MAX_TRUSTED_RANGES {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{} trusted ranges are too many", ranges.len())));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("too many trusted ranges ({})", ranges.len())));
     }
     let mut text = Vec::new();
     for range in ranges {

@@ -285,7 +285,7 @@ impl Worker {
             .map_err(|errno| CriuError::Lost(format!("waiting for its answer: {errno}")))?
             .bytes;
         if length == 0 {
-            return Err(CriuError::Lost("it ended without an answer".into()));
+            return Err(CriuError::Lost("the worker exited without an answer".into()));
         }
         rpc::CriuResp::decode(buffer.get(..length).unwrap_or_default()).map_err(|e| CriuError::Protocol(e.to_string()))
     }
@@ -302,7 +302,7 @@ impl Worker {
                 Ok(0) | Err(nix::errno::Errno::EINTR) => {}
                 // What it said before it ended comes first.
                 Ok(_) if fds.first().and_then(PollFd::any) == Some(true) => return Ok(()),
-                Ok(_) => return Err(CriuError::Lost("it ended without an answer".into())),
+                Ok(_) => return Err(CriuError::Lost("the worker exited without an answer".into())),
                 Err(errno) => return Err(CriuError::Lost(errno.to_string())),
             }
         }

@@ -123,7 +123,7 @@ impl WaitingRestore {
     fn send(&self, order: &[u8]) -> Result<(), CriuError> {
         sendmsg::<()>(self.orders.as_raw_fd(), &[IoSlice::new(order)], &[], MsgFlags::MSG_NOSIGNAL, None)
             .map(drop)
-            .map_err(|errno| self.lost(format!("giving it an order: {errno}")))
+            .map_err(|errno| self.lost(format!("sending a command: {errno}")))
     }
 
     fn receive(&self) -> Result<String, CriuError> {
@@ -146,7 +146,7 @@ impl WaitingRestore {
             .map_err(|errno| self.lost(format!("waiting for an answer: {errno}")))?
             .bytes;
         if length == 0 {
-            return Err(self.lost("it ended while it should wait".into()));
+            return Err(self.lost("the waiting restore exited unexpectedly".into()));
         }
         Ok(String::from_utf8_lossy(buffer.get(..length).unwrap_or_default()).into_owned())
     }

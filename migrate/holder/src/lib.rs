@@ -190,7 +190,7 @@ impl Guest {
 /// The limit of guests is reached.
 pub async fn take(host: &Rc<Host>, stream: Stream, home: String, offer: Offer, trees: Vec<Tree>) -> Result<()> {
     if host.guests.borrow().len() >= MAX_GUESTS {
-        bail!("{MAX_GUESTS} guests are here already");
+        bail!("limit of {MAX_GUESTS} guests reached");
     }
     task::run(host.clone(), stream, home, offer, trees, None).await;
     Ok(())
@@ -221,9 +221,9 @@ pub async fn receive_body(host: &Host, stamp: MigrationId, peer: &PeerName, stre
     let events = {
         let (guests, copies) = (host.guests.borrow(), host.copies.borrow());
         let mut known = [guests.get(&stamp.group), copies.get(&stamp.group)].into_iter().flatten();
-        let guest = known.find(|guest| guest.stamp == stamp).context("the body of a process that was not offered")?;
+        let guest = known.find(|guest| guest.stamp == stamp).context("received images of a process that was not offered")?;
         if guest.source != peer.name {
-            bail!("{} sends a body that {} should send", peer.name, guest.source);
+            bail!("{} sent images that were expected from {}", peer.name, guest.source);
         }
         guest.events.clone()
     };
@@ -238,9 +238,12 @@ pub async fn receive_body(host: &Host, stamp: MigrationId, peer: &PeerName, stre
 pub async fn connect_tunnel(host: &Host, stamp: MigrationId, peer: &PeerName, stream: Stream) -> Result<()> {
     let events = {
         let guests = host.guests.borrow();
-        let guest = guests.get(&stamp.group).filter(|guest| guest.stamp == stamp).context("a tunnel to a process that is not here")?;
+        let guest = guests
+            .get(&stamp.group)
+            .filter(|guest| guest.stamp == stamp)
+            .context("a tunnel was requested to a process that is not on this node")?;
         if guest.info.borrow().home != peer.name {
-            bail!("{} makes a tunnel to a process of another home", peer.name);
+            bail!("{} requested a tunnel to a process of another home", peer.name);
         }
         guest.events.clone()
     };
@@ -257,7 +260,7 @@ pub fn is_coming(host: &Host) -> bool {
 pub fn evict_all(host: &Host, why: &str) {
     for guest in host.guests.borrow().values().filter(|guest| guest.is_foreign(host)) {
         if guest.events.try_send(Event::Evict { why: why.to_owned() }).is_err() {
-            tracing::warn!("a guest could not be told to go home");
+            tracing::warn!("cannot order a guest to return home");
         }
     }
 }

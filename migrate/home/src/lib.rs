@@ -339,7 +339,7 @@ pub fn has(home: &Home, stamp: MigrationId) -> bool {
 fn deputy_of(home: &Home, stamp: MigrationId) -> Result<mpsc::Sender<Event>> {
     let deputies = home.deputies.borrow();
     let deputy = deputies.values().find(|deputy| deputy.info.borrow().group == stamp.group).map(|deputy| deputy.events.clone());
-    deputy.or_else(|| home.splitting.borrow().get(&stamp.group).cloned()).context("the files of a process that is not known here")
+    deputy.or_else(|| home.splitting.borrow().get(&stamp.group).cloned()).context("files were requested for an unknown process")
 }
 
 /// Starts the deputy task of a process that has not been moved before.
@@ -378,12 +378,12 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         rss_bytes: plan.memory_bytes(),
         share: Share::default(),
         needs: home.node.features,
-        clock_lead: Lead::at_home(plan.root.pid).context("cannot read its clocks")?,
+        clock_lead: Lead::at_home(plan.root.pid).context("cannot read the clocks of the process")?,
         moves: 0,
         moving: false,
         stopped: false,
     };
-    home.node.routes.iter().try_for_each(|routes| routes.add(group)).context("the state folder cannot be written")?;
+    home.node.routes.iter().try_for_each(|routes| routes.add(group)).context("the state directory cannot be written")?;
     let info = Rc::new(Watched::new(info, &home.node.changed));
     register(home, &plan, &events, &info);
     tokio::task::spawn_local(deputy::run(home.clone(), plan, info, events.clone(), queue, None));

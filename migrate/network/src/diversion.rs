@@ -159,7 +159,7 @@ impl Diversion {
 
     fn keep_settings(&self) {
         if let Err(error) = accept_any_source(&self.tap) {
-            tracing::warn!("a guest is not told of unreachable hosts: {error}");
+            tracing::warn!("cannot report unreachable hosts to a guest: {error}");
         }
     }
 

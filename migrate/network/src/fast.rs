@@ -55,8 +55,8 @@ impl Trust {
         let mut known = self.state();
         if let Some(member) = self.member.filter(|_| known.as_ref() != Some(&lanes)) {
             match &lanes {
-                Ok(()) => tracing::info!("packets of guests go to {member} by VXLAN"),
-                Err(why) => tracing::warn!("packets of guests go to {member} by TLS, not by VXLAN: {why}"),
+                Ok(()) => tracing::info!("guest traffic to {member} uses VXLAN"),
+                Err(why) => tracing::warn!("guest traffic to {member} uses TLS, not VXLAN: {why}"),
             }
         }
         *known = Some(lanes);
@@ -195,7 +195,7 @@ impl Fast {
 
     /// Lays this end. An error says why there is none.
     async fn lay(&self, vni: u32) -> Result<(), String> {
-        let member = self.trust.member.ok_or("its configuration does not call the way trusted (moving.trusted)")?;
+        let member = self.trust.member.ok_or("its configuration does not list the link as trusted (moving.trusted)")?;
         let laid = self.lay_to(vni, member.to_canonical()).await.map_err(|error| error.to_string());
         let lane = laid.inspect_err(|why| self.trust.learn(Err(why.clone())))?;
         *self.lane() = Some(lane);
@@ -207,7 +207,7 @@ impl Fast {
         let (lanes, tap, site, (tell, told)) = (self.lanes.clone(), self.tap.clone(), self.site.clone(), oneshot::channel());
         let work = move || drop(tell.send(lanes.lay(&tap, site, vni, member)));
         thread::Builder::new().name("network".to_owned()).spawn(work).map_err(NetworkError::os("starting a thread"))?;
-        told.await.unwrap_or_else(|_| Err(NetworkError::os("a thread's work")(io::ErrorKind::Other)))
+        told.await.unwrap_or_else(|_| Err(NetworkError::os("waiting for a thread")(io::ErrorKind::Other)))
     }
 
     /// Tries the lane again and again. Returns when the other end wants a new one, by its number, or none.
@@ -224,7 +224,7 @@ impl Fast {
                     }
                     if heard.elapsed() > SILENCE {
                         self.set_sending(false);
-                        self.trust.learn(Err("nothing comes through (is UDP port 4789 open between the two?)".to_owned()));
+                        self.trust.learn(Err("no packets arrive (is UDP port 4789 open between the two nodes?)".to_owned()));
                     }
                     pause = (pause * 2).min(LOOK);
                     next = Instant::now() + pause;

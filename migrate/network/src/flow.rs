@@ -94,7 +94,7 @@ impl Flow {
             return refuse("a link-local address means something else on every machine");
         }
         if remote.is_some_and(|remote| remote.is_ipv4() != local.is_ipv4()) {
-            return refuse("its two addresses are of different kinds");
+            return refuse("its two addresses are of different families");
         }
         Ok(Socket {
             local: address(local),

@@ -87,7 +87,7 @@ impl Identity {
         }
         // A thread can change its namespace without the others.
         apart(move || {
-            let leave = || unshare(CloneFlags::CLONE_NEWNET).map_err(NetworkError::os("making a network namespace"));
+            let leave = || unshare(CloneFlags::CLONE_NEWNET).map_err(NetworkError::os("creating a network namespace"));
             leave()?;
             // From now on those that are made from here have tables of their own.
             if set("ipv4/tcp_child_ehash_entries", MOST_ROWS).is_ok() {
@@ -266,7 +266,7 @@ fn configure(spec: &IdentitySpec) -> Result<(), NetworkError> {
 
 /// Attaches what tells of the guest's binds, and refuses some. It ends with the object.
 fn watch_binds(ebpf: &mut Ebpf, cgroup: &Path) -> Result<RingBuf<MapData>, NetworkError> {
-    let cgroup = File::open(cgroup).map_err(NetworkError::os("opening the guest's control group"))?;
+    let cgroup = File::open(cgroup).map_err(NetworkError::os("opening the guest's cgroup"))?;
     for name in BINDS {
         let program = ebpf.program_mut(name).ok_or_else(|| programs::missing(name))?;
         let program: &mut CgroupSock = program.try_into().map_err(NetworkError::bpf("loading them"))?;
@@ -288,13 +288,13 @@ fn watch_binds(ebpf: &mut Ebpf, cgroup: &Path) -> Result<RingBuf<MapData>, Netwo
 fn be_at(home: &Surroundings, way_out: u32, mtu_bytes: u32) -> Result<(), NetworkError> {
     let links = Links::open()?;
     for address in &home.addresses {
-        links.add_to_loopback(*address).map_err(NetworkError::os("giving home's addresses to a namespace"))?;
+        links.add_to_loopback(*address).map_err(NetworkError::os("assigning home's addresses to a namespace"))?;
     }
     let main = [true, false].map(|is_four| home.addresses.iter().find(|address| address.is_ipv4() == is_four));
     let everywhere = main.into_iter().flatten().map(|address| Network { address: *address, prefix_bits: 0 });
     // Of several addresses in one network the first one counts: each replaces those before.
     for network in everywhere.chain(home.networks.iter().rev().copied()) {
-        links.add_way_out(way_out, network, mtu_bytes).map_err(NetworkError::os("giving a namespace its way out"))?;
+        links.add_way_out(way_out, network, mtu_bytes).map_err(NetworkError::os("setting up the outgoing route of a namespace"))?;
     }
     Ok(())
 }
@@ -313,5 +313,5 @@ fn within<T: Send + 'static>(
 /// Runs `work` in a thread of its own, which may change its namespace.
 fn apart<T: Send + 'static>(work: impl FnOnce() -> Result<T, NetworkError> + Send + 'static) -> Result<T, NetworkError> {
     let thread = thread::Builder::new().name("network".to_owned()).spawn(work).map_err(NetworkError::os("starting a thread"))?;
-    thread.join().unwrap_or_else(|_| Err(NetworkError::Os { doing: "a thread's work", source: io::ErrorKind::Other.into() }))
+    thread.join().unwrap_or_else(|_| Err(NetworkError::Os { doing: "waiting for a thread", source: io::ErrorKind::Other.into() }))
 }

@@ -191,7 +191,7 @@ impl Lane {
         if let Ok(Entry(mut lane)) = tables.lanes.get(&self.index, 0) {
             change(&mut lane);
             if let Err(error) = tables.lanes.insert(self.index, Entry(lane), 0) {
-                tracing::warn!("a fast lane cannot be switched: {error}");
+                tracing::warn!("cannot switch VXLAN offload: {error}");
             }
         }
     }

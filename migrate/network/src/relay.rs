@@ -86,7 +86,7 @@ impl Pulse {
         while self.last().elapsed() < SILENCE {
             tokio::time::sleep(LOOK).await;
         }
-        io::Error::new(ErrorKind::TimedOut, "the other end is silent")
+        io::Error::new(ErrorKind::TimedOut, "the peer is not responding")
     }
 
     fn last(&self) -> MutexGuard<'_, Instant> {

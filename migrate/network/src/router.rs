@@ -8,7 +8,7 @@ use crate::NetworkError;
 use crate::tap::{Tap, set};
 
 pub(crate) fn make() -> Result<Tap, NetworkError> {
-    let born_so = Forwarding::begin().map_err(NetworkError::os("preparing a device that forwards"))?;
+    let born_so = Forwarding::begin().map_err(NetworkError::os("preparing a forwarding device"))?;
     let tap = Tap::make("mosix%d", None)?;
     drop(born_so);
     set(&format!("ipv4/conf/{}/forwarding", tap.name()), "1")?;

@@ -68,7 +68,7 @@ impl Entrance {
             socket.connect((home, 9))?;
             Ok::<_, io::Error>(socket.local_addr()?.ip() == own)
         };
-        if !is_on_the_way().map_err(NetworkError::os("looking for the way to another node"))? {
+        if !is_on_the_way().map_err(NetworkError::os("looking up the route to another node"))? {
             return Ok(None);
         }
         let interfaces: Vec<_> = nix::ifaddrs::getifaddrs().map_err(NetworkError::os("listing addresses"))?.collect();

@@ -28,7 +28,8 @@ pub(crate) struct Tap {
 impl Tap {
     /// Makes one in the thread's network namespace; it is up, has no address, and looks for no neighbours. `%d` in `name` becomes a number.
     pub(crate) fn make(name: &str, index: Option<u32>) -> Result<Self, NetworkError> {
-        let (file, name) = sys::make_device(libc::IFF_TAP, name, index).map_err(NetworkError::os("making a TAP device (/dev/net/tun)"))?;
+        let (file, name) =
+            sys::make_device(libc::IFF_TAP, name, index).map_err(NetworkError::os("creating a TAP device (/dev/net/tun)"))?;
         let index = nix::net::if_::if_nametoindex(name.as_str()).map_err(NetworkError::os("finding the TAP device"))?;
         // Else the kernel gives it an address of its own, and asks for routers.
         set(&format!("ipv6/conf/{name}/addr_gen_mode"), "1")?;

@@ -39,7 +39,7 @@ impl Vxlan {
     /// Makes it in the thread's network namespace; or in `namespace`, where the thread is afterwards, with its wire still here. In any case it ends with the interface `life`,
     /// or with that namespace. Takes some milliseconds.
     pub(crate) fn make(vni: u32, to: IpAddr, life: u32, namespace: Option<Arc<File>>) -> Result<Self, NetworkError> {
-        let doing = "making a VXLAN device";
+        let doing = "creating a VXLAN device";
         let find_way = || {
             let socket = UdpSocket::bind((unspecified(to), 0))?;
             socket.connect((to, PORT))?;
@@ -47,7 +47,7 @@ impl Vxlan {
             let mtu_bytes = if to.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }?;
             Ok::<_, io::Error>((socket.local_addr()?.ip(), socket, mtu_bytes.saturating_sub(OVERHEAD_BYTES)))
         };
-        let (own, socket, mtu_bytes) = find_way().map_err(NetworkError::os("looking for the way to another node"))?;
+        let (own, socket, mtu_bytes) = find_way().map_err(NetworkError::os("looking up the route to another node"))?;
         let name = format!("mosix-{vni:x}");
         let fd = namespace.as_ref().map(|namespace| namespace.as_fd());
         Links::open()?.add_vxlan(&name, vni, PORT, own, life, fd).map_err(NetworkError::os(doing))?;

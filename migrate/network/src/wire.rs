@@ -132,14 +132,14 @@ pub(crate) fn split(bytes: &[u8]) -> io::Result<Option<(Message<'_>, usize)>> {
     let Some(content) = rest.get(..length) else { return Ok(None) };
     let message = match header & !(NOTE - 1) {
         0 => Message::Frame(content),
-        NOTE => Message::Note(postcard::from_bytes(content).map_err(|_| invalid("a note makes no sense"))?),
-        _ => return Err(invalid("neither a frame nor a note")),
+        NOTE => Message::Note(postcard::from_bytes(content).map_err(|_| invalid("malformed control message"))?),
+        _ => return Err(invalid("neither a frame nor a control message")),
     };
     Ok(Some((message, HEADER_BYTES + length)))
 }
 
 fn invalid(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the other end of the tunnel sends what cannot be understood: {why}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the tunnel's peer sent invalid data: {why}"))
 }
 
 #[cfg(test)]

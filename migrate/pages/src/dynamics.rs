@@ -77,7 +77,7 @@ pub enum DynamicsError {
     #[error("its list of mappings is longer than {} KiB", MAX_MAPS_BYTES >> 10)]
     ManyMappings,
     /// Too few pages were found.
-    #[error("only {found} of {drawn} addresses have a page: too few to tell")]
+    #[error("only {found} of {drawn} addresses have a page: too few for an estimate")]
     Sparse {
         /// Pages.
         found: usize,

@@ -85,7 +85,7 @@ impl Pagemap {
                     found(Range::new(region.start, region.end), region.categories);
                 }
                 if walked <= rest.start {
-                    return Err(io::Error::other("PAGEMAP_SCAN does not get on"));
+                    return Err(io::Error::other("PAGEMAP_SCAN makes no progress"));
                 }
                 rest.start = walked;
             }
@@ -223,7 +223,7 @@ impl Ahead<'_> {
 
 fn too_large(range: Range) -> io::Error {
     let why = format!(
-        "it has reserved {} GiB of addresses, and this kernel cannot tell quickly which of them are used: that needs Linux 6.7",
+        "the process has reserved {} GiB of addresses, and this kernel cannot quickly determine which of them are used: that needs Linux 6.7",
         range.bytes() >> 30
     );
     io::Error::new(io::ErrorKind::Unsupported, why)

@@ -51,7 +51,7 @@ impl Ending {
             std::thread::sleep(POLL_INTERVAL);
         }
         if !self.waiting.is_finished() {
-            tracing::warn!(pid = self.pid, "an agent does not end and is killed");
+            tracing::warn!(pid = self.pid, "killing an agent that did not exit");
             let _ = kill(Pid::from_raw(self.pid), Signal::SIGKILL);
         }
         let _ = self.waiting.join();
@@ -87,13 +87,13 @@ impl Agent {
     where
         F: AsyncFn(Option<FromAgent>) + 'static,
     {
-        let (ours, theirs) = StdUnixStream::pair().context("cannot make a socket pair")?;
+        let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
         let mut command = std::process::Command::new(program);
         command.stdin(Stdio::from(OwnedFd::from(theirs)));
         command.args(own.iter().map(|(number, file)| format!("{number}={}", file.as_raw_fd())));
         let mut files = None;
         if !setup.served.is_empty() || !trees.folders.is_empty() {
-            let (ours, theirs) = StdUnixStream::pair().context("cannot make a socket pair")?;
+            let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
             ours.set_nonblocking(true)?;
             files = Some(UnixStream::from_std(ours)?);
             command.stdout(Stdio::from(OwnedFd::from(theirs)));
@@ -102,9 +102,9 @@ impl Agent {
         // Closes the shim's copies of the agent's socket ends; otherwise there would be no end-of-file when the agent exits.
         drop(command);
         // A thread instead of tokio's child handling: the watcher forbids waiting for arbitrary children.
-        let pid = i32::try_from(child.id()).context("an agent without a number")?;
+        let pid = i32::try_from(child.id()).context("the agent has no PID")?;
         // If no thread can be started, the socket closes and the agent ends by itself.
-        let waiting = std::thread::Builder::new().spawn(move || drop(child.wait())).context("no thread can be had")?;
+        let waiting = std::thread::Builder::new().spawn(move || drop(child.wait())).context("cannot start a thread")?;
         ours.set_nonblocking(true)?;
         let (reader, mut writer) = UnixStream::from_std(ours)?.into_split();
         let (orders, mut queue) = mpsc::channel(QUEUE);

@@ -159,7 +159,7 @@ const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Removes a freezer whose processes were killed. Blocks until it is empty.
 pub fn remove_when_empty(freezer: &Freezer) {
     if !freezer.remove_within(EMPTY_TIMEOUT) {
-        tracing::warn!("{} cannot be removed; in it: {:?}", freezer.dir().display(), freezer.members());
+        tracing::warn!("cannot remove {}, which contains {:?}", freezer.dir().display(), freezer.members());
     }
 }
 

@@ -277,7 +277,7 @@ pub fn find_precopy(config: &Config, criu: &Criu) -> Result<Precopy, String> {
         Err("moving.precopy is off".to_owned())
     };
     if let Err(why) = &found {
-        tracing::warn!("memory is not copied beforehand, so processes stand still for as long as it takes to send it: {why}");
+        tracing::warn!("pre-copy is not in use, so processes are frozen while their memory is sent: {why}");
     }
     found
 }
@@ -295,7 +295,7 @@ pub async fn find_precopy_later(node: Rc<Node>) {
         let (criu, state_dir) = (node.criu.clone(), node.config.state_dir.clone());
         match spawn_blocking(move || Precopy::find(&criu, &state_dir)).await {
             Ok(Ok(precopy)) => {
-                tracing::info!("memory is copied beforehand from now on");
+                tracing::info!("pre-copy is now in use");
                 node.scheduler.set_memory_mode(precopy.memory_mode());
                 *node.precopy.borrow_mut() = Ok(precopy);
             }

@@ -28,11 +28,11 @@ impl Routes {
     /// The folder cannot be written.
     pub fn bind(dir: PathBuf) -> Result<(Self, UnixListener)> {
         let socket = format!("{}.sock", std::process::id());
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = dir.join(&socket);
         // An earlier process with the same pid may have left its socket.
         let _ = fs::remove_file(&path);
-        let listener = UnixListener::bind(&path).with_context(|| format!("cannot make the socket {}", path.display()))?;
+        let listener = UnixListener::bind(&path).with_context(|| format!("cannot create the socket {}", path.display()))?;
         Ok((Self { dir, socket }, listener))
     }
 

@@ -131,7 +131,7 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
     }
     let missing = spawn_blocking(move || really_missing(mismatches, files, asked)).await?;
     let Some((_, why)) = missing.first() else { return Ok(()) };
-    let why = format!("{target} does not have the same files: {why}. Share the folder with that node, or use another one (TMPDIR)");
+    let why = format!("{target} does not have the same files: {why}. Share the directory with that node, or use another one (TMPDIR)");
     let missing = missing.into_iter().map(|(file, _)| file).collect();
     node.scheduler.tell(FromShim::Files { key, target: id, missing, present: Vec::new() });
     bail!(why)

@@ -66,7 +66,7 @@ pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue:
         let (watcher, dir, signal_queue, back) = (watcher.clone(), dir.clone(), signal_queue.clone(), back.clone());
         match tokio::task::spawn_blocking(move || adopt(&watcher, pid, dir, &signal_queue, &back)).await {
             Ok(Ok(())) => return true,
-            Ok(Err(error)) => tracing::error!(pid, "what stands for a process that is elsewhere cannot be watched yet: {error:#}"),
+            Ok(Err(error)) => tracing::error!(pid, "cannot watch the stub of a moved process yet: {error:#}"),
             Err(error) => tracing::error!(pid, "{error}"),
         }
         tokio::time::sleep(PAUSE).await;
@@ -77,9 +77,9 @@ pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue:
 fn adopt(watcher: &Watcher, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> Result<()> {
     let alone = Freezer::create(dir)?;
     let occupants =
-        back.watched().map(|dir| Occupant::of(dir)).collect::<Result<Vec<_>, _>>().context("its control group would be empty")?;
+        back.watched().map(|dir| Occupant::of(dir)).collect::<Result<Vec<_>, _>>().context("the cgroup of the process would be empty")?;
     let signal_queue = signal_queue.clone();
-    let result = alone.enter(pid).and_then(|()| alone.freeze()).context("it cannot be held").and_then(|()| {
+    let result = alone.enter(pid).and_then(|()| alone.freeze()).context("cannot move the process into the freezer cgroup").and_then(|()| {
         let adopted = watcher.adopt(pid, alone.dir(), &[], Box::new(move |event| signal_queue.put(pid, event)));
         Ok(adopted?)
     });

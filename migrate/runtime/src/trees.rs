@@ -81,7 +81,7 @@ pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<O
     if target == node.identity.name() || node.config.files.home_trees.is_empty() {
         return Ok(Vec::new());
     }
-    let silent = "a file server does not say what is mounted from it";
+    let silent = "a file server does not respond to a query about its mounts";
     // A scan that is blocked on a file server keeps this lock, so no further threads pile up.
     let guard = tokio::time::timeout(node.config.connect_timeout(), known.scan_lock.clone().lock_owned()).await.context(silent)?;
     let files = node.config.files.clone();
@@ -115,12 +115,12 @@ pub async fn compare(
             Ok((stream, Some(trees)))
         }
         // Without an answer the process would see the target's files in place of home's. Fail only once: the target may have been downgraded.
-        Ok(Err(error)) if known.answering.borrow_mut().remove(target) => Err(error.context("the nodes cannot compare their folders")),
+        Ok(Err(error)) if known.answering.borrow_mut().remove(target) => Err(error.context("the nodes cannot compare their directories")),
         Ok(Err(error)) => {
             tracing::debug!("{target} does not compare folders, so none of them are served: {error:#}");
             Ok((node.tls.connect(target, limit).await?, None))
         }
-        Err(_) => bail!("{target} does not say in time which folders it has"),
+        Err(_) => bail!("{target} did not report its directories in time"),
     }
 }
 
@@ -235,7 +235,7 @@ pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) ->
     let limit = node.config.connect_timeout();
     loop {
         let next = tokio::time::timeout(limit, frame::read_frame(stream, MAX_MESSAGE_BYTES)).await;
-        match next.context("no offer after a comparison of folders")?? {
+        match next.context("no offer after a comparison of directories")?? {
             AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
             AfterTrees::Files(files) => {
                 let is_there = |file: &String| is_probe(file) && fs::symlink_metadata(file).is_ok();

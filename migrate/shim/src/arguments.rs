@@ -9,13 +9,13 @@ use clap::Parser;
 #[command(
     name = "mosix-shim",
     version,
-    after_help = "Exit codes: 0 ended as told, or --check found nothing wrong; 1 failed (standard error says why), 2 wrong usage."
+    after_help = "Exit codes: 0 stopped on request, or --check found nothing wrong; 1 failed (standard error says why), 2 wrong usage."
 )]
 pub(crate) struct Arguments {
     /// Configuration file.
     #[arg(short, long, default_value = "/etc/mosix/mosixd.toml")]
     pub(crate) config: PathBuf,
-    /// Check whether a shim with this program and configuration could work, and end.
+    /// Check whether a shim with this program and configuration could work, then exit.
     #[arg(long)]
     pub(crate) check: bool,
     /// Internal: run as the shim of a guest, see `guest_shim`.

@@ -41,12 +41,12 @@ impl Control {
     /// The state directory cannot be written.
     pub(crate) fn bind(state_dir: &Path, hello: Hello, commands: mpsc::UnboundedSender<Command>) -> Result<Self> {
         let dir = shim_dir(state_dir);
-        std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700))?;
         let path = dir.join(format!("{}.sock", hello.pid));
         // Remove the stale socket of an earlier process with the same pid.
         let _ = std::fs::remove_file(&path);
-        let listener = UnixListener::bind(&path).with_context(|| format!("cannot make the socket {}", path.display()))?;
+        let listener = UnixListener::bind(&path).with_context(|| format!("cannot create the socket {}", path.display()))?;
         Ok(Self { path, listener, hello, commands })
     }
 
@@ -67,8 +67,8 @@ impl Control {
     async fn serve_connection(&self, host: &Rc<Host>, stream: UnixStream) -> Result<()> {
         let (reader, mut writer) = stream.into_split();
         let mut receiver = Receiver::new(reader);
-        let first = tokio::time::timeout(HELLO_TIMEOUT, receiver.next()).await.context("it says nothing")??;
-        let ToShim::Hello { socket, meets_others } = first else { bail!("it does not say who it is") };
+        let first = tokio::time::timeout(HELLO_TIMEOUT, receiver.next()).await.context("the client sent no greeting")??;
+        let ToShim::Hello { socket, meets_others } = first else { bail!("the client did not identify itself") };
         let is_retired = host.node.is_retired.get();
         let hello = Hello {
             is_retired: self.hello.is_retired || is_retired,

@@ -20,8 +20,8 @@ fn check(what: &str, state: Health, detail: impl Into<String>) -> Check {
 fn criu(node: &Node) -> Check {
     let path = node.criu.path().display();
     match node.criu.features() {
-        Ok(features) if features.complete() => check("criu", Health::Good, format!("{path}, {} with our patches", features.version)),
-        Ok(features) => check("criu", Health::Slow, format!("{path}, {} without (all of) our patches", features.version)),
+        Ok(features) if features.complete() => check("criu", Health::Good, format!("{path}, {} with the MOSIX patches", features.version)),
+        Ok(features) => check("criu", Health::Slow, format!("{path}, {} without (all of) the MOSIX patches", features.version)),
         Err(error) => check("criu", Health::Missing, error.to_string()),
     }
 }
@@ -29,22 +29,22 @@ fn criu(node: &Node) -> Check {
 fn precopy(node: &Node) -> Check {
     match node.precopy() {
         Ok(Precopy::Patched { .. }) => {
-            check("pre-copy", Health::Good, "memory is copied while the process runs; it stands still only for the rest")
+            check("pre-copy", Health::Good, "memory is copied while the process runs; it is frozen only for the remaining pages")
         }
         Ok(Precopy::Plain { lazy: true, .. }) => check(
             "pre-copy",
             Health::Slow,
-            "without our patches: memory is copied while the process runs, but CRIU looks at all of it once more in the blackout, and for about 1 s a GiB after the start the process waits now and then for its memory",
+            "without the MOSIX patches: memory is copied while the process runs, but CRIU scans all of it again during the downtime, and for about 1 s per GiB after resuming, the process occasionally waits for its memory",
         ),
         Ok(Precopy::Plain { lazy: false, .. }) => check(
             "pre-copy",
             Health::Slow,
-            "without our patches, and the kernel has no userfaultfd with events: memory is copied while the process runs, but all of it must be restored before it runs on: about 1 s a GiB",
+            "without the MOSIX patches, and the kernel has no userfaultfd with events: memory is copied while the process runs, but all of it must be restored before the process resumes: about 1 s per GiB",
         ),
         Err(why) => check(
             "pre-copy",
             Health::Slow,
-            format!("{why}. Processes stand still while their memory is dumped, sent and restored: some 60 ms, and about 5 s a GiB"),
+            format!("{why}. Processes are frozen while their memory is dumped, sent and restored: about 60 ms plus 5 s per GiB"),
         ),
     }
 }
@@ -61,7 +61,11 @@ fn state_dir(node: &Node) -> Check {
     } else if is_memory {
         check("state folder", Health::Good, format!("{} is in memory", dir.display()))
     } else {
-        check("state folder", Health::Slow, format!("{} is on a disk, which every image passes: put state_dir on a tmpfs", dir.display()))
+        check(
+            "state folder",
+            Health::Slow,
+            format!("{} is on a disk, so every image is written to disk: put state_dir on a tmpfs", dir.display()),
+        )
     }
 }
 
@@ -71,9 +75,9 @@ async fn sockets(node: &Node) -> Check {
         Ok(_) => check(
             "sockets",
             Health::Good,
-            "those of TCP and UDP move with their processes; this machine's packet filter does not see what comes for them while they are away",
+            "TCP and UDP sockets move with their processes; this machine's packet filter does not see their incoming packets while they are away",
         ),
-        Err(error) => check("sockets", Health::Missing, format!("{error:#}: processes with sockets of TCP and UDP stay home")),
+        Err(error) => check("sockets", Health::Missing, format!("{error:#}: processes with TCP or UDP sockets stay home")),
     }
 }
 
@@ -89,10 +93,10 @@ async fn links(node: &Node) -> Check {
     }
     let works = if works.is_empty() { "none yet".to_owned() } else { works.join(", ") };
     match (node.links.all().len(), fails.is_empty()) {
-        (0, _) => check("links", Health::Good, "packets of guests go by TLS; on trusted links they would be faster (moving.trusted)"),
-        (_, true) => check("links", Health::Good, format!("on trusted links packets of guests go by VXLAN. In use with: {works}")),
+        (0, _) => check("links", Health::Good, "guest traffic uses TLS; it would be faster on trusted links (moving.trusted)"),
+        (_, true) => check("links", Health::Good, format!("on trusted links guest traffic uses VXLAN. In use with: {works}")),
         (_, false) => {
-            check("links", Health::Slow, format!("packets of guests go by TLS, though the link is trusted, with {}", fails.join("; ")))
+            check("links", Health::Slow, format!("guest traffic uses TLS, though the link is trusted, with {}", fails.join("; ")))
         }
     }
 }

@@ -46,7 +46,7 @@ pub(crate) async fn serve_files(node: &Node, stamp: MigrationId, peer: String, m
     let path = {
         let predecessors = node.predecessors.borrow();
         let found = predecessors.iter().find(|predecessor| predecessor.groups.contains(&stamp.group));
-        found.context("the files of a process that is not known here")?.files.clone()
+        found.context("files were requested for an unknown process")?.files.clone()
     };
     // The forwarded connection would end with this shim, so keep the shim alive.
     let _needed = node.needed.clone();
@@ -62,12 +62,12 @@ pub(crate) async fn serve_files(node: &Node, stamp: MigrationId, peer: String, m
 /// The state directory cannot be written.
 pub(crate) fn announce(host: &Rc<Host>, control: &Path) -> Result<()> {
     let (pid, dir) = (std::process::id() as i32, folder(&host.node.config.state_dir));
-    std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700))?;
     let files = dir.join(format!("{pid}.sock"));
     // An earlier attempt may have failed after creating it.
     let _ = std::fs::remove_file(&files);
-    let listener = UnixListener::bind(&files).with_context(|| format!("cannot make the socket {}", files.display()))?;
+    let listener = UnixListener::bind(&files).with_context(|| format!("cannot create the socket {}", files.display()))?;
     let own = host.home.deputies.borrow().values().map(|deputy| deputy.info.borrow().group).collect::<Vec<_>>();
     let groups = own.into_iter().chain(host.guests.borrow().keys().copied()).collect();
     let never_ran = host.never_ran.borrow().iter().copied().collect();

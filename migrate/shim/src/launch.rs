@@ -26,7 +26,7 @@ use crate::recover;
 
 /// Process name (`comm`) of a new shim.
 const NAME: &CStr = c"mosix-shim";
-const INTERNAL_ONLY: &str = "--guest, --session and --network are for mosix-shim alone";
+const INTERNAL_ONLY: &str = "--guest, --session and --network are for internal use";
 /// Sent by a new shim to its parent once `mosixd` can connect.
 pub(crate) const READY: &[u8] = b".";
 
@@ -109,7 +109,8 @@ pub(crate) async fn start_session(node: &Rc<Node>, session: i32) -> Option<i32> 
 /// # Errors
 /// The shim cannot be started.
 pub(crate) async fn serve_networks(node: &Rc<Node>, listener: OwnedFd) -> Result<()> {
-    let (pid, _parent) = spawn(node, &["--network"], listener.into()).await?.context("the mosix-shim for them has ended at once")?;
+    let (pid, _parent) =
+        spawn(node, &["--network"], listener.into()).await?.context("the mosix-shim for network connections exited immediately")?;
     node.scheduler.tell(FromShim::Started { pid });
     let _ = sys::process_descriptor(pid)?.readable().await;
     Ok(())
@@ -118,7 +119,7 @@ pub(crate) async fn serve_networks(node: &Rc<Node>, listener: OwnedFd) -> Result
 /// Starts a shim with these arguments and standard output. Returns its pid and the connection to it ([`Inherited::parent`]) once it listens, or `None` if it
 /// exits before that; it then reports the reason itself.
 async fn spawn(node: &Rc<Node>, arguments: &[&str], output: Stdio) -> Result<Option<(i32, UnixStream)>> {
-    let (ours, theirs) = StdUnixStream::pair().context("cannot make a socket pair")?;
+    let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
     ours.set_nonblocking(true)?;
     let mut command = Command::new(OWN_PROGRAM);
     command.arg0("mosix-shim").args(arguments).stdin(OwnedFd::from(theirs)).stdout(output).stderr(Stdio::inherit());
@@ -166,7 +167,7 @@ async fn watch(node: Rc<Node>, pid: i32, child: Option<Child>) {
 fn clean_up(node: &Node, pid: i32) {
     let groups = routes::remove(&node.config.state_dir, pid);
     if !groups.is_empty() {
-        tracing::error!(pid, "the mosix-shim of a guest or a session was killed, and with it what it carried");
+        tracing::error!(pid, "the mosix-shim of a guest or a session was killed, along with its processes");
         let (cgroups, config) = (node.cgroups.clone(), node.config.clone());
         spawn_blocking(move || recover::clean_up(&cgroups, &config, &groups));
     }

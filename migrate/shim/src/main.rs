@@ -91,7 +91,7 @@ fn start(args: &Arguments) -> Result<()> {
     let identity = mosix_wire::cluster::load(&config.cluster_dir, &config.name)?;
     if args.check {
         let criu = Criu::at(config.criu()?);
-        std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
+        std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
         return check_criu(&criu);
     }
     let filter = config.log_filter("mosix_shim", &["home", "holder", "runtime", "transfer"]);
@@ -103,7 +103,7 @@ fn start(args: &Arguments) -> Result<()> {
         None => log.with_writer(std::io::stderr).init(),
     }
     if let Err(error) = raise_descriptor_limit() {
-        tracing::warn!("this shim cannot have more files open, and so not many guests: {error}");
+        tracing::warn!("cannot raise this shim's limit of open files, which limits the number of guests: {error}");
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -141,7 +141,7 @@ async fn keep_a_thread() {
 }
 
 async fn run(config: Config, identity: Identity) -> Result<()> {
-    std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot make {}", config.state_dir.display()))?;
+    std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
     let cgroups = config.cgroup_roots()?;
     let found = recover::Leftovers::list(&cgroups, &config)?;
     let predecessors = predecessors::find(&config.state_dir);
@@ -176,7 +176,7 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     spawn_local(keep_pids_free(home.clone()));
     spawn_local(mosix_home::settings::watch(home));
     let mut signals = Signals::listen()?;
-    tracing::info!(name = node.identity.name(), "carries processes");
+    tracing::info!(name = node.identity.name(), "mosix-shim started");
     loop {
         tokio::select! {
             () = signals.next() => {
@@ -209,7 +209,7 @@ fn leave_unit(home_cgroup: &Path) {
     let group = home_cgroup.join("shims");
     let entered = std::fs::create_dir_all(&group).and_then(|()| std::fs::write(group.join("cgroup.procs"), std::process::id().to_string()));
     if let Err(error) = entered {
-        tracing::warn!("this shim stays in the control group of mosixd, and may be ended with it: {error}");
+        tracing::warn!("this shim stays in the cgroup of mosixd, and may be killed with it: {error}");
     }
 }
 
@@ -259,7 +259,7 @@ async fn retire(host: &Rc<Host>, port: &mut Option<JoinHandle<()>>, control: &Pa
         let _ = port.await;
     }
     node.is_retired.set(true);
-    tracing::info!("is replaced, and stays for the processes that it has");
+    tracing::info!("mosix-shim was replaced, and keeps running for its remaining processes");
     Ok(())
 }
 

@@ -33,7 +33,7 @@ pub(crate) async fn watch(node: Rc<Node>) {
 fn apply(node: &Node) {
     let new = match cluster::members(&node.config.cluster_dir) {
         Ok(members) => members,
-        Err(error) => return tracing::error!("the list of members stays as it was: {error}"),
+        Err(error) => return tracing::error!("the member list is unchanged: {error}"),
     };
     // A node that has left the cluster keeps the old list, so that it can still reach its processes on other nodes.
     if new.get(node.identity.name()).is_some() && new != *node.identity.members() {

@@ -46,11 +46,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The state directory cannot be written.
 pub(crate) fn listen(node: &Rc<Node>) -> Result<()> {
     let dir = sessions_dir(&node.config.state_dir);
-    DirBuilder::new().recursive(true).mode(0o700).create(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let path = mosix_home::network_socket(&node.config.state_dir);
     // Remove the previous shim's socket; its established connections are unaffected.
     let _ = std::fs::remove_file(&path);
-    let listener = StdUnixListener::bind(&path).with_context(|| format!("cannot make the socket {}", path.display()))?;
+    let listener = StdUnixListener::bind(&path).with_context(|| format!("cannot create the socket {}", path.display()))?;
     listener.set_nonblocking(true)?;
     let listener = sys::watch(File::from(OwnedFd::from(listener)))?;
     let node = node.clone();
@@ -59,7 +59,7 @@ pub(crate) fn listen(node: &Rc<Node>) -> Result<()> {
             // Clients wait in the listen backlog until the network shim is up.
             match listener.readable().await {
                 Ok(mut ready) => ready.clear_ready(),
-                Err(error) => return tracing::error!("nobody can move network connections: {error}"),
+                Err(error) => return tracing::error!("cannot move network connections: {error}"),
             }
             // The previous network shim may have accepted all of them.
             if !has_pending_connection(listener.get_ref()) {

@@ -38,7 +38,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// # Errors
 /// The port is in use, or this node is not a member.
 pub(crate) async fn bind(node: &Node) -> Result<TcpListener> {
-    let address = node.identity.members().by_id(node.id().0).context("this node is no member")?.address;
+    let address = node.identity.members().by_id(node.id().0).context("this node is not a cluster member")?.address;
     let binding = async {
         loop {
             match TcpListener::bind(address).await {
@@ -81,10 +81,10 @@ pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
 /// Routes a connection to the responsible shim, before the TLS handshake.
 async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
     let limit = host.node.config.connect_timeout();
-    if tokio::time::timeout(limit, transport::is_request(&tcp)).await.context("it says nothing")?? {
+    if tokio::time::timeout(limit, transport::is_request(&tcp)).await.context("the client sent no greeting")?? {
         return tokio::time::timeout(limit, transport::route(tcp)).await?.context("cannot resume a stream");
     }
-    let subject = tokio::time::timeout(limit, subject::read(&tcp)).await.context("it says nothing")??;
+    let subject = tokio::time::timeout(limit, subject::read(&tcp)).await.context("the client sent no greeting")??;
     match subject.and_then(|subject| subject.parse().ok()) {
         Some(Subject::Offer) if launch::needs_own_shim(&host.node, from.ip()) => return launch::start(&host.node, tcp).await,
         // If passing fails, the group is in this shim or has just ended.
@@ -125,7 +125,9 @@ async fn accept_passed(host: &Rc<Host>, connection: OwnedFd, permit: OwnedSemaph
     local.set_nonblocking(true)?;
     let mut local = UnixStream::from_std(local)?;
     let limit = host.node.config.connect_timeout();
-    let first = tokio::time::timeout(limit, frame::read_frame(&mut local, MAX_MESSAGE_BYTES)).await.context("no opening in time")??;
+    let first = tokio::time::timeout(limit, frame::read_frame(&mut local, MAX_MESSAGE_BYTES))
+        .await
+        .context("timed out waiting for the opening message")??;
     drop(permit);
     match first {
         Introduction { id, opening: Opening::Bridge { home, to, number }, .. } => {
@@ -157,7 +159,9 @@ async fn open(node: &Node, tcp: TcpStream) -> Result<Opened> {
         Accepted::Member(stream, peer) => (stream, peer),
         Accepted::Joining(joining) => return Ok(Opened::Joining(joining)),
     };
-    let opening = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await.context("no opening in time")??;
+    let opening = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES))
+        .await
+        .context("timed out waiting for the opening message")??;
     Ok(Opened::Member(stream, peer, opening))
 }
 
@@ -166,7 +170,7 @@ async fn dispatch(host: &Rc<Host>, stream: Stream, peer: PeerName, opening: Open
         (Opening::Relayed { name, id, opening }, _) if peer.id == host.node.id().0 => {
             serve_one(host, stream, PeerName { name, id }, *opening).await
         }
-        (Opening::Relayed { .. }, _) => bail!("{peer} speaks for others"),
+        (Opening::Relayed { .. }, _) => bail!("{peer} may not relay connections for other nodes"),
         (opening, false) if is_elsewhere(host, &opening) => relay(&host.node, stream, peer, opening).await,
         (opening, _) => serve_one(host, stream, peer, opening).await,
     }
@@ -244,7 +248,7 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {
             forward_to_daemon(&host.node, stream, peer, opening).await
         }
-        Opening::Relayed { .. } => bail!("it was relayed twice"),
+        Opening::Relayed { .. } => bail!("the connection was relayed twice"),
     }
 }
 
@@ -270,7 +274,7 @@ async fn forward_to_daemon(node: &Node, mut stream: Stream, PeerName { name, id 
 /// Answers a node that wants to join.
 async fn answer_join(node: &Node, joining: Joining) -> Result<()> {
     let member = node.door.answer(joining, node.config.connect_timeout()).await?;
-    tracing::info!(name = member.name, address = %member.address, "has joined by a token");
+    tracing::info!(name = member.name, address = %member.address, "node has joined with a token");
     node.scheduler.tell(FromShim::Members);
     Ok(())
 }

@@ -38,7 +38,7 @@ impl Leftovers {
     /// A directory cannot be read or created.
     pub(crate) fn list(cgroups: &CgroupRoots, config: &Config) -> Result<Self> {
         let entries = |dir: &Path| -> Result<Vec<PathBuf>> {
-            std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+            std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
             let entries = std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
             Ok(entries.flatten().map(|entry| entry.path()).collect())
         };
@@ -118,7 +118,7 @@ fn abandoned_stubs() -> BTreeSet<i32> {
 }
 
 fn kill_stub(pid: i32) {
-    tracing::warn!(pid, "its process ended with a shim that died: its stub is ended, too");
+    tracing::warn!(pid, "killing a stub whose process was lost when a shim died");
     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
 }
 
@@ -177,10 +177,10 @@ fn release(state_dir: &Path, dir: &Path) {
         if stubs::is_forsaken(pid) {
             kill_stub(pid);
         } else if committed {
-            tracing::error!(pid, "its copy ran elsewhere when the last shim died, and ended with it: the frozen body is ended, too");
+            tracing::error!(pid, "killing a frozen original process: its copy on another node was lost when the previous shim died");
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         } else {
-            tracing::warn!(pid, "was left frozen by a shim that died: thawed");
+            tracing::warn!(pid, "thawed a process left frozen by a shim that died");
         }
     }
     if let Err(error) = freezer.thaw() {

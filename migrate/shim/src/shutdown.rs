@@ -102,14 +102,11 @@ pub(crate) async fn stop(host: &Rc<Host>, for_guests: Duration, at_once: impl Fu
     let least = Duration::from_millis(host.node.config.timing.stop_ms);
     let guests = host.guests.borrow().values().filter(|guest| guest.is_foreign(host)).count();
     if guests > 0 {
-        tracing::warn!("{guests} guests go home; they have {} s", for_guests.as_secs());
+        tracing::warn!("sending guests ({guests}) home; the time limit is {} s", for_guests.as_secs());
     }
     let own = host.home.deputies.borrow().len();
     if own > 0 {
-        tracing::warn!(
-            "{own} processes of this home have moved, and end now if they do not end by themselves within {} s",
-            least.as_secs()
-        );
+        tracing::warn!("moved processes of this node ({own}) are killed unless they exit within {} s", least.as_secs());
     }
     let started = Instant::now();
     let should_wait = || {

@@ -108,7 +108,7 @@ pub fn list(pids: &[i32], dir: &Path) -> io::Result<Listed> {
         _ => error,
     })?;
     if objects.len() > MAX_OBJECTS {
-        return Err(io::Error::other(format!("it shares more than {MAX_OBJECTS} semaphores with other processes, so it stays")));
+        return Err(io::Error::other(format!("the process shares more than {MAX_OBJECTS} semaphores with other processes, so it stays")));
     }
     if !objects.is_empty() {
         fs::write(dir.join(LIST), postcard::to_stdvec(&objects).map_err(io::Error::other)?)?;

@@ -136,7 +136,7 @@ fn make(maker: &mut Injector, pid: i32, identity: &Identity) -> Result<Vec<SigIn
 /// Only the death of the process that was told to clone may be taken for its own.
 fn of_another(failure: Failure) -> Failure {
     match failure {
-        Failure::Died(_) => Failure::Os("making a new stub, which was killed,", io::Error::from_raw_os_error(libc::ESRCH)),
+        Failure::Died(_) => Failure::Os("creating a new stub, which was killed,", io::Error::from_raw_os_error(libc::ESRCH)),
         other => other,
     }
 }
@@ -147,7 +147,7 @@ struct Newborn(Injector);
 impl Newborn {
     /// Has `maker` clone it; with this number if one is given.
     fn of(maker: &mut Injector, number: Option<i32>) -> Result<Self, Failure> {
-        let doing = "making a process with this number";
+        let doing = "creating a process with this PID";
         let Some(number) = number else {
             return clone(maker, None, None)?.map_err(tracee::os("clone3")).and_then(|pid| Self::at_start(pid, maker));
         };
@@ -178,7 +178,7 @@ impl Newborn {
 
     /// Has `maker` clone it with the kernel's cursor set so that the next number is this one; it gets another if somebody has it.
     fn next(maker: &mut Injector, number: i32) -> Result<Self, Failure> {
-        let cursor = Cursor::lock(number, maker.deadline).map_err(tracee::os("steering the numbers of new processes"))?;
+        let cursor = Cursor::lock(number, maker.deadline).map_err(tracee::os("setting the next PID"))?;
         let pid = clone(maker, None, Some(&cursor))?.map_err(tracee::os("clone3"))?;
         drop(cursor);
         Self::at_start(pid, maker)
@@ -200,7 +200,7 @@ impl Newborn {
     /// Ends it. Nobody sees a zombie: its parent is a stub, and stubs ignore SIGCHLD.
     fn dismiss(self) {
         let _ = sys::kill(self.0.pid, libc::SIGKILL);
-        while let Ok(stop) = tracee::wait_stop(self.0.pid, self.0.deadline, &mut Vec::new(), "ending a go-between") {
+        while let Ok(stop) = tracee::wait_stop(self.0.pid, self.0.deadline, &mut Vec::new(), "terminating an intermediate process") {
             if matches!(stop, Stop::Ended(_)) {
                 return;
             }

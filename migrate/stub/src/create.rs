@@ -116,7 +116,7 @@ fn release(bodies: &mut [Body], freezer: &Cgroup) {
     if let Err(error) = freezer.freeze() {
         // Detaching now would let the program run a second time. So it stays in its ptrace stop: the
         // watcher's EXITKILL ends it with the daemon, and the parent sees the truth, a death.
-        tracing::error!(%error, "cannot freeze again, so the bodies stay stopped by ptrace");
+        tracing::error!(%error, "cannot freeze again, so the processes stay stopped by ptrace");
         return;
     }
     bodies.iter_mut().for_each(Body::detach);
@@ -220,7 +220,7 @@ impl Body {
     fn undo(&mut self) {
         let Some(mut work) = self.work.take() else { return };
         if let Err(failure) = work.undo() {
-            tracing::warn!(pid = self.pid, ?failure, "the body could not be put back as it was");
+            tracing::warn!(pid = self.pid, ?failure, "cannot restore the original state of the process");
         }
     }
 

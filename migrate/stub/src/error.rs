@@ -11,7 +11,7 @@ use mosix_sys::tracee::Failure;
 /// has changed none of them. If an injected call or the kernel failed, member `pid` may have lost threads and memory: it must never run again,
 /// but can be adopted again. Members that were made stubs before it stay watched, and are frozen along with the others.
 #[derive(Debug, thiserror::Error)]
-#[error("process {pid} cannot become a deputy: {reason}")]
+#[error("process {pid} cannot become a stub: {reason}")]
 pub struct AdoptError {
     /// The member that failed.
     pub pid: i32,
@@ -68,7 +68,7 @@ pub enum AdoptReason {
     #[error("it runs 32-bit code; such programs stay at home")]
     Not64Bit,
     /// Some thread did not come to its ptrace stop.
-    #[error("thread {tid} did not stop within the time allowed; it may wait in the kernel without reacting to signals")]
+    #[error("thread {tid} did not stop within the time allowed; it may be in uninterruptible sleep")]
     NotStopping {
         /// One thread that did not stop.
         tid: i32,
@@ -131,13 +131,13 @@ impl From<Failure> for AdoptReason {
 #[non_exhaustive]
 pub enum StubError {
     /// No stub of this watcher has that pid. Nothing was done.
-    #[error("{pid} is no deputy watched here (it may have ended, or was never adopted)")]
+    #[error("{pid} is not a stub watched here (it may have exited, or was never adopted)")]
     Unknown {
         /// The pid that was given.
         pid: i32,
     },
     /// It died before the order was carried out. No [`StubEvent::Gone`](crate::StubEvent::Gone) follows if the order was `finish`.
-    #[error("deputy {pid} was {end} before the order was carried out")]
+    #[error("stub {pid} was {end} before the order was carried out")]
     Gone {
         /// The stub.
         pid: i32,
@@ -153,7 +153,7 @@ pub enum StubError {
         what: &'static str,
     },
     /// The kernel ignores terminal stops in an orphaned process group; the stub goes on.
-    #[error("deputy {pid} cannot be stopped by signal {signal}: its process group is orphaned at home")]
+    #[error("stub {pid} cannot be stopped by signal {signal}: its process group is orphaned at home")]
     Orphaned {
         /// The stub.
         pid: i32,
@@ -161,13 +161,13 @@ pub enum StubError {
         signal: i32,
     },
     /// It is stopped (job control) and can do nothing itself until it is continued. Nothing was done.
-    #[error("deputy {pid} is stopped, and closes nothing until it is continued")]
+    #[error("stub {pid} is stopped, and closes nothing until it is continued")]
     Stopped {
         /// The stub.
         pid: i32,
     },
     /// It is still watched, and the order may take effect later.
-    #[error("deputy {pid} did not respond within the time allowed; is its cgroup frozen?")]
+    #[error("stub {pid} did not respond within the time allowed; is its cgroup frozen?")]
     Timeout {
         /// The stub.
         pid: i32,
@@ -179,7 +179,7 @@ pub enum StubError {
     #[error("the watcher has ended")]
     WatcherEnded,
     /// Any other refusal by the kernel.
-    #[error("deputy {pid}: {doing} failed: {source}")]
+    #[error("stub {pid}: {doing} failed: {source}")]
     Os {
         /// The stub.
         pid: i32,

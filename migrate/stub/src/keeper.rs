@@ -104,7 +104,7 @@ impl Stub {
     fn report(&self, pid: i32, event: StubEvent) {
         // A panic would end this thread, and the kernel would then kill every stub.
         if catch_unwind(AssertUnwindSafe(|| (self.on_event)(event))).is_err() {
-            tracing::error!(pid, ?event, "the handler of a deputy's events panicked");
+            tracing::error!(pid, ?event, "the handler of a stub's events panicked");
         }
     }
 
@@ -191,7 +191,7 @@ impl Keeper {
             return go_on(pid, sys::resume(pid, 0));
         }
         if let Err(error) = self.stay_stopped(pid) {
-            tracing::warn!(pid, %error, "the deputy of a stopped process could not be stopped again");
+            tracing::warn!(pid, %error, "the stub of a stopped process could not be stopped again");
         }
     }
 
@@ -547,7 +547,7 @@ pub(crate) fn pause_again(injector: &mut Injector) -> Result<(), Failure> {
 /// Resuming a stub that was just killed is no failure: wait reports the end.
 pub(crate) fn go_on(pid: i32, result: std::io::Result<()>) {
     if let Err(error) = result.or_else(tracee::ignore_gone) {
-        tracing::error!(pid, %error, "a deputy could not be resumed");
+        tracing::error!(pid, %error, "a stub could not be resumed");
     }
 }
 

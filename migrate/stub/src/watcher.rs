@@ -69,7 +69,7 @@ impl Watcher {
                 Err(error) => drop(tell_tid.send(Err(error))),
             }
         })?;
-        let tid = tid.recv().map_err(|_| std::io::Error::other("the watcher thread ended at once"))??;
+        let tid = tid.recv().map_err(|_| std::io::Error::other("the watcher thread exited immediately"))??;
         Ok(Watcher { orders, tid, thread: Some(thread) })
     }
 

@@ -53,7 +53,7 @@ impl RaisedLimits {
         attributes.leave(&[pid]);
         set_limit(pid, now).with_context(|| {
             let (most, more) = (before.hard, now.hard);
-            format!("process {pid} has as many files open as it may (ulimit -n {most}): it can move when it has closed some, or after `prlimit --pid {pid} --nofile={more}`")
+            format!("process {pid} has reached its limit of open files (ulimit -n {most}): it can move when it has closed some, or after `prlimit --pid {pid} --nofile={more}`")
         })?;
         self.0.insert(pid, Raised { before, now });
         Ok(())

@@ -23,11 +23,10 @@ const CLAIMED: &str = "aside/claimed";
 
 /// CRIU does not dump protection keys, so the restored program could no longer change the protection of its memory.
 const PROTECTED: &str =
-    "it has memory with protection keys (pkey_mprotect), which CRIU cannot carry: it can move when it has given them up";
+    "the process has memory with protection keys (pkey_mprotect), which CRIU cannot carry: it can move when it has freed them";
 
 /// CRIU dumps neither the pages that a userfaultfd has not supplied yet nor the registration, so the restored program would read zeros.
-const SUPPLIED: &str =
-    "it has memory whose pages another process supplies (userfaultfd), which cannot be carried: it can move when it has unmapped that";
+const SUPPLIED: &str = "the process has memory whose pages another process supplies (userfaultfd), which cannot be carried: it can move when it has unmapped that";
 
 /// The input files, by kind of CRIU.
 pub(super) enum DumpInputs {
@@ -91,7 +90,7 @@ impl DumpInputs {
                 let trusted = trusted(source);
                 let private = trusted.iter().map(|&Trusted { pid, start, end }| TrustedRange { pid, start, end });
                 let ranges: Vec<TrustedRange> = source.segments().map(TrustedRange::shared).chain(private).collect();
-                write_trusted(trust, &ranges).context("cannot tell CRIU which memory is taken care of")?;
+                write_trusted(trust, &ranges).context("cannot write the list of pre-copied memory ranges for CRIU")?;
                 for (pid, own_pid) in source.members() {
                     let text = mappings(pid);
                     check_mappings(&text)?;
@@ -105,7 +104,7 @@ impl DumpInputs {
                 source.members().try_for_each(|(pid, _)| check_mappings_of(pid))?;
                 for (pid, _) in source.members().filter(|_| *reset_marks) {
                     // CRIU then dumps only pages that are written from now on.
-                    fs::write(format!("/proc/{pid}/clear_refs"), "4").context("cannot reset the kernel's marks of written pages")?;
+                    fs::write(format!("/proc/{pid}/clear_refs"), "4").context("cannot clear the soft-dirty bits")?;
                 }
                 Ok(Vec::new())
             }

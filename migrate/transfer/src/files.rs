@@ -22,7 +22,7 @@ pub fn make_dir(dir: &Path) -> Result<()> {
     if dir.exists() {
         fs::remove_dir_all(dir).with_context(|| format!("cannot clear {}", dir.display()))?;
     }
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("cannot make {}", dir.display()))
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("cannot create {}", dir.display()))
 }
 
 /// Removes an unused folder on a separate thread, since it may be large. If that fails, e.g. because no descriptor is free, it is retried
@@ -74,19 +74,19 @@ pub(crate) fn end(stream: &mut impl Write, carried: Carried, trusted: Vec<Truste
 pub(crate) fn receive(stream: &mut impl Read, dir: &Path, limit_bytes: u64) -> Result<(Carried, Vec<Trusted>)> {
     let mut left = limit_bytes;
     for _ in 0..MAX_FILES {
-        let (name, bytes) = match mosix_protocol::agent::receive(stream).context("the images broke off")? {
+        let (name, bytes) = match mosix_protocol::agent::receive(stream).context("the image transfer was interrupted")? {
             ImageFrame::File { name, bytes } => (name, bytes),
             ImageFrame::End { carried, trusted } => return Ok((carried, trusted)),
         };
-        ensure!(is_plain_name(&name), "an image is named {name:?}, which is no plain file name");
+        ensure!(is_plain_name(&name), "an image is named {name:?}, which is not a plain file name");
         left = left
             .checked_sub(bytes)
             .with_context(|| format!("the images exceed the {} MiB that are free for {}", limit_bytes >> 20, dir.display()))?;
         let path = dir.join(name);
         let mut file =
-            OpenOptions::new().write(true).create_new(true).open(&path).with_context(|| format!("cannot make {}", path.display()))?;
+            OpenOptions::new().write(true).create_new(true).open(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let copied = io::copy(&mut stream.take(bytes), &mut file).with_context(|| format!("cannot receive {}", path.display()))?;
-        ensure!(copied == bytes, "the images broke off");
+        ensure!(copied == bytes, "the image transfer was interrupted");
     }
     bail!("more than {MAX_FILES} images");
 }
@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(fs::read(to.path().join("a.img")).unwrap(), vec![7; 100_000]);
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
         let again = receive(&mut wire.as_slice(), to.path(), 100_000).unwrap_err();
-        assert!(again.to_string().contains("cannot make"), "what is there is not overwritten: {again:#}");
+        assert!(again.to_string().contains("cannot create"), "what is there is not overwritten: {again:#}");
     }
 
     #[test]
@@ -134,6 +134,6 @@ mod tests {
         send(&mut wire, from.path()).unwrap();
         assert!(receive(&mut wire.as_slice(), to.path(), 4999).unwrap_err().to_string().contains("exceed"));
         wire.truncate(3000);
-        assert!(receive(&mut wire.as_slice(), to.path(), 5000).unwrap_err().to_string().contains("broke off"));
+        assert!(receive(&mut wire.as_slice(), to.path(), 5000).unwrap_err().to_string().contains("was interrupted"));
     }
 }

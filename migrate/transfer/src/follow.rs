@@ -63,7 +63,7 @@ fn receive(from: &mut UnixStream) -> io::Result<OwnedFd> {
         || {
             let mut message = String::new();
             from.take(MAX_ERROR_BYTES).read_to_string(&mut message)?;
-            Err(io::Error::other(if message.is_empty() { "the helper ended without a word".to_owned() } else { message }))
+            Err(io::Error::other(if message.is_empty() { "the helper exited without an answer".to_owned() } else { message }))
         },
         Ok,
     )

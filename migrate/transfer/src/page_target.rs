@@ -72,7 +72,7 @@ pub(super) struct Made {
 /// The folder, its initial images or the link cannot be created.
 pub fn make_stores(dir: &Path) -> Result<PathBuf> {
     let stores = dir.join(STORE_DIR);
-    std::fs::create_dir(&stores).with_context(|| format!("cannot make {}", stores.display()))?;
+    std::fs::create_dir(&stores).with_context(|| format!("cannot create {}", stores.display()))?;
     parent::begin(&stores)?;
     symlink(STORE_DIR, dir.join(PARENT_LINK)).context("cannot link the stores")?;
     Ok(stores)
@@ -97,7 +97,7 @@ impl PageTarget {
     fn ask(order: &Order, what: MemoryOrder) -> io::Result<Result<u64, String>> {
         let (answer, answered) = std::sync::mpsc::sync_channel(1);
         if !order(what, answer) {
-            return Err(io::Error::other("the guest's agent has gone"));
+            return Err(io::Error::other("the guest's agent has exited"));
         }
         answered.recv_timeout(TIMEOUT).map_err(|_| io::Error::other("the waiting CRIU does not answer"))
     }

@@ -50,7 +50,7 @@ impl Precopy {
     /// The file system of `state_dir` or this CRIU does not support precopy. All memory then has to be in the images.
     pub fn find(criu: &Criu, state_dir: &Path) -> Result<Self> {
         supports_sparse_store(state_dir)
-            .with_context(|| format!("{} cannot hold a process's memory beforehand: put state_dir on a tmpfs", state_dir.display()))?;
+            .with_context(|| format!("{} cannot hold pre-copied memory: put state_dir on a tmpfs", state_dir.display()))?;
         let features = criu.features()?;
         if features.complete() {
             let file = state_dir.join("criu.kdat");
@@ -59,8 +59,8 @@ impl Precopy {
         }
         let kerndat_dir = state_dir.join("plain");
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&kerndat_dir);
-        made.with_context(|| format!("cannot make {}", kerndat_dir.display()))?;
-        kerndat::prepare_plain(criu, &kerndat_dir).context("it has none of our patches, and cannot do without")?;
+        made.with_context(|| format!("cannot create {}", kerndat_dir.display()))?;
+        kerndat::prepare_plain(criu, &kerndat_dir).context("CRIU lacks the MOSIX patches, and the fallback does not work")?;
         let lazy = criu.kernel_features(TIMEOUT)?.lazy_pages == Some(true);
         Ok(Self::Plain { kerndat_dir, lazy })
     }

@@ -28,9 +28,9 @@ use super::{Form, files};
 /// # Errors
 /// The copy cannot be completed, with the reason; the original can continue.
 pub fn receive(mut stream: BlockingStream, dir: &Path, page_target: Option<PageTarget>, limit_bytes: u64) -> Result<Carried> {
-    let form: Form = mosix_protocol::agent::receive(&mut stream).context("the body broke off")?;
+    let form: Form = mosix_protocol::agent::receive(&mut stream).context("the transfer of the process was interrupted")?;
     let Some(page_target) = page_target.filter(|_| form.pages) else {
-        ensure!(!form.pages, "pages came that were not agreed on");
+        ensure!(!form.pages, "received pages that were not negotiated");
         return Ok(files::receive(&mut stream, dir, limit_bytes)?.0);
     };
     let sink = Sink::new(Box::new(page_target.clone()), Limits { memory_bytes: limit_bytes, ..Limits::default() });
@@ -46,11 +46,11 @@ fn complete_images(dir: &Path, arrived: &[Arrived], page_target: &PageTarget, tr
     let mut all = HashMap::new();
     for pid in processes_in(dir)? {
         let arrived =
-            arrived.iter().find(|arrived| arrived.pid == pid).with_context(|| format!("the memory of process {pid} did not come"))?;
+            arrived.iter().find(|arrived| arrived.pid == pid).with_context(|| format!("the memory of process {pid} did not arrive"))?;
         let trusted: Vec<(u64, u64)> = trusted.iter().filter(|range| range.pid == pid).map(|range| (range.start, range.end)).collect();
         all.insert(pid, Memory::read(dir, arrived, &trusted)?);
     }
-    ensure!(all.len() == arrived.len(), "the memory of {} processes came, and images of {}", arrived.len(), all.len());
+    ensure!(all.len() == arrived.len(), "received the memory of {} processes, but the images of {}", arrived.len(), all.len());
     for (pid, memory) in &all {
         let parent = parents.get(pid).and_then(|parent| all.get(parent));
         let plan = verify::plan(*pid, &memory.mm, parent.map(|parent| &parent.mm), &memory.map, &page_target.made().regions);
@@ -131,9 +131,9 @@ fn data_in(file: &File, bytes: u64) -> Result<Vec<Run>> {
         let start = match lseek(file, at.cast_signed(), Whence::SeekData) {
             Ok(start) if start.cast_unsigned() < bytes => start.cast_unsigned(),
             Ok(_) | Err(nix::errno::Errno::ENXIO) => break,
-            Err(errno) => return Err(errno).context("cannot look through shared memory"),
+            Err(errno) => return Err(errno).context("cannot scan shared memory"),
         };
-        let end = lseek(file, start.cast_signed(), Whence::SeekHole).context("cannot look through shared memory")?;
+        let end = lseek(file, start.cast_signed(), Whence::SeekHole).context("cannot scan shared memory")?;
         at = end.cast_unsigned().min(bytes);
         runs.push(Run::placed(start, (at - start) / mosix_criu::images::PAGE_BYTES, PagePlace::Store));
     }

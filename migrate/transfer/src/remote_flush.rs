@@ -33,7 +33,7 @@ pub(super) fn flush(pids: &[i32]) -> Result<()> {
         match mounts.open_written_files(*pid, &mut files) {
             // The process has exited, which has closed its files.
             Err(error) if error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH) => {}
-            result => result.with_context(|| format!("cannot find out to which files process {pid} writes"))?,
+            result => result.with_context(|| format!("cannot determine to which files process {pid} writes"))?,
         }
     }
     if files.is_empty() {
@@ -42,8 +42,8 @@ pub(super) fn flush(pids: &[i32]) -> Result<()> {
     let (sender, receiver) = mpsc::sync_channel(1);
     let flush = move || drop(sender.send(files.iter().try_for_each(File::sync_all)));
     std::thread::Builder::new().name("written".into()).spawn(flush).context("cannot start a thread")?;
-    let flushed = receiver.recv_timeout(TIMEOUT).context("the server of its files does not answer")?;
-    flushed.context("what it has written to its files cannot be stored")
+    let flushed = receiver.recv_timeout(TIMEOUT).context("a file server of the process does not answer")?;
+    flushed.context("cannot flush the file writes of the process")
 }
 
 /// Mounts, by mount ID and by device.

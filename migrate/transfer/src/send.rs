@@ -460,7 +460,7 @@ impl<'scope> Stages<'scope, '_> {
                 announce(Sent { since, record: self.record.clone() });
                 State::Sent(source)
             }
-            _ => return Err(anyhow!("CRIU took its steps in another order")),
+            _ => return Err(anyhow!("CRIU performed its steps in an unexpected order")),
         };
         Ok(())
     }
@@ -498,7 +498,7 @@ impl<'scope> Stages<'scope, '_> {
         self.record.page_bytes = copying.outlet.counters().wire_bytes;
         self.live_state.update_images(self.dir)?;
         self.raised_limits.update_images(self.dir)?;
-        let mut link = copying.outlet.into_links().pop().context("the connection has gone")?;
+        let mut link = copying.outlet.into_links().pop().context("the connection was closed")?;
         self.record.image_bytes = files::send(&mut link, self.dir).context("cannot send the images")?;
         Ok((link, copying.source))
     }

@@ -79,7 +79,7 @@ impl<'a> Changed<'a> {
 
     /// Cuts the files, or none if one cannot be opened. Call this when the process is restored and has not run yet.
     pub(super) fn cut(&self) -> Result<()> {
-        let failed = |file: &SavedFile| format!("cannot cut {}", file.path.display());
+        let failed = |file: &SavedFile| format!("cannot truncate {}", file.path.display());
         let opened: Vec<File> = self.to_cut.iter().map(|file| open(file, self.uid).with_context(|| failed(file))).collect::<Result<_>>()?;
         for (opened, file) in opened.iter().zip(&self.to_cut) {
             if opened.metadata().is_ok_and(|now| now.is_file() && now.len() > file.bytes) {
@@ -92,10 +92,10 @@ impl<'a> Changed<'a> {
     /// What has become of them, in words.
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         let all = [
-            (&self.to_cut, "cut to their size at that time: ", ""),
-            (&self.shared, "not cut, because other processes write them, too: ", ""),
-            (&self.replaced, "replaced by other files since then, and not cut: ", ""),
-            (&self.left, "written since then, and now again: ", " (--cut-files cuts them to their size at that time)"),
+            (&self.to_cut, "truncated to their saved size: ", ""),
+            (&self.shared, "not truncated, because other processes also write to them: ", ""),
+            (&self.replaced, "replaced by other files since the checkpoint, and not truncated: ", ""),
+            (&self.left, "written since the checkpoint, and will be written again: ", " (--cut-files truncates them to their saved size)"),
         ];
         all.into_iter()
             .filter(|(list, ..)| !list.is_empty())

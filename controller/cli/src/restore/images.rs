@@ -36,7 +36,7 @@ pub(super) struct Images {
 impl Images {
     /// Files are as large as they are now. CRIU makes a time namespace if there are clocks to set.
     pub(super) fn prepare(dir: &Path, manifest: &Manifest) -> Result<Self> {
-        let new = tempfile::tempdir().context("cannot make a temporary folder")?;
+        let new = tempfile::tempdir().context("cannot create a temporary directory")?;
         written::without_sizes(dir, new.path())?;
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -48,7 +48,7 @@ impl Images {
         }
         fpu::fit(new.path(), fpu::Cpu::own())?;
         let mut images = Self { dir: new, replaced: Vec::new(), copies: None, unnamed: Vec::new() };
-        images.replace_programs(dir, manifest).context("cannot give the process the programs and libraries that it had")?;
+        images.replace_programs(dir, manifest).context("cannot provide the saved programs and libraries of the process")?;
         written::accept_growth(images.dir.path())?;
         images.unnamed = unnamed::make_all(images.dir.path(), std::process::id())?;
         Ok(images)

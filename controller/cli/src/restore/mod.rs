@@ -61,7 +61,7 @@ pub(crate) struct Options {
 /// Makes a process again, and waits for its end.
 pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<ExitCode> {
     if !geteuid().is_root() {
-        bail!("only root may restore processes: images say as which user they run");
+        bail!("only root may restore processes: the images determine the user of the process");
     }
     if let Some(dir) = std::env::var_os(INIT).map(PathBuf::from) {
         return restore(options, (&dir, &Manifest::read(&dir)?), true, client, output);
@@ -74,7 +74,11 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     let taken = only_one::taken(saved, is_home);
     if let Some(taken) = taken.as_ref().filter(|taken| !options.own_pids || taken.is_same && !options.force) {
         let hint = if taken.is_same { "" } else { ", or add --own-pids" };
-        bail!("cannot restore: PID {} is in use by {}: end it, or wait until it has ended{hint}", taken.pid, clean(&taken.name));
+        bail!(
+            "cannot restore: PID {} is in use by {}: terminate that process, or wait until it exits{hint}",
+            taken.pid,
+            clean(&taken.name)
+        );
     }
     let _claim = (!options.force).then(|| only_one::claim(saved)).transpose()?;
     if taken.is_some() { in_namespace(&dir) } else { restore(options, (&dir, &manifest), false, client, output) }
@@ -117,7 +121,8 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
         .map_err(|error| files::explain(saved, error))
         .with_context(|| format!("process {} could not be restored", saved.pid))?;
     images.unnamed.clear();
-    let replaced = images.replaced.iter().map(|path| format!("{} has changed: the process keeps its own", clean(&path.to_string_lossy())));
+    let replaced =
+        images.replaced.iter().map(|path| format!("{} has changed: the process uses the saved version", clean(&path.to_string_lossy())));
     let notes: Vec<String> = changed.notes().chain(replaced).collect();
     notes.iter().for_each(|note| eprintln!("mosixctl: {note}"));
     if output.is_json() {
@@ -154,7 +159,7 @@ fn find_criu(socket: &Path, saved: &Checkpoint) -> Result<Criu> {
     let search = std::env::var_os("PATH").unwrap_or_default();
     let known = link.and_then(|link| link.canonicalize().ok()).into_iter().chain([saved.criu.clone()]);
     let found = known.chain(std::env::split_paths(&search).map(|dir| dir.join("criu"))).find(|path| path.is_file());
-    found.map(Criu::at).context("there is no criu on the PATH: start mosixd, which says where it is, or install CRIU")
+    found.map(Criu::at).context("there is no criu on the PATH: start mosixd, which knows its location, or install CRIU")
 }
 
 /// Starts this program again as the first process of new namespaces, and ends as it does.
@@ -163,7 +168,7 @@ fn in_namespace(dir: &Path) -> Result<ExitCode> {
     // A thread that has done this can start no others.
     let dir = dir.to_owned();
     let starting = thread::spawn(|| -> Result<Child> {
-        unshare(CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS).context("cannot make namespaces")?;
+        unshare(CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS).context("cannot create namespaces")?;
         let mut arguments = std::env::args_os();
         let mut command = Command::new(std::env::current_exe()?);
         command.arg0(arguments.next().unwrap_or_default()).args(arguments).env(INIT, dir);
@@ -184,7 +189,7 @@ fn expect_own(dir: &Path) -> Result<()> {
     for path in paths.iter().map(PathBuf::as_path).chain([dir]) {
         let found = fs::symlink_metadata(path)?;
         if found.uid() != 0 || found.mode() & 0o022 != 0 || found.is_symlink() {
-            bail!("{} could have been changed by others than root, who would become root with it", path.display());
+            bail!("{} could have been changed by users other than root, who could gain root privileges through it", path.display());
         }
     }
     Ok(())

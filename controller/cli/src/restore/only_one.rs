@@ -34,7 +34,7 @@ pub(super) fn claim(saved: &Checkpoint) -> Result<File> {
             Ok(_) => return Ok(file),
             Err(Errno::EAGAIN) if began.elapsed() < LOCK_PATIENCE => std::thread::sleep(LOCK_PATIENCE / 100),
             Err(Errno::EAGAIN) => {
-                bail!("process {} of {} was restored here already, and still runs: end it first", saved.pid, clean(&saved.home))
+                bail!("process {} of {} was restored here already, and still runs: terminate it first", saved.pid, clean(&saved.home))
             }
             Err(errno) => bail!("cannot lock {LOCKS}: {errno}"),
         }
@@ -47,7 +47,7 @@ pub(super) fn expect_gone(client: &Client, saved: &Checkpoint) -> Result<bool> {
     let status = match client.ask(&Request::Status) {
         Ok(Reply::Status(status)) => status,
         _ => {
-            eprintln!("mosixctl: no mosixd tells whether process {pid} of {} still runs: make sure that it does not", clean(home));
+            eprintln!("mosixctl: no mosixd can report whether process {pid} of {} still runs: make sure that it does not", clean(home));
             return Ok(true);
         }
     };
@@ -55,12 +55,12 @@ pub(super) fn expect_gone(client: &Client, saved: &Checkpoint) -> Result<bool> {
         return Ok(*home == status.this_node);
     };
     if ["up", "closed"].contains(&row.state.as_str()) {
-        bail!("{home} is up, where process {pid} may still run, or be known: restore it there, or end it and add --force");
+        bail!("{home} is up, where process {pid} may still run, or be known: restore it there, or terminate it and add --force");
     }
     // Those of a lost home run on for so long where they are guests.
     let left_s = (*lease_ms as f64 * 1.25 / 1000.0) - row.age_s.unwrap_or(f64::INFINITY);
     if left_s > 0.0 {
-        bail!("{home} has just been lost, and process {pid} may run on elsewhere for {left_s:.0} s: try again then");
+        bail!("{home} has just been lost, and process {pid} may keep running elsewhere for {left_s:.0} s: try again then");
     }
     Ok(false)
 }

@@ -94,7 +94,7 @@ fn health(model: &Model) -> Line<'static> {
 /// Time of a record, and how it is played.
 fn played(Playing { time_ms, speed, is_paused, has_ended }: Playing) -> String {
     let how = match (has_ended, is_paused) {
-        (true, _) => "end of the record".to_owned(),
+        (true, _) => "end of the recording".to_owned(),
         (_, true) => "paused".to_owned(),
         _ => format!("x{speed}"),
     };

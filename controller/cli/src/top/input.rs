@@ -102,8 +102,10 @@ impl Model {
                 self.view = View::Target { id, at };
             }
             Some(Subject::Process { id, .. }) => {
-                self.notice =
-                    Some(format!("it is a guest: move it at its home {}, or send guests away with `mosixctl node evict`", id.home));
+                self.notice = Some(format!(
+                    "the process is a guest: move it at its home {}, or send guests away with `mosixctl node evict`",
+                    id.home
+                ));
             }
             _ => self.notice = Some("select a process first (Tab)".to_owned()),
         }

@@ -35,13 +35,13 @@ pub(super) struct ReplayOptions {
     /// Play what this node has recorded; its daemon is not needed
     #[arg(long)]
     pub(super) replay: bool,
-    /// Start at this time: `2h` ago, `10:30` or `2026-12-22T10:00` [default: the last hour of the record]
+    /// Start at this time: `2h` ago, `10:30` or `2026-12-22T10:00` [default: the last hour of the recording]
     #[arg(long, value_name = "TIME", value_parser = events::parse_time, allow_hyphen_values = true, requires = "replay")]
     since: Option<u64>,
     /// Playback speed, as a multiple of real time [default: 10]
     #[arg(long, value_name = "N", value_parser = parse_speed, requires = "replay")]
     speed: Option<f64>,
-    /// Directory of the record, perhaps a copy from another machine [default: where this node's daemon keeps it]
+    /// Directory of the recording, perhaps a copy from another machine [default: where this node's daemon keeps it]
     #[arg(long, value_name = "DIR", requires = "replay")]
     dir: Option<PathBuf>,
 }
@@ -77,11 +77,11 @@ impl Player {
     pub(super) fn open(options: &ReplayOptions, is_for_one_frame: bool) -> Result<Self> {
         let dir = folder(options.dir.as_deref());
         let recording = Recording::open(&dir).with_context(|| {
-            format!("cannot play {}: is `events.replay_mib` 0 there? `--dir` names the directory of another record", dir.display())
+            format!("cannot play {}: is `events.replay_mib` 0 there? `--dir` names the directory of another recording", dir.display())
         })?;
         let end_ms = recording.end_ms();
         if options.since.is_some_and(|since| since > end_ms) {
-            bail!("nothing has been recorded since then: the record ends {}", events::time_in_words(end_ms));
+            bail!("nothing has been recorded since then: the recording ends {}", events::time_in_words(end_ms));
         }
         let usual = if is_for_one_frame { end_ms } else { end_ms.saturating_sub(LAST_MS).max(recording.time_ms()) };
         let mut player = Self { recording, end_ms, speed: options.speed.unwrap_or(SPEED), is_paused: false };

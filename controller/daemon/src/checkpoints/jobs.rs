@@ -50,8 +50,8 @@ impl Job {
     pub(super) fn bad_end(&self) -> Option<String> {
         match self.status.map(|status| status & 0x7f) {
             Some(0) => None,
-            Some(signal) => Some(format!("it was killed by signal {signal}")),
-            None => Some("it has ended, and its status is unknown".to_owned()),
+            Some(signal) => Some(format!("the process was killed by signal {signal}")),
+            None => Some("the process has exited with an unknown status".to_owned()),
         }
     }
 

@@ -76,7 +76,7 @@ impl Checkpoints {
             Ok(jobs) => (jobs, None),
             Err(error) => {
                 let why = format!("{} cannot be used: {error:#}. Repair or delete it, then run `mosixctl renew`", path.display());
-                tracing::error!("no process is saved: {why}");
+                tracing::error!("periodic checkpoints are disabled: {why}");
                 (Vec::new(), Some(why))
             }
         };
@@ -159,7 +159,7 @@ fn link_criu(config: &Config) {
         let _ = std::fs::remove_file(&link);
     }
     if let Err(error) = config.criu().and_then(|criu| Ok(std::os::unix::fs::symlink(std::path::absolute(criu)?, &link)?)) {
-        tracing::warn!("cannot make the link {}: {error:#}", link.display());
+        tracing::warn!("cannot create the link {}: {error:#}", link.display());
     }
 }
 
@@ -220,7 +220,7 @@ async fn keep(own: &Checkpoints, plan: &Plan, rule: &str, why: &str) {
 
 async fn forget(own: &Checkpoints, plan: &Plan) {
     if let Err(error) = own.remove(plan.pid).await {
-        tracing::warn!("process {} has ended, which a restart of mosixd will forget: {error:#}", plan.pid);
+        tracing::warn!("process {} has exited, but mosixd cannot record that on disk: {error:#}", plan.pid);
     }
     remove_own(own, plan).await;
 }
@@ -259,7 +259,9 @@ async fn save_again(own: &Rc<Checkpoints>, pid: i32) {
     if !job.process.lives() || own.jobs.borrow().iter().any(|job| job.plan.pid == pid && job.is_lost) {
         return;
     }
-    for (what, why, before) in [("it was not saved", &error, &job.error), ("its checkpoint was not copied", &not_copied, &job.not_copied)] {
+    for (what, why, before) in
+        [("the process was not saved", &error, &job.error), ("its checkpoint was not copied", &not_copied, &job.not_copied)]
+    {
         // Once for each reason.
         if let Some(why) = why.as_ref().filter(|_| why != before) {
             tracing::warn!(pid, "{what}: {why}");
@@ -287,7 +289,7 @@ async fn save(own: &Rc<Checkpoints>, uid: u32, plan: &Plan) -> Result<(Last, Res
     let copied = match &plan.copy_to {
         Some(other) => copies::send(&own.node, other, plan, number, bounds)
             .await
-            .map_err(|error| format!("{other} has no copy of the last one: {error:#}")),
+            .map_err(|error| format!("{other} has no copy of the last checkpoint: {error:#}")),
         None => Ok(()),
     };
     Ok((Last { number, time_ms: saved.time_ms, bytes: saved.bytes }, copied))

@@ -60,7 +60,7 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
     }
     match restore(&plan, &own.node.config.control_socket).await {
         Ok(Restored { from, notes }) => {
-            let what = notes.iter().fold(format!("it was lost, and resumes from {from}"), |all, note| format!("{all}; {note}"));
+            let what = notes.iter().fold(format!("the process was lost, and resumes from {from}"), |all, note| format!("{all}; {note}"));
             tracing::warn!(pid, "{what}");
             own.scheduler.remember(RESTORED, Some(pid as u64), what);
             match Process::with_pid(pid) {
@@ -72,7 +72,7 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
                 None => drop(own.remove(pid).await),
             }
         }
-        Err(error) => keep(&own, &plan, RESTORED, &format!("it was lost, and cannot be restored: {error:#}")).await,
+        Err(error) => keep(&own, &plan, RESTORED, &format!("the process was lost, and cannot be restored: {error:#}")).await,
     }
 }
 

@@ -74,7 +74,7 @@ pub(crate) async fn find_or_start(config: &Config, known: &[i32]) -> Result<Vec<
         } else if newest.is_none() && (is_current(&shim) || !is_checked) {
             newest = Some(shim);
         } else if let Err(error) = retire(shim).await {
-            tracing::warn!("the mosix-shim of before stays in charge, with its program and configuration: {error:#}");
+            tracing::warn!("the previous mosix-shim remains active, with its program and configuration: {error:#}");
             newest = Some(greet(config, &path).await?);
         } else if let Ok(shim) = greet(config, &path).await {
             // Without processes it has ended.
@@ -99,7 +99,7 @@ async fn is_able(config: &Config) -> bool {
         Ok(done) => String::from_utf8_lossy(&done.stderr).trim().to_owned(),
         Err(error) => format!("{error:#}"),
     };
-    tracing::error!("the new mosix-shim would not work, and the one of before stays in charge: {why}");
+    tracing::error!("the new mosix-shim would not work, and the previous one remains active: {why}");
     false
 }
 
@@ -143,7 +143,7 @@ async fn start(config: &Config) -> Result<Connected> {
             break shim;
         }
         if let Some(status) = child.try_wait()? {
-            bail!("{} ended with {status}: the lines above say why", program.display());
+            bail!("{} exited with {status}: the lines above say why", program.display());
         }
         if started.elapsed() > STARTING {
             let _ = child.kill();
@@ -239,7 +239,7 @@ fn attach(link: &Rc<Link>, connected: Connected, is_newest: bool) -> Rc<Shim> {
         if link.daemon.shims.is_stopping.get() {
             return;
         }
-        tracing::error!(pid = own.hello.pid, "the mosix-shim with the node's port has ended ({why}). Another one is started");
+        tracing::error!(pid = own.hello.pid, "the mosix-shim that owned the node's port has exited ({why}). Starting a new one");
         restart(&link).await;
     });
     shim

@@ -99,7 +99,7 @@ fn file(request: &Request) -> Response {
     }
     match FILES.iter().find(|(path, ..)| *path == request.path) {
         Some((_, kind, text)) => Response::new(kind, *text),
-        None => Response::refusal("404 Not Found", "There are only / and /metrics"),
+        None => Response::refusal("404 Not Found", "Only / and /metrics are available"),
     }
 }
 

@@ -90,7 +90,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "clocks",
             Health::Slow,
             format!(
-                "{nodes}: was suspended since boot, which ends guests and sets its monotonic clock back. Forbid it: `systemctl mask sleep.target suspend.target`"
+                "{nodes}: was suspended since boot, which kills guests and sets its monotonic clock back. Forbid it: `systemctl mask sleep.target suspend.target`"
             ),
         ),
         Problem::Release(theirs) => (
@@ -102,7 +102,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "libraries",
             Health::Missing,
             format!(
-                "{nodes}: other versions than on {own} of {}. Programs that use them cannot move: run `apt upgrade` on both",
+                "{nodes}: versions differ from those on {own}: {}. Programs that use them cannot move: run `apt upgrade` on both",
                 listed(differ)
             ),
         ),
@@ -131,13 +131,15 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "files",
             Health::Missing,
             format!(
-                "{nodes}: files in {tree} have other owners than on {own}. For NFS 4 set the same Domain in /etc/idmapd.conf of all nodes and of the server"
+                "{nodes}: files in {tree} have different owners than on {own}. For NFS 4 set the same Domain in /etc/idmapd.conf of all nodes and of the server"
             ),
         ),
         Problem::Late { tree } => (
             "files",
             Health::Missing,
-            format!("{nodes}: what others write in {tree} is seen seconds later. Mount it with actimeo=0 (/etc/fstab; unmount it first)"),
+            format!(
+                "{nodes}: writes by other nodes in {tree} become visible seconds later. Mount it with actimeo=0 (/etc/fstab; unmount it first)"
+            ),
         ),
         Problem::NotRoot { tree } => (
             "files",

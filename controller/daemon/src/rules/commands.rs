@@ -176,7 +176,7 @@ pub(crate) async fn remove(rules: &Rc<Rules>, uid: u32, ids: &[u64]) -> Result<R
     }
     take_sample(rules);
     rules.scheduler.wake();
-    save(rules, "the rules are gone").await?;
+    save(rules, "the rules are removed").await?;
     Ok(Reply::Done)
 }
 

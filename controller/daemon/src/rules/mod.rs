@@ -69,7 +69,7 @@ impl Rules {
             Ok(kept) => (kept, None),
             Err(error) => {
                 let why = format!("{} cannot be used: {error:#}. Repair or delete it, then run `mosixctl renew`", path.display());
-                tracing::error!("no rule of any user holds: {why}");
+                tracing::error!("no user rules are in effect: {why}");
                 (Kept::new(&boot), Some(why))
             }
         };

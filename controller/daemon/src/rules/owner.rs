@@ -92,7 +92,7 @@ fn find_reason(rules: &Rules, console: &mut Option<Option<Console>>, now: &Zoned
         *console = None;
         return None;
     }
-    let watch = || Console::new().inspect_err(|error| tracing::warn!("use of the console is not noticed: {error}")).ok();
+    let watch = || Console::new().inspect_err(|error| tracing::warn!("cannot detect console activity: {error}")).ok();
     let used = console.get_or_insert_with(watch).as_mut()?.last_use(&rules.node.config.guests.console)?;
     (used.elapsed() < idle).then(|| format!("the console is in use: guests may return after {} min without input", idle.as_secs() / 60))
 }

@@ -51,31 +51,37 @@ enum Place {
 pub(super) const EXIT: Description = tracepoint(
     "sched_process_exit",
     "mosix_exit",
-    "processes that ended between two samples",
-    "their last CPU time is missing in the load; what was counted for them is dropped late",
+    "processes that exited between two samples",
+    "their final CPU time is missing from the load, and their counters are removed late",
 );
 
 /// The socket hooks of Linux 6.3.
 const SOCKETS: [Description; 2] = [
     tracepoint("sock_send_length", "mosix_socket_send", "bytes and messages sent through Unix, TCP and UDP sockets", BY_FUNCTIONS),
-    tracepoint("sock_recv_length", "mosix_socket_receive", "bytes and messages received through sockets, and from whom", BY_FUNCTIONS),
+    tracepoint("sock_recv_length", "mosix_socket_receive", "bytes and messages received through sockets, and their senders", BY_FUNCTIONS),
 ];
-const BY_FUNCTIONS: &str = "the exits of the protocols' functions, where they work";
+const BY_FUNCTIONS: &str = "return hooks on the protocol functions, where available";
 
 /// What takes their place before.
 const PROTOCOLS: [Description; 10] = [
-    function("fexit/unix_stream_sendmsg", "mosix_unix_stream_send", &["unix_stream_sendmsg"], "what Unix streams send", UNKNOWN),
-    function("fexit/unix_stream_recvmsg", "mosix_unix_stream_receive", &["unix_stream_recvmsg"], "what Unix streams receive", UNKNOWN),
+    function("fexit/unix_stream_sendmsg", "mosix_unix_stream_send", &["unix_stream_sendmsg"], "data sent on Unix stream sockets", UNKNOWN),
+    function(
+        "fexit/unix_stream_recvmsg",
+        "mosix_unix_stream_receive",
+        &["unix_stream_recvmsg"],
+        "data received on Unix stream sockets",
+        UNKNOWN,
+    ),
     function("fexit/unix_dgram_sendmsg", "mosix_unix_datagram_send", &["unix_dgram_sendmsg"], "Unix datagrams sent", UNKNOWN),
     function("fexit/unix_dgram_recvmsg", "mosix_unix_datagram_receive", &["unix_dgram_recvmsg"], "Unix datagrams received", UNKNOWN),
-    function("fexit/tcp_sendmsg", "mosix_tcp_send", &["tcp_sendmsg"], "what is sent over TCP, but for sendfile", UNKNOWN),
-    function("fexit/tcp_recvmsg", "mosix_tcp_receive", &["tcp_recvmsg"], "what is received over TCP", UNKNOWN),
-    function("fexit/udp_sendmsg", "mosix_udp_send", &["udp_sendmsg"], "what is sent over UDP and IPv4", UNKNOWN),
-    function("fexit/udp_recvmsg", "mosix_udp_receive", &["udp_recvmsg"], "what is received over UDP and IPv4", UNKNOWN),
-    function("fexit/udpv6_sendmsg", "mosix_udp6_send", &["udpv6_sendmsg"], "what is sent over UDP and IPv6", UNKNOWN),
-    function("fexit/udpv6_recvmsg", "mosix_udp6_receive", &["udpv6_recvmsg"], "what is received over UDP and IPv6", UNKNOWN),
+    function("fexit/tcp_sendmsg", "mosix_tcp_send", &["tcp_sendmsg"], "data sent over TCP, except by sendfile", UNKNOWN),
+    function("fexit/tcp_recvmsg", "mosix_tcp_receive", &["tcp_recvmsg"], "data received over TCP", UNKNOWN),
+    function("fexit/udp_sendmsg", "mosix_udp_send", &["udp_sendmsg"], "data sent over UDP (IPv4)", UNKNOWN),
+    function("fexit/udp_recvmsg", "mosix_udp_receive", &["udp_recvmsg"], "data received over UDP (IPv4)", UNKNOWN),
+    function("fexit/udpv6_sendmsg", "mosix_udp6_send", &["udpv6_sendmsg"], "data sent over UDP (IPv6)", UNKNOWN),
+    function("fexit/udpv6_recvmsg", "mosix_udp6_receive", &["udpv6_recvmsg"], "data received over UDP (IPv6)", UNKNOWN),
 ];
-const UNKNOWN: &str = "nothing: who talks that way is not known";
+const UNKNOWN: &str = "nothing: this traffic is not measured";
 
 const DATAGRAM: Description = tracepoint(
     "skb_copy_datagram_iovec",
@@ -86,10 +92,16 @@ const DATAGRAM: Description = tracepoint(
 
 /// Since Linux 6.16 or so pipes without a name have functions of their own, which those with a name call.
 const PIPES: [Description; 2] = [
-    function("fexit/pipe_read", "mosix_pipe_read", &["anon_pipe_read", "pipe_read"], "reads of pipes, and of whom", BY_CALLS),
-    function("fexit/pipe_write", "mosix_pipe_write", &["anon_pipe_write", "pipe_write"], "writes of pipes", BY_CALLS),
+    function(
+        "fexit/pipe_read",
+        "mosix_pipe_read",
+        &["anon_pipe_read", "pipe_read"],
+        "reads from pipes, and the writers of the data",
+        BY_CALLS,
+    ),
+    function("fexit/pipe_write", "mosix_pipe_write", &["anon_pipe_write", "pipe_write"], "writes to pipes", BY_CALLS),
 ];
-const BY_CALLS: &str = "sys_exit: every system call is looked at";
+const BY_CALLS: &str = "sys_exit: every system call is inspected";
 
 const CALLS: Description = tracepoint(
     "sys_exit",
@@ -124,7 +136,7 @@ pub(crate) fn iterator(why_not: Option<String>) -> HookState {
         hook: "iter/task",
         measures: "CPU, waiting, switches, faults and memory of every process, in one pass",
         why_not,
-        instead: "the same from /proc at more than ten times the price, without what ended threads waited and switched",
+        instead: "the same from /proc at more than ten times the cost, without the wait times and context switches of exited threads",
     }
 }
 

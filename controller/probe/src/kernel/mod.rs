@@ -113,7 +113,7 @@ impl BpfCollector {
         let program = program(&mut self.ebpf)?;
         let id = program.attach().map_err(|error| ProbeError::bpf("attaching it", &error))?;
         let link = program.take_link(id).map_err(|error| ProbeError::bpf("attaching it", &error))?;
-        link.into_file().map_err(|error| ProbeError::bpf("making an iterator", &error))
+        link.into_file().map_err(|error| ProbeError::bpf("creating an iterator", &error))
     }
 
     /// A wrong offset shows here: this process knows itself.

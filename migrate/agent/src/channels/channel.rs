@@ -77,7 +77,7 @@ impl Channel {
         let (ours, theirs) = match spec.direction {
             Direction::Both(socket) => socket_pair::make(socket)?,
             Direction::Input | Direction::Output => {
-                let (read, write) = pipe2(OFlag::O_CLOEXEC).context("cannot make a pipe")?;
+                let (read, write) = pipe2(OFlag::O_CLOEXEC).context("cannot create a pipe")?;
                 if spec.direction == Direction::Input { (write, read) } else { (read, write) }
             }
         };

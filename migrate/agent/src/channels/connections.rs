@@ -55,7 +55,7 @@ impl Channels {
         if inodes.is_empty() {
             return Ok(());
         }
-        let found = connections(&inodes).context("cannot see its sockets")?;
+        let found = connections(&inodes).context("cannot list the guest's sockets")?;
         // CRIU would wait for them for ever.
         if found.values().flat_map(|socket| &socket.waiting).any(|waiting| !unpaired.contains(waiting)) {
             bail!(MoveError::transient("a Unix connection within the group is not accepted yet; try again in a moment"));
@@ -89,7 +89,7 @@ impl Channels {
             let inode = u32::try_from(nix::sys::stat::fstat(&accepted)?.st_ino)?;
             let is_partner = |ours: u32| partners.get(&ours).is_some_and(|socket| socket.partner == Some(inode));
             let channel = self.all.iter_mut().find(|channel| channel.unknown_partner().is_some_and(is_partner));
-            let channel = channel.context("a connection that nobody made waits to be accepted")?;
+            let channel = channel.context("a connection from an unknown client is waiting to be accepted")?;
             let socket = channel.socket().context("a connection without a socket")?;
             channel.renew(&accepted, listener.connect(socket)?)?;
             renewed.push((listener.id, channel.id()));

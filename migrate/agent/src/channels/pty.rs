@@ -274,7 +274,9 @@ fn open_master() -> Result<PtyMaster> {
 
 fn number_of(master: &PtyMaster) -> Result<u32> {
     let path = ptsname_r(master)?;
-    path.strip_prefix("/dev/pts/").and_then(|number| number.parse().ok()).with_context(|| format!("{path} is no pseudo-terminal's name"))
+    path.strip_prefix("/dev/pts/")
+        .and_then(|number| number.parse().ok())
+        .with_context(|| format!("{path} is not the name of a pseudo-terminal"))
 }
 
 /// Gives the terminal to a group, for a process of its session. One that is not here (a shell's that stayed at home) is stood for by the session leader's.

@@ -24,7 +24,7 @@ const STREAM_BUFFER_BYTES: usize = 64 << 10;
 pub(crate) fn make(socket: Socket) -> Result<(OwnedFd, OwnedFd)> {
     let socket_type = SockType::try_from(socket.socket_type).context("a socket of an unknown type")?;
     let made = as_user(socket.peer, || socketpair(AddressFamily::Unix, socket_type, None, SockFlag::SOCK_CLOEXEC))?;
-    let (ours, theirs) = made.context("cannot make a pair of sockets")?;
+    let (ours, theirs) = made.context("cannot create a pair of sockets")?;
     bound(&ours, socket)?;
     Ok((ours, theirs))
 }
@@ -32,9 +32,9 @@ pub(crate) fn make(socket: Socket) -> Result<(OwnedFd, OwnedFd)> {
 /// Does something as another user and group: the kernel notes who makes a connection, and tells whoever asks (`SO_PEERCRED`). There is one thread, and it has
 /// nothing else to do meanwhile.
 pub(crate) fn as_user<T>((user, group): (u32, u32), act: impl FnOnce() -> T) -> Result<T> {
-    setegid(Gid::from_raw(group)).and_then(|()| seteuid(Uid::from_raw(user))).context("cannot act for another user")?;
+    setegid(Gid::from_raw(group)).and_then(|()| seteuid(Uid::from_raw(user))).context("cannot switch to another user's credentials")?;
     let result = act();
-    seteuid(Uid::from_raw(0)).and_then(|()| setegid(Gid::from_raw(0))).context("cannot be root again")?;
+    seteuid(Uid::from_raw(0)).and_then(|()| setegid(Gid::from_raw(0))).context("cannot restore root credentials")?;
     // Forgotten with each change of the user.
     set_pdeathsig(Signal::SIGKILL)?;
     Ok(result)
@@ -62,7 +62,7 @@ pub(crate) fn set_mode(theirs: &OwnedFd, replaced: &Replaced) -> Result<()> {
 
 /// All that has not been read of a socket, and stays there.
 pub(crate) fn look(kind: Socket, socket: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
-    sys::look_from(socket, Some(0)).context("cannot look at what a socket has")?;
+    sys::look_from(socket, Some(0)).context("cannot peek at the data queued on a socket")?;
     let mut found = Vec::new();
     while let Received::Bytes(bytes) = kind.look(socket, CHUNK_BYTES) {
         found.push(bytes);

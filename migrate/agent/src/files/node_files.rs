@@ -25,7 +25,7 @@ const SYS: &str = "/sys";
 /// Keeps the files that `setup` names reachable, and changes it to their new paths. To be called once, before home's trees are mounted.
 pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
     // Images are in `STATE_DIR/images/NAME`; the caches of CRIU and the images of later moves are in the same state directory.
-    let state_dir = Path::new(&setup.images_dir).ancestors().nth(2).context("the directory for images is in no state directory")?;
+    let state_dir = Path::new(&setup.images_dir).ancestors().nth(2).context("the image directory is not in a state directory")?;
     let cgroups =
         setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new).filter(|path| !path.starts_with(SYS));
     let spill = Some(Path::new(SPILL_PARENT)).filter(|dir| dir.is_dir());

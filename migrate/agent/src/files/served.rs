@@ -75,14 +75,14 @@ impl Files {
         if setup.served.is_empty() && !has_trees {
             return Ok(Default::default());
         }
-        reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+        reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
         let Home { stream, files: own, shim } = home;
-        let home = stream.context("the guest has files that stay at home, and there is no way there")?;
+        let home = stream.context("the guest has files that stay at home, and there is no connection to home")?;
         if has_trees {
             node_files::keep(setup)?;
         }
         let served = std::mem::take(&mut setup.served);
-        let cannot = "cannot make a file system for home's files";
+        let cannot = "cannot create a file system for home's files";
         let places = places(&served);
         let count = places.iter().max().map_or(0, |last| last + 1);
         let (mounts, devices): (Vec<Mount>, Vec<OwnedFd>) = (0..count).map(|_| Mount::make()).collect::<Result<_, _>>().context(cannot)?;
@@ -92,7 +92,7 @@ impl Files {
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
         let (pid_requests, pid_fence) = fence::pair()?;
-        match sys::fork().context("cannot make a server of home's files")? {
+        match sys::fork().context("cannot create the server for home's files")? {
             Fork::Child => {
                 drop((ours, mounts, tree_mount, fence));
                 let (folders, is_root) = (layout.served(), trees.is_root);
@@ -191,7 +191,7 @@ impl Files {
     /// The guest is restored, and still: it may run only if home guards all files that it has mapped shared.
     pub(crate) fn claim_mappings(&self, pids: &[i32], is_home: bool) -> Result<()> {
         if let Some(name) = pids.iter().filter(|_| !is_home).find_map(|pid| self.unserved_memory(*pid)) {
-            bail!("it has {name} mapped, and its home does not serve /dev/shm to this node: add that to `files.home_trees`");
+            bail!("the process has {name} mapped, and its home does not serve /dev/shm to this node: add that to `files.home_trees`");
         }
         Ok(self.trees_device.map_or(Ok(()), |device| mosix_files::trees::claim_mappings_of(pids, device))?)
     }
@@ -237,10 +237,10 @@ impl Files {
     /// The same before the guest goes on elsewhere, where nobody would tell it of an error.
     pub(crate) fn store_all(&mut self) -> Result<()> {
         let is_whole = self.fence.as_mut().map_or(Ok(true), |fence| fence.is_whole(self.timeout));
-        if is_whole.context("what the guest has written does not reach home")? {
+        if is_whole.context("cannot flush the guest's writes to home")? {
             return Ok(());
         }
-        bail!("home could not write all that it has written to a file, and it does not know that yet: it moves when it has closed the file")
+        bail!("a write to a file failed at home, and the process has not received the error yet: it can move when it has closed the file")
     }
 
     /// See [`Orders::refresh`].

@@ -62,7 +62,10 @@ impl HomeMemory {
             let paths = objects.iter().map(|object| Ok((object.key.clone(), self.open_original(object)?))).collect::<Result<_>>()?;
             return Ok(redirect(images_dir, &paths).map(drop)?);
         }
-        ensure!(self.to_server.is_some(), "it shares semaphores with its home, which this node can serve only together with home's files");
+        ensure!(
+            self.to_server.is_some(),
+            "the process shares semaphores with its home, which this node can serve only together with home's files"
+        );
         files.attach(objects.iter().map(|object| object.original.clone()).collect()).context("its home cannot serve its semaphores")?;
         crate::workshop::create(Path::new(STAND_INS))?;
         let mut paths = BTreeMap::new();
@@ -117,7 +120,7 @@ impl HomeMemory {
     /// The supervisor has ended, with the userfaultfds of the guest's forked processes. If any process is left, it must not run on.
     pub(crate) fn server_has_ended(&mut self, guest: &Freezer) -> Result<()> {
         self.fence = None;
-        guest.kill().context("cannot end a guest whose semaphores are not served")
+        guest.kill().context("cannot kill a guest whose semaphores are not served")
     }
 
     /// CRIU is about to resume the guest: keeps it from running until [`Self::arm`].

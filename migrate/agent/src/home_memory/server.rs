@@ -78,7 +78,7 @@ impl Ends {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) if server.faults.interests().next().is_some() => {
-                    eprintln!("mosix-agent: the guest ends, because its semaphores cannot be served: {error:#}");
+                    eprintln!("mosix-agent: the guest is terminated, because its semaphores cannot be served: {error:#}");
                     // Before the userfaultfds are closed. This reaches all processes of the namespace but init and the caller.
                     let _ = mosix_sys::sys::kill(-1, libc::SIGKILL);
                     return;

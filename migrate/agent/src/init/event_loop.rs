@@ -50,7 +50,7 @@ impl Agent {
             self.finish_refresh()?;
         }
         if self.migration.is_running() && !ready.control && self.control.silence() > Duration::from_millis(self.setup.silence_ms) {
-            bail!("mosix-shim is silent, so the guest has no home any more");
+            bail!("mosix-shim is not responding, so the guest has lost contact with its home");
         }
         if ready.parent {
             self.receive_from_parent()?;

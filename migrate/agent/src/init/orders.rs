@@ -19,7 +19,7 @@ impl Agent {
         match self.control.hear() {
             Ok(order) => self.admit(order)?,
             Err(ProtocolError::Io(error)) if error.kind() == ErrorKind::UnexpectedEof => self.migration.end(),
-            Err(error) => return Err(error).context("mosix-shim has gone"),
+            Err(error) => return Err(error).context("mosix-shim has disconnected"),
         }
         while let Some(order) = self.migration.next_postponed() {
             self.admit(order)?;
@@ -51,7 +51,7 @@ impl Agent {
     /// The file server's socket is readable: a refresh is complete, or the server has exited.
     pub(super) fn finish_refresh(&mut self) -> Result<()> {
         if !self.files.is_refreshing() {
-            bail!("what serves home's files has ended");
+            bail!("the server of home's files has exited");
         }
         self.files.await_refresh(&mut self.control)?;
         self.execute_covered()?;
@@ -159,7 +159,7 @@ impl Agent {
             | ToAgent::Memory(_)
             | ToAgent::Restore { .. }
             | ToAgent::Commit
-            | ToAgent::Thaw) => bail!("order {other:?} does not fit the phase {phase:?}"),
+            | ToAgent::Thaw) => bail!("order {other:?} is invalid in phase {phase:?}"),
         }
         Ok(())
     }

@@ -72,7 +72,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
 fn prepare_namespaces(setup: &Setup) -> Result<()> {
     const NONE: Option<&str> = None;
     // Not private: what the node mounts later must be seen here, or an automounted folder ends in ELOOP.
-    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot keep the guest's mounts from the node")?;
+    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot isolate the guest's mounts from the node")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), "/proc", Some("proc"), flags, NONE).context("cannot mount /proc")?;
     // Of its own, so that its terminals can have the numbers that they have at home.

@@ -23,7 +23,7 @@ pub(crate) fn set(offsets: ClockOffsets) -> Result<()> {
     sys::unshare_time()?;
     // A new one begins with those of ours.
     let own = fs::read_to_string(OFFSETS).with_context(|| format!("cannot read {OFFSETS}"))?;
-    let text = lines(&own, offsets).with_context(|| format!("{OFFSETS} is not as this version knows it: {own:?}"))?;
+    let text = lines(&own, offsets).with_context(|| format!("{OFFSETS} has an unknown format: {own:?}"))?;
     fs::write(OFFSETS, text).with_context(|| format!("cannot write {OFFSETS}"))
 }
 

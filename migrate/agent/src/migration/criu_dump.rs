@@ -101,14 +101,16 @@ pub(crate) fn all_are_dumped(freezer: &Freezer, images_dir: &str) -> Result<()> 
 /// Home has the locks in its trees for this node; a process that is split off cannot take them along.
 pub(crate) fn has_no_locks(freezer: &Freezer) -> Result<()> {
     if let Some(path) = locked_file(&freezer.members()) {
-        bail!("it has locked {path}, or shares it after its deletion, and that stays at home: it can move when it has given that back");
+        bail!(
+            "the process has locked {path}, or shares it after its deletion, and the file stays at home: the process can move when it has released the file"
+        );
     }
     Ok(())
 }
 
 /// mosix-shim has gone when the copy may be started any moment. The original must not run beside it, not even until it ends with this agent.
 pub(crate) fn end_held() -> ! {
-    eprintln!("mosix-agent: mosix-shim has gone, and has what it needs to start the process elsewhere");
+    eprintln!("mosix-agent: mosix-shim has disconnected after receiving everything needed to start the process elsewhere");
     std::process::exit(1)
 }
 

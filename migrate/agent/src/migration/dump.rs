@@ -173,13 +173,13 @@ impl Agent {
             }
             match self.control.hear() {
                 Err(_) if is_held => criu_dump::end_held(),
-                Err(error) => bail!("mosix-shim has gone: {error}"),
+                Err(error) => bail!("mosix-shim has disconnected: {error}"),
                 Ok(ToAgent::GoOn { veto }) => return veto.map_or(Ok(()), |why| Err(anyhow!(why))),
                 // These do not touch the guest.
                 Ok(order @ (ToAgent::Beat | ToAgent::Processes(_))) => self.execute(order)?,
                 Ok(order @ (ToAgent::Kill | ToAgent::Abort)) => {
                     self.migration.postpone(order);
-                    bail!("the guest is to end");
+                    bail!("the guest is being terminated");
                 }
                 // Input and signals that are under way must reach the guest before it is stopped.
                 Ok(order) if guest_runs && order.is_daily() => {

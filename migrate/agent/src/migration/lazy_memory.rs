@@ -47,13 +47,14 @@ impl LazyMemory {
             Ok(LazyProcess { pid, store: stores.join(parent::pages(store.pages_id)), runs })
         };
         let processes = later.into_iter().map(process).collect::<Result<Vec<_>>>()?;
-        let filling = lazy::serve(images_dir, processes, limit, Some(Box::new(keeper.keep()))).context("cannot supply its memory")?;
+        let filling =
+            lazy::serve(images_dir, processes, limit, Some(Box::new(keeper.keep()))).context("cannot supply the guest's memory")?;
         Ok(Some(Self { filling, keeper }))
     }
 
     /// Everything is restored and waits for the word: the time can be used.
     pub(crate) fn begin(&self) -> Result<()> {
-        self.filling.begin().context("what supplies its memory has ended")
+        self.filling.begin().context("the guest's page server has exited")
     }
 
     /// After the start of the guest: waits until everything is in.
@@ -66,7 +67,7 @@ impl LazyMemory {
                 self.keeper.release();
                 Ok(report)
             }
-            Err(unfinished) => Err(anyhow!("the memory of the guest cannot be supplied, so it ends: {unfinished}")),
+            Err(unfinished) => Err(anyhow!("the memory of the guest cannot be supplied, so the guest is terminated: {unfinished}")),
         }
     }
 }

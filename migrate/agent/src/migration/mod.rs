@@ -70,7 +70,7 @@ impl Migration {
         if !matches!(setup.supply, Supply::Store { .. }) {
             return Ok(Self::default());
         }
-        reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+        reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
         Ok(Self { keeper: Some(Keeper::start()?), ..Self::default() })
     }
 

@@ -79,7 +79,7 @@ impl Agent {
                 self.send(FromAgent::Filled)
             }
             // After a veto CRIU kills the processes, and the parent reports the failure.
-            RestoreEvent::Abort => self.parent.send(&ParentOrder::Veto("home gave the move up".into())),
+            RestoreEvent::Abort => self.parent.send(&ParentOrder::Veto("home aborted the move".into())),
             RestoreEvent::Failed { error, never_ran } => {
                 let why = self.migration.veto.take(error).encode();
                 self.send(FromAgent::Failed { why, never_ran })?;
@@ -101,7 +101,7 @@ impl Agent {
     }
 
     fn start_criu(&mut self, carried: Carried) -> Result<()> {
-        ancestors::reserve_numbers(&self.setup, carried.max_tid).context("cannot keep the guest's numbers free")?;
+        ancestors::reserve_numbers(&self.setup, carried.max_tid).context("cannot reserve the guest's PIDs")?;
         self.migration.begin_restore(carried.unread, carried.served.clone());
         // Pipes are filled before anything runs, because the guest may write to them, too.
         let piped = self.migration.take_unread(|id| self.channels.is_input_pipe(id));

@@ -29,7 +29,7 @@ pub(crate) fn start(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Resu
     setns(init, sys::guest_namespaces()).context("cannot enter the guest's namespaces")?;
     let mut setup = setup.clone();
     relocate_setup(&mut setup);
-    match sys::fork().context("cannot start a process among the guest's")? {
+    match sys::fork().context("cannot start a helper process in the guest's namespaces")? {
         Fork::Child => {
             let code = match work(control, &setup, spec) {
                 Ok(()) => 0,
@@ -42,7 +42,7 @@ pub(crate) fn start(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Resu
         }
         Fork::Parent(pid) => {
             drop(control);
-            waitpid(pid, None).context("waiting for the process among the guest's")?;
+            waitpid(pid, None).context("waiting for the helper process in the guest's namespaces")?;
             Ok(())
         }
     }
@@ -64,7 +64,7 @@ fn work(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
             // What is for the process goes to the guest's own agent.
             Ok(_) => {}
             Err(ProtocolError::Io(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
-            Err(error) => return Err(error).context("mosix-shim has gone"),
+            Err(error) => return Err(error).context("mosix-shim has disconnected"),
         }
     }
 }
@@ -122,7 +122,7 @@ fn served(pids: &[i32], files: &[ServedSpec]) -> Result<Vec<Placed>> {
                 Some(&file.key) == key.as_ref() && (!file.stream || flags.is_some_and(|flags| flags & libc::O_ACCMODE == file.access))
             };
             let Some(file) = files.iter().find(is_it) else { continue };
-            let process = pidfd_open(Pid::from_raw(pid).context("it has just ended")?, PidfdFlags::empty())?;
+            let process = pidfd_open(Pid::from_raw(pid).context("the process has just ended")?, PidfdFlags::empty())?;
             // What serves it settles everything with home when a descriptor is closed.
             drop(pidfd_getfd(process, fd, PidfdGetfdFlags::empty())?);
             placed.push(Placed { file: file.id, pid, fd, anew: false, locks: false });
@@ -133,13 +133,13 @@ fn served(pids: &[i32], files: &[ServedSpec]) -> Result<Vec<Placed>> {
 
 fn wait_for_word(control: &mut Control, moment: Moment) -> Result<()> {
     loop {
-        let order = control.hear().context("mosix-shim has gone");
+        let order = control.hear().context("mosix-shim has disconnected");
         if order.is_err() && matches!(moment, Moment::Held { .. }) {
             criu_dump::end_held();
         }
         match order? {
             ToAgent::GoOn { veto } => return veto.map_or(Ok(()), |why| Err(anyhow!(why))),
-            ToAgent::Kill | ToAgent::Abort => bail!("the process is to end"),
+            ToAgent::Kill | ToAgent::Abort => bail!("the process is being terminated"),
             _ => {}
         }
     }

@@ -27,7 +27,7 @@ impl Keeper {
     /// Forks it. The caller must have one thread, and nothing that a child must not have but descriptors.
     pub(crate) fn start() -> Result<Self> {
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        match sys::fork().context("cannot make a keeper")? {
+        match sys::fork().context("cannot start the process that keeps userfaultfds open")? {
             Fork::Child => {
                 drop(ours);
                 let Err(error) = hold(&theirs);
@@ -35,7 +35,7 @@ impl Keeper {
                 std::process::exit(1)
             }
             Fork::Parent(pid) => {
-                let pid = Pid::from_raw(pid.as_raw()).context("a child without a number")?;
+                let pid = Pid::from_raw(pid.as_raw()).context("the child process has no PID")?;
                 Ok(Self { process: pidfd_open(pid, PidfdFlags::empty())?, socket: Arc::new(ours) })
             }
         }

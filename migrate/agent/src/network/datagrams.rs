@@ -233,9 +233,9 @@ impl Datagrams {
     /// Whether all its connections can be made again.
     pub(crate) fn check(&self) -> Result<()> {
         let inodes: Vec<u32> = self.own.iter().map(|own| own.inode).collect();
-        let found = if inodes.is_empty() { return Ok(()) } else { connections(&inodes).context("cannot see its sockets")? };
+        let found = if inodes.is_empty() { return Ok(()) } else { connections(&inodes).context("cannot list the guest's sockets")? };
         if found.values().flat_map(|socket| &socket.callers).any(|caller| !inodes.contains(caller)) {
-            bail!("it has connected two of its sockets for datagrams here: it can move when it has closed them");
+            bail!("the process has connected two of its datagram sockets here: it can move when it has closed them");
         }
         Ok(())
     }

@@ -111,6 +111,6 @@ impl Listener {
             self.address.connect(&ours)?;
             nix::Result::Ok(ours)
         })?
-        .context("the guest takes no connections there any more")
+        .context("the guest no longer accepts connections at that address")
     }
 }

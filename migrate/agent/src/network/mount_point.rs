@@ -24,7 +24,7 @@ impl Place {
     /// Makes the file, if there is nothing at `path` or one of these.
     pub(super) fn take(path: &Path, user: (u32, u32)) -> Result<Self> {
         let lock = socket_pair::as_user(user, || open(path).map_or_else(|| make(path), Ok))??;
-        lock.try_lock_shared().context("it is just being removed")?;
+        lock.try_lock_shared().context("the mount point is being removed")?;
         Ok(Self { path: path.to_owned(), user, lock })
     }
 }

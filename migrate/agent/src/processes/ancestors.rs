@@ -43,7 +43,7 @@ pub(crate) fn start(setup: &Setup, terminal: Option<&Terminal>, pipes: Vec<(Stri
     }
     let needs_leader = setup.sid > 1 && setup.sid != setup.pid && setup.sid != setup.ppid;
     let number = if needs_leader { setup.sid } else { parent_number(setup)? };
-    match sys::fork_as(number).with_context(|| format!("cannot make a process with the number {number}"))? {
+    match sys::fork_as(number).with_context(|| format!("cannot create a process with PID {number}"))? {
         Fork::Parent(_) => Ok(Link::new(ours)),
         Fork::Child => {
             drop(ours);
@@ -74,7 +74,7 @@ fn as_child(setup: &Setup, is_leader: bool, link: Link, ends: Ends) -> Result<()
 fn lead(setup: &Setup, link: Link, ends: Ends) -> Result<()> {
     setsid()?;
     take_terminal(&ends)?;
-    match sys::fork_as(parent_number(setup)?).with_context(|| format!("cannot make a parent with the number {}", setup.ppid))? {
+    match sys::fork_as(parent_number(setup)?).with_context(|| format!("cannot create a parent process with PID {}", setup.ppid))? {
         Fork::Child => be_parent(setup, link, ends),
         Fork::Parent(_) => {
             drop((link, ends));
@@ -88,7 +88,7 @@ fn lead(setup: &Setup, link: Link, ends: Ends) -> Result<()> {
 }
 
 fn be_parent(setup: &Setup, link: Link, ends: Ends) -> Result<()> {
-    reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+    reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
     if setup.sid == setup.ppid && setup.sid > 1 {
         setsid()?;
         take_terminal(&ends)?;
@@ -100,7 +100,7 @@ fn be_parent(setup: &Setup, link: Link, ends: Ends) -> Result<()> {
 
 /// The number of the guest's parent; if that is init, one that the guest hardly has.
 pub(crate) fn parent_number(setup: &Setup) -> Result<i32> {
-    if setup.ppid > 1 { Ok(setup.ppid) } else { Ok(largest_number().context("cannot read the largest process number")? - 2) }
+    if setup.ppid > 1 { Ok(setup.ppid) } else { Ok(largest_number().context("cannot read the maximum PID")? - 2) }
 }
 
 pub(crate) fn largest_number() -> io::Result<i32> {
@@ -109,7 +109,7 @@ pub(crate) fn largest_number() -> io::Result<i32> {
 
 fn take_terminal(ends: &Ends) -> Result<()> {
     match &ends.terminal {
-        Some(slave) => sys::take_terminal(slave.as_fd()).context("cannot make the terminal the controlling one"),
+        Some(slave) => sys::take_terminal(slave.as_fd()).context("cannot set the controlling terminal"),
         None => Ok(()),
     }
 }

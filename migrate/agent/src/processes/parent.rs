@@ -101,7 +101,7 @@ impl Link {
         // If the other end has closed with unread packets, the kernel reports that once, before its last messages.
         let length = receive().or_else(|errno| if errno == nix::errno::Errno::ECONNRESET { receive() } else { Err(errno) })?;
         if length == 0 {
-            return Err(anyhow!("the other end has gone"));
+            return Err(anyhow!("the peer has disconnected"));
         }
         postcard::from_bytes(buffer.get(..length).unwrap_or_default()).context("malformed packet")
     }

@@ -34,7 +34,7 @@ impl ParentLink {
     }
 
     pub(crate) fn send(&self, order: &ParentOrder) -> Result<()> {
-        self.link.as_ref().context("the guest's parent has gone")?.send(order)
+        self.link.as_ref().context("the guest's parent has exited")?.send(order)
     }
 
     /// Returns `None` if the parent has exited.

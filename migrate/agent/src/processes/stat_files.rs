@@ -39,7 +39,7 @@ fn directory() -> PathBuf {
 /// Forks the server. The caller must have one thread. A node without FUSE shows the kernel's files.
 pub(crate) fn start(setup: &Setup) -> Result<()> {
     let Ok((system, device)) = Mount::make() else { return Ok(()) };
-    reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+    reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
     if let Fork::Child = sys::fork()? {
         std::process::exit(i32::from(serve(device).inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }

@@ -47,7 +47,7 @@ fn replace(notifier: &Notifier, call: &Held, fd: i32) -> Result<()> {
     if own.path_bytes().or(own.abstract_name()).is_some_and(|name| !name.is_empty()) || getpeername(&old).is_ok() {
         return Ok(());
     }
-    let flags = examine::flags(call.tid, fd).context("it was closed meanwhile")?;
+    let flags = examine::flags(call.tid, fd).context("the socket has been closed")?;
     let blocking = if flags & libc::O_NONBLOCK == 0 { SocketFlags::empty() } else { SocketFlags::NONBLOCK };
     let new = socket_with(AddressFamily::UNIX, socket_type(&old)?, blocking | SocketFlags::CLOEXEC, None)?;
     setsockopt(&new, PassCred, &getsockopt(&old, PassCred)?)?;

@@ -141,7 +141,9 @@ impl Recalls {
             return Ok((Self { is_home, ..Self::default() }, Vec::new()));
         };
         if park::own_filters("self") > 0 {
-            bail!("mosix-shim runs under a seccomp filter, so it could not send a guest on: remove the filter from its service");
+            bail!(
+                "mosix-shim runs under a seccomp filter, so it could not move a guest to another node: remove the filter from its service"
+            );
         }
         let fifos = (!is_home && files.has_direct).then(fifos::Watch::new);
         let bell = register::create().context("cannot create the register of held calls")?;
@@ -182,7 +184,7 @@ impl Recalls {
     /// The images are complete, and CRIU has not begun: gives it the filter's program.
     pub(crate) fn prepare(&mut self, setup: &Setup, placed: &[Placed]) -> Result<()> {
         let Some(program) = self.program.take() else {
-            ensure!(!self.memory.has_stand_ins(), "it shares semaphores with its home, which needs the patched CRIU on this node");
+            ensure!(!self.memory.has_stand_ins(), "the process shares semaphores with its home, which needs the patched CRIU on this node");
             return Ok(());
         };
         let images = Path::new(&setup.images_dir);

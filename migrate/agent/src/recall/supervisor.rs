@@ -69,7 +69,7 @@ impl PendingProgram {
         let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
         let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
         let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.addresses(Kind::Values));
-        ensure!(program.len() <= MAX_PROGRAM_BYTES, "it has too many semaphores for a seccomp filter");
+        ensure!(program.len() <= MAX_PROGRAM_BYTES, "the process has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
         Ok(())
     }
@@ -102,7 +102,7 @@ pub(super) fn start(
     files: FileLayout,
 ) -> Result<((String, OwnedFd), Option<PendingProgram>)> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    reserve_numbers(setup, setup.pid).context("cannot keep the guest's numbers free")?;
+    reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
     let handover = Handover::new(&ours, if site.criu_installs_filter { setup.pid } else { parent_number(setup)? })?;
     if let Fork::Child = sys::fork()? {
         let served = serve(setup, site, &ours, handover, &network, helpers);

@@ -57,7 +57,7 @@ pub fn prepare(dir: &Path, streams: &[String]) -> Result<(), ImageError> {
     while let Some(record) = image.raw_record()? {
         match edited(record, streams).and_then(|record| without_contents(record, &mut provided)) {
             Some(record) => builder.add_raw(&record),
-            None => return Err(image.malformed("a file of it is malformed".into())),
+            None => return Err(image.malformed("a file entry is malformed".into())),
         }
     }
     builder.write(&path)

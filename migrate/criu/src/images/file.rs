@@ -121,7 +121,7 @@ impl Image {
         }
         let at = self.at;
         let Some(length) = self.take() else {
-            return Err(self.malformed(format!("the record at byte {at} is cut off")));
+            return Err(self.malformed(format!("the record at byte {at} is truncated")));
         };
         Ok(self.bytes.get(self.at - length..self.at))
     }

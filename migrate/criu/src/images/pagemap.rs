@@ -87,7 +87,7 @@ impl PageMap {
     /// It is malformed, or not in order.
     pub fn read(path: &Path) -> Result<Self, ImageError> {
         let mut image = Image::open(path, Kind::Pagemap)?;
-        let head: PagemapHead = image.record()?.ok_or_else(|| image.malformed("no head".into()))?;
+        let head: PagemapHead = image.record()?.ok_or_else(|| image.malformed("no header".into()))?;
         let mut runs = Vec::new();
         while let Some(entry) = image.record::<Pagemap>()? {
             let old_flags = if entry.in_parent == Some(true) { PARENT } else { PRESENT };

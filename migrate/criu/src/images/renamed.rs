@@ -30,7 +30,7 @@ pub fn give_names(dir: &Path, paths: &BTreeMap<String, PathBuf>) -> Result<(), I
     while let Some(record) = image.raw_record()? {
         match edited(record, paths) {
             Some(record) => builder.add_raw(&record),
-            None => return Err(image.malformed("a file of it is malformed".into())),
+            None => return Err(image.malformed("a file entry is malformed".into())),
         }
     }
     builder.write(&path)

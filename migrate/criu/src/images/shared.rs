@@ -84,7 +84,7 @@ fn copy_entries<'a>(dir: &Path, paths: &'a BTreeMap<String, PathBuf>) -> Result<
         let copy = cores::change(&record, REG, |file| {
             Some([without_checks(&renamed::named(file, paths)?)?, FileId { id }.encode_to_vec()].concat())
         });
-        let copy = copy.ok_or_else(|| image.malformed("a file of it is malformed".into()))?;
+        let copy = copy.ok_or_else(|| image.malformed("a file entry is malformed".into()))?;
         builder.add_raw(&[copy, EntryId { id }.encode_to_vec()].concat());
         copies.insert(old.into(), (id, path));
     }

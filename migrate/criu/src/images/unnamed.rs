@@ -210,7 +210,7 @@ impl Unnamed {
         let mut image = File::open(dir.join(format!("ghost-file-{:x}.img", self.number)))?;
         for magic in Kind::GhostFile.magics() {
             if word(&mut image)? != Some(*magic) {
-                return Err(io::Error::other("this is no image of a file"));
+                return Err(io::Error::other("not an image of a file"));
             }
         }
         Ok((record(&mut image)?.ok_or(io::ErrorKind::UnexpectedEof)?, image))

@@ -71,7 +71,7 @@ pub fn accept_growth(dir: &Path) -> Result<(), ImageError> {
     let mut grown = BTreeSet::new();
     while let Some(record) = image.raw_record()? {
         let (Ok(file), Ok(entry)) = (File::decode(record), Entry::decode(record)) else {
-            return Err(image.malformed("a file of it is malformed".into()));
+            return Err(image.malformed("a file entry is malformed".into()));
         };
         let has_build_id = entry.reg.is_some_and(|build| !build.id.is_empty());
         let is_there = |file: &RegFile| std::fs::metadata(path_of(file)).is_ok_and(|now| file.size.is_some_and(|size| now.len() >= size));
@@ -107,7 +107,7 @@ fn rewrite(dir: &Path, to: &Path, change: impl Fn(&RegFile) -> Option<Option<u64
             None => builder.add_raw(record),
             Some(size) => match resized(record, size) {
                 Some(record) => builder.add_raw(&record),
-                None => return Err(image.malformed("a file of it is malformed".into())),
+                None => return Err(image.malformed("a file entry is malformed".into())),
             },
         }
     }

@@ -113,7 +113,7 @@ pub enum LazyError {
     #[error("cannot supply pages: {0}")]
     Io(io::Error),
     /// CRIU ended before everything was restored.
-    #[error("the restore was given up before its end")]
+    #[error("the restore was aborted before it completed")]
     Abandoned,
     /// The caller dropped [`Filling`] before everything was restored.
     #[error("the restore was cancelled")]
@@ -225,8 +225,9 @@ impl Filling {
     /// # Errors
     /// Processes may be left that miss pages; see [`Unfinished`].
     pub fn join(self) -> Result<Report, Box<Unfinished>> {
-        let lost =
-            |_| Err(Box::new(Unfinished { error: io::Error::other("the server broke down").into(), descriptors: ManuallyDrop::default() }));
+        let lost = |_| {
+            Err(Box::new(Unfinished { error: io::Error::other("the page server failed").into(), descriptors: ManuallyDrop::default() }))
+        };
         self.thread.join().unwrap_or_else(lost)
     }
 }

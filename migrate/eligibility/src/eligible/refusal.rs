@@ -220,7 +220,7 @@ pub enum Refusal {
     },
     /// A Unix socket to another process.
     #[error(
-        "descriptor {fd} is a Unix socket with several partners, or one in another network namespace (a container), or with a pending connection, or of a pair with a bound end: that is not supported"
+        "descriptor {fd} is a Unix socket with several peers, or one in another network namespace (a container), or with a pending connection, or of a pair with a bound end: that is not supported"
     )]
     ConnectedSocket {
         /// Which.
@@ -242,7 +242,7 @@ pub enum Refusal {
     },
     /// A terminal that is not its own.
     #[error(
-        "descriptor {fd} is the terminal {path}: only a pseudo-terminal (of a window, ssh, tmux) can be carried, and only the one from which it is \
+        "descriptor {fd} is the terminal {path}: only a pseudo-terminal (of a window, ssh, tmux) can be carried, and only the one from which the process is \
          controlled, or one whose program moves along; output can go through a pipe instead (`PROGRAM | cat`)"
     )]
     OtherTerminal {
@@ -269,7 +269,7 @@ pub enum Refusal {
     },
     /// `/dev/tty`.
     #[error(
-        "descriptor {fd} is /dev/tty, opened on a terminal that a program of its tree has made (script, tmux): CRIU cannot tell which; try again when it is closed"
+        "descriptor {fd} is /dev/tty, opened on a terminal that a program of its tree has created (script, tmux): CRIU cannot identify the terminal; try again when it is closed"
     )]
     GeneralTerminal {
         /// Which.
@@ -412,7 +412,7 @@ fn counted(count: usize, one: &str, many: &str) -> String {
 
 fn shared_memory(name: &str, pid: i32) -> String {
     let shown = match name {
-        "" => "a nameless mapping",
+        "" => "an anonymous mapping",
         _ if name.starts_with("/dev/shm/pym-") => "more than 64 KiB of `multiprocessing.Value` and `Array`",
         _ => name,
     };
@@ -433,8 +433,8 @@ fn listed(pids: &[i32]) -> String {
 
 fn kind_in_words(kind: &str) -> String {
     let words = match kind {
-        "inotify" | "fanotify" => "a watch on files",
-        "pidfd" => "a handle on a process",
+        "inotify" | "fanotify" => "a file watch",
+        "pidfd" => "a PID file descriptor",
         "io_uring" => "an io_uring that is not known to be libuv's",
         "io_uring-sqpoll" => "an io_uring with a polling thread",
         "io_uring-worker" => "an io_uring for which the kernel has started a worker thread",
@@ -442,11 +442,11 @@ fn kind_in_words(kind: &str) -> String {
         "io_uring-busy" => "an io_uring with operations in flight",
         "io_uring-count" => "an io_uring that has run more than a million operations",
         "mqueue" => "a message queue",
-        "eventfd-semaphore" => "a counter that gives out one at a time",
-        "eventfd-count" => "a counter that is beyond 32 bits",
+        "eventfd-semaphore" => "an eventfd semaphore",
+        "eventfd-count" => "an eventfd whose value exceeds 32 bits",
         "perf_event" => "a performance counter",
         "userfaultfd" => "a page-fault handler",
-        "mount" | "fscontext" => "a mount in the making",
+        "mount" | "fscontext" => "a file system context for a new mount",
         _ if kind.starts_with("bpf") => "a BPF object",
         _ if kind.starts_with("kvm") => "a virtual machine",
         _ => return format!("a kernel object ({kind})"),

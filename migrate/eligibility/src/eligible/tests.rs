@@ -501,7 +501,7 @@ fn all_reasons_are_given_in_words() {
     let words: Vec<String> = stays(&facts).iter().map(ToString::to_string).collect();
     assert_eq!(words.len(), 3);
     assert!(words[0].starts_with("it has just started 6 children (pid 1, 2, 3, 4, 5, ...)"), "{words:?}");
-    assert!(words[1].contains("a watch on files (inotify)"), "{words:?}");
+    assert!(words[1].contains("a file watch (inotify)"), "{words:?}");
     let many = (0..500).map(|fd| anonymous(fd, "inotify")).collect();
     assert_eq!(stays(&with(many)).len(), MAX_REFUSALS);
 }

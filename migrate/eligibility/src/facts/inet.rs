@@ -143,7 +143,7 @@ pub(super) fn read(proc: &Proc, fds: &mut [Fd]) -> Result<(), FactsError> {
             // Connected a moment ago, it is in the table by now.
             let is_missing = socket.flows.is_empty() && getpeername::<SockaddrStorage>(copy.as_raw_fd()).is_ok();
             if is_missing && !self::table(proc)?.iter().any(|(inode, _)| *inode == fd.inode) {
-                socket.odd = Some("it is of another network namespace".to_owned());
+                socket.odd = Some("it belongs to another network namespace".to_owned());
             }
             socket.odd = socket.odd.take().or_else(|| oddity(&copy, if is_udp { &groups } else { &[] }));
         }
@@ -158,13 +158,13 @@ fn is_inet(fd: &Fd) -> bool {
 
 fn oddity(copy: &OwnedFd, groups: &[(u32, IpAddr)]) -> Option<String> {
     if let Some(layer) = sys::upper_layer(copy) {
-        return Some(format!("the kernel speaks {layer} on it"));
+        return Some(format!("it uses the kernel's {layer} layer"));
     }
     if getsockopt(copy, sockopt::Broadcast).unwrap_or_default() {
         return Some("it may send to all machines of a network at once (SO_BROADCAST)".to_owned());
     }
     let joined = groups.iter().find(|(interface, group)| sys::has_joined(copy, *interface, *group));
-    joined.map(|(_, group)| format!("it gets what is sent to the multicast group {group}"))
+    joined.map(|(_, group)| format!("it has joined the multicast group {group}"))
 }
 
 /// The multicast groups that this machine gets, each with its interface.

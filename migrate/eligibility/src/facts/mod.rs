@@ -73,7 +73,7 @@ pub enum FactsError {
         pid: i32,
     },
     /// The kernel does not let us look.
-    #[error("may not read {what} of process {pid}: run as root, outside of any container")]
+    #[error("no permission to read {what} of process {pid}: run as root, outside of any container")]
     Denied {
         /// The pid asked for.
         pid: i32,
@@ -91,7 +91,7 @@ pub enum FactsError {
         limit: usize,
     },
     /// The kernel's text is not what this version knows.
-    #[error("{what} of process {pid} is not as this version knows it: {text:?}; please report the kernel version")]
+    #[error("{what} of process {pid} has an unknown format: {text:?}; please report the kernel version")]
     Odd {
         /// The pid asked for.
         pid: i32,

@@ -111,6 +111,6 @@ impl Mount {
     /// From `/proc`.
     pub fn id(&self) -> io::Result<i32> {
         let id = procfs::number(&procfs::fdinfo("self", self.tree.as_raw_fd())?, "mnt_id");
-        id.ok_or_else(|| io::Error::other("this kernel does not tell the number of a mount"))
+        id.ok_or_else(|| io::Error::other("this kernel does not report mount IDs"))
     }
 }

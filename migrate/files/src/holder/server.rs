@@ -111,7 +111,7 @@ impl Orders {
             let copy = taken.map_err(|error| io::Error::other(format!("descriptor {fd} of process {pid} was not restored: {error}")))?;
             self.order(&Order::Expect(*placed, copy.as_raw_fd()))?;
             if fsync(&copy).err().map(rustix::io::Errno::raw_os_error) != Some(MET) {
-                return Err(io::Error::other(format!("descriptor {fd} of process {pid} is no file of home's")));
+                return Err(io::Error::other(format!("descriptor {fd} of process {pid} is not a served file")));
             }
             // The kernel asks for the size, and keeps it if the file is cached.
             rustix::fs::fstat(&copy)?;
@@ -127,7 +127,7 @@ impl Orders {
     pub fn list(&mut self) -> io::Result<Vec<Placed>> {
         match self.order(&Order::List)? {
             Report::Open(placed) => Ok(placed),
-            Report::Done | Report::Refused(_) => Err(io::Error::other("the server of home's files is out of step")),
+            Report::Done | Report::Refused(_) => Err(io::Error::other("the server of home's files is out of sync")),
         }
     }
 

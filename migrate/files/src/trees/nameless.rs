@@ -169,7 +169,7 @@ pub fn forget(dir: &Path) -> io::Result<()> {
     let all = recorded(dir)?;
     if let Some(file) = all.iter().find(|file| file.key.is_some()) {
         let path = String::from_utf8_lossy(&file.path);
-        return Err(io::Error::other(format!("the open file {path} has lost this name, and has others")));
+        return Err(io::Error::other(format!("the open file {path} was unlinked, but has other hard links")));
     }
     if all.is_empty() { Ok(()) } else { fs::remove_file(dir.join(DELETED)) }
 }

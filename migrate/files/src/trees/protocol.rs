@@ -161,7 +161,7 @@ pub const ABILITIES: u64 = USER_CALLS;
 pub const MAX_HANDED_LOCKS: usize = 8192;
 
 /// Why locks cannot be handed to another node than home.
-pub(crate) const ONLY_HOME: &str = "it can move when it has given that back";
+pub(crate) const ONLY_HOME: &str = "the process can move when it has released the file";
 
 /// Asked for instead of a path by a guest's end that understands [`Change::ends_watch`].
 pub const MAY_LEAVE: &[u8] = b"may leave";

@@ -68,6 +68,6 @@ fn locks_are_not_handed_to_another_node_than_home() {
     orders.hand_over_locks(&own).unwrap();
     file.lock().unwrap();
     let why = orders.hand_over_locks(&own).unwrap_err().to_string();
-    assert!(why.contains("/file, which is locked, or deleted and shared: it can move when it has given that back"), "{why}");
+    assert!(why.contains("/file, which is locked, or deleted and shared: the process can move when it has released the file"), "{why}");
     assert!(open(&home, false).try_lock().is_err());
 }

@@ -69,7 +69,7 @@ impl Links {
                     Err(_) => {
                         // The guest task may be waiting to send to home, and would not receive this event before TCP gives up.
                         writer_task.abort();
-                        break format!("home is silent for {} ms", lease.guest().as_millis());
+                        break format!("home has been silent for {} ms", lease.guest().as_millis());
                     }
                 }
             }
@@ -159,7 +159,7 @@ pub(crate) mod tests {
             frame::write_frame(&mut theirs, &message).await.unwrap();
         }
         let (writer, (events, mut queue)) = (tokio::spawn(std::future::pending::<()>()), mpsc::channel(2));
-        assert_eq!(links.listen(ours, writer.abort_handle(), events, Some).await, "home is silent for 1000 ms");
+        assert_eq!(links.listen(ours, writer.abort_handle(), events, Some).await, "home has been silent for 1000 ms");
         assert!(writer.await.unwrap_err().is_cancelled());
         assert!(matches!((queue.recv().await, queue.recv().await), (Some(ToHolder::Commit), None)));
     }

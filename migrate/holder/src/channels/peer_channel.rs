@@ -102,7 +102,7 @@ impl<T> Drop for PeerChannel<T> {
 }
 
 async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<OnBridge> {
-    Ok(tokio::time::timeout(PEER_TIMEOUT, frame::read_frame(stream, MAX_PART_BYTES)).await.context("the other end is silent")??)
+    Ok(tokio::time::timeout(PEER_TIMEOUT, frame::read_frame(stream, MAX_PART_BYTES)).await.context("the peer is not responding")??)
 }
 
 /// Sends each message that `next` returns, and heartbeats in between.
@@ -128,11 +128,11 @@ async fn run_writer(end: &End<Writer>, id: u16, stream: Box<dyn Connection>, age
                 OnBridge::Given(total) => {
                     // Reserve first: if the peer channel ended during this wait, credit taken before it would be lost.
                     let permit = agent.reserve().await?;
-                    let bytes = end.state.borrow_mut().were_given(total).context("it confirms what it cannot have got")?;
+                    let bytes = end.state.borrow_mut().were_given(total).context("the peer acknowledged more data than was sent")?;
                     permit.send(ToAgent::Credit { id, bytes: saturating_u32(bytes) });
                 }
                 OnBridge::Beat => {}
-                OnBridge::Part(_) => bail!("it writes where it should read"),
+                OnBridge::Part(_) => bail!("the peer is the reader, but sent a writer's message"),
             }
         }
     };
@@ -159,12 +159,12 @@ async fn receive_loop(end: &End<Reader>, mut stream: ReadHalf<Box<dyn Connection
         match receive(&mut stream).await? {
             OnBridge::Part(part) => {
                 if !end.state.borrow_mut().receive(part.into_vec()) {
-                    bail!("it sends more than it may");
+                    bail!("the peer sent more data than allowed");
                 }
                 end.news.notify_one();
             }
             OnBridge::Beat => {}
-            OnBridge::Given(_) => bail!("it reads where it should write"),
+            OnBridge::Given(_) => bail!("the peer is the writer, but sent a reader's message"),
         }
     }
 }

@@ -29,7 +29,7 @@ async fn try_connect(host: &Host, home: String, to: Inlet, number: u32) -> Resul
     let own = node.id();
     if to.node != own {
         if !node.config.moving.direct {
-            bail!("this node has no direct ways");
+            bail!("direct connections are disabled (`moving.direct = false`)");
         }
         return Ok(Box::new(node.ask(&node.name_of(to.node), &Opening::Bridge { home, to, number }).await?));
     }
@@ -43,7 +43,9 @@ async fn try_connect(host: &Host, home: String, to: Inlet, number: u32) -> Resul
     let (mut ours, theirs) = UnixStream::pair()?;
     let opening = Opening::Bridge { home, to, number };
     frame::write_frame(&mut ours, &Introduction { name: node.identity.name().to_owned(), id: own.0, opening }).await?;
-    routes::pass(&node.config.state_dir, to.group, theirs.as_fd()).await.context("the guest that reads there is not here")?;
+    routes::pass(&node.config.state_dir, to.group, theirs.as_fd())
+        .await
+        .context("the guest that reads from the channel is not on this node")?;
     drop(theirs);
     agrees(&mut ours, limit).await?;
     Ok(Box::new(ours))
@@ -54,7 +56,7 @@ pub(crate) async fn call(host: &Host, home: &str, group: u64, caller: Caller) ->
     let events = {
         let guests = host.guests.borrow();
         let found = guests.get(&group).filter(|guest| guest.info.borrow().home == home);
-        found.context("the guest that reads there is not here")?.events.clone()
+        found.context("the guest that reads from the channel is not on this node")?.events.clone()
     };
     let _ = events.send(PeerChannelEvent::Called(caller).into()).await;
     Ok(())

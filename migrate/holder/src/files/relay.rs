@@ -24,7 +24,7 @@ pub(crate) async fn connect(host: Rc<Host>, home: String, stamp: MigrationId, mu
         return mosix_home::serve_files(&host.home, stamp, home, Box::new(agent)).await;
     }
     let stream = open(&host.node.tls, &home, host.node.config.connect_timeout(), &Opening::Files { stamp }).await;
-    let stream = stream.context("cannot reach it for its files")?;
+    let stream = stream.context("cannot connect to home's file server")?;
     let (mut answers, mut questions) = tokio::io::split(stream);
     let (mut from_agent, mut to_agent) = agent.split();
     // A failure at the agent's end is no loss of home: the agent has ended, and the guest's exit status may still be on its way.

@@ -157,7 +157,7 @@ impl GuestTask {
             // Failures
             ArrivalEvent::Failed { error, never_ran } => self.fail(error, never_ran).await,
             ArrivalEvent::Abort { why } => {
-                tracing::info!(group = self.group.id(), "home gave the move up: {why}");
+                tracing::info!(group = self.group.id(), "home aborted the move: {why}");
                 self.arrival.is_aborted = true;
                 self.step(On::Abort).await;
             }
@@ -319,7 +319,7 @@ impl GuestTask {
         if let Some(returning) = self.arrival.returning.take()
             && let Err(error) = returning.finish(self.group.freezer.clone()).await
         {
-            tracing::error!(group = self.group.id(), comm = self.group.process.comm, "{error:#}; it is killed");
+            tracing::error!(group = self.group.id(), comm = self.group.process.comm, "{error:#}; the process is killed");
         }
         if let Some(init) = self.links.init() {
             self.channels.take_inputs(init, inputs);

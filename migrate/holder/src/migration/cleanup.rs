@@ -47,7 +47,8 @@ impl GuestTask {
         let (images_dir, receiving) = self.arrival.take_transfer();
         // The agent takes a moment to exit, and after a hop the frozen body here is a duplicate that must not run even for that long. So
         // its processes are killed before the thaw: killed tasks never return to user space. If the kernel refuses, the cgroup stays frozen.
-        let is_killed = freezer.kill().inspect_err(|error| tracing::warn!("cannot kill what is left of a guest: {error}")).is_ok();
+        let is_killed =
+            freezer.kill().inspect_err(|error| tracing::warn!("cannot kill the remaining processes of a guest: {error}")).is_ok();
         let (ending, network) = (self.links.take_ending(), self.network.take());
         let must_drain_network = self.arrival.has_ended();
         if self.arrival.must_remember_copy() {

@@ -33,7 +33,10 @@ pub(crate) fn settle(dir: &Path, offsets: ClockOffsets) -> Result<()> {
     let deadline = Instant::now() + MAX_WAIT;
     while behind_ns(&then, offsets) > 0 {
         if Instant::now() > deadline {
-            bail!("its clocks would go back by {} ms: the nodes' clocks are not as home said", behind_ns(&then, offsets) / 1_000_000);
+            bail!(
+                "the clocks of the process would go back by {} ms: the nodes' clocks differ from what home reported",
+                behind_ns(&then, offsets) / 1_000_000
+            );
         }
         std::thread::sleep(PAUSE);
     }

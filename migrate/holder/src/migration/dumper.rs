@@ -79,7 +79,7 @@ impl<E: From<HopEvent>> AgentDumper<E> {
     }
 
     fn order(&self, order: ToAgent) -> Result<()> {
-        self.agent.blocking_send(order).map_err(|_| anyhow!("the guest's agent has gone"))
+        self.agent.blocking_send(order).map_err(|_| anyhow!("the guest's agent has exited"))
     }
 }
 

@@ -155,7 +155,7 @@ impl GuestTask {
         let is_forwarded = self.hop.as_ref().is_some_and(|hop| hop.forward(report));
         // The thread that ordered the dump has ended and reported why.
         if criu_waits && !is_forwarded {
-            self.links.tell_agent(ToAgent::GoOn { veto: Some("the move was given up".into()) }).await;
+            self.links.tell_agent(ToAgent::GoOn { veto: Some("the move was aborted".into()) }).await;
         }
     }
 

@@ -158,7 +158,7 @@ impl Hop {
         let took = Took::new(self.begun.elapsed(), dump.frozen_at.elapsed().as_secs_f64(), &dump.downtime);
         node.scheduler.sent(group.info.borrow().memory_bytes, target, took);
         if !group.is_at_home() {
-            tracing::info!(parent: &span(self.stamp), comm = group.process.comm, home = group.home, to = self.target, "has gone on");
+            tracing::info!(parent: &span(self.stamp), comm = group.process.comm, home = group.home, to = self.target, "guest has left");
             let movement = group.movement(self.stamp, node.identity.name().to_owned(), self.target.clone());
             node.scheduler.record(group.request.id, What::Left(movement));
         }
@@ -218,7 +218,7 @@ impl Check for HopCheck {
         if let Some((name, pid)) =
             self.at_home.as_ref().filter(|_| self.part.is_none()).and_then(|freezer| shared_deleted_file(&freezer.members()))
         {
-            bail!("it shares the deleted file {name} with PID {pid}: it can move when one of them has closed that");
+            bail!("the process shares the deleted file {name} with PID {pid}: it can move when one of them has closed that");
         }
         check_calls(self.leaves.as_ref())
     }

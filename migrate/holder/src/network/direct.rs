@@ -78,7 +78,7 @@ pub async fn serve(host: &Rc<Host>, stream: Stream, holder: String, home: String
     let node = &host.node;
     let served = async {
         if home == node.identity.name() {
-            bail!("this is its home");
+            bail!("this node is the guest's home");
         }
         let confirmation = node.ask(&home, &Opening::Vouch { stamp, holder: holder.clone() }).await?;
         let caller = Caller {
@@ -114,7 +114,7 @@ impl Caller {
         }
         let why = tokio::select! {
             ended = work(self.stream) => format!("{ended:?}"),
-            _ = self.confirmation.read_u8() => "its home says that the guest is not there".to_owned(),
+            _ = self.confirmation.read_u8() => "the guest's home reports that the guest is not on that node".to_owned(),
         };
         tracing::debug!(group = self.place.group, "a direct way from {} has ended: {why}", self.place.node);
     }
@@ -130,7 +130,7 @@ async fn introduce(host: &Host, home: &str, guest: MigrationId, caller: Caller) 
     let events = {
         let guests = host.guests.borrow();
         let found = guests.get(&guest.group).filter(|found| found.stamp == guest && found.info.borrow().home == home);
-        found.context("the guest that it talks to is not here")?.events.clone()
+        found.context("the peer guest is not on this node")?.events.clone()
     };
     let _ = events.send(crate::Event::Caller(Box::new(caller))).await;
     Ok(())
@@ -145,7 +145,7 @@ async fn serve_node(node: &Rc<Node>, home: &str, (from, own): (IpAddr, IpAddr), 
     let steering = mosix_home::steering(node).await?;
     let shared = steering.clone();
     let shortcut = spawn_blocking(move || shared.shorten(from, own)).await??;
-    let shortcut = shortcut.with_context(|| format!("packets of {home} come here by a way where they cannot be replaced"))?;
+    let shortcut = shortcut.with_context(|| format!("packets of {home} arrive by a route on which they cannot be replaced"))?;
     let trust = caller.trust.clone();
     caller.serve(async |stream| shortcut.relay(stream, trust).await).await;
     // The kernel takes long to remove a network device.

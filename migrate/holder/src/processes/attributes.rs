@@ -39,8 +39,10 @@ impl OwnAttributes {
     pub(crate) fn set(self, group: u64) {
         for (thread, attributes) in self.0 {
             spawn_blocking(move || match own::set(thread, &attributes) {
-                Ok(refused) => refused.iter().for_each(|why| tracing::warn!(group, thread, "a guest cannot have {why}")),
-                Err(error) => tracing::warn!(group, "a guest lacks {attributes:?}: {error}"),
+                Ok(refused) => {
+                    refused.iter().for_each(|why| tracing::warn!(group, thread, "cannot restore an attribute of a guest: {why}"))
+                }
+                Err(error) => tracing::warn!(group, "cannot restore the attributes {attributes:?} of a guest: {error}"),
             });
         }
     }

@@ -80,7 +80,7 @@ impl GuestGroup {
     pub(crate) fn log_arrival(&self) {
         let from = self.host.guests.borrow().get(&self.id()).map(|guest| guest.source.clone());
         if let Some(from) = from.filter(|_| !self.is_at_home()) {
-            tracing::info!(comm = self.process.comm, home = self.home, from, "has come");
+            tracing::info!(comm = self.process.comm, home = self.home, from, "guest has arrived");
             let movement = self.movement(self.stamp, from, self.node().identity.name().to_owned());
             self.node().scheduler.record(self.request.id, What::Arrived(movement));
         }

@@ -130,10 +130,10 @@ impl Origin {
         let there = self.whole.freezer.members();
         // One of the processes may have begun a move of its own since the check.
         if self.pids.iter().any(|pid| !there.contains(pid) && !has_ended(*pid)) {
-            bail!("one of its processes is just leaving by itself");
+            bail!("a process of the group is being moved separately");
         }
         // Processes that are forked or exit meanwhile are detected when all are frozen ([`MembershipCheck`]).
-        self.pids.iter().try_for_each(|pid| enter_or_gone(freezer.dir(), *pid)).context("it cannot be held")
+        self.pids.iter().try_for_each(|pid| enter_or_gone(freezer.dir(), *pid)).context("cannot move the process into the freezer cgroup")
     }
 
     /// The group has left: turns its frozen body into placeholders, which represent it to its parent. Returns when they exist, or when the
@@ -156,7 +156,7 @@ impl Origin {
                 Err(error) => {
                     // As an `anyhow::Error` it is printed with its causes.
                     let error = anyhow::Error::from(error);
-                    tracing::error!(group = group.id(), "what a part has left cannot stand in for it yet: {error:#}");
+                    tracing::error!(group = group.id(), "cannot create the placeholder of a separately moved process yet: {error:#}");
                 }
             }
             tokio::time::sleep(PAUSE).await;
@@ -182,7 +182,7 @@ impl Origin {
             }
             for (dir, pid) in groups.iter().flat_map(|dir| pids.iter().map(move |pid| (dir, *pid))) {
                 if let Err(error) = enter_or_gone(dir, pid) {
-                    tracing::error!(pid, "does not go back to its group: {error}");
+                    tracing::error!(pid, "cannot move the process back to its cgroup: {error}");
                 }
             }
         }
@@ -233,11 +233,13 @@ fn make_placeholders(
         watcher.adopt_group(left, freezer.dir())?;
     }
     for pid in freezer.read_members()? {
-        back.enter(pid).or_else(|error| if has_ended(pid) { Ok(()) } else { Err(error) }).context("it cannot go back to its group")?;
+        back.enter(pid)
+            .or_else(|error| if has_ended(pid) { Ok(()) } else { Err(error) })
+            .context("cannot move the process back to its cgroup")?;
     }
     let stubs = watcher.stubs()?;
     let numbers =
-        |pid: &i32| Ok((innermost_pid(*pid).with_context(|| format!("what stands for process {pid} does not tell its number"))?, *pid));
+        |pid: &i32| Ok((innermost_pid(*pid).with_context(|| format!("the placeholder of process {pid} has no readable PID"))?, *pid));
     pids.iter().filter(|pid| stubs.contains(pid)).map(numbers).collect()
 }
 

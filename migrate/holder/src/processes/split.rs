@@ -82,7 +82,8 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder, is_at
     let (reply, answer) = oneshot::channel();
     let _ = whole.send(Event::Whole(reply)).await;
     let whole = answer.await.map_err(|_| MoveError::transient(GONE))?;
-    let outer = whole.freezer.members().into_iter().find(|pid| innermost_pid(*pid) == Some(order.pid)).context("it has just ended")?;
+    let outer =
+        whole.freezer.members().into_iter().find(|pid| innermost_pid(*pid) == Some(order.pid)).context("the process has just ended")?;
     let init = whole.init;
     let known = Known::of(&whole, is_at_home);
     let judging = tokio::task::spawn_blocking(move || {
@@ -127,12 +128,12 @@ enum SplitError {
     #[error(transparent)]
     Judge(#[from] JudgeError),
     /// It shares a descriptor with the rest of the guest that no channel can replace.
-    #[error(
-        "it has {0} open together with the processes with which it runs away from home: it can move with them, or when it has closed it"
-    )]
+    #[error("the process shares {0} with other processes of its group: it can move with them, or when it has closed that descriptor")]
     SharedDescriptor(String),
     /// It shares input from home with the rest of the guest.
-    #[error("it shares input from home with the processes with which it runs away: it can move when it has closed it, or with them")]
+    #[error(
+        "the process shares input from home with other processes of its group: it can move with them, or when it has closed that input"
+    )]
     SharedInput,
     #[error(transparent)]
     Other(#[from] anyhow::Error),
@@ -235,7 +236,7 @@ fn is_drained_pipe(channel: &Channel) -> bool {
 
 /// Replaces the pids by those at home, which are the same as in the guest's namespaces.
 fn with_home_pids(member: &Member) -> Result<Member> {
-    let status = procfs::text(member.pid, "status").context("it has just ended")?;
+    let status = procfs::text(member.pid, "status").context("the process has just ended")?;
     let number = |name| procfs::list::<i32>(procfs::field(&status, name)?).next_back();
     let all = || {
         let (pid, pgid, sid) = (number("NSpid")?, number("NSpgid")?, number("NSsid")?);

@@ -68,13 +68,13 @@ pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Off
     let span = span(stamp);
     let is_known = host.guests.borrow().get(&stamp.group).is_some_and(|guest| guest.stamp.epoch >= stamp.epoch);
     if is_known {
-        return tracing::warn!(group = stamp.group, "an offer for a group that is here already");
+        return tracing::warn!(group = stamp.group, "received an offer for a group that is already on this node");
     }
     // The cgroup of a split-off group is below that of its guest, which therefore remains while the group may return.
     let parent = origin.as_ref().map_or_else(|| host.node.cgroup_for(&home), Origin::parent_cgroup);
     let freezer = match Freezer::create(parent.join(format!("guest-{:x}-{}", stamp.group, stamp.epoch))) {
         Ok(freezer) => freezer,
-        Err(error) => return tracing::error!("no guest can be taken: {error}"),
+        Err(error) => return tracing::error!("cannot accept guests: {error}"),
     };
     let (events, mut queue) = mpsc::channel(QUEUE);
     let (to_home, outgoing) = channel();
@@ -93,7 +93,7 @@ pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Off
     match origin {
         Some(origin) => {
             if let Err(error) = task.arrive_by_split(origin) {
-                tracing::warn!(group = stamp.group, "a part of a guest cannot be sent on: {error:#}");
+                tracing::warn!(group = stamp.group, "cannot move a process of a guest separately: {error:#}");
                 task.is_over = true;
             }
         }

@@ -74,7 +74,7 @@ impl Socket {
     /// could write where its user has no permission.
     pub(super) fn to_place(place: &Path, owner: (i32, u32, u32)) -> Result<Self> {
         if !is_open_to_all(place)? {
-            bail!("not everybody may write to {}", place.display());
+            bail!("{} is not world-writable", place.display());
         }
         let address = UnixAddr::new(place)?;
         let ours = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
@@ -83,7 +83,7 @@ impl Socket {
     }
 
     fn new(socket: OwnedFd, socket_type: i32, owner: (i32, u32, u32)) -> Result<Self> {
-        let peer = getsockopt(&socket, sockopt::PeerCredentials).context("cannot ask whose the other end of a socket is")?;
+        let peer = getsockopt(&socket, sockopt::PeerCredentials).context("cannot read the peer credentials of a socket")?;
         let kind = Kind { socket_type, peer: (known(peer.uid()), known(peer.gid())) };
         let owner = UnixCredentials::from(libc::ucred { pid: owner.0, uid: owner.1, gid: owner.2 });
         Ok(Self { file: sys::watch_for(File::from(socket), Interest::READABLE)?, kind, owner, destination: Destination::Connection })
@@ -205,7 +205,10 @@ fn is_open_to_all(place: &Path) -> io::Result<bool> {
 fn take_socket(end: Descriptor) -> Result<OwnedFd> {
     let socket = sys::take_descriptor(end.pid, end.fd).context("cannot share a socket with the process")?;
     if getsockopt(&socket, sockopt::PassCred)? {
-        bail!("descriptor {} is a Unix socket that asks who sends (SO_PASSCRED): this version cannot tell that elsewhere", end.fd);
+        bail!(
+            "descriptor {} is a Unix socket that requests sender credentials (SO_PASSCRED): this version cannot provide them on another node",
+            end.fd
+        );
     }
     Ok(socket)
 }
@@ -252,7 +255,7 @@ impl Listener {
 
     pub(super) fn listen(&self) {
         if let Err(error) = listen(&self.file, Backlog::MAXCONN) {
-            tracing::warn!("nobody can connect to a socket of a process that is away: {error}");
+            tracing::warn!("clients cannot connect to a socket of a process that is away: {error}");
         }
     }
 

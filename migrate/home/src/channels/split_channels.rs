@@ -40,7 +40,7 @@ pub(crate) fn make(crossing: &Crossing, peer: (u32, u32)) -> Result<(Channel, Ow
             let (own, end) = socketpair(AddressFamily::Unix, socket_type, None, SockFlag::SOCK_CLOEXEC)?;
             (own, end, crossing.kind)
         }
-        _ => bail!("its holder tells of a channel that cannot be made"),
+        _ => bail!("the holder reported a channel that cannot be created"),
     };
     Ok((channel(crossing.id, crossing.kind, &own)?, own, SplitChannel { key: crossing.key.clone(), kind, end, peer }))
 }

@@ -33,7 +33,7 @@ impl DeputyTask {
                     self.cancel_or_lose("the mosix-shim that carried its network connections has ended").await;
                 }
             }
-            Event::Stop => self.cancel_or_lose("this home's shim ends").await,
+            Event::Stop => self.cancel_or_lose("this home's shim is exiting").await,
             _ => tracing::error!("the inbox has not converted a deprecated event"),
         }
     }
@@ -89,7 +89,7 @@ impl DeputyTask {
             FromHolder::Late(order) => {
                 let channels = self.plan.channels.len() + self.node.config.moving.sockets.len() + 1;
                 if !self.holder.take_back(order, channels) {
-                    tracing::warn!(pid = self.plan.root.pid, "its holder gives back more than it was sent");
+                    tracing::warn!(pid = self.plan.root.pid, "the holder returned more data than it was sent");
                 }
             }
             FromHolder::Dumped { frozen_us, downtime } => self.holder_dumped(frozen_us, downtime).await,
@@ -122,7 +122,7 @@ impl DeputyTask {
             FromHolder::PartSettled { pid } => self.split_has_settled(pid),
             FromHolder::PartSignal(signal) => self.splits.signal(signal, self.plan.root.pid),
             FromHolder::PartForgotten { pid } => self.splits.forget(pid),
-            FromHolder::Part(_) => tracing::warn!(pid = self.plan.root.pid, "its holder tells of a part for which nobody has asked"),
+            FromHolder::Part(_) => tracing::warn!(pid = self.plan.root.pid, "the holder reported a separate move that was not requested"),
             FromHolder::Agent(news) => self.guest_news(news).await,
         }
     }

@@ -208,7 +208,7 @@ impl Connected {
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> Result<T, i32> {
     let result = tokio::task::spawn_blocking(work).await.map_err(|_| libc::EIO)?;
     result.map_err(|error| {
-        tracing::warn!("folders of this home cannot be served: {error}");
+        tracing::warn!("cannot serve this home's directories: {error}");
         error.raw_os_error().unwrap_or(libc::EIO)
     })
 }

@@ -52,7 +52,7 @@ impl DeputyTask {
         } else if self.splits.is_in_progress() {
             MoveError::transient("a process of the group is being moved separately; try again in a moment")
         } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {
-            MoveError::failed(format!("what it left at home cannot become its deputy yet, which is tried each second: {why}"))
+            MoveError::failed(format!("the original process at home cannot become a stub yet (retrying every second): {why}"))
         } else if self.order().is_some() || !self.machine.at_rest() {
             MoveError::transient("the process is being moved already; try again in a moment")
         } else if self.members.root_ended() {
@@ -78,7 +78,9 @@ impl DeputyTask {
             let end = self.plan.channels.first()?.fds.first().map(|end| format!(" (descriptor {} of process {})", end.fd, end.pid));
             format!("a pipe, a socket, or a shared or locked file{}", end.unwrap_or_default())
         };
-        Some(format!("it has {what}, which could not be made again. Redirect its input and output to files of its own, e.g. with nohup"))
+        Some(format!(
+            "the process has {what}, which could not be recreated. Redirect its input and output to files of its own, e.g. with nohup"
+        ))
     }
 
     /// Watches the body: if it is killed while frozen, no copy may live on elsewhere.
@@ -92,7 +94,7 @@ impl DeputyTask {
         let pidfd = match sys::process_descriptor(self.plan.root.pid) {
             Ok(pidfd) => Some(pidfd),
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => None,
-            Err(error) => return Err(format!("this shim cannot watch it: {error}")),
+            Err(error) => return Err(format!("this shim cannot watch the process: {error}")),
         };
         let events = self.events.clone();
         tokio::task::spawn_local(async move {

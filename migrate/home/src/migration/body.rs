@@ -248,7 +248,7 @@ impl Dumper for SourceDumper<'_> {
                     }
                     if mosix_criu::images::seccomp::asks_others(self.dir).map_err(|error| error.to_string())? {
                         return Err(
-                            "another process decides about its system calls (a seccomp notifier), and could not do so from here: it stays"
+                            "another process supervises the system calls of the process (a seccomp notifier), and could not do so after a move: the process stays"
                                 .into(),
                         );
                     }

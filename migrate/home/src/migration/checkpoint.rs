@@ -82,7 +82,7 @@ pub async fn save(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Re
     let made = partial.clone();
     spawn_blocking(move || {
         if place.exists() {
-            bail!("there is something at {} already: name a new folder", place.display());
+            bail!("{} already exists: name a new directory", place.display());
         }
         make_private(&made)
     })
@@ -103,15 +103,15 @@ pub async fn save(home: &Rc<Home>, pid: i32, dir: &Path, request: Request) -> Re
 }
 
 fn make_private(dir: &Path) -> Result<()> {
-    fs::DirBuilder::new().mode(0o700).create(dir).with_context(|| format!("cannot make the folder {}", dir.display()))
+    fs::DirBuilder::new().mode(0o700).create(dir).with_context(|| format!("cannot create the directory {}", dir.display()))
 }
 
 async fn save_now(home: &Rc<Home>, pid: i32, (dir, staged): (&Path, PathBuf), request: Request) -> Result<Checkpoint> {
     if home.node.is_retired.get() {
-        bail!("an older mosix-shim has this process, which can be saved no more");
+        bail!("an older mosix-shim manages this process, so it can no longer be saved");
     }
     if is_remote_non_root(home, pid) {
-        bail!("process {pid} has moved as a part of others: save the first of them");
+        bail!("process {pid} has moved as part of a group: save the first process of the group");
     }
     let events = match handle_of(home, pid) {
         Some(events) => events,
@@ -162,7 +162,7 @@ pub fn keep(dir: &Path, staged: &Path, carried: &Carried) -> anyhow::Error {
     }
     if let Some(object) = mosix_shm::departure::listed(dir).unwrap_or_default().first() {
         let name = String::from_utf8_lossy(&object.original.path);
-        return anyhow!("it has {name} mapped, which other processes share or can open, so it could not be restored");
+        return anyhow!("the process has {name} mapped, which other processes share or can open, so it could not be restored");
     }
     if let Err(error) = mosix_files::trees::nameless::forget(dir).and_then(|()| mosix_files::trees::reopened::forget(dir)) {
         return anyhow!("its images cannot be kept: {error}");

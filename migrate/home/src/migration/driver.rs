@@ -139,7 +139,7 @@ impl DeputyTask {
             // The other processes live on here. If their copies already run, they live on at the target, and the copy of this one is killed
             // when the bodies are stubs.
             if !self.machine.may_have_left() {
-                self.step(stamp, On::Cancel { why: "the process with which its tree begins was killed".into() }).await;
+                self.step(stamp, On::Cancel { why: "the root process of the tree was killed".into() }).await;
             }
         } else if self.machine.state() == State::Releasing {
             tracing::debug!(pid = self.plan.root.pid, "was killed while it became a stub");
@@ -173,7 +173,7 @@ impl DeputyTask {
     pub(super) fn wait_for_fence(&self) {
         tracing::warn!(
             pid = self.plan.root.pid,
-            "the link broke while the move was being committed: asking the target, until it has certainly given up"
+            "the link broke while the move was being committed: querying the destination until it has certainly aborted"
         );
         let (node, events, stamp) = (self.node.clone(), self.events.clone(), self.machine.migration_id());
         let target = self.order().map(|order| self.node.name_of(order.target)).unwrap_or_default();

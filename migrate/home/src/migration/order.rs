@@ -56,7 +56,7 @@ impl MoveOrder {
     pub(super) fn moved(self, moved: Moved) {
         match self.goal {
             Goal::Move(reply) => drop(reply.send(Ok(moved))),
-            Goal::Checkpoint(_, reply) => drop(reply.send(Err(MoveError::failed("it was moved here instead")))),
+            Goal::Checkpoint(_, reply) => drop(reply.send(Err(MoveError::failed("the process was moved here instead of being saved")))),
         }
     }
 

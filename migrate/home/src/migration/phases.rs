@@ -65,7 +65,7 @@ impl DeputyTask {
 
     fn send_offer(&mut self, destination: String) -> Option<Input> {
         let (Some(offer), Some(migration)) = (self.offer(), &mut self.migration) else {
-            return Some(On::Cancel { why: "nobody wants this move any more".into() }.into());
+            return Some(On::Cancel { why: "the move was cancelled".into() }.into());
         };
         migration.progress(format!("asking {destination}"));
         migration.connect(Link::open(&self.home, destination, offer, self.events.clone(), self.channels.shortcut()));
@@ -276,7 +276,10 @@ impl DeputyTask {
             return self.step(migration_id, On::Released).await;
         }
         if self.migration.as_mut().is_some_and(|migration| migration.set_stub_error(&why)) {
-            tracing::error!(pid, "the home body cannot become a stub yet, so neither signals nor input reach the process: {why}");
+            tracing::error!(
+                pid,
+                "the original process at home cannot become a stub yet, so neither signals nor input reach the process: {why}"
+            );
             self.node.scheduler.note("stub", pid as u64, why);
         }
         {
@@ -303,10 +306,7 @@ impl DeputyTask {
             return None;
         };
         if let Err(error) = body.thaw() {
-            tracing::error!(
-                pid = self.plan.root.pid,
-                "the process could not be let go after a failed move, and will be tried again: {error:#}"
-            );
+            tracing::error!(pid = self.plan.root.pid, "cannot resume the process after a failed move; retrying: {error:#}");
             return None;
         }
         self.migration.iter_mut().for_each(Migration::thawed);

@@ -121,7 +121,7 @@ impl DeputyTask {
         let pid = self.plan.root.pid;
         match step {
             Step::Begun(HeldCall { text, stay, .. }) => {
-                tracing::info!(pid, "is recalled by {text}");
+                tracing::info!(pid, "process is recalled by {text}");
                 let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.migration_id().epoch).id;
                 self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, stay });
             }

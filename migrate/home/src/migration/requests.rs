@@ -23,7 +23,7 @@ impl DeputyTask {
                 Ok(Err(error)) => error,
             };
             let refused = error.cause == Cause::Refused;
-            let why = format!("{} wanted it on {}: {}", node.name_of(from), node.name_of(target), error.why);
+            let why = format!("{} requested a move to {}: {}", node.name_of(from), node.name_of(target), error.why);
             node.scheduler.note(if refused { "refused" } else { "stays" }, pid, why);
             messages.send(&ToHolder::WishDone {
                 key: None,

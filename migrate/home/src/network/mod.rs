@@ -132,14 +132,14 @@ pub async fn lanes(node: &Node) -> Result<Vec<Link>> {
     send(&mut writer, &Order::Lanes).await?;
     match tokio::time::timeout(REPLY_TIMEOUT, Receiver::new(reader).next()).await?? {
         Reply::Lanes { links } => Ok(links),
-        other => bail!("the mosix-shim that carries network connections says {other:?}"),
+        other => bail!("the mosix-shim that carries network connections unexpectedly answered {other:?}"),
     }
 }
 
 async fn identity(orders: &Orders) -> Result<IdentitySpec> {
     match ask(orders, Order::Identity).await? {
         Reply::Identity(identity) => Ok(identity),
-        other => bail!("the mosix-shim that carries network connections says {other:?}"),
+        other => bail!("the mosix-shim that carries network connections unexpectedly answered {other:?}"),
     }
 }
 
@@ -208,7 +208,7 @@ impl PacketGate {
     }
 
     fn order(&self, order: Order) -> Result<()> {
-        let orders = self.0.upgrade().context("the move was given up")?;
+        let orders = self.0.upgrade().context("the move was aborted")?;
         let (reply, answer) = oneshot::channel();
         let _ = orders.send((order, reply));
         drop(orders);

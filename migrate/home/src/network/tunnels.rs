@@ -234,7 +234,7 @@ async fn run_tunnel(
     while !*is_last.borrow() {
         let why = match open(&node.tls, &target, node.config.connect_timeout(), &Opening::Tunnel { stamp }).await {
             Ok(stream) => match diversion.relay(stream, &valve, node.links.to(&target)).await {
-                Ok(traffic) => format!("it was closed after {traffic:?}"),
+                Ok(traffic) => format!("the tunnel was closed after {traffic:?}"),
                 Err(error) => error.to_string(),
             },
             Err(error) => format!("{error:#}"),
@@ -281,7 +281,7 @@ impl PacketGate {
     }
 
     fn diversion(&self) -> Result<Arc<SteeredDiversion>> {
-        self.0.upgrade().context("the move was given up")
+        self.0.upgrade().context("the move was aborted")
     }
 }
 

@@ -146,7 +146,7 @@ impl DeputyTask {
     pub(crate) async fn lost(&mut self, why: &str) {
         if self.splits.is_splitting() {
             let (root, may_have_left) = (self.plan.root.pid, self.machine.may_have_left());
-            tracing::warn!(pid = root, "does not go on by itself: {why}");
+            tracing::warn!(pid = root, "cannot move the process separately: {why}");
             self.fail_order(MoveError::new(if may_have_left { Cause::Gone } else { Cause::Failed }, why));
             self.over = true;
             return;
@@ -188,7 +188,7 @@ impl DeputyTask {
             return body.remove_freezer();
         }
         if let Err(error) = body.thaw() {
-            tracing::error!(pid = self.plan.root.pid, "its tree may stay frozen until the next start of this shim: {error:#}");
+            tracing::error!(pid = self.plan.root.pid, "the process tree may stay frozen until the next start of this shim: {error:#}");
         }
     }
 }

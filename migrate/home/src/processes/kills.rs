@@ -109,7 +109,7 @@ impl Origin<'_> {
             }
             tokio::time::sleep(PAUSE).await;
         }
-        tracing::warn!(sender, pid, signo, "a signal of a guest is lost: nobody here could send it");
+        tracing::warn!(sender, pid, signo, "a signal of a guest is lost: no process on this node could send it");
         KillResult::Unserved
     }
 

@@ -42,7 +42,7 @@ fn successor(orphans: impl Iterator<Item = Orphan>, sid: i32, sessions: Sessions
 /// # Errors
 /// No process of the group has a stub.
 pub async fn replace_root(home: &Home, stamp: MigrationId) -> Result<(), String> {
-    let deputy = deputy_of(home, stamp).map_err(|_| "home has no stub of any of them")?;
+    let deputy = deputy_of(home, stamp).map_err(|_| "home has no stub of any process of the group")?;
     // An error means that the group has ended.
     let _ = deputy.send(Event::Member(MemberEvent::NeedsRoot)).await;
     Ok(())

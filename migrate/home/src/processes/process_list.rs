@@ -252,7 +252,7 @@ async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Stre
     // The group may be watching a process that was started since the last scan.
     frame::write_frame(&mut stream, &news(home, subject, &mut told, !subject.is_cpu_bound).await).await?;
     let answer = tokio::time::timeout(home.node.config.connect_timeout(), frame::read_frame(&mut stream, MAX_MESSAGE_BYTES));
-    match answer.await.context("it does not take them")?? {
+    match answer.await.context("the holder did not acknowledge the process list")?? {
         ProcessReply::Taken => Ok((stream, told)),
         ProcessReply::Signal(_) => bail!("a signal of a process that does not run yet"),
     }

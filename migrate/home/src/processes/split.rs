@@ -109,10 +109,10 @@ async fn ask(home: &Home, old_group: &OldGroup, stamp: MigrationId, pid: i32) ->
         match frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await? {
             FromHolder::Part(part) => Ok((*part, stream)),
             FromHolder::Failed { why } => bail!(from_text(why)),
-            _ => bail!("{holder} does not know how a process goes on by itself"),
+            _ => bail!("{holder} does not support moving a process separately from its group"),
         }
     };
-    let (part, stream) = tokio::time::timeout(home.node.config.move_timeout(), asking).await.context("its node does not answer")??;
+    let (part, stream) = tokio::time::timeout(home.node.config.move_timeout(), asking).await.context("the holder does not answer")??;
     let unknown = std::iter::once(&part.root).chain(&part.others).find(|member| !old_group.alive.contains(&member.pid));
     if let Some(member) = unknown {
         let why = format!("home does not know PID {} ({}) of the process tree yet; try again in a moment", member.pid, member.comm);

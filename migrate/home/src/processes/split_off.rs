@@ -155,7 +155,7 @@ impl DeputyTask {
                 Some(spec)
             }
             Err(error) => {
-                tracing::error!(pid = self.plan.root.pid, "a connection with a process that goes on by itself breaks: {error:#}");
+                tracing::error!(pid = self.plan.root.pid, "a connection to a separately moved process failed: {error:#}");
                 None
             }
         }

@@ -106,13 +106,13 @@ pub enum SinkError {
     #[error(transparent)]
     Wire(#[from] WireError),
     /// The source names what it did not announce, or more than is allowed.
-    #[error("the source of the move breaks the rules: {0}")]
+    #[error("the source of the move violated the protocol: {0}")]
     Rules(&'static str),
     /// The source has given up.
-    #[error("the source has given up the move")]
+    #[error("the source has aborted the move")]
     Cancelled,
     /// Another stream of the move failed, or the source is silent.
-    #[error("another page stream of the move has failed or stays away")]
+    #[error("another page stream of the move has failed or has not connected")]
     OtherStream,
     /// A page that an earlier visit should have left is not there any more.
     #[error("a page of an earlier visit is missing or has changed; the move must be repeated without it")]
@@ -201,7 +201,7 @@ impl Sink {
     fn frames(&self, mut reader: FrameReader<impl Read>) -> Result<(), SinkError> {
         let stream = reader.stream;
         if !self.rounds.join(stream, reader.streams) {
-            return Err(SinkError::Rules("a stream that is there already"));
+            return Err(SinkError::Rules("a duplicate stream"));
         }
         let first = stream == 0;
         loop {
@@ -241,9 +241,9 @@ impl Sink {
     fn add_process(&self, process: u16, pid: i32) -> Result<(), SinkError> {
         let is_there = read(&self.processes).iter().any(|(number, other)| *number == process || other.pid == pid);
         if is_there || read(&self.processes).len() >= self.limits.processes {
-            return Err(SinkError::Rules("a process that is there already, or one too many"));
+            return Err(SinkError::Rules("a duplicate process, or too many processes"));
         }
-        let store = self.place.add_store(process, pid).map_err(placing("making a store"))?;
+        let store = self.place.add_store(process, pid).map_err(placing("creating a store"))?;
         let made = Process { pid, store, windows: RwLock::default(), received: Mutex::default() };
         write(&self.processes).insert(process, Arc::new(made));
         Ok(())
@@ -256,7 +256,7 @@ impl Sink {
         if overlaps || windows.len() >= MAX_WINDOWS || window.range.bytes() > self.limits.window_bytes {
             return Err(SinkError::Rules("a window that overlaps another, is too long, or one too many"));
         }
-        let room = self.place.add_window(process, &window).map_err(placing("making a window"))?;
+        let room = self.place.add_window(process, &window).map_err(placing("creating a window"))?;
         windows.insert(window.id, (window, room));
         Ok(())
     }
@@ -269,7 +269,7 @@ impl Sink {
         if too_many || others.saturating_add(bytes) > self.limits.memory_bytes {
             return Err(SinkError::Rules("a segment that is too long, or one too many"));
         }
-        let file = self.place.add_segment(segment).map_err(placing("making a segment"))?;
+        let file = self.place.add_segment(segment).map_err(placing("creating a segment"))?;
         segments.insert(id, (Arc::new(file), bytes));
         Ok(())
     }
@@ -386,7 +386,7 @@ impl Process {
         let id = match run.dest {
             Dest::Window(id) => id,
             Dest::Store => return Ok((Dest::Store, Target::Store(&self.store))),
-            Dest::Parent | Dest::Segment(_) => return Err(SinkError::Rules("a page of its own in a place for others")),
+            Dest::Parent | Dest::Segment(_) => return Err(SinkError::Rules("a private page addressed to the parent or a shared segment")),
         };
         match read(&self.windows).get(&id) {
             None => Err(SinkError::Rules("an unknown window")),

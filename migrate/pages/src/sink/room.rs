@@ -204,7 +204,7 @@ impl Received {
             self.complete = false;
         }
         if self.present.len() + runs.len() > most {
-            return Err(SinkError::Rules("too long a list of pages"));
+            return Err(SinkError::Rules("the page list is too long"));
         }
         for run in runs {
             if self.present.last().is_some_and(|last| last.range.end > run.range.start) {
@@ -224,7 +224,7 @@ impl Received {
         }
         let found: u64 = self.present.iter().map(|run| run.range.pages()).sum();
         if found != pages {
-            return Err(SinkError::Rules("a list of pages with another number of them than it says"));
+            return Err(SinkError::Rules("a page list whose length differs from the declared count"));
         }
         self.complete = true;
         Ok(())

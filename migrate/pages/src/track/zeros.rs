@@ -31,7 +31,7 @@ impl Zeros {
         let small = frame(false)?.ok_or(io::ErrorKind::Unsupported)?;
         let huge = frame(true)?;
         if huge == Some(small) && may_be_huge() {
-            return Err(io::Error::new(io::ErrorKind::OutOfMemory, "the kernel has no huge page of zeros now"));
+            return Err(io::Error::new(io::ErrorKind::OutOfMemory, "the kernel's huge zero page is currently unavailable"));
         }
         Ok(Zeros { small, huge: huge.filter(|huge| *huge != small) })
     }

@@ -15,7 +15,7 @@ pub enum WireError {
     #[error("the page stream broke: {0}")]
     Io(io::Error),
     /// Not one of our streams.
-    #[error("this is no page stream")]
+    #[error("not a page stream")]
     Magic,
     /// A sender of another version.
     #[error("the sender speaks version {0} of the page stream, this receiver {VERSION}")]
@@ -160,7 +160,7 @@ impl<R: Read> FrameReader<R> {
         let payload = body.checked_sub(runs * HEAD_BYTES).ok_or(WireError::Invalid("a body shorter than its runs"))?;
         let is_number = matches!(kind, Kind::Round | Kind::Process);
         if payload > MAX_RAW_BYTES || (!is_number && raw > MAX_RAW_BYTES) {
-            return Err(WireError::Invalid("too long a frame"));
+            return Err(WireError::Invalid("a frame is too long"));
         }
         Ok(Head { kind, codec, process: u16::from_le_bytes([p0, p1]), runs, payload, raw })
     }

@@ -51,8 +51,8 @@ impl Proof {
             (Self::BuildId(here), Self::BuildId(there)) => {
                 Some(format!("{path} is another build: its build ID is {} there and {} here", hex(there), hex(here)))
             }
-            (Self::Modified(_), _) => Some(format!("{path} has another modification time there, and is too large to be compared")),
-            _ => Some(format!("{path} has other contents there")),
+            (Self::Modified(_), _) => Some(format!("{path} has a different modification time there, and is too large to be compared")),
+            _ => Some(format!("{path} has different contents there")),
         }
     }
 }
@@ -169,7 +169,7 @@ mod tests {
         let first = prove(&bytes);
         assert_eq!(first.objection(&prove(&bytes), "t"), None);
         *bytes.last_mut().unwrap() = 8;
-        assert_eq!(first.objection(&prove(&bytes), "t").unwrap(), "t has other contents there");
+        assert_eq!(first.objection(&prove(&bytes), "t").unwrap(), "t has different contents there");
         let missing = prover.prove(&dir.path().join("missing"));
         assert!(missing.objection(&missing, "t").is_some(), "no proof is no equality");
     }

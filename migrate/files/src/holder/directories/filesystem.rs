@@ -98,7 +98,10 @@ impl Filesystem for TreeSystem {
         }
         self.0.asks_again.store(config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok(), Ordering::Relaxed);
         let _ = config.set_max_background(MAX_BACKGROUND);
-        config.set_max_write(CHUNK_BYTES).map(drop).map_err(|_| io::Error::other("this kernel's FUSE writes in other pieces"))
+        config
+            .set_max_write(CHUNK_BYTES)
+            .map(drop)
+            .map_err(|_| io::Error::other("this kernel's FUSE does not support the required write size"))
     }
 
     // --- names -----------------------------------------------------------------------------------------------------------

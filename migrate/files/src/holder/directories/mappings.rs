@@ -96,7 +96,7 @@ impl Guest {
     /// Asks home for a claim on an open file. When it is granted, the kernel has dropped what others have changed before.
     pub(super) fn claim_then(self: &Arc<Self>, node: u64, is_writable: bool, then: impl FnOnce(Result<(), String>) + Send + 'static) {
         let Some((handle, path)) = self.place(node, None).ok().and_then(|place| Some((place.handle?, place.path))) else {
-            return then(Err("it is not open".into()));
+            return then(Err("the file is not open".into()));
         };
         if is_for_monitors(&path) {
             return then(Ok(()));

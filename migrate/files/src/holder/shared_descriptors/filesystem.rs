@@ -42,13 +42,16 @@ pub(crate) struct FileSystem(pub(crate) Arc<Shared>);
 impl Filesystem for FileSystem {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
-        config.add_capabilities(locks).map_err(|_| io::Error::other("this kernel's FUSE cannot hand on locks"))?;
+        config.add_capabilities(locks).map_err(|_| io::Error::other("this kernel's FUSE cannot forward locks"))?;
         // What waits for its turn in the kernel would wait for ever if this process were killed.
         let _ = config.set_max_background(MAX_BACKGROUND);
         if self.0.is_at_home() && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok() {
             let _ = config.set_max_stack_depth(MAX_STACK_DEPTH);
         }
-        config.set_max_write(CHUNK_BYTES).map(drop).map_err(|_| io::Error::other("this kernel's FUSE writes in other pieces"))
+        config
+            .set_max_write(CHUNK_BYTES)
+            .map(drop)
+            .map_err(|_| io::Error::other("this kernel's FUSE does not support the required write size"))
     }
 
     fn lookup(&self, _request: &Request, _parent: INodeNo, name: &OsStr, reply: ReplyEntry) {

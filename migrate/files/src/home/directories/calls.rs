@@ -594,7 +594,7 @@ impl Calls {
         }
         // Such a database is made for several processes, and each lock would be a round trip.
         if is_writable && lock(&self.lockers).keys().any(|(_, locked)| *locked == inode) {
-            return Ok(Err("it has record locks on it".into()));
+            return Ok(Err("the process has record locks on it".into()));
         }
         Ok(self.held.claim(file, Claimant::Connection(self.number), if is_writable { Excludes::All } else { Excludes::Writers }))
     }

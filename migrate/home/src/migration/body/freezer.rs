@@ -104,8 +104,7 @@ impl BodyFreezer {
         let mut occupants = lock(&self.occupants);
         for dir in membership.watched() {
             if !occupants.contains_key(dir) {
-                let occupant =
-                    Occupant::of(dir).with_context(|| format!("its control group {} would be empty meanwhile", dir.display()))?;
+                let occupant = Occupant::of(dir).with_context(|| format!("the cgroup {} would be empty during the move", dir.display()))?;
                 occupants.insert(dir.clone(), occupant);
             }
         }
