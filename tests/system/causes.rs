@@ -23,7 +23,7 @@ step("stop")
 "#;
 
 /// The message of a failed move, and whether the daemon calls the failure transient.
-fn failure(bed: &Bed, pid: i32, target: &str) -> (String, bool) {
+pub(crate) fn failure(bed: &Bed, pid: i32, target: &str) -> (String, bool) {
     eventually("the previous move has ended", || {
         let mut stream = UnixStream::connect(bed.socket(0).unwrap()).unwrap();
         writeln!(stream, "{}", serde_json::to_string(&Request::Migrate { pid, target: target.into() }).unwrap()).unwrap();

@@ -13,11 +13,12 @@ use pvm_bench::cluster::ClusterSpec;
 use tempfile::TempDir;
 
 use crate::bed::{self, Bed, eventually};
-use crate::causes::failures_with_lock;
+use crate::causes::{failure, failures_with_lock};
 use crate::checkpoints::{alone, lines};
 use crate::counter::{STATUS, assert_no_gap};
 use crate::job::{End, Job};
 use crate::victim::Victim;
+use crate::way_home::Program;
 use Version::{Current, Released};
 
 const PROGRAMS: [&str; 4] = ["mosixd", "mosix-shim", "mosix-agent", "mosixctl"];
@@ -194,11 +195,35 @@ fn lab_a_current_home_serves_files_to_a_released_holder() {
     move_between("new-files", Current, Released, Folders::Own);
 }
 
+/// A child with 5 MiB of unread input, which delays a hop in all releases.
+const UNREAD: &str = r#"
+import termios
+pipes, size = [os.pipe() for _ in range(10)], 1 << 19
+if os.fork():
+    for source, sink in pipes: os.close(source)
+    for source, sink in pipes: os.write(sink, bytes(size))
+    sys.exit(os.wait()[1])
+for source, sink in pipes: os.close(sink)
+print(os.getpid()), step("forked")
+for source, sink in pipes:
+    fcntl.fcntl(source, fcntl.F_SETPIPE_SZ, 2 * size)
+    while struct.unpack("i", fcntl.ioctl(source, termios.FIONREAD, bytes(4)))[0] < size: time.sleep(0.01)
+step("full")
+"#;
+
 #[test]
 fn lab_transient_failures_are_recognised_across_versions() {
     for (name, home, other) in [("old-cause", Released, Current), ("new-cause", Current, Released)] {
         let Some((_programs, bed)) = boot(name, &[home, other, home], Folders::Own) else { return };
-        let failures = failures_with_lock(&bed, "file");
+        // Whether a lock can come home depends on the release.
+        let [locked, _] = failures_with_lock(&bed, "file");
+        let program = Program::start(&bed, "unread", UNREAD);
+        program.reaches("forked");
+        let child = program.said().lines().next().unwrap().parse().unwrap();
+        bed.must_move(child, "node2");
+        fs::write(bed.file("srv/job/forked"), "").unwrap();
+        program.reaches("full");
+        let failures = [locked, failure(&bed, child, "node3")];
         assert_eq!(failures.each_ref().map(|(_, is_transient)| *is_transient), [false, true], "{failures:?}");
     }
 }
