@@ -28,6 +28,8 @@ const MAX_FAILURES: u32 = 5;
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// The pause between two attempts doubles from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// All attempts share one request ID, by which the daemon finds the reason for their events.
+const ANY_EPOCH: u32 = 0;
 /// Maximum length of a chain of parents.
 const MAX_DEPTH: usize = 4096;
 
@@ -122,7 +124,7 @@ impl DeputyTask {
         match step {
             Step::Begun(HeldCall { text, stay, .. }) => {
                 tracing::info!(pid, "process is recalled by {text}");
-                let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.migration_id().epoch).id;
+                let request = request_to_come_home(&self.node, &self.info.borrow(), ANY_EPOCH).id;
                 self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, stay });
             }
             Step::Attempt(call, _, reply) if self.is_recalled(&call) => drop(reply.send(None)),
@@ -137,7 +139,7 @@ impl DeputyTask {
                 if let Some(part) = part {
                     self.recall_part(part, call, reply);
                 } else {
-                    let request = request_to_come_home(&self.node, &self.info.borrow(), self.machine.migration_id().epoch);
+                    let request = request_to_come_home(&self.node, &self.info.borrow(), ANY_EPOCH);
                     self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(reply))).await;
                 }
                 let is_output_waiting = self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(false));
