@@ -8,6 +8,7 @@ use mosix_wire::control::Stance;
 use crate::bed::{Bed, eventually, status};
 use crate::forks::at_home;
 use crate::home_trees::separate;
+use crate::way_home::Program;
 
 /// Locks a file, and prints its PID, process group, session and whether it has a controlling terminal. After SIGUSR1 it creates a FIFO, which needs home, and prints them again.
 const WORKER: &str = r#"
@@ -107,4 +108,38 @@ fn lab_orphans_keep_their_terminal_and_daemons_gain_none() {
 fn lab_orphans_of_any_session_are_recalled_with_their_locks() {
     let Some(bed) = Bed::boot("locking-orphans", 3, false) else { return };
     with_orphans(&bed, &[], "locks", |pids| pids.iter().for_each(|pid| assert_eq!(bed.place_of(*pid), "node2")));
+}
+
+/// A leader starts a worker through a parent, and exits on request. The worker then waits for it to leave `/proc`.
+const WATCHER: &str = r#"
+if os.fork(): os.wait(), step("reaped"), os._exit(0)
+LEAD()
+leader = os.getpid()
+if os.fork(): step(f"exit{leader}"), os._exit(0)
+if os.fork(): PARENT_LIVES and os.wait(), os._exit(0)
+os.write(1, b"%d %d\nstarted\n" % (leader, os.getpid()))
+for name in "first", "second":
+    step(f"{name}{leader}")
+    while os.path.exists(f"/proc/{leader}"): time.sleep(0.01)
+step("done")
+"#;
+
+#[test]
+fn lab_a_leader_that_has_exited_is_not_in_proc() {
+    let Some(bed) = Bed::boot("dead-leaders", 3, false) else { return };
+    let job = separate(&bed);
+    for (lead, parent_lives) in [("setsid", 0), ("setsid", 1), ("setpgrp", 0), ("setpgrp", 1)] {
+        let code = format!("LEAD, PARENT_LIVES = os.{lead}, {parent_lives}{WATCHER}");
+        let program = Program::start(&bed, &format!("{lead}{parent_lives}"), &code);
+        program.reaches("started");
+        let pids: Vec<i32> = program.said().split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        let [leader, worker] = pids[..] else { panic!("{pids:?}") };
+        let allow = |step: &str| std::fs::write(job.join(format!("{step}{leader}")), "").unwrap();
+        bed.must_move(worker, "node2");
+        ["exit", "first"].into_iter().for_each(allow);
+        program.reaches(&format!("second{leader}"));
+        bed.must_move(worker, "node3");
+        allow("second");
+        program.reaches("done");
+    }
 }

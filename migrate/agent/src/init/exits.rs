@@ -94,11 +94,15 @@ impl Agent {
         Ok(())
     }
 
-    /// Makes the parent process exit if the guest's parent at home has exited.
-    pub(crate) fn forward_parent_exit(&mut self) {
+    /// Makes the parent and the leaders exit if they have exited at home.
+    pub(crate) fn forward_ancestor_exits(&mut self) {
+        if !self.migration.is_running() {
+            return;
+        }
+        self.parent.forward_leader_exits();
         // The exit of a session leader would hang up the terminal. Home's terminal reports that itself.
         let leads_terminal = self.terminal.pty().is_some() && self.setup.sid == self.setup.ppid;
-        if self.migration.is_running() && !leads_terminal {
+        if !leads_terminal {
             self.parent.forward_exit();
         }
     }

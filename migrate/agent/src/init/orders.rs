@@ -148,7 +148,7 @@ impl Agent {
             ToAgent::Processes(mut news) => {
                 self.parent.follow_home(self.setup.ppid, &mut news);
                 self.proxies.update(news)?;
-                self.forward_parent_exit();
+                self.forward_ancestor_exits();
             }
 
             ToAgent::Signal { .. } | ToAgent::Beat => {}

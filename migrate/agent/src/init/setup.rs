@@ -21,6 +21,7 @@ use crate::migration::Migration;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
 use crate::network::resolver;
+use crate::processes::leaders::Leaders;
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
 use crate::processes::{Processes, ancestors, stat_files};
@@ -48,7 +49,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     let migration = Migration::start(&setup)?;
     guest_ends.extend(file_ends);
     guest_ends.extend(filter_socket);
-    let parent = ParentLink::new(ancestors::start(&setup, terminal.pty(), guest_ends)?);
+    let parent = ParentLink::new(ancestors::start(&setup, terminal.pty(), guest_ends)?, Leaders::new(&setup));
     let mut agent = Agent {
         setup,
         control: Control::new(control),

@@ -164,7 +164,7 @@ impl Agent {
         self.send(FromAgent::Running { inputs })?;
         self.processes.early_stop.take().map_or(Ok(()), |status| self.root_status(status, 0))?;
         self.proxies.guest_is_here()?;
-        self.forward_parent_exit();
+        self.forward_ancestor_exits();
         Ok(())
     }
 }

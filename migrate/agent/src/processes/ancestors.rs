@@ -69,8 +69,7 @@ fn as_child(setup: &Setup, is_leader: bool, link: Link, ends: Ends) -> Result<()
     if is_leader { lead(setup, link, ends) } else { be_parent(setup, link, ends) }
 }
 
-/// The session's leader: only its number and its session matter; it stays until the namespace ends, because the end of a
-/// leader hangs up the terminal.
+/// The session's leader: only its number and its session matter; it stays until it is [killed](super::leaders).
 fn lead(setup: &Setup, link: Link, ends: Ends) -> Result<()> {
     setsid()?;
     take_terminal(&ends)?;

@@ -1,12 +1,13 @@
 //! The processes in the guest's PID namespace.
 //!
 //! [`Processes`] tracks the guest's own: [`scan`] finds forks, [`descendants`] watches for exits, and [`signals`] delivers home's signals.
-//! The other processes give the guest the surroundings that it had at home: [`ancestors`] its session and group, [`parent`] its parent
+//! The other processes give the guest the surroundings that it had at home: [`ancestors`] and [`leaders`] its session and group, [`parent`] its parent
 //! (controlled through [`parent_link`]), and [`proxies`] the rest of home's PIDs. [`stat_files`] keeps start times.
 
 pub(crate) mod ancestors;
 pub(crate) mod cgroups;
 pub(crate) mod descendants;
+pub(crate) mod leaders;
 mod minimal_process;
 mod parent;
 pub(crate) mod parent_link;

@@ -276,6 +276,10 @@ fn accompany(setup: &Setup, link: &Link, terminal: Option<&OwnedFd>) -> Result<(
                 return Ok(());
             }
         }
+        if setup.pgid > 1 && setup.pgid != setup.pid {
+            // Reaps the placeholder of the group's leader.
+            sys::wait_child(setup.pgid, false);
+        }
         let mut fds = [PollFd::new(link.as_fd(), PollFlags::POLLIN), PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
         match poll(&mut fds, PollTimeout::NONE) {
             Ok(_) | Err(Errno::EINTR) => {}

@@ -4,7 +4,10 @@ use std::os::fd::BorrowedFd;
 
 use anyhow::{Context, Result};
 use mosix_protocol::agent::ProcessNews;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
+use super::leaders::Leaders;
 use super::parent::{Link, ParentNews, ParentOrder};
 
 pub(crate) struct ParentLink {
@@ -14,11 +17,12 @@ pub(crate) struct ParentLink {
     user: Option<u32>,
     /// The parent at home has exited, and this is not passed on yet.
     has_exited_at_home: bool,
+    leaders: Leaders,
 }
 
 impl ParentLink {
-    pub(crate) fn new(link: Link) -> Self {
-        Self { link: Some(link), user: None, has_exited_at_home: false }
+    pub(crate) fn new(link: Link, leaders: Leaders) -> Self {
+        Self { link: Some(link), user: None, has_exited_at_home: false, leaders }
     }
 
     pub(crate) fn interest(&self) -> Option<BorrowedFd<'_>> {
@@ -49,6 +53,7 @@ impl ParentLink {
     /// Records changes of the parent `ppid` at home. Removes its start from `news`, because it needs no proxy.
     pub(crate) fn follow_home(&mut self, ppid: i32, news: &mut ProcessNews) {
         self.has_exited_at_home |= news.ended.contains(&ppid);
+        self.leaders.follow_home(&news.ended);
         if self.is_connected() {
             news.begun.extract_if(.., |process| process.pid == ppid).for_each(|process| self.user = Some(process.uids[0]));
         }
@@ -58,6 +63,13 @@ impl ParentLink {
     pub(crate) fn commit(&mut self) -> Result<()> {
         self.user.take().map_or(Ok(()), |user| self.send(&ParentOrder::Stand { user }))?;
         self.send(&ParentOrder::Go)
+    }
+
+    /// Kills the placeholders of leaders that have exited at home. The guest must be running: it then keeps their session and group in existence.
+    pub(crate) fn forward_leader_exits(&mut self) {
+        for pid in self.leaders.take_exited(self.link.is_some()) {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
     }
 
     /// Makes the parent exit if it has exited at home.
@@ -79,7 +91,7 @@ mod tests {
     #[test]
     fn the_status_arrives_from_a_parent_that_exits_with_an_unread_order() {
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).unwrap();
-        let mut link = ParentLink::new(Link::new(ours));
+        let mut link = ParentLink::new(Link::new(ours), Leaders::default());
         link.send(&ParentOrder::Leave).unwrap();
         Link::new(theirs).send(&ParentNews::Status { status: 7, cpu_ms: 0 }).unwrap();
         assert!(matches!(link.receive(), Some(ParentNews::Status { status: 7, .. })) && link.receive().is_none());
@@ -88,7 +100,7 @@ mod tests {
     #[test]
     fn the_parent_gets_its_user_before_the_commit_and_exits_once() {
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).unwrap();
-        let (mut link, parent) = (ParentLink::new(Link::new(ours)), Link::new(theirs));
+        let (mut link, parent) = (ParentLink::new(Link::new(ours), Leaders::default()), Link::new(theirs));
         let process = |pid| HomeProcess { pid, uids: [1000, 0, 0], ..HomeProcess::default() };
         let mut news = ProcessNews { ended: vec![6], begun: vec![process(5), process(7)] };
         link.follow_home(5, &mut news);

@@ -100,11 +100,12 @@ impl DeputyTask {
     /// Tells the destination of home's other processes, while the body still runs.
     fn introduce(&mut self, stamp: MigrationId) {
         let Some(holder) = self.order().map(|order| order.target) else { return };
-        let Member { pid, uid, sid, .. } = self.plan.root;
+        let Member { pid, uid, pgid, sid, .. } = self.plan.root;
         if self.body.is_some() {
             self.members.set_cpu_bound(is_cpu_bound(pid));
         }
-        let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, is_cpu_bound: self.members.is_cpu_bound() };
+        let (leaders, is_cpu_bound) = (vec![pgid, sid].into(), self.members.is_cpu_bound());
+        let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, leaders, is_cpu_bound };
         tokio::task::spawn_local(report(self.home.clone(), subject, self.events.clone()));
     }
 

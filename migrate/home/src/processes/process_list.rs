@@ -6,7 +6,7 @@
 //! The list has the processes of the guest's session first, then the oldest. A guest gets none if it was CPU-bound when it left, and for most of
 //! its life. Changes arrive later if many login sessions have processes away, because their shims share the time for scans.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::ffi::OsStringExt;
@@ -22,6 +22,7 @@ use mosix_protocol::agent::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES,
 use mosix_protocol::local::sessions_dir;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
 use mosix_runtime::routes;
+use mosix_runtime::sys::has_ended;
 use mosix_sys::procfs::{Stat, TICKS_PER_S, field, list, numbers, status, text, threads};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
@@ -203,6 +204,8 @@ pub(crate) struct Subject {
     pub(crate) user: u32,
     pub(crate) parent: i32,
     pub(crate) session: i32,
+    /// The leaders of the root's process group and session, until their exits are reported. The holder always has placeholders for them.
+    pub(crate) leaders: RefCell<Vec<i32>>,
     /// The group is shown only its parent; see [`is_cpu_bound`].
     pub(crate) is_cpu_bound: bool,
 }
@@ -262,7 +265,9 @@ async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>, must_be_
     let found = home.processes.scan(&home.node.config.state_dir, must_be_new).await;
     let deputies = home.deputies.borrow();
     let is_own = |pid: i32| deputies.get(&pid).is_some_and(|deputy| deputy.info.borrow().group == subject.stamp.group);
-    let news = subject.news(&found, told, is_own);
+    let mut news = subject.news(&found, told, is_own);
+    // The scan may be older than a leader.
+    news.ended.extend(subject.leaders.borrow_mut().extract_if(.., |pid| !found.all.contains_key(pid) && has_ended(*pid)));
     told.retain(|pid| !news.ended.contains(pid));
     told.extend(news.begun.iter().map(|process| process.pid));
     news
@@ -373,6 +378,7 @@ mod tests {
             user: 1000,
             parent: 9,
             session: 40,
+            leaders: RefCell::default(),
             is_cpu_bound: false,
         };
         let few = [entry(9, 0, 9), entry(10, 0, 40), entry(11, 1000, 11), entry(12, 1000, 40), entry(13, 1000, 40)];
