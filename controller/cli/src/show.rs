@@ -55,7 +55,8 @@ pub(crate) fn processes(processes: &[ProcessRow]) -> String {
             clean(&process.state),
             seconds(process.since_s),
             seconds(process.cpu_s),
-            bytes(process.rss_bytes),
+            // A group's memory is listed with its first process.
+            if process.rss_bytes == 0 { "-".into() } else { bytes(process.rss_bytes) },
             process.moves.to_string(),
         ];
         table.add_row(row.into_iter().chain(has_rules.then(|| clean(&process.rules.join(", ")))));
@@ -121,7 +122,7 @@ fn downtime(record: &Downtime) -> String {
             clean(&record.frozen_because)
         );
     }
-    text += &format!("\n  after the stop: images complete at {}", milliseconds(record.dump_ms));
+    text += &format!("\n  after the freeze: images complete at {}", milliseconds(record.dump_ms));
     if record.delta_ms > 0.0 {
         text += &format!(", last pages sent at {}", milliseconds(record.delta_ms));
     }
@@ -280,7 +281,7 @@ ws3   unknown      -     -     -        -          -       -     -      -
         let last = "all sent at 13.5 ms, copy complete at 25.0 ms, running at 31.0 ms\n";
         assert_eq!(
             told(&record),
-            format!("{first}  destination ready after 20.0 ms\n  after the stop: images complete at 12.0 ms, {last}")
+            format!("{first}  destination ready after 20.0 ms\n  after the freeze: images complete at 12.0 ms, {last}")
         );
         record.frozen_because = "it fits".into();
         record.rounds = vec![mosix_wire::control::Round { bytes: 4 << 20, ms: 9.0 }, mosix_wire::control::Round { bytes: 8192, ms: 1.0 }];

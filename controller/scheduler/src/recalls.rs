@@ -48,7 +48,7 @@ impl Recalls {
 
 /// Handles a shim's report that the group of this process is recalled by `call`, in the move with this admission request.
 pub(crate) fn heard(scheduler: &Scheduler, pid: i32, request: u64, call: String, stay: Stay) {
-    scheduler.recorder.because(request, format!("{call} needs its home"));
+    scheduler.recorder.because(request, format!("{call} must run on the home node"));
     scheduler.remember("recall", Some(pid as u64), format!("comes home for {call}, which cannot run on another node"));
     let Some(comm) = scheduler.migrator.processes().get(&pid).map(|process| Comm::from(process.comm.as_str())) else { return };
     let program = Program::of(pid.cast_unsigned(), comm);

@@ -88,7 +88,10 @@ const OBSTACLES: [(&str, Obstacle); 15] = [
     ("Zombies with threads", transient("the main thread of a process has exited before its other threads; try again")),
     ("half of stream unix connection", CONNECTED),
     ("unix: Unix socket ", CONNECTED),
-    ("Some file locks are hold", transient("the process has locked a file since it was examined; try again when it has released the lock")),
+    (
+        "Some file locks are hold",
+        transient("the process holds a file lock that cannot move with it; try again when it has released the lock"),
+    ),
     ("Unaccessible path opened", transient("the name of an open file leads to another file; try again if it has just been renamed")),
     ("Dangling connection", transient("a client is connecting to a Unix socket of the process; try again")),
     ("unix: FATAL: Peer", transient("the process has just connected to a Unix socket that does not move with it; try again")),

@@ -97,7 +97,8 @@ fn slower(runs: Runs<'_>, point: (u32, &str)) -> Vec<f64> {
 fn of_one(runs: Runs<'_>, point: (u32, &str), claim: &dyn Fn(&str, String) -> Claim) -> Vec<Claim> {
     let ideal = Some(percent_cell(&runs.above_ideal(point, STATIC)));
     let rotated = runs.slower(point, STATIC, ROTATED);
-    let with_rotation = (!rotated.is_empty()).then(|| Claim { paper: NOTHING.into(), ..claim(", with rotation", percent_cell(&rotated)) });
+    let with_rotation =
+        (!rotated.is_empty()).then(|| Claim { paper: NOTHING.into(), ..claim(", compared with rotation", percent_cell(&rotated)) });
     std::iter::once(Claim { ideal, ..claim("", percent_cell(&slower(runs, point))) }).chain(with_rotation).collect()
 }
 

@@ -106,7 +106,7 @@ fn hook(state: &HookState) -> Check {
     let what = format!("hook {}", state.hook);
     match &state.why_not {
         None => check(&what, Health::Good, state.measures),
-        Some(why) => check(&what, Health::Slow, format!("{}: does not work: {why}. Instead: {}", state.measures, state.instead)),
+        Some(why) => check(&what, Health::Slow, format!("{}: unavailable: {why}. Fallback: {}", state.measures, state.instead)),
     }
 }
 

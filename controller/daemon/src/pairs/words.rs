@@ -125,7 +125,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             ),
         ),
         Problem::Served { tree } => {
-            ("files", Health::Good, format!("{nodes}: {tree} is not the same as on {own}, so guests there use their home's directory"))
+            ("files", Health::Good, format!("{nodes}: {tree} is not the same as on {own}, so guests there use that of their home node"))
         }
         Problem::OtherOwner { tree } => (
             "files",

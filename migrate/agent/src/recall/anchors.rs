@@ -28,7 +28,7 @@ pub(crate) fn check(pids: &[i32], relayed: &BTreeSet<u64>, has_network: bool) ->
         let mut descriptors = procfs::numbers(&format!("/proc/{pid}/fd")).unwrap_or_default().into_iter();
         let open = descriptors.find_map(|fd| descriptor(pid, fd, relayed, has_network));
         if let Some(what) = open.or_else(|| procfs::maps(&procfs::text(pid, "maps").ok()?).find_map(|entry| mapping(pid, entry))) {
-            bail!("process {pid} has {what}, which belongs to its home: the process can move when it has closed that");
+            bail!("process {pid} has {what}, which belongs to its home: the process can move after closing it");
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ pub fn automatic(facts: &Facts, rules: &AutoRules, cpus: usize) -> Vec<String> {
     }
     if facts.age_ms < rules.min_age_ms {
         reasons.push(format!(
-            "it is {} ms old (less than {}): most young processes exit before a move pays off",
+            "it is {} ms old (minimum: {} ms): most young processes exit before a move pays off",
             facts.age_ms, rules.min_age_ms
         ));
     }

@@ -211,7 +211,7 @@ pub enum Refusal {
         address: std::net::SocketAddr,
     },
     /// A network socket with something that cannot be made again.
-    #[error("descriptor {fd} is a network socket that cannot be carried: {why}")]
+    #[error("descriptor {fd} is a network socket that cannot be migrated: {why}")]
     OddSocket {
         /// Which.
         fd: i32,
@@ -276,7 +276,7 @@ pub enum Refusal {
         fd: i32,
     },
     /// io_uring, inotify, ...
-    #[error("descriptor {fd} is {}: its state is inside this machine's kernel and cannot be carried", kind_in_words(kind))]
+    #[error("descriptor {fd} is {}: its state is inside this machine's kernel and cannot be migrated", kind_in_words(kind))]
     KernelObject {
         /// Which.
         fd: i32,

@@ -23,7 +23,7 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the guest has left this node, or must stay.
 pub(crate) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: HeldCall, events: mpsc::Sender<Event>) {
-    let why = format!("{} needs its home", call.text);
+    let why = format!("{} must run on the home node", call.text);
     let asking = async {
         match ask(&node, &home, &Opening::Recall { stamp, call }).await {
             Ok(result) => result,
