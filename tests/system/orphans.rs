@@ -22,6 +22,7 @@ if sys.argv[1] == "locks":
 show()
 signal.sigwait([signal.SIGUSR1])
 os.mkfifo(f"fifo{os.getpid()}")
+os.unlink(f"fifo{os.getpid()}")
 assert os.getppid() == 1
 show()
 "#;
