@@ -47,6 +47,9 @@ use crate::Host;
 use crate::task::{self, Event};
 
 const GONE: &str = "the group of the process has just moved or exited; try again in a moment";
+/// A descriptor counts as shared only after this many examinations. The process is running, and a shell's redirection can replace a shared
+/// descriptor by a private one in the middle of one.
+const EXAMINATIONS: u32 = 3;
 /// Channel number of the terminal.
 const TERMINAL: u16 = mosix_home::TERMINAL;
 
@@ -86,13 +89,14 @@ async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder, is_at
         whole.freezer.members().into_iter().find(|pid| innermost_pid(*pid) == Some(order.pid)).context("the process has just ended")?;
     let init = whole.init;
     let known = Known::of(&whole, is_at_home);
-    let judging = tokio::task::spawn_blocking(move || {
+    let examine = move || {
         let judged = Judged::of(outer, init)?;
         let (keys, crossing) = channels(&judged.plan, &known)?;
         let members = judged.plan.members().map(with_home_pids).collect::<Result<Vec<_>>>()?;
         Ok::<_, SplitError>((judged, keys, crossing, members))
-    });
-    let judged = judging.await?;
+    };
+    let is_final = |result: &Result<_, _>| !matches!(result, Err(SplitError::SharedDescriptor(_)));
+    let judged = tokio::task::spawn_blocking(move || (1..EXAMINATIONS).map(|_| examine()).find(is_final).unwrap_or_else(examine)).await?;
     match &judged {
         Err(SplitError::Judge(JudgeError::Stays { is_bound: true, program, .. })) => {
             host.node.scheduler.tell(FromShim::Bound { pid: outer, program: Some(program.clone()) });
