@@ -3,6 +3,7 @@
 //! Most such jobs are no loops: they read and write, talk, start programs. A balancer that looks only at the load makes some of them much slower than they were.
 //! The everyday jobs, scripts of real programs, must also give the same output both times.
 
+mod dask_cluster;
 mod everyday;
 mod kinds;
 pub mod pools;

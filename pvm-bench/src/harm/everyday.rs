@@ -36,6 +36,7 @@ pub(super) struct Everyday<'a> {
     home: PathBuf,
     data: PathBuf,
     opt: TempDir,
+    venv: Option<PathBuf>,
 }
 
 impl<'a> Everyday<'a> {
@@ -56,7 +57,13 @@ impl<'a> Everyday<'a> {
             }
         }
         let data = if bench.home()?.has_own(DATA_DISK.as_ref())? { DATA_DISK.into() } else { home.clone() };
-        Ok(Self { bench, top, home, data, opt })
+        Ok(Self { bench, top, home, data, opt, venv: find("venv") })
+    }
+
+    /// Installs the environment `venv` on the other nodes, too.
+    pub(super) fn share_venv(&self) -> Result<()> {
+        let Some(venv) = &self.venv else { return Ok(()) };
+        Ok(self.bench.lab.nodes().iter().skip(1).try_for_each(|node| node.show(venv, &self.home.join("venv")))?)
     }
 
     /// Jobs that fail or whose output differs are added to `wrong`, with the reason, and get no row.
@@ -124,7 +131,7 @@ impl<'a> Everyday<'a> {
     }
 
     /// Runs the script in a new directory. That has the same name each time: outputs may contain it.
-    fn time(&self, script: &Script<'_>, balance: bool) -> Result<Run> {
+    pub(super) fn time(&self, script: &Script<'_>, balance: bool) -> Result<Run> {
         let (Bench { lab, cluster, stop, .. }, home, dir) = (self.bench, self.bench.home()?, self.top.join(script.name));
         lab.set_quota(false)?;
         make_users(&dir)?;
@@ -159,7 +166,7 @@ impl<'a> Everyday<'a> {
     }
 
     /// A line of bash, in the environment of a login.
-    fn exec(&self, line: &str, dir: &Path) -> Exec {
+    pub(super) fn exec(&self, line: &str, dir: &Path) -> Exec {
         let paths = [("HOME", self.home.as_path()), ("DATA", &self.data), ("OPT", self.opt.path())];
         let paths = paths.map(|(name, path)| format!("{name}={}", path.display()));
         // hwloc would look for an X server.

@@ -7,7 +7,7 @@ use mosix_lab::{Folders, Lab, LabSpec, StopFlag, default_run_dir};
 
 use super::everyday::{self, Everyday};
 use super::scripts::Script;
-use super::{Bench, FULL, WORK, bad};
+use super::{Bench, FULL, WORK, bad, dask_cluster};
 use crate::Result;
 use crate::cluster::{Cluster, ClusterSpec};
 
@@ -32,6 +32,10 @@ pub struct PoolsArgs {
     /// CPU time of all tasks of a job, in seconds
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=3600))]
     work_s: u64,
+    /// Run the everyday jobs of dask and scikit-learn instead, at this size in percent; then also on dask's own cluster
+    #[arg(long, value_name = "SIZE", num_args = 0..=1, default_missing_value = "100", value_parser = clap::value_parser!(u32).range(10..=10_000))]
+    #[arg(conflicts_with_all = ["interface", "method", "python", "task_us", "work_s", "nodes"])]
+    frameworks: Option<u32>,
     /// How often each job runs; the table then shows medians and spread
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeat: u32,
@@ -82,16 +86,27 @@ pub fn command(args: &PoolsArgs) -> Result<()> {
     let lab = Lab::up_with(&spec, Folders::Own)?.with_failure_logs();
     lab.set_quota(false)?;
     let cluster = Cluster::boot(&lab, &ClusterSpec { balance: false, ..ClusterSpec::default() }, &stop)?;
-    let bench = Bench { lab: &lab, cluster: &cluster, work: top.path().join("work"), amount: FULL, python: String::new(), stop: &stop };
+    let amount = args.frameworks.unwrap_or(FULL);
+    let bench = Bench { lab: &lab, cluster: &cluster, work: top.path().join("work"), amount, python: String::new(), stop: &stop };
     let jobs = args.jobs();
-    let scripts: Vec<Script<'_>> = jobs.iter().map(|(name, text)| Script { name, text }).collect();
+    let (scripts, size) = match args.frameworks {
+        Some(percent) => (dask_cluster::jobs(), format!("size {percent} %")),
+        None => (jobs.iter().map(|(name, text)| Script { name, text }).collect(), format!("{} s of work", args.work_s)),
+    };
     let mut wrong = Vec::new();
     let everyday = Everyday::new(&bench, top.path(), args.environments.as_deref())?;
     let report = everyday.run(&scripts.iter().collect::<Vec<_>>(), args.repeat, &mut wrong)?;
-    println!("One pool of {0} workers on {0} nodes of speed {1}, {2} s of work:", args.nodes, args.speed, args.work_s);
+    println!("One pool of {0} workers on {0} nodes of speed {1}, {size}:", args.nodes, args.speed);
     print!("{}", report.text_with("", "cargo xtask setup --jobs"));
     if let Some((job, why)) = wrong.first() {
         return Err(bad(job, why.clone()));
+    }
+    if args.frameworks.is_some() && report.skipped.is_empty() {
+        everyday.share_venv()?;
+        for script in scripts.iter().flat_map(|script| std::iter::repeat_n(script, args.repeat as usize)) {
+            let (start_s, job_s) = dask_cluster::time(&bench, &everyday, script)?;
+            println!("{} on dask's own cluster: {job_s:.1} s, after {start_s:.1} s to start the cluster", script.name);
+        }
     }
     drop(cluster);
     Ok(lab.down()?)
