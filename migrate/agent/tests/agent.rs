@@ -281,6 +281,14 @@ fn lab_a_signal_death_is_reported_as_one() {
     }
 }
 
+/// A cgroup lists a killed process until that has finished its exit.
+fn becomes_empty(freezer: &Freezer) -> bool {
+    (0..2000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        freezer.members().is_empty()
+    })
+}
+
 #[test]
 fn lab_an_abort_leaves_no_copy_and_the_original_goes_on() {
     let Some(criu) = criu() else { return };
@@ -291,7 +299,7 @@ fn lab_an_abort_leaves_no_copy_and_the_original_goes_on() {
         agent.restore(home.carried());
         agent.tell(ToAgent::Abort);
         assert!(matches!(agent.hear(), FromAgent::Failed { .. }));
-        assert!(agent.freezer.members().is_empty(), "a copy is left");
+        assert!(becomes_empty(&agent.freezer), "a copy is left");
     }
     home.freezer.thaw().unwrap();
     home.child.stdin.as_mut().unwrap().write_all(b"two\n").unwrap();
@@ -312,7 +320,7 @@ fn lab_an_agent_without_its_shim_takes_its_copy_with_it() {
     assert_eq!(agent.freezer.members().len(), 1);
     let freezer = agent.freezer.clone();
     drop(agent);
-    assert!(freezer.members().is_empty(), "the copy outlived its agent");
+    assert!(becomes_empty(&freezer), "the copy outlived its agent");
 }
 
 #[test]
