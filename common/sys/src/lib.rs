@@ -6,6 +6,7 @@
 //! * [`waits`]: calls that a stop has ended are made again.
 //! * [`park`]: a thread waits for its move before it makes a call.
 //! * [`pause`]: a process stands still for a while.
+//! * [`hold`]: a new process sleeps until it is placed.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
 //! * [`descriptors`]: passing one over a socket. [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`. [`userfaultfd`]: page faults of other processes.
@@ -21,6 +22,7 @@ mod cpus;
 pub mod descriptors;
 #[doc(hidden)]
 pub mod fail_point;
+pub mod hold;
 pub mod park;
 pub mod partial;
 pub mod path_text;

@@ -99,7 +99,7 @@ pub fn fail(tid: i32, parked: Parked, errno: i32, limit: Duration) -> Result<(),
 }
 
 /// Stops one thread, which `wake` lets leave the kernel, and gives its registers to `work`.
-fn with_stopped(
+pub(crate) fn with_stopped(
     tid: i32,
     limit: Duration,
     wake: impl FnOnce() + Send,

@@ -8,7 +8,7 @@
 //! A signal handler that runs first leaves the count short, as it would have without the stop.
 
 mod code;
-mod place;
+pub(crate) mod place;
 mod rule;
 
 use std::time::Duration;

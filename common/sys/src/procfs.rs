@@ -9,7 +9,7 @@ mod stat;
 mod tests;
 
 use std::fmt::Display;
-use std::io;
+use std::io::{self, Read};
 use std::str::FromStr;
 
 pub use maps::{MapEntry, map_file, maps};
@@ -36,12 +36,20 @@ pub struct Status {
     pub ignored: u64,
 }
 
+/// The bytes of a file of `/proc/PID`. These files have the size 0, so [`std::fs::read`] would ask for it in vain, and then read in tiny steps.
+fn bytes(pid: impl Display, name: &str) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(4096);
+    std::fs::File::open(format!("/proc/{pid}/{name}"))?.take(u64::MAX).read_to_end(&mut bytes)?;
+    bytes.shrink_to_fit();
+    Ok(bytes)
+}
+
 /// A file of `/proc/PID`, such as `stat`. Not every one is UTF-8: the kernel cuts names at 15 bytes, within a letter, too.
 ///
 /// # Errors
 /// From reading it.
 pub fn text(pid: impl Display, name: &str) -> io::Result<String> {
-    let bytes = std::fs::read(format!("/proc/{pid}/{name}"))?;
+    let bytes = bytes(pid, name)?;
     Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 

@@ -285,7 +285,7 @@ pub(crate) fn seize_others(pid: i32, threads: &mut Vec<i32>) -> Result<(), Visit
 }
 
 /// The kernel forgets an interrupted sequence when it sees the thread at our instruction: it must be named again afterwards.
-fn interrupted_sequence(tid: i32) -> Option<(u64, u64)> {
+pub(crate) fn interrupted_sequence(tid: i32) -> Option<(u64, u64)> {
     let place = sys::rseq_area(tid).ok()??.address + RSEQ_CS;
     let mut value = [0u8; 8];
     let whole = sys::read_memory(tid, place, &mut value).ok()? == value.len();

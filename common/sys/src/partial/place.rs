@@ -36,8 +36,24 @@ pub(super) fn install(tid: i32) -> Option<u64> {
     known.or_else(|| padding.filter(|address| is_usable(tid, *address) && write(tid, *address)))
 }
 
+/// The addresses at which `bytes` of other code can lie directly before this one.
+pub(crate) fn before_code(tid: i32, bytes: u64) -> impl Iterator<Item = u64> {
+    padding_before_code(tid, bytes).into_iter().chain([OWN_PAGE + OFFSET - bytes])
+}
+
+/// The first of them that can be written.
+pub(crate) fn room_before_code(tid: i32, bytes: u64, may_use_padding: bool) -> Option<u64> {
+    let padding = padding_before_code(tid, bytes).filter(|address| may_use_padding && is_usable(tid, address + bytes));
+    padding.or_else(|| is_at(tid, OWN_PAGE + OFFSET).then_some(OWN_PAGE + OFFSET - bytes))
+}
+
+fn padding_before_code(tid: i32, bytes: u64) -> Option<u64> {
+    let segments = Segments::of(tid)?;
+    Some(segments.padding()? - bytes).filter(|address| *address >= segments.end_of_code)
+}
+
 /// Makes a stopped process map the page for the code.
-pub(super) fn map_page(injector: &mut Injector) -> Result<(), Failure> {
+pub(crate) fn map_page(injector: &mut Injector) -> Result<(), Failure> {
     let protection = (libc::PROT_READ | libc::PROT_EXEC) as u64;
     let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
     let mapped = injector.call(libc::SYS_mmap, &[OWN_PAGE, PAGE_BYTES, protection, flags, u64::MAX, 0])?;

@@ -1,0 +1,149 @@
+//! Keeps a new process from computing and growing until its node is chosen and its move is done.
+//!
+//! The process is sent through a few instructions of ours (`code`), in which it sleeps. It has no tracer then, so it gets its signals and can be
+//! dumped. It continues when it is released, or 250 ms after the last renewal: a holder that dies or hangs leaves no process asleep.
+
+mod code;
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use libc::user_regs_struct;
+
+use self::code::{BYTES, CODE, LEASE, RELEASED, RESUME, SLICE_NS};
+use crate::park::with_stopped;
+use crate::partial::{self, place};
+use crate::procfs::{self, maps, text};
+use crate::visit::{CS_64, Threads, VisitError, failed, interrupted_sequence, os, visit};
+use crate::{sys, waits};
+
+/// Interval at which [`Hold::renew`] should be called.
+pub const RENEWAL: Duration = Duration::from_nanos(SLICE_NS / 4);
+/// Time limit for the process to stop. It needs a CPU for that.
+const STOP_LIMIT: Duration = Duration::from_secs(1);
+const LOADER: &str = "/ld-linux-x86-64.so.2";
+
+/// A process that sleeps for as long as this is renewed.
+#[derive(Debug)]
+pub struct Hold {
+    pid: i32,
+    /// Refers to the address space, so it never reaches a later program or another process with this PID.
+    memory: File,
+    address: u64,
+}
+
+impl Hold {
+    /// Holds a process that is computing. `None`: at present it waits in a system call, loads libraries, or is not on its own stack.
+    ///
+    /// # Errors
+    /// The process has ended, was held before, or has threads, a tracer or a seccomp filter. It runs on unchanged.
+    pub fn begin(pid: i32) -> Result<Option<Self>, VisitError> {
+        let unsuitable = |why| Err(VisitError::Unsuitable { pid, why });
+        if !is_plain(pid) {
+            return unsuitable("has threads or a seccomp filter");
+        }
+        if Self::find(pid).is_some() {
+            return unsuitable("was held before");
+        }
+        if room(pid, &text(pid, "maps").map_err(os(pid, "reading its mappings"))?).is_none() {
+            visit(pid, Threads::One, STOP_LIMIT, |stopped| place::map_page(stopped.injector()).map_err(|failure| failed(pid, failure)))?;
+        }
+        let mut hold = None;
+        let work = |now| {
+            // This changes nothing in a process that can be held.
+            waits::repeat(pid)?;
+            Self::divert(pid, now).map(|begun| hold = begun)
+        };
+        with_stopped(pid, STOP_LIMIT, || (), work)?;
+        Ok(hold)
+    }
+
+    /// Only the last step affects the stopped process, so its tracer may be killed at any point.
+    fn divert(pid: i32, now: user_regs_struct) -> io::Result<Option<Self>> {
+        let mappings = text(pid, "maps")?;
+        let is_unchanged = sys::registers(pid)?.rax == now.rax;
+        let is_safe = is_unchanged && can_detour(&now, &mappings) && is_plain(pid) && interrupted_sequence(pid).is_none();
+        let dispatches_calls = sys::syscall_dispatch(pid).ok().flatten().is_some();
+        let Some(address) = room(pid, &mappings).filter(|_| is_safe && !dispatches_calls) else { return Ok(None) };
+        let (hold, mut code) = (Self::at(pid, address)?, CODE);
+        code[RESUME..LEASE].copy_from_slice(&now.rip.to_ne_bytes());
+        hold.memory.write_all_at(&code, address)?;
+        sys::set_registers(pid, user_regs_struct { rip: address, orig_rax: u64::MAX, ..now })?;
+        Ok(Some(hold))
+    }
+
+    fn at(pid: i32, address: u64) -> io::Result<Self> {
+        Ok(Self { pid, address, memory: File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))? })
+    }
+
+    /// The hold of a process, if it has or had one.
+    #[must_use]
+    pub fn find(pid: i32) -> Option<Self> {
+        let has_code = |address: &u64| {
+            let mut found = [0; RESUME];
+            sys::read_memory(pid, *address, &mut found).is_ok() && found == CODE[..RESUME]
+        };
+        Self::at(pid, place::before_code(pid, BYTES as u64).find(has_code)?).ok()
+    }
+
+    /// The present lease; `None` after the release, or if the code is gone.
+    fn lease(&self) -> Option<u8> {
+        let mut found = [0; BYTES];
+        self.memory.read_exact_at(&mut found, self.address).ok()?;
+        (found[..RESUME] == CODE[..RESUME] && found[RELEASED] == 0).then_some(found[LEASE])
+    }
+
+    /// Whether the process sleeps in this hold at present.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        let code = self.address..self.address + BYTES as u64;
+        partial::current_call(self.pid).is_some_and(|(call, arguments)| call == libc::SYS_ppoll && code.contains(&arguments[2]))
+    }
+
+    /// Prolongs the sleep. It has no effect on a process that has continued.
+    pub fn renew(&self) {
+        if let Some(lease) = self.lease() {
+            // After an error the hold expires.
+            let _ = self.memory.write_all_at(&[lease.wrapping_add(1)], self.address + LEASE as u64);
+        }
+    }
+
+    /// Lets a stopped process continue as soon as it runs again, and its copy, too. Returns false if it was not held.
+    pub fn release_stopped(&self) -> bool {
+        self.lease().is_some() && self.memory.write_all_at(&[1], self.address + RELEASED as u64).is_ok()
+    }
+
+    /// Lets the process continue now. Blocks until it has been woken.
+    pub fn release(self) {
+        if self.release_stopped() && self.is_asleep() {
+            // After an error the process sleeps to the end of its slice.
+            let _ = waits::repeat_waits(self.pid, STOP_LIMIT);
+        }
+    }
+}
+
+/// Whether the process has one thread and no seccomp filter.
+fn is_plain(pid: i32) -> bool {
+    text(pid, "status")
+        .is_ok_and(|status| procfs::number(&status, "Threads") == Some(1) && procfs::number(&status, "Seccomp").unwrap_or(0) == 0)
+}
+
+/// Address for the code. The padding of a static program is left to the patch of its signal return.
+fn room(pid: i32, mappings: &str) -> Option<u64> {
+    place::room_before_code(pid, BYTES as u64, maps(mappings).any(|entry| entry.name.ends_with(LOADER)))
+}
+
+/// Whether a thread that was stopped with these registers can run other code first.
+fn can_detour(now: &user_regs_struct, mappings: &str) -> bool {
+    /// The kernel's codes for calls that it restarts.
+    const RESTARTS: std::ops::RangeInclusive<i64> = -516..=-512;
+    let name_at =
+        |address| maps(mappings).find(|entry| entry.addresses().is_some_and(|range| range.contains(&address))).map(|entry| entry.name);
+    let result = now.rax.cast_signed();
+    let is_interrupted = now.orig_rax.cast_signed() >= 0 && (RESTARTS.contains(&result) || result == -i64::from(libc::EINTR));
+    // Libraries load faster at home.
+    let is_in_program = name_at(now.rip).is_some_and(|name| !name.ends_with(LOADER));
+    now.cs == CS_64 && !is_interrupted && is_in_program && name_at(now.rsp) == Some("[stack]")
+}
