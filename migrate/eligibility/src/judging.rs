@@ -172,9 +172,10 @@ fn judge_once(
     before: &[Channel],
     but: impl FnOnce(&mut Group) -> Option<String>,
 ) -> Result<(Plan, Facts), JudgeError> {
-    let mut group = facts::collect_group(pid)?;
+    let is_guest = own.namespaces.0.get("pid").is_some_and(|namespace| !is_own_pid_namespace(namespace));
+    let mut group = if is_guest { facts::collect_group(pid)? } else { facts::collect_group_ignoring(pid, is_our_process)? };
     leave_out_stubs(&mut group, stubs);
-    forget_our_own(&mut group, stubs, own.namespaces.0.get("pid").is_some_and(|namespace| !is_own_pid_namespace(namespace)));
+    forget_our_own(&mut group, stubs, is_guest);
     let obstacle = but(&mut group);
     match judge_again(&group, own, before) {
         Verdict::Movable(plan) => match obstacle {
@@ -227,9 +228,8 @@ fn is_own_pid_namespace(name: &str) -> bool {
 /// Whether the process is a MOSIX program that copies descriptors. It must belong to root, since any user can give a program the same name.
 fn is_our_process(pid: i32) -> bool {
     use std::os::unix::fs::MetadataExt;
-    let is_named_so =
-        || std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| ["mosixd", "mosix-shim"].contains(&comm.trim_end()));
-    std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == 0) && is_named_so()
+    let is_named_so = mosix_sys::procfs::text(pid, "comm").is_ok_and(|comm| ["mosixd", "mosix-shim"].contains(&comm.trim_end()));
+    is_named_so && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == 0)
 }
 
 /// Whether a process is `root` or one of its descendants, or has ended.

@@ -38,6 +38,7 @@ mod holder;
 mod home;
 mod lock_ranges;
 pub mod memory;
+pub mod node_cache;
 pub mod protocol;
 mod sys;
 pub mod trees;

@@ -11,6 +11,7 @@ use mosix_protocol::agent::{self, ProtocolError};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::memory::MemoryCall;
+use crate::node_cache::{Contents, Offer};
 use crate::trees::protocol::{Call, Outcome, Space, User};
 
 /// Most bytes that are read or written at a time.
@@ -130,6 +131,8 @@ pub enum What {
     },
     /// A call with the credentials of this user.
     As(User, UserCall),
+    /// As [`Self::Tree`], but the answer may be [`Done::Cached`].
+    Cached(Offer, User, Box<Call>),
 }
 
 /// A call on a served description for which the kernel checks the caller.
@@ -287,6 +290,8 @@ pub enum Done {
     Cell(u128),
     /// See [`Space`].
     Space(Space),
+    /// As [`Self::Tree`], with contents for the [node's cache](crate::node_cache), or from it.
+    Cached(Outcome, Contents),
 }
 
 /// How often others have changed the cached files.

@@ -39,6 +39,7 @@ use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::sys::has_ended;
 use mosix_runtime::trees::Comparisons;
 use mosix_runtime::watched::Watched;
+use mosix_sys::hold::Hold;
 use mosix_transfer::failure::classify;
 use mosix_wire::control::Moved;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
@@ -74,6 +75,8 @@ pub struct Home {
     mirrors: Mirrors,
     /// Cached comparisons of directory trees with other nodes.
     trees: Comparisons,
+    /// File contents that the caches of other nodes have.
+    sent: RefCell<mosix_files::node_cache::Sent>,
     /// Groups that wait in a call after which they never leave again.
     settling: RefCell<BTreeSet<u64>>,
     /// Checkpoints in progress: request id and image directory, by group.
@@ -91,6 +94,7 @@ impl Home {
             numbers: RefCell::new(Ranges::of_node(&node.config.state_dir)),
             mirrors: Mirrors::default(),
             trees: Comparisons::default(),
+            sent: RefCell::default(),
             settling: RefCell::default(),
             saving: RefCell::default(),
             node: node.clone(),
@@ -230,10 +234,14 @@ async fn plan_of(home: &Home, pid: i32) -> Result<(Plan, Facts)> {
     }
 }
 
-/// Repeats the check for the process of an earlier plan.
-async fn plan_again(home: &Home, before: &Plan) -> Result<(Plan, Facts)> {
-    let (stubs, pid, before) = (stubs(home), before.root.pid, before.channels.clone());
-    Ok(tokio::task::spawn_blocking(move || judge_closely(pid, &stubs, &before)).await??)
+/// Repeats the check for the process of an earlier plan, unless it is held. The dump checks it in any case.
+async fn plan_again(home: &Home, before: &Plan) -> Result<Plan> {
+    let (stubs, pid, before) = (stubs(home), before.root.pid, before.clone());
+    let check = move || match Hold::find(pid).is_some_and(|hold| hold.is_asleep()) && before.others.is_empty() {
+        true => Ok(before),
+        false => judge_closely(pid, &stubs, &before.channels).map(|(plan, _)| plan),
+    };
+    Ok(tokio::task::spawn_blocking(check).await??)
 }
 
 /// Pids of all stubs. They stand for remote processes, and do not count as members of the process trees that contain them.

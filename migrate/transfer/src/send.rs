@@ -29,6 +29,7 @@ use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Trusted;
 use mosix_stub::stub_image::is_stub;
 use mosix_sys::fail_point::FailPoint;
+use mosix_sys::hold::Hold;
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::control::{Downtime, MemoryMode, Round};
 
@@ -275,12 +276,16 @@ fn dump(
     mut on_stage: impl FnMut(DumpStage) -> Result<()>,
 ) -> Result<()> {
     let objects = mosix_shm::departure::list(&with_orphans(pid)?, dir)?;
+    let hold = Hold::find(pid);
     let mut on_stage = |stage| {
         match stage {
             DumpStage::Ready => FailPoint::Copied.reach(),
             DumpStage::Quiet => {}
             DumpStage::Stopped => {
                 FailPoint::Stopped.reach();
+                if let Some(hold) = &hold {
+                    hold.release_stopped();
+                }
                 objects.check(&with_orphans(pid)?)?;
             }
             DumpStage::Held { .. } => FailPoint::Dumped.reach(),

@@ -22,10 +22,14 @@ fn mirror() -> PathBuf {
 /// Cgroups are usually there, and no tree of home hides it.
 const SYS: &str = "/sys";
 
+/// Images are in `STATE_DIR/images/NAME`; the caches and the images of later moves are in the same state directory.
+pub(super) fn state_dir(setup: &Setup) -> Result<&Path> {
+    Path::new(&setup.images_dir).ancestors().nth(2).context("the image directory is not in a state directory")
+}
+
 /// Keeps the files that `setup` names reachable, and changes it to their new paths. To be called once, before home's trees are mounted.
 pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
-    // Images are in `STATE_DIR/images/NAME`; the caches of CRIU and the images of later moves are in the same state directory.
-    let state_dir = Path::new(&setup.images_dir).ancestors().nth(2).context("the image directory is not in a state directory")?;
+    let state_dir = state_dir(setup)?;
     let cgroups =
         setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new).filter(|path| !path.starts_with(SYS));
     let spill = Some(Path::new(SPILL_PARENT)).filter(|dir| dir.is_dir());

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_criu::images::{external, renamed, unnamed};
+use mosix_files::node_cache::Store;
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::trees::{Misnamed, nameless};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
@@ -78,6 +79,7 @@ impl Files {
         reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
         let Home { stream, files: own, shim } = home;
         let home = stream.context("the guest has files that stay at home, and there is no connection to home")?;
+        let cache = if has_trees { Store::open(node_files::state_dir(setup)?).ok() } else { None };
         if has_trees {
             node_files::keep(setup)?;
         }
@@ -104,7 +106,7 @@ impl Files {
                     [home, theirs, shim, memory],
                     shown,
                     own,
-                    trees::direct(&layout),
+                    (trees::direct(&layout), cache),
                     (pid_fence, setup.numbers),
                 ) {
                     Ok(()) => 0,
@@ -115,7 +117,7 @@ impl Files {
                 };
                 std::process::exit(code)
             }
-            Fork::Parent(_) => drop((devices, tree_device, system, home, theirs, own, fenced, memory)),
+            Fork::Parent(_) => drop((devices, tree_device, system, home, theirs, own, fenced, memory, cache)),
         }
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
@@ -364,19 +366,20 @@ fn serve(
     [home, agent, shim, memory]: [UnixStream; 4],
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
-    direct: Vec<String>,
+    (direct, cache): (Vec<String>, Option<Store>),
     (pid_fence, new_pids): (fence::Fence, Numbers),
 ) -> Result<()> {
     // Held open here, the guest's ends of its pipes would never be seen closed.
     let systems = devices.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
+    let files = files.chain(cache.iter().map(|cache| cache.as_fd().as_raw_fd()));
     let sockets = [home.as_fd(), agent.as_fd(), shim.as_fd(), memory.as_fd(), pid_fence.as_fd()].map(|socket| socket.as_raw_fd());
     sys::close_all_but(&systems.chain(files).chain(sockets).collect::<Vec<_>>())?;
     // What the guest sends to its own group or session is not for us.
     setsid()?;
     ignore_terminal_signals()?;
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
-    let hooks = Hooks::default().with_direct(direct).with_memory(memory);
+    let hooks = Hooks::default().with_direct(direct).with_memory(memory).with_node_cache(cache);
     let hooks = crate::recall::special::with_callbacks(hooks);
     let hooks = hooks.before_write(pid_files::before_write(pid_fence, new_pids));
     Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)

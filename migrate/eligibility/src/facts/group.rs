@@ -49,6 +49,11 @@ impl Group {
 /// # Errors
 /// As [`collect`]; more than [`MAX_MEMBERS`].
 pub fn collect_group(pid: i32) -> Result<Group, FactsError> {
+    collect_group_ignoring(pid, |_| false)
+}
+
+/// The same. The descriptors of the processes that the caller is going to ignore need not be looked at.
+pub(crate) fn collect_group_ignoring(pid: i32, is_ignored: fn(i32) -> bool) -> Result<Group, FactsError> {
     let mut group = Group::of_one(alone(pid)?);
     let mut next = 0;
     let mut waiting = group.root.children.clone();
@@ -68,7 +73,7 @@ pub fn collect_group(pid: i32) -> Result<Group, FactsError> {
         next += 1;
     }
     if is_alive(&group.root) {
-        share::survey(&mut group.members_mut().collect::<Vec<_>>())?;
+        share::survey(&mut group.members_mut().collect::<Vec<_>>(), is_ignored)?;
         group.members_mut().try_for_each(objects::survey)?;
         system_v::survey(&mut group.members_mut().collect::<Vec<_>>());
     }

@@ -39,6 +39,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 pub use fingerprint::Fingerprint;
+pub(crate) use group::collect_group_ignoring;
 pub use group::{Group, MAX_MEMBERS, collect_group, descendants};
 pub use inet::{Flow, InetProtocol, InetSocket, Sockets};
 use mosix_sys::path_text::text_of;
@@ -300,7 +301,7 @@ pub struct Facts {
 pub fn collect(pid: i32) -> Result<Facts, FactsError> {
     let mut facts = alone(pid)?;
     if is_alive(&facts) {
-        share::survey(&mut [&mut facts])?;
+        share::survey(&mut [&mut facts], |_| false)?;
         objects::survey(&mut facts)?;
         system_v::survey(&mut [&mut facts]);
     }

@@ -17,11 +17,14 @@ use super::sys::{Kcmp, kcmp};
 use super::{Facts, FactsError, Fd, Holder, Proc, SharedWhat, SharedWith};
 use mosix_sys::path_text::bytes_of;
 
+/// From this number on it pays to ask whether a process is ignored. A shim has dozens for each of its guests.
+const MANY_DESCRIPTORS: usize = 12;
+
 /// Descriptors whose sharing matters, by the text of their link: which member has it, and where in its list.
 type Wanted = HashMap<Vec<u8>, Vec<(usize, usize)>>;
 
 /// Fills `shared_with`, `opaque` and every descriptor's `holders` of all `members` (of each other, too) in one pass.
-pub(super) fn survey(members: &mut [&mut Facts]) -> Result<(), FactsError> {
+pub(super) fn survey(members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) -> Result<(), FactsError> {
     let Some(first) = members.first() else { return Ok(()) };
     let mut wanted = Wanted::new();
     for (member, facts) in members.iter().enumerate() {
@@ -35,7 +38,7 @@ pub(super) fn survey(members: &mut [&mut Facts]) -> Result<(), FactsError> {
     }
     let kernel = kernel_threads();
     for other in all_pids(&Proc { pid: first.pid })?.into_iter().filter(|other| kernel.binary_search(other).is_err()) {
-        match compare(other, &wanted, members) {
+        match compare(other, &wanted, members, is_ignored) {
             // Even root may not look into everybody (a first process with more capabilities than ours).
             Err(FactsError::Denied { .. }) => members.iter_mut().for_each(|facts| facts.opaque.push(other)),
             result => result?,
@@ -53,7 +56,7 @@ fn kernel_threads() -> Vec<i32> {
     threads
 }
 
-fn compare(other: i32, wanted: &Wanted, members: &mut [&mut Facts]) -> Result<(), FactsError> {
+fn compare(other: i32, wanted: &Wanted, members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) -> Result<(), FactsError> {
     let whats = [(Kcmp::Vm, SharedWhat::Memory), (Kcmp::Files, SharedWhat::Files), (Kcmp::Fs, SharedWhat::Directory)];
     for facts in members.iter_mut().filter(|facts| facts.pid != other) {
         for (kind, what) in whats {
@@ -62,7 +65,7 @@ fn compare(other: i32, wanted: &Wanted, members: &mut [&mut Facts]) -> Result<()
             }
         }
     }
-    if wanted.is_empty() { Ok(()) } else { look_at(other, wanted, members) }
+    if wanted.is_empty() { Ok(()) } else { look_at(other, wanted, members, is_ignored) }
 }
 
 /// Devices but pseudo-terminals have nothing to share, and sockets of protocols that stay are judged by what they are.
@@ -77,16 +80,18 @@ fn is_slave(fd: &Fd) -> bool {
     fd.link.starts_with("/dev/pts/")
 }
 
-fn look_at(other: i32, wanted: &Wanted, members: &mut [&mut Facts]) -> Result<(), FactsError> {
+fn look_at(other: i32, wanted: &Wanted, members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) -> Result<(), FactsError> {
     // It may have ended; one that we may not look into was already denied to kcmp.
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let Ok(mut directory) = Dir::open(format!("/proc/{other}/fd").as_str(), flags, Mode::empty()) else { return Ok(()) };
     // Looked up from the directory itself, each name is one step of a path instead of four: this is most of the survey's time.
-    let numbers: Vec<(CString, i32)> = directory
-        .iter()
-        .flatten()
-        .filter_map(|entry| Some((entry.file_name().to_owned(), entry.file_name().to_str().ok()?.parse().ok()?)))
-        .collect();
+    let mut entries =
+        directory.iter().flatten().filter_map(|entry| Some((entry.file_name().to_owned(), entry.file_name().to_str().ok()?.parse().ok()?)));
+    let mut numbers: Vec<(CString, i32)> = entries.by_ref().take(MANY_DESCRIPTORS).collect();
+    if numbers.len() == MANY_DESCRIPTORS && is_ignored(other) {
+        return Ok(());
+    }
+    numbers.extend(entries);
     for (name, theirs) in numbers {
         let Ok(link) = readlinkat(&directory, name.as_c_str()) else { continue };
         let Some(places) = wanted.get(link.as_os_str().as_bytes()) else { continue };

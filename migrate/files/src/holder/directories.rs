@@ -3,6 +3,7 @@
 pub(crate) mod answers;
 pub(crate) mod attributes;
 pub(crate) mod behind;
+mod cached_calls;
 pub(crate) mod closing;
 pub(crate) mod filesystem;
 pub(crate) mod groups;

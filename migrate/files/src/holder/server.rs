@@ -24,6 +24,7 @@ use super::shared::Shared;
 use super::shared_descriptors::delegation::wait_for;
 use super::shared_descriptors::filesystem::{FileSystem, MET};
 use super::shared_descriptors::handles::{Bound, Copy, Holder};
+use crate::node_cache::Store;
 use crate::protocol::{Placed, receive, send};
 use crate::trees::nameless::Nameless;
 use crate::trees::{Descriptor, Guest, OnPrivilegedProgram, OnSpecialFile, TreeSystem, locked_descriptors, locked_file, locked_mapping};
@@ -215,9 +216,17 @@ pub struct Hooks {
     direct: Vec<String>,
     memory: Option<Arc<UnixStream>>,
     more_devices: Arc<[OwnedFd]>,
+    node_cache: Option<Arc<Store>>,
 }
 
 impl Hooks {
+    /// Shares the contents of files in served trees with the other guests of this node.
+    #[must_use]
+    pub fn with_node_cache(mut self, store: Option<Store>) -> Self {
+        self.node_cache = store.map(Arc::new);
+        self
+    }
+
     /// Serves the same files through further [`Mount`](crate::Mount)s, so that they can have different device numbers. Each file must be opened through one only.
     #[must_use]
     pub fn with_more_devices(mut self, devices: Vec<OwnedFd>) -> Self {
@@ -388,6 +397,9 @@ fn serve_trees(
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
     let _ = trees.writers_kernel.set(writers_kernel);
     let _ = trees.kernel.set(Kernel::open(device.as_fd(), None)?);
+    if let Some(store) = hooks.node_cache {
+        let _ = trees.node_cache.set(store);
+    }
     if let Some(callback) = hooks.before_write {
         let _ = trees.before_write.set(callback);
     }

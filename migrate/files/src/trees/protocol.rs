@@ -154,8 +154,11 @@ pub const FRAGMENTS: u64 = 10;
 /// The same if it also knows `What::As`.
 pub const USER_CALLS: u64 = 11;
 
+/// The same if it also knows `What::Cached`.
+pub const NODE_CACHE: u64 = 12;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = USER_CALLS;
+pub const ABILITIES: u64 = NODE_CACHE;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;

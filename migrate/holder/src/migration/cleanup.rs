@@ -54,6 +54,7 @@ impl GuestTask {
         if self.arrival.must_remember_copy() {
             self.group.host.note_never_ran(self.group.stamp, self.links.lease());
         }
+        let state_dir = self.group.node().config.state_dir.clone();
         let removal = tokio::task::spawn_blocking(move || {
             if is_killed {
                 let _ = freezer.thaw();
@@ -66,6 +67,7 @@ impl GuestTask {
             }
             remove_when_empty(&Freezer::known(freezer.dir().join(WAITING_ROOM)));
             remove_when_empty(&freezer);
+            mosix_files::node_cache::Store::remove_if_unused(&state_dir);
         });
         // This shim may otherwise exit as soon as the guest has ended.
         let (needed, network) = (self.group.node().needed.clone(), network.filter(|_| must_drain_network));

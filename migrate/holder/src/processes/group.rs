@@ -81,7 +81,9 @@ impl GuestGroup {
         let from = self.host.guests.borrow().get(&self.id()).map(|guest| guest.source.clone());
         if let Some(from) = from.filter(|_| !self.is_at_home()) {
             tracing::info!(comm = self.process.comm, home = self.home, from, "guest has arrived");
-            let movement = self.movement(self.stamp, from, self.node().identity.name().to_owned());
+            let is_placed = from == self.home && self.process.work_s == 0.0 && !self.request.manual;
+            let why = if is_placed { mosix_wire::events::PLACED.to_owned() } else { String::new() };
+            let movement = Move { why, ..self.movement(self.stamp, from, self.node().identity.name().to_owned()) };
             self.node().scheduler.record(self.request.id, What::Arrived(movement));
         }
     }

@@ -36,10 +36,10 @@ use super::calls::Calls;
 use super::home_trees::{Connected, HomeTrees};
 use super::lock_delegations::Delegations;
 use super::lock_turns::{LockedFile, Turns};
-use crate::Event;
 use crate::channels::planned::checked;
 use crate::channels::stdio::{any_of, reopen};
 use crate::processes::MemberEvent;
+use crate::{Event, Home};
 
 /// Maximum number of concurrent requests of one guest; further ones wait in the stream.
 const MAX_OPEN: usize = 1024;
@@ -200,7 +200,7 @@ impl Served {
     }
 
     /// Answers requests until the other end closes the stream.
-    pub(crate) async fn serve(self: Rc<Self>, stream: Box<dyn Connection>) {
+    pub(crate) async fn serve(self: Rc<Self>, home: Rc<Home>, stream: Box<dyn Connection>) {
         let (mut reader, writer) = tokio::io::split(stream);
         let (answers, queue) = mpsc::channel(MAX_OPEN);
         let writing = tokio::task::spawn_local(write_answers(writer, queue));
@@ -210,6 +210,13 @@ impl Served {
         while let Ok(Ok(ask)) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.map(|ask| fragments.join(ask)) {
             let Some(Ask { id, file, what }) = ask else { continue };
             let Ok(permit) = open.clone().acquire_owned().await else { break };
+            let (what, offer) = match what {
+                // A single guest has nobody to share with.
+                What::Cached(offer, user, call) => {
+                    (What::Tree(user, call), (home.deputies.borrow().len() > 1).then(|| (offer, home.clone())))
+                }
+                what => (what, None),
+            };
             if blocks_guest(&what) {
                 self.calls.note(file);
             }
@@ -228,7 +235,10 @@ impl Served {
             }
             let (served, answers, trees, delegations) = (self.clone(), answers.clone(), trees.clone(), delegations.clone());
             tokio::task::spawn_local(async move {
-                let result = served.answer(&trees, &delegations, file, what).await;
+                let result = match (served.answer(&trees, &delegations, file, what).await, offer) {
+                    (Ok(answer), Some((offer, home))) => Ok(home.sent.borrow_mut().shorten(offer, answer)),
+                    (result, _) => result,
+                };
                 let _ = answers.send(Answer { id, result }).await;
                 drop(permit);
             });

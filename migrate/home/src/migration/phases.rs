@@ -115,7 +115,7 @@ impl DeputyTask {
         let (order, pages) = (migration.order()?, self.node.pages_for(migration.takes()));
         // The process may have changed while the destination prepared itself.
         let checked = match plan_again(&self.home, &self.plan).await {
-            Ok((plan, _)) if self.plan.fits(&plan) => {
+            Ok(plan) if self.plan.fits(&plan) => {
                 let image_bytes = if pages.is_none() { plan.memory_bytes() } else { 0 };
                 self.dump_dir(migration_id, order.checkpoint_dir(), image_bytes).map(|dir| (dir, files_of_plan(&plan)))
             }

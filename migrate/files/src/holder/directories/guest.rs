@@ -22,7 +22,8 @@ use crate::holder::long_writes::LongWrites;
 use crate::holder::shared::{FolderTrees, Shared};
 use crate::lock;
 use crate::lock_ranges::Ranges;
-use crate::protocol::{Done, NO_FILE, Owner, What};
+use crate::node_cache::Store;
+use crate::protocol::{Done, Owner};
 use crate::trees::groups::Groups;
 use crate::trees::protocol::{Call, Entry, News, Outcome, Place, Reference, User, Value};
 
@@ -70,6 +71,7 @@ pub(crate) struct Guest {
     pub(crate) on_special_file: OnceLock<OnSpecialFile>,
     pub(crate) on_privileged_program: OnceLock<OnPrivilegedProgram>,
     pub(crate) before_write: OnceLock<BeforeWrite>,
+    pub(crate) node_cache: OnceLock<Arc<Store>>,
     /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
     pub(crate) kernel: OnceLock<Kernel>,
     /// A third one, for [`Self::forget_bypassed_then`].
@@ -128,6 +130,7 @@ impl Guest {
             on_special_file: OnceLock::new(),
             on_privileged_program: OnceLock::new(),
             before_write: OnceLock::new(),
+            node_cache: OnceLock::new(),
             kernel: OnceLock::new(),
             writers_kernel: OnceLock::new(),
         }
@@ -224,7 +227,7 @@ impl Guest {
     ) {
         let guest = self.clone();
         let inodes = call.inodes();
-        self.shared.home.ask_then(NO_FILE, &What::Tree(user, Box::new(call)), move |result| {
+        self.send(user, call, move |result| {
             let (as_of, result) = match result {
                 Ok(Done::Tree(Outcome { as_of, result })) => (as_of, result.map_err(Errno::from_i32)),
                 Ok(_) => (0, Err(Errno::EIO)),

@@ -26,6 +26,7 @@ use super::mapped_stores::{Search, Stores};
 use super::retained::Retained;
 use super::syscalls::{inode, link, look_at};
 use super::writers;
+use crate::home::fanotify_groups;
 use crate::home::shared_descriptors::originals::is_local;
 use crate::lock;
 use crate::sys;
@@ -115,7 +116,12 @@ struct Object {
 impl Watch {
     /// `own`: thread IDs.
     pub(super) fn new(own: Vec<i32>) -> Self {
-        Self { events: sys::fanotify_with_names().ok(), own, known: Mutex::default(), _leases: writers::prepare().ok() }
+        Self {
+            events: sys::fanotify_with_names().inspect_err(fanotify_groups::report_failure).ok(),
+            own,
+            known: Mutex::default(),
+            _leases: writers::prepare().ok(),
+        }
     }
 
     /// Watches a folder; its contents must not have been read yet. Returns its number, or 0 if that is impossible.

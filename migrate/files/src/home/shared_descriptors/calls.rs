@@ -49,6 +49,7 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         | What::Memory(_)
         | What::Fragment { .. }
         | What::As(..)
+        | What::Cached(..)
         | What::Delegation(..) => {
             return Err(libc::ENOSYS);
         }
