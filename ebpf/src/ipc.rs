@@ -41,6 +41,8 @@ pub const FLOWS: &str = "FLOWS";
 pub const TOTALS: &str = "TOTALS";
 /// Ring buffer of [`ExitRecord`]s.
 pub const EXITS: &str = "EXITS";
+/// Ring buffer of [`ProgramRecord`]s.
+pub const PROGRAMS: &str = "PROGRAMS";
 /// Array with one entry: [`Lost`].
 pub const LOST: &str = "LOST";
 
@@ -135,6 +137,20 @@ pub struct ExitRecord {
     pub comm: [u8; COMM_LEN],
 }
 
+/// The start or the exit of a program.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProgramRecord {
+    /// 0 at the start. At the exit, the CPU time of the process in ns.
+    pub exit_run_ns: u64,
+    /// Process id as the reader sees it.
+    pub tgid: u32,
+    /// Real user id.
+    pub uid: u32,
+    /// Command name.
+    pub comm: [u8; COMM_LEN],
+}
+
 /// What had no room.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -163,6 +179,8 @@ unsafe impl Plain for Volume {}
 unsafe impl Plain for Traffic {}
 // SAFETY: as above.
 unsafe impl Plain for ExitRecord {}
+// SAFETY: integers without padding.
+unsafe impl Plain for ProgramRecord {}
 // SAFETY: as above.
 unsafe impl Plain for Lost {}
 // SAFETY: as above.

@@ -18,7 +18,8 @@ pub mod steering;
 pub mod syscalls;
 
 pub use ipc::{
-    Channel, EXITS, ExitRecord, FLOWS, FlowKey, IpcTotals, LOST, Lost, PAIRS, PairKey, Plain, TOTALS, Traffic, Volume, from_bytes,
+    Channel, EXITS, ExitRecord, FLOWS, FlowKey, IpcTotals, LOST, Lost, PAIRS, PROGRAMS, PairKey, Plain, ProgramRecord, TOTALS, Traffic,
+    Volume, from_bytes,
 };
 pub use offsets::{ABSENT, Field, Offsets, What};
 pub use record::{COMM_LEN, STATE_WAKING, TaskRecord, flags};

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
+use crate::burst::{self, BurstArgs};
 use crate::channels::{self, ChannelsArgs};
 use crate::compile::{self, CompileArgs};
 use crate::differential::{self, command::DifferentialArgs};
@@ -72,6 +73,7 @@ enum Command {
     /// Ordinary jobs, three at a time on one workstation, with balancing off and on: is any of them slower?
     Harm(HarmArgs),
     Pools(PoolsArgs),
+    Burst(BurstArgs),
     /// Round trips and throughput over pipes and Unix sockets between two processes of one home, of which none, one or both are away
     Channels(ChannelsArgs),
     Files(FilesArgs),
@@ -121,6 +123,7 @@ pub fn main() -> ExitCode {
         Command::Compile(args) => compile::command(&args).map_err(anyhow::Error::from),
         Command::Harm(args) => harm::command(&args).map_err(anyhow::Error::from),
         Command::Pools(args) => pools::command(&args).map_err(anyhow::Error::from),
+        Command::Burst(args) => burst::command(&args).map_err(anyhow::Error::from),
         Command::Channels(args) => channels::command(&args).map_err(anyhow::Error::from),
         Command::Files(args) => files::command(&args).map_err(anyhow::Error::from),
         Command::Sqlite(args) => sqlite::command(&args).map_err(anyhow::Error::from),

@@ -1,6 +1,6 @@
 //! A live cluster in a lab: one `mosixd` on every workstation, with certificates and keys of its own.
 //!
-//! The daemons run outside of the nodes' quota (and report what they use); guests run inside the quota of the node that
+//! By default the daemons run outside of the nodes' quota (and report what they use); guests run inside the quota of the node that
 //! they come to. Periods follow the lab's time scale.
 
 use std::fs::File;
@@ -117,6 +117,7 @@ struct Daemon {
     log: PathBuf,
     /// The cgroups of its shims: those of the previous release, and today's.
     shims: Vec<PathBuf>,
+    is_throttled: bool,
 }
 
 impl Daemon {
@@ -170,11 +171,28 @@ impl Cluster {
     /// # Errors
     /// A daemon that does not come up, with the last lines of its log.
     pub fn boot(lab: &Lab, spec: &ClusterSpec, stop: &StopFlag) -> Result<Self> {
+        Self::boot_with(lab, spec, false, stop)
+    }
+
+    /// The same, but daemons, shims and CRIU share the CPU and the quota of their node with its jobs, as on a real machine.
+    ///
+    /// # Errors
+    /// As [`Self::boot`].
+    pub fn boot_inside_quota(lab: &Lab, spec: &ClusterSpec, stop: &StopFlag) -> Result<Self> {
+        let mut spec = spec.clone();
+        for item in ["node.dump_cgroups=[]", "node.guest_cgroups=[]"] {
+            spec.config.push(item.parse().map_err(bad)?);
+        }
+        Self::boot_with(lab, &spec, true, stop)
+    }
+
+    fn boot_with(lab: &Lab, spec: &ClusterSpec, is_throttled: bool, stop: &StopFlag) -> Result<Self> {
         let dir = lab.dir().join("cluster");
         make_keys(lab, &dir, spec.only_ipv6)?;
         let program = spec.daemon.clone().map_or_else(|| folders::install(lab, &find_beside("mosixd")?), Ok)?;
         let criu = folders::install(lab, &find_criu()?)?;
-        let daemons = lab.nodes().iter().map(|node| start(lab, node, &dir, spec, &program, &criu)).collect::<Result<Vec<_>>>()?;
+        let daemons =
+            lab.nodes().iter().map(|node| start(lab, node, &dir, spec, &program, &criu, is_throttled)).collect::<Result<Vec<_>>>()?;
         let cluster = Self { daemons };
         cluster.wait_until_all_know_all(stop)?;
         Ok(cluster)
@@ -255,7 +273,7 @@ impl Cluster {
     /// No such node, or a program that cannot be started.
     pub fn start_daemon(&self, lab: &Lab, node: usize) -> Result<()> {
         let daemon = self.daemons.get(node).ok_or_else(|| bad(format!("there is no node {node}")))?;
-        *daemon.child() = launch(lab.node(&daemon.name)?, &daemon.program, &daemon.config, &daemon.log)?;
+        *daemon.child() = launch(lab.node(&daemon.name)?, &daemon.program, &daemon.config, &daemon.log, daemon.is_throttled)?;
         Ok(())
     }
 
@@ -503,7 +521,7 @@ pub fn obstacle(programs: &[&str]) -> Option<String> {
     }
 }
 
-fn start(lab: &Lab, node: &Node, dir: &Path, spec: &ClusterSpec, program: &Path, criu: &Path) -> Result<Daemon> {
+fn start(lab: &Lab, node: &Node, dir: &Path, spec: &ClusterSpec, program: &Path, criu: &Path, is_throttled: bool) -> Result<Daemon> {
     let socket = lab.dir().join(format!("{}.sock", node.name));
     let config = dir.join(format!("{}.toml", node.name));
     let text = with_items(&configuration(node, dir, &socket, spec, criu), &spec.config, &node.name).map_err(bad)?;
@@ -512,15 +530,15 @@ fn start(lab: &Lab, node: &Node, dir: &Path, spec: &ClusterSpec, program: &Path,
     // On the node itself `mosixctl` finds the socket at its usual place; from outside it is a file of the lab.
     let usual = format!("mkdir -p /run/mosix && ln -sfn '{}' /run/mosix/control.sock", socket.display());
     node.output(Exec::new(["sh", "-c", &usual]).throttled(false))?;
-    let child = launch(node, program, &config, &log)?;
+    let child = launch(node, program, &config, &log, is_throttled)?;
     let shims = node.cgroup_v2_path.iter().flat_map(|path| ["mosix/shims", "mosix-home/shims"].map(|group| path.join(group))).collect();
-    Ok(Daemon { name: node.name.clone(), child: Mutex::new(child), socket, program: program.to_owned(), config, log, shims })
+    Ok(Daemon { name: node.name.clone(), child: Mutex::new(child), socket, program: program.to_owned(), config, log, shims, is_throttled })
 }
 
-fn launch(node: &Node, program: &Path, config: &Path, log: &Path) -> Result<Child> {
+fn launch(node: &Node, program: &Path, config: &Path, log: &Path, is_throttled: bool) -> Result<Child> {
     let file = File::options().create(true).append(true).open(log).map_err(failed("opening a log"))?;
     let argv = [program.as_os_str().to_owned(), "--config".into(), config.as_os_str().to_owned()];
-    Ok(node.spawn(Exec::new(argv).throttled(false).stderr(file))?)
+    Ok(node.spawn(Exec::new(argv).throttled(is_throttled).stderr(file))?)
 }
 
 /// A configuration with the settings that are for this node.

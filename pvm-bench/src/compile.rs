@@ -3,6 +3,8 @@
 //! Once everything runs there, once each compiler is started on the next workstation, which is what people do by hand, and once the daemons move the compilers while
 //! they run. Only what is compiled is timed: the rest of the build (looking for libraries, generating code) has been done before, without speed limits, and its objects are
 //! what all others are compared with. All workstations have the same file tree; with `--separate` a last build is in a folder that only the first one has.
+//!
+//! The daemons have the default periods, and run inside the quota. If distcc is installed, it builds the project, too.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,7 +14,7 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mosix_lab::{Exec, Lab, LabSpec, StopFlag, default_run_dir, find_beside};
+use mosix_lab::{Exec, Lab, LabSpec, Node, StopFlag, default_run_dir, find_beside};
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
@@ -27,8 +29,8 @@ const PART: &str = "criu";
 const TARGET: [&str; 2] = ["criu", "NO_GNUTLS=1"];
 /// CRIU writes the time of its build into a header.
 const BUILD_TIME: (&str, &str) = ("SOURCE_DATE_EPOCH", "1000000000");
-/// Gossip and decision period: compilers live for seconds.
-const PERIOD_MS: u64 = 100;
+/// Its objects may differ: they are compiled from preprocessed source.
+const DISTCC: &str = "distcc";
 const TICK: Duration = Duration::from_millis(50);
 /// Of make, if a job ended without giving its token back.
 const LOST_TOKEN: &str = "jobserver tokens";
@@ -92,9 +94,12 @@ pub fn command(args: &CompileArgs) -> Result<()> {
         project.build(&lab, "all in one workstation", None, &stop)?,
         project.build(&lab, "each on the next one", Some(&compiler), &stop)?,
     ];
-    let spec = ClusterSpec { period_ms: PERIOD_MS, ..ClusterSpec::default() };
+    match Command::new("distccd").arg("--version").output() {
+        Ok(_) => rows.push(project.build_by_distcc(&lab, &stop)?),
+        Err(_) => println!("1 build skipped: distcc is not installed"),
+    }
     lab.set_quota(false)?;
-    let cluster = Cluster::boot(&lab, &spec, &stop)?;
+    let cluster = Cluster::boot_inside_quota(&lab, &ClusterSpec::default(), &stop)?;
     let balanced = |way| -> Result<Row> {
         lab.set_quota(true)?;
         let row = project.build(&lab, way, None, &stop)?;
@@ -115,7 +120,7 @@ pub fn command(args: &CompileArgs) -> Result<()> {
         println!("  {:24} {:>7.1} s  {:>4} moves  {} objects differ", row.way, row.seconds, row.moves, row.different.len());
     }
     save_json(&rows, args.json.as_deref())?;
-    let different: Vec<&str> = rows.iter().flat_map(|row| &row.different).map(String::as_str).collect();
+    let different: Vec<&str> = rows.iter().filter(|row| row.way != DISTCC).flat_map(|row| &row.different).map(String::as_str).collect();
     if different.is_empty() { Ok(()) } else { Err(bad(format!("not as built without a lab: {}", different.join(" ")))) }
 }
 
@@ -167,10 +172,20 @@ impl Project {
             id = lab.id(),
             nodes = lab.nodes().len(),
         );
-        fs::write(&path, script)
-            .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))
-            .map_err(failed("writing a script"))?;
-        Ok(path)
+        write_script(path, &script)
+    }
+
+    /// Builds with a `distccd` on each of the other workstations.
+    fn build_by_distcc(&self, lab: &Lab, stop: &StopFlag) -> Result<Row> {
+        let (home, others) = lab.nodes().split_first().ok_or_else(|| bad("the lab has no nodes"))?;
+        let each = (self.jobs as usize).div_ceil(lab.nodes().len());
+        let daemon = format!("distccd --daemon --no-detach --enable-tcp-insecure --log-file /dev/null --jobs {each} --allow {}", home.ip);
+        let start = |node: &Node| node.spawn(Exec::new(daemon.split(' ')).cwd("/").signal_on_disconnect(Signal::SIGTERM));
+        let _daemons = others.iter().map(start).collect::<mosix_lab::Result<Vec<_>>>()?;
+        let hosts: Vec<String> = others.iter().map(|node| format!("{}/{each}", node.ip)).collect();
+        let script =
+            format!("#!/bin/sh\nDISTCC_DIR={:?} DISTCC_HOSTS='{} localhost/{each}' exec distcc gcc \"$@\"\n", self.dir, hosts.join(" "));
+        self.build(lab, DISTCC, Some(&write_script(self.dir.join("distcc-gcc"), &script)?), stop)
     }
 
     /// Compiles everything again, by `make` in the first workstation.
@@ -224,6 +239,13 @@ impl Project {
         }
         Ok(found)
     }
+}
+
+fn write_script(path: PathBuf, text: &str) -> Result<PathBuf> {
+    fs::write(&path, text)
+        .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))
+        .map_err(failed("writing a script"))?;
+    Ok(path)
 }
 
 /// What the set-up has fetched.

@@ -24,6 +24,7 @@
 //! * [`cli`]: the command line.
 //! * [`row`]: what is printed and written as JSON. [`stats`]: medians and ranges.
 
+pub mod burst;
 pub mod channels;
 pub mod check;
 pub mod cli;

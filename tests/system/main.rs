@@ -18,6 +18,7 @@ mod usage;
 mod victim;
 
 mod balancing;
+mod bursts;
 mod causes;
 mod checkpoint_faults;
 mod checkpoints;
@@ -55,6 +56,7 @@ mod members;
 mod missing;
 mod neighbours;
 mod network;
+mod node_cache;
 mod orphans;
 mod others;
 mod outage;

@@ -59,7 +59,7 @@ impl Route {
     }
 
     /// The point's socket, on the node that reaches it.
-    fn socket(self, bed: &Bed, point: FailPoint) -> PathBuf {
+    pub(crate) fn socket(self, bed: &Bed, point: FailPoint) -> PathBuf {
         let node = match point {
             FailPoint::Accepted | FailPoint::Committed | FailPoint::Done => 0,
             FailPoint::Copied | FailPoint::Stopped | FailPoint::Dumped => self.source,

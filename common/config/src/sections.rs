@@ -245,6 +245,8 @@ pub struct PolicyConfig {
     pub balance: Balancing,
     /// Move processes away before memory runs out, also with balancing off.
     pub usher: bool,
+    /// With balancing on, place the surplus jobs of a burst as soon as they start.
+    pub place: bool,
     /// Maximum number of concurrent incoming transfers.
     pub max_in: u16,
     /// Maximum number of concurrent outgoing transfers.
@@ -261,7 +263,16 @@ pub struct PolicyConfig {
 
 impl Default for PolicyConfig {
     fn default() -> Self {
-        Self { balance: Balancing::On, usher: true, max_in: 2, max_out: 2, rotation: false, objective: Objective::Time, news_age_ms: None }
+        Self {
+            balance: Balancing::On,
+            usher: true,
+            place: true,
+            max_in: 2,
+            max_out: 2,
+            rotation: false,
+            objective: Objective::Time,
+            news_age_ms: None,
+        }
     }
 }
 

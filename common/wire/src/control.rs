@@ -543,6 +543,8 @@ pub struct DecisionRow {
 pub struct Stats {
     /// Moves that this node, as home, committed.
     pub migrations: u64,
+    /// Those of them that placed a job of a burst at its start.
+    pub placed: u64,
     /// Moves that this node, as home, began and gave up (the process ran on).
     pub aborted: u64,
     /// Requests refused by this node as destination.

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::Stance;
 
+/// [`Move::why`] of a job of a burst.
+pub const PLACED: &str = "placed at its start";
+
 /// Something that happened on a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
@@ -186,12 +189,14 @@ impl Event {
         }
     }
 
-    /// Whether it matters only to who looks for a reason: the load of each minute, and decisions after which a process stayed where it was.
+    /// Whether it matters only to who looks for a reason: the load of each minute, single placements, and decisions after which a process stayed where it was.
     pub fn is_detail(&self) -> bool {
         match &self.what {
             What::Load { .. } | What::Unknown => true,
+            What::MoveBegan(of) | What::Moved { of, .. } | What::Arrived(of) => of.why == PLACED,
             What::Decision { rule, .. } => {
-                !["admit", "checkpoint", "lost", "memory", "owner", "recall", "recall_failed", "restored", "stub"].contains(&rule.as_str())
+                !["admit", "burst", "checkpoint", "lost", "memory", "owner", "recall", "recall_failed", "restored", "stub"]
+                    .contains(&rule.as_str())
             }
             _ => false,
         }

@@ -58,8 +58,9 @@ const fn gauge(name: &'static str, unit: &'static str, value: fn(&Stats) -> f64,
 }
 
 /// All of them.
-pub const METRICS: [Metric; 27] = [
+pub const METRICS: [Metric; 28] = [
     counter("migrations", "moves", |s| s.migrations as f64, "Moves of processes of this home that succeeded"),
+    counter("placed", "moves", |s| s.placed as f64, "Those moves that placed a job of a burst at its start"),
     counter("aborted", "moves", |s| s.aborted as f64, "Moves of processes of this home that were aborted; the processes continued"),
     counter("refused", "requests", |s| s.refused as f64, "Processes of other homes that this node did not take"),
     counter("frozen_s", "s", |s| s.frozen_s, "Total downtime of moved processes"),

@@ -37,6 +37,9 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
 /// A few lines about this process only.
 pub(crate) fn summary(explained: &Explained) -> String {
     let mut text = reasons(explained, MAX_REASONS);
+    if let Some(placed) = explained.decisions.iter().rfind(|decision| decision.rule == "placed") {
+        text += &format!("  placed {}\n", clean(&placed.text));
+    }
     if let Some(setback) = last_setback(explained) {
         text += &format!("  {} ago: {}\n", seconds(setback.ago_s), clean(&setback.text));
     } else if explained.movable && explained.balancing.is_none() && explained.not_automatic.is_empty() {

@@ -169,6 +169,7 @@ pub(crate) fn metrics() -> String {
 pub(crate) fn stats(stats: &Stats) -> String {
     let rows = [
         ("moves committed", stats.migrations.to_string()),
+        ("jobs placed", stats.placed.to_string()),
         ("moves aborted", stats.aborted.to_string()),
         ("guests refused", stats.refused.to_string()),
         ("freeze time", freeze(&stats.freeze_ms)),

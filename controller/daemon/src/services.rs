@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use mosix_policy::NodeId;
 use mosix_protocol::local::Introduction;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
-use mosix_scheduler::{advance, balance, gossip, measure, speed, trips, writes};
+use mosix_scheduler::{advance, balance, bursts, gossip, measure, speed, trips, writes};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
 use tokio::io::AsyncWriteExt;
@@ -30,6 +30,13 @@ pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result
     let mut probe = spawn_blocking(move || mosix_probe::open_with(mode)).await?;
     if let Some(overlays) = probe.take_overlays().filter(|_| daemon.node.config.measuring.overlays) {
         spawn_local(daemon.usage.clone().show(overlays, daemon.scheduler.clone(), daemon.shims.clone()));
+    }
+    if let Some(events) = bursts::is_wanted(&daemon.node.config).then(|| probe.take_program_events()).flatten() {
+        let rules = daemon.rules.clone();
+        spawn_local(told(
+            "placing bursts",
+            bursts::run(daemon.scheduler.clone(), events, move |pid| rules::of_new_program(&rules, pid, None)),
+        ));
     }
     let (rules, saved) = (daemon.rules.clone(), daemon.checkpoints.clone());
     spawn_local(measure::run(daemon.scheduler.clone(), probe, move || {

@@ -219,6 +219,18 @@ impl Ledger {
         self.count(|s| matches!(s, State::Leaving))
     }
 
+    /// The incoming and the outgoing transfers, as `max_in` and `max_out` count them. These limits protect the link, so a small process counts by
+    /// its bytes. But a move also needs a CPU, so it counts at least as a quarter, and fully on a node with one CPU.
+    pub fn transfers(&self, cpus: u16) -> (u16, u16) {
+        const FULL_BYTES: u64 = 64 << 20;
+        let weight = |entry: &Entry| entry.memory_bytes.clamp(FULL_BYTES / u64::from(cpus.clamp(1, 4)), FULL_BYTES);
+        let weighed = |wanted: fn(&State) -> bool| {
+            let bytes: u64 = self.entries.values().filter(|entry| wanted(&entry.state)).map(weight).sum();
+            clamp_u16((bytes / FULL_BYTES).max(bytes.min(1)))
+        };
+        (weighed(|state| matches!(state, State::Reserved { .. })), weighed(|state| matches!(state, State::Leaving)))
+    }
+
     fn enter(&mut self, key: Key, entry: Entry) -> Reserved {
         let full = self.entries.len() >= MAX_ENTRIES;
         match (self.entries.get_mut(&key), entry.state) {

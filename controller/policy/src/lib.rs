@@ -8,6 +8,7 @@
 //! * [`Record`]s describe nodes. They travel in [`Message`]s between the nodes' [`Window`]s; [`age`] tells how old they get.
 //! * [`decide`] picks a process to move and its target; [`admit`] lets the target check that on its own state; the
 //!   [`Ledger`] keeps both sides' *committed* counts while a move is under way; [`place`] picks where a program starts.
+//! * [`burst`] spreads jobs that have just started.
 //! * [`relieve`] picks a process to leave before a [`Pool`] of memory runs out.
 //! * [`judge`] tells by its results whether a move was right.
 //! * [`Affinity`] is what users want of the place of a process; [`GuestRoom`] and [`Hours`] what a node's owner grants to guests.
@@ -21,6 +22,7 @@
 //! a rounding error between two equal nodes otherwise makes processes go back and forth for ever.
 
 mod admit;
+pub mod burst;
 mod deaths;
 mod decide;
 mod dice;

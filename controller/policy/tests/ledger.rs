@@ -170,3 +170,14 @@ fn each_size_of_a_crowd_has_its_age() {
     assert_eq!(crowds(&mut ledger, 4, 105.0), (0.0, vec![]));
     assert_eq!(crowds(&mut ledger, 4, 106.0), (1.0, vec![]));
 }
+
+#[test]
+fn small_transfers_count_by_their_bytes_where_cpus_allow() {
+    let with = |count, bytes| {
+        let mut ledger = Ledger::new();
+        (0..count).for_each(|id| assert_eq!(ledger.reserve(1, id, 1, bytes, 9.0), Reserved::New));
+        [1, 32].map(|cpus| ledger.transfers(cpus).0)
+    };
+    assert_eq!([with(0, 0), with(1, 0), with(7, 0), with(8, 0)], [[0, 0], [1, 1], [7, 1], [8, 2]]);
+    assert_eq!([with(4, 32 << 20), with(2, 1 << 40)], [[4, 2], [2, 2]]);
+}

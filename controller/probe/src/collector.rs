@@ -1,6 +1,6 @@
 //! What the two ways to read the kernel's counters have in common.
 
-use crate::{HookState, Overlays, ProbeError};
+use crate::{HookState, Overlays, ProbeError, ProgramEvents};
 use mosix_ebpf::{ExitRecord, FlowKey, IpcTotals, Lost, PairKey, TaskRecord, Traffic, Volume};
 
 /// Reads the counters of all threads.
@@ -33,6 +33,11 @@ pub(crate) trait Collector: Send {
 
     /// See [`crate::Probe::take_overlays`].
     fn take_overlays(&mut self) -> Option<Overlays> {
+        None
+    }
+
+    /// See [`crate::Probe::take_program_events`].
+    fn take_program_events(&mut self) -> Option<ProgramEvents> {
         None
     }
 

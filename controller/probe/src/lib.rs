@@ -41,6 +41,7 @@ mod talk;
 pub use error::ProbeError;
 pub use kernel::hooks::HookState;
 pub use kernel::overlay::Overlays;
+pub use kernel::programs::{ProgramEvent, ProgramEvents};
 pub use memory_limits::{MemoryLimit, MemoryLimits};
 pub use mosix_ebpf::{Channel, IpcTotals, Lost, Traffic, Volume, overlay};
 pub use probe::{Probe, open, open_bpf, open_proc, open_with};

@@ -1,7 +1,7 @@
 //! The probe: a collector, a tracker and the machine's own figures, put together.
 
 use crate::{
-    HookState, IpcMode, Overlays, ProbeError, Sample,
+    HookState, IpcMode, Overlays, ProbeError, ProgramEvents, Sample,
     collector::Collector,
     delta::Tracker,
     kernel::{BpfCollector, hooks::all_missing},
@@ -25,6 +25,11 @@ pub trait Probe: Send {
 
     /// Hands out, once, the programs that show the figures of remote processes in `/proc`. They are loaded with the others, which need the same types of the kernel.
     fn take_overlays(&mut self) -> Option<Overlays> {
+        None
+    }
+
+    /// Begins to report the starts and exits of programs. `None` without BPF, and from the second call on.
+    fn take_program_events(&mut self) -> Option<ProgramEvents> {
         None
     }
 
@@ -75,6 +80,10 @@ impl<C: Collector> Probe for Measuring<C> {
 
     fn take_overlays(&mut self) -> Option<Overlays> {
         self.collector.take_overlays()
+    }
+
+    fn take_program_events(&mut self) -> Option<ProgramEvents> {
+        self.collector.take_program_events()
     }
 
     fn backend(&self) -> String {

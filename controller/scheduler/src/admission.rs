@@ -10,7 +10,7 @@ use mosix_policy::{NodeId, Own, Record, Request, Reserved, Terms, Verdict};
 use mosix_protocol::local::{Cause, MoveError, Took};
 use mosix_wire::control::{MemoryMode, Moved};
 
-use crate::{Scheduler, asking, backoff, balance, cost, log, measure, polling, results, unfit};
+use crate::{Scheduler, asking, backoff, balance, bursts, cost, log, measure, polling, results, unfit};
 
 /// The scheduler's interface for the side that moves processes.
 pub trait Admission {
@@ -107,6 +107,7 @@ impl Admission for Rc<Scheduler> {
     fn report(&self, feedback: Feedback) {
         match feedback {
             Feedback::Process { pid, is_removed } => {
+                bursts::heard(self, pid);
                 if is_removed {
                     results::forget(self, pid);
                 } else {
@@ -158,7 +159,7 @@ pub(crate) fn release_advance(scheduler: &Scheduler, request: &Request) -> bool 
 fn judge_and_enter(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Result<Reserved, Refusal> {
     let own = Own {
         figures: scheduler.constraints.stance.get().told(scheduler.figures()),
-        incoming: scheduler.ledger.borrow().incoming(),
+        incoming: scheduler.ledger.borrow().transfers(scheduler.cpus()).0,
         accepts_guests: scheduler.takes_guests(),
         guest_room: scheduler.guest_room(),
         features: scheduler.features,

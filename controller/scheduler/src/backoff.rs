@@ -16,6 +16,8 @@ const MISSING_FILE_BACKOFF: Duration = Duration::from_secs(3600);
 const NO_ROOM_BACKOFF: Duration = Duration::from_secs(60);
 /// How long a process avoids a node that cannot restore it: until the process ends.
 const UNFIT_BACKOFF: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// For this long after a process was lost, the end of a moving process counts against its target.
+const RECENT_LOSS: Duration = Duration::from_secs(60);
 /// Number of pins at which expired ones are removed.
 const MAX_PINS: usize = 10_000;
 
@@ -25,6 +27,9 @@ pub(crate) fn failed(scheduler: &Scheduler, key: u64, target: NodeId, error: &Mo
         // Another target may accept it.
         scheduler.remember("refused", Some(key), format!("{} refused: {}", scheduler.node.name_of(target), error.why));
         scheduler.backoff.refused_by.borrow_mut().push((target, Instant::now()));
+    } else if error.cause == Cause::Gone && scheduler.log.last_loss.get().is_none_or(|at| at.elapsed() >= RECENT_LOSS) {
+        // The last sample still lists it. Its end says nothing about the target.
+        pin(scheduler, ProcessRef::of(scheduler, key), error.why.clone());
     } else if !note_if_unfit(scheduler, key, target, error) {
         pin(scheduler, ProcessRef::of(scheduler, key), error.why.clone());
         scheduler.backoff.node_failures.borrow_mut().add(target, key, Instant::now());

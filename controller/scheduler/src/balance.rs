@@ -27,23 +27,25 @@ use super::habits::ServedFiles;
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
 use super::unfit::{ProcessRef, is_known_to_lack};
-use super::{Scheduler, constraints, measure, polling, pools, results, usher};
+use super::{Scheduler, bursts, constraints, measure, polling, pools, results, usher};
 
 /// A process younger than this many periods may leave only once its communication has been measured.
 const IPC_WAIT_PERIODS: f64 = 3.0;
-/// Runs the balancer: one decision per wake-up, at most eight per period.
+/// Runs the balancer: one decision per wake-up, at most eight per period. After a move has begun, the next decision follows at once.
 pub async fn run(scheduler: Rc<Scheduler>) {
     let pause = (scheduler.node.config.period() / 8).max(Duration::from_millis(2));
-    let mut before: Option<Instant> = None;
+    let (mut before, mut leaving): (Option<Instant>, _) = (None, 0);
     loop {
         scheduler.wakeup.notified().await;
         // Usually the pause has already elapsed, so no timer wakes an idle machine.
-        if let Some(rest) = before.and_then(|before| pause.checked_sub(before.elapsed())) {
+        if let Some(rest) =
+            before.filter(|_| scheduler.leaving.borrow().len() <= leaving).and_then(|before| pause.checked_sub(before.elapsed()))
+        {
             tokio::time::sleep(rest).await;
         }
         // This decision covers all news until now, so a stored notification must not cause another one.
         pin!(scheduler.wakeup.notified()).enable();
-        before = Some(Instant::now());
+        (before, leaving) = (Some(Instant::now()), scheduler.leaving.borrow().len());
         let wanted = scheduler.balance.get() != Balancing::Off || scheduler.constraints.stance.get() != Stance::Open;
         let is_free = !scheduler.migrator.is_stopping() && !scheduler.pending.borrow_mut().any_pending(Instant::now());
         if is_free && !usher::decide_once(&scheduler) && wanted {
@@ -68,6 +70,7 @@ fn decide_once(scheduler: &Rc<Scheduler>) {
         let own = scheduler.node.id();
         local.candidates.retain(|candidate| local.stance == Stance::Drain || candidate.home != own);
     }
+    bursts::leave_out_jobs(scheduler, &mut local);
     let lives = |key: u64| scheduler.migrator.guests().contains_key(&key) || Path::new("/proc").join(key.to_string()).exists();
     scheduler.backoff.unfit.borrow_mut().retain(lives);
     let (window, after) = (window_without_failing_nodes(scheduler), RefCell::new(Window::new(scheduler.node.id())));
@@ -166,9 +169,9 @@ pub(crate) fn reason(action: &Move) -> String {
 
 /// This node, with these trees as candidates.
 pub(crate) fn local_state(scheduler: &Scheduler, trees: &BTreeMap<Top, Tree>) -> Local {
-    let (incoming, outgoing, crowds) = {
+    let ((incoming, outgoing), crowds) = {
         let ledger = scheduler.ledger.borrow();
-        (ledger.incoming(), ledger.outgoing(), ledger.crowds(scheduler.node.now_s()))
+        (ledger.transfers(scheduler.cpus()), ledger.crowds(scheduler.node.now_s()))
     };
     let (crowded_s, more_crowded_s) = crowds;
     Local {
@@ -229,6 +232,7 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
         cost_s: scheduler.costs.borrow().whole(tree.rss_bytes, scheduler.measured.writes.borrow().of(process)),
         in_flight: scheduler.leaving.borrow().contains_key(&key) || scheduler.migrator.processes().contains_key(&(process.pid as i32)),
         pinned: system
+            || scheduler.jobs.borrow().holds(process.pid.cast_signed())
             || has_subtrees
             || awaits_ipc_measurement(scheduler, tree, age_s)
             || is_too_large(scheduler, tree)
@@ -295,6 +299,7 @@ fn split_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
 pub(crate) fn why_not_candidate(scheduler: &Scheduler, pid: i32) -> Option<&'static str> {
     let trees = scheduler.measured.trees.borrow();
     match trees.get(&Top::Process(pid as u32)) {
+        _ if scheduler.jobs.borrow().holds(pid) => Some("it is part of a burst, and sleeps until it is placed or a CPU is free here"),
         None if moves_with(scheduler, pid) == pid => Some("it needs less than half a CPU"),
         Some(tree) if tree.has_subtrees => Some("its children move independently, and it stays here as their parent"),
         Some(tree) if is_too_large(scheduler, tree) => Some("copying its memory would take longer than `timing.copy_ms` allows"),

@@ -10,6 +10,7 @@
 //! | [`speed`], `offer` | CPU speed of this node, and the record that it publishes |
 //! | [`gossip`], `peers`, [`trips`] | records of other nodes, and round-trip times |
 //! | [`balance`], [`birth`], [`moves`] | runs the policy (`mosix_policy`) and executes its decisions; places new programs; manual moves |
+//! | [`bursts`] | places the surplus of many jobs that start together |
 //! | [`capacity`] | the CPUs that a new job can expect |
 //! | `memory`, `usher` | limits and growth of memory; frees it before it runs out |
 //! | `habits`, `cost`, [`constraints`] | inputs against a move: files that home would serve, the cost of the move, rules of users and owners |
@@ -25,6 +26,7 @@ mod backoff;
 pub mod balance;
 pub mod birth;
 mod bound;
+pub mod bursts;
 pub mod capacity;
 pub mod constraints;
 mod cost;
@@ -130,6 +132,8 @@ pub struct Scheduler {
     advances: RefCell<BTreeSet<(u32, u64)>>,
     /// CPU count of each process that is leaving this node, by policy key.
     leaving: RefCell<BTreeMap<u64, u16>>,
+    /// Programs that have started here and want a CPU.
+    jobs: RefCell<bursts::Jobs>,
     pending: RefCell<PendingRequests>,
     /// Progress rates of this home's processes, here and away.
     results: RefCell<Results>,
@@ -296,6 +300,7 @@ impl Scheduler {
             ledger: RefCell::new(Ledger::new()),
             advances: RefCell::default(),
             leaving: RefCell::default(),
+            jobs: RefCell::default(),
             pending: RefCell::default(),
             results: RefCell::default(),
             costs: RefCell::new(Costs::new(MemoryMode::default())),

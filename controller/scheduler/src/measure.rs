@@ -15,7 +15,7 @@ use super::fairness::InitialAccount;
 use super::ipc::UnitCosts;
 use super::process_tree::{self, Family, Top, Tree};
 use crate::migrator::GuestFigures;
-use crate::{pace, polling, usher};
+use crate::{bursts, pace, polling, usher};
 
 /// A process younger than this has no useful history: if it is runnable, it counts as wanting a full CPU.
 const NO_HISTORY_PERIODS: f64 = 3.0;
@@ -54,6 +54,7 @@ pub async fn run(scheduler: Rc<Scheduler>, mut probe: Box<dyn Probe>, has_sample
                 if apply_sample(&scheduler, sample) {
                     probe.watch_soon();
                 }
+                bursts::sampled(&scheduler);
                 usher::take_sample(&scheduler);
                 polling::reunite(&scheduler);
                 probe.rest(!scheduler.measured.sample.borrow().processes.iter().any(wants_a_cpu));
@@ -266,6 +267,9 @@ fn uncommitted_copies(scheduler: &Scheduler, sample: &Sample) -> BTreeSet<u32> {
 
 /// CPU demand of a process, for the committed load.
 fn wants(scheduler: &Scheduler, process: &ProcessSample) -> f64 {
+    if scheduler.jobs.borrow().holds(process.pid.cast_signed()) {
+        return 1.0;
+    }
     let young_s = (NO_HISTORY_PERIODS * scheduler.params.period_s).max(NO_HISTORY_S);
     if process.state == State::Running && age_s(process) < young_s { process.demand.max(1.0) } else { process.demand }
 }

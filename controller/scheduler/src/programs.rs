@@ -34,6 +34,15 @@ impl Program {
         let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok().filter(|_| !script.is_empty() && !script.starts_with('/'));
         Self { comm, script: directory.map_or(script.clone(), |directory| format!("{}/{script}", directory.display())) }
     }
+
+    pub(crate) fn comm(&self) -> Comm {
+        self.comm
+    }
+
+    /// Whether this name alone identifies the program.
+    pub(crate) fn is_only(&self, comm: Comm) -> bool {
+        self.comm == comm && self.script.is_empty()
+    }
 }
 
 /// The arguments up to and including the first non-option, which is a file name or the script's text.

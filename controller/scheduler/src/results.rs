@@ -138,18 +138,7 @@ impl Results {
     pub(crate) fn trial(&self, action: &Move, comm: Comm) -> Option<Trial> {
         let pid = u32::try_from(action.key).ok()?;
         let before = *self.paces.get(&pid).filter(|_| matches!(action.rule, Rule::Balance | Rule::Together))?;
-        let program = Program::of(pid, comm);
-        Some(Trial {
-            program,
-            before,
-            place: None,
-            baseline: None,
-            loading: Loading::default(),
-            evaluation: None,
-            backoff_until: None,
-            recalls: 0,
-            slowdown: None,
-        })
+        Some(Trial::new(Program::of(pid, comm), before))
     }
 
     /// Starts the evaluation of a process that has left.
@@ -180,6 +169,25 @@ impl Results {
 }
 
 impl Trial {
+    pub(crate) fn new(program: Program, before: Pace) -> Self {
+        Self {
+            program,
+            before,
+            place: None,
+            baseline: None,
+            loading: Loading::default(),
+            evaluation: None,
+            backoff_until: None,
+            recalls: 0,
+            slowdown: None,
+        }
+    }
+
+    /// The same trial without a recall during this time.
+    pub(crate) fn with_grace(self, grace: Duration) -> Self {
+        Self { backoff_until: Some(Instant::now() + grace), ..self }
+    }
+
     /// Processes a report about the process. Returns true if it should be recalled.
     fn on_report(&mut self, process: &Process, conditions: Conditions) -> bool {
         let Conditions { home, there, trip_s, now } = conditions;

@@ -25,6 +25,8 @@ const OTHERS_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct RoundTrips {
     by_node: BTreeMap<NodeId, Samples>,
+    /// The shortest of all measurements: the time of the network, without the wait for a busy CPU.
+    pub(crate) shortest: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -41,6 +43,7 @@ impl RoundTrips {
         }
         known.last_s.push_back(trip.as_secs_f64());
         known.at = now;
+        self.shortest = Some(self.shortest.unwrap_or(trip).min(trip));
     }
 
     /// Records a query without an answer, so that other nodes have their turn.
@@ -106,6 +109,7 @@ mod tests {
         assert_eq!([1, 2, 4].map(|id| trips.to(NodeId(id))), [Some(0.001), Some(0.04), Some(0.002)]);
         (0..100).for_each(|_| trips.note(NodeId(1), Duration::from_millis(5), now));
         assert_eq!((trips.to(NodeId(1)), trips.by_node[&NodeId(1)].last_s.len()), (Some(0.005), MAX_SAMPLES));
+        assert_eq!(trips.shortest, Some(Duration::from_millis(1)));
     }
 
     #[test]

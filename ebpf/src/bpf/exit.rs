@@ -48,6 +48,7 @@ fn tell(task: Object, leader: Object, signal: Object, global_tgid: u32, tgid: u3
         record.wait_ns = load(task, off!(task_run_delay));
     }
     read_into(&mut record.comm, leader, off!(task_comm));
+    super::exec::report(leader, record.run_ns | 1);
     // Nobody waits for it: it is read with the next sample.
     if EXITS.output::<ExitRecord>(record, u64::from(BPF_RB_NO_WAKEUP)).is_err()
         && let Some(lost) = LOST.get_ptr_mut(0)

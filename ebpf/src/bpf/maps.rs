@@ -18,6 +18,8 @@ const MAX_MEDIA: u32 = 8 << 10;
 const MAX_RECEIVING: u32 = 512;
 /// About 3,600 ended processes between two readings.
 const EXITS_BYTES: u32 = 256 << 10;
+/// About 3,200 starts and exits between two readings.
+const PROGRAMS_BYTES: u32 = 128 << 10;
 
 #[map]
 pub(super) static TOTALS: HashMap<u32, IpcTotals> = HashMap::with_max_entries(MAX_PROCESSES, BPF_F_NO_PREALLOC);
@@ -37,6 +39,9 @@ pub(super) static SOURCES: LruHashMap<u64, u64> = LruHashMap::with_max_entries(M
 
 #[map]
 pub(super) static EXITS: RingBuf = RingBuf::with_byte_size(EXITS_BYTES, 0);
+
+#[map]
+pub(super) static PROGRAMS: RingBuf = RingBuf::with_byte_size(PROGRAMS_BYTES, 0);
 
 #[map]
 pub(super) static LOST: Array<Lost> = Array::with_max_entries(1, 0);

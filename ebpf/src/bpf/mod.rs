@@ -1,5 +1,6 @@
 //! Programs that run in the kernel.
 
+mod exec;
 mod exit;
 mod function;
 mod ipc;

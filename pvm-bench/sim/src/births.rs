@@ -81,7 +81,13 @@ impl World {
             (process.asleep, process.pinned, process.program) = (false, false, group);
             self.processes.push(process);
             self.alive += 1;
-            if scenario.policy.place_at_birth && !scenario.policy.fixed { self.place(ix) } else { self.start(ix, home) }
+            if scenario.policy.place_at_birth && !scenario.policy.fixed {
+                self.place(ix)
+            } else if scenario.policy.bursts.is_some() && !scenario.policy.fixed {
+                self.hold(ix, home)
+            } else {
+                self.start(ix, home)
+            }
         }
     }
 
@@ -156,7 +162,7 @@ impl World {
         self.note_placed(home, at);
     }
 
-    fn note_placed(&mut self, home: NodeIx, at: NodeIx) {
+    pub(crate) fn note_placed(&mut self, home: NodeIx, at: NodeIx) {
         if home != at {
             self.metrics.placed += 1;
             self.note_peak(at);
@@ -211,7 +217,7 @@ impl World {
         }
     }
 
-    fn never_born(&mut self, ix: ProcIx) {
+    pub(crate) fn never_born(&mut self, ix: ProcIx) {
         self.processes[ix].place = Place::Lost;
         self.alive -= 1;
         self.jobs[self.processes[ix].job].lost = true;

@@ -78,6 +78,10 @@ pub(crate) enum Event {
     PlacementDue {
         process: ProcIx,
     },
+    /// A round of placing the held jobs of this node.
+    Burst {
+        home: NodeIx,
+    },
     Birth {
         group: usize,
     },

@@ -54,7 +54,7 @@ impl World {
         let node = &self.nodes[at];
         let awake = node.processes.iter().filter(|p| !self.processes[**p].asleep);
         let candidates = awake.map(|p| self.candidate(at, *p)).collect();
-        let (incoming, outgoing) = (node.ledger.incoming(), node.ledger.outgoing());
+        let (incoming, outgoing) = node.ledger.transfers(node.cpus);
         let (crowded_s, more_crowded_s) = node.ledger.crowds(self.now_s);
         Local { figures: self.figures(at), incoming, outgoing, stance: node.stance, crowded_s, more_crowded_s, candidates }
     }
@@ -119,7 +119,7 @@ impl World {
         let node = &self.nodes[at];
         Own {
             figures: node.stance.told(self.figures(at)),
-            incoming: node.ledger.incoming(),
+            incoming: node.ledger.transfers(node.cpus).0,
             accepts_guests: node.stance == Stance::Open,
             guest_room: Default::default(),
             features: node.features,

@@ -10,6 +10,7 @@
 //! What it leaves out: scheduling noise below a second, disks, and the time that decisions themselves take. Real runs were about 1 % slower.
 
 mod births;
+mod bursts;
 mod chances;
 mod churn;
 mod event;

@@ -125,6 +125,8 @@ pub struct PolicySpec {
     pub fixed: bool,
     /// New processes start where they are predicted to run fastest, instead of where they are born.
     pub place_at_birth: bool,
+    /// The surplus of a burst is placed as by the daemon, at these costs.
+    pub bursts: Option<BurstSpec>,
     /// Ablation: targets are not asked.
     pub handshake: Handshake,
     /// Ablation: decisions use a load that is smoothed over so many seconds. 0: committed counts.
@@ -139,6 +141,18 @@ pub struct PolicySpec {
     pub ignore_memory: bool,
     /// Constants of `mosix_policy::Params` that differ from the recommended for so many nodes.
     pub params: toml::Table,
+}
+
+/// The costs of placing one job.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BurstSpec {
+    /// From the decision until the job runs.
+    pub duration_s: f64,
+    /// The part of it that home can do for only one job at a time.
+    pub serial_s: f64,
+    /// Memory that the job has filled before it is held.
+    pub memory_mb: f64,
 }
 
 /// Messages between nodes.
@@ -354,6 +368,11 @@ impl Scenario {
         number("network.loss", self.network.loss, 0.0, 1.0)?;
         number("network.duplicates", self.network.duplicates, 0.0, 1.0)?;
         number("network.interface_mb_s", self.network.interface_mb_s, 1e-3, 1e6)?;
+        if let Some(BurstSpec { duration_s, serial_s, memory_mb }) = self.policy.bursts {
+            number("policy.bursts.duration_s", duration_s, 0.0, 1e4)?;
+            number("policy.bursts.serial_s", serial_s, 0.0, 1e4)?;
+            number("policy.bursts.memory_mb", memory_mb, 0.0, 1e6)?;
+        }
         number("migration.base_s", self.migration.base_s, 0.0, 1e4)?;
         number("migration.copy_share", self.migration.copy_share, 0.0, 10.0)?;
         number("migration.paging_slope", self.migration.paging_slope, 0.0, 1e4)?;

@@ -1,11 +1,14 @@
 //! One run: the state of the cluster, and the loop over its events.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mosix_policy::burst::Usage;
 use mosix_policy::{Case, Dice, Features, Figures, Ledger, NodeId, Params, Record, Ring, Stance, Window, cpu_load, lag};
 use rand::{Rng, SeedableRng};
 
 use crate::Result;
+use crate::bursts::Burst;
 use crate::event::{Event, Queue};
 use crate::node::{Node, NodeIx};
 use crate::process::{Place, ProcIx, Process};
@@ -41,6 +44,7 @@ pub struct World {
     pub(crate) members: Vec<NodeId>,
     pub(crate) processes: Vec<Process>,
     pub(crate) jobs: Vec<Job>,
+    pub(crate) bursts: BTreeMap<NodeIx, Burst>,
     pub(crate) transfers: Vec<Option<Transfer>>,
     pub(crate) free_slots: Vec<usize>,
     pub(crate) next_id: u64,
@@ -75,6 +79,7 @@ impl World {
             members: (0..scenario.node_count() as u32).map(NodeId).collect(),
             processes: Vec::new(),
             jobs: Vec::new(),
+            bursts: BTreeMap::new(),
             transfers: Vec::new(),
             free_slots: Vec::new(),
             next_id: 0,
@@ -183,6 +188,7 @@ impl World {
             Event::AnswerDue { node, id } => self.answer_due(node, id),
             Event::PlacementDue { process } => self.placement_due(process),
             Event::Birth { group } => self.birth(group),
+            Event::Burst { home } => self.place_burst(home),
             Event::Toggle { process } => self.toggle(process),
             Event::Crash { node } => self.crash(node),
             Event::Rejoin { node } => self.rejoin(node),
@@ -253,6 +259,10 @@ impl World {
         self.nodes[at].exit(ix, &mut self.processes[ix]);
         self.processes[ix].place = Place::Ended;
         self.nodes[at].ledger.ended(1);
+        if let Some(burst) = self.bursts.get_mut(&at) {
+            let Process { work_s, memory_bytes, .. } = self.processes[ix];
+            burst.siblings.ended_at_home(Usage { work_s, remote_io_s: 0.0, memory_bytes });
+        }
         self.alive -= 1;
         if self.processes[ix].in_flight {
             self.abort_transfer_of(ix);

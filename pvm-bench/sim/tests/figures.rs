@@ -86,6 +86,13 @@ fn a_burst_is_spread() {
     }
 }
 
+#[test]
+fn placing_a_burst_beats_moving_it() {
+    let report = report("burst-256");
+    let makespan_s = |variant| mean(&report, variant, |point| point.figures.get("makespan_s").unwrap().mean);
+    assert!(3.0 * makespan_s("placement") < makespan_s("balancing"));
+}
+
 /// Shapes: PVM is slower by tens of percent, most where its fullest node has one process more than it needs.
 #[test]
 fn figures_2_and_3_have_the_papers_shapes() {

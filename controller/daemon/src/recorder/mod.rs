@@ -170,7 +170,7 @@ impl Recorder {
 impl mosix_scheduler::Recorder for Recorder {
     /// Records only decisions that say more than the move that follows from them.
     fn decided(&self, rule: &str, pid: Option<i32>, text: &str) {
-        if matches!(rule, "none" | "moved") {
+        if matches!(rule, "none" | "moved" | "placed") {
             return;
         }
         if let Some(more) = self.repeats.borrow_mut().take(rule, pid, Instant::now()) {
@@ -197,7 +197,7 @@ struct Repeats {
 impl Repeats {
     /// How many were left out before this one; `None`: this one is, too.
     fn take(&mut self, rule: &str, pid: Option<i32>, now: Instant) -> Option<u32> {
-        if matches!(rule, "lost" | "restored") {
+        if matches!(rule, "burst" | "lost" | "restored") {
             return Some(0);
         }
         // Refusals come in turn for all processes that could leave.

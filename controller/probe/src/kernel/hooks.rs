@@ -55,6 +55,10 @@ pub(super) const EXIT: Description = tracepoint(
     "their final CPU time is missing from the load, and their counters are removed late",
 );
 
+/// Attached while bursts are placed.
+pub(super) const EXEC: Description =
+    tracepoint("sched_process_exec", "mosix_exec", "starts of programs", "nothing: the jobs of a burst move only after a second or more");
+
 /// The socket hooks of Linux 6.3.
 const SOCKETS: [Description; 2] = [
     tracepoint("sock_send_length", "mosix_socket_send", "bytes and messages sent through Unix, TCP and UDP sockets", BY_FUNCTIONS),
@@ -153,7 +157,7 @@ pub(super) fn overlays(why_not: Option<String>) -> HookState {
 /// The hooks as they are without BPF.
 pub(crate) fn all_missing(why: &str) -> Vec<HookState> {
     let nothing = |hook: &Description| HookState { instead: hook.without_bpf(), ..hook.state(Some(why.to_owned())) };
-    let others = [&EXIT].into_iter().chain(&SOCKETS).chain([&DATAGRAM, &CALLS]).map(nothing);
+    let others = [&EXIT, &EXEC].into_iter().chain(&SOCKETS).chain([&DATAGRAM, &CALLS]).map(nothing);
     [iterator(Some(why.to_owned()))].into_iter().chain(others).chain([overlays(Some(why.to_owned()))]).collect()
 }
 

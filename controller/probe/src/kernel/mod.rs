@@ -9,6 +9,7 @@
 pub(crate) mod hooks;
 mod offsets;
 pub(crate) mod overlay;
+pub(crate) mod programs;
 mod readings;
 mod sys;
 mod windows;
@@ -25,11 +26,12 @@ use aya::{
 };
 use hooks::{Hook, HookState};
 use mosix_ebpf::{
-    ABSENT, EXITS, ExitRecord, FLOWS, FlowKey, ITER_TASK, IpcTotals, LOST, Lost, OFFSETS, Offsets, PAIRS, PairKey, TaskRecord, Traffic,
-    Volume, flags, from_bytes,
+    ABSENT, EXITS, ExitRecord, FLOWS, FlowKey, ITER_TASK, IpcTotals, LOST, Lost, OFFSETS, Offsets, PAIRS, PROGRAMS, PairKey, TaskRecord,
+    Traffic, Volume, flags, from_bytes,
 };
 use nix::unistd;
 use overlay::Overlays;
+use programs::ProgramEvents;
 use readings::Readings;
 use std::{
     fs::File,
@@ -55,6 +57,7 @@ pub(crate) struct BpfCollector {
     overlays: Option<Overlays>,
     /// Keeps the hook for ended processes attached.
     _exit: Option<OwnedFd>,
+    exec: Option<Hook>,
     exits: Option<RingBuf<MapData>>,
     /// What the programs say in words.
     #[cfg(feature = "bpf-log")]
@@ -74,6 +77,8 @@ impl BpfCollector {
         let btf = Btf::from_sys_fs().map_err(|error| ProbeError::bpf("reading its types", &error))?;
         let mut ebpf = load(&offsets, &btf)?;
         let (mut hooks, exit, ipc) = try_hooks(&mut ebpf, &btf, mode);
+        let (exec_state, exec) = hooks::EXEC.try_out(&mut ebpf, &btf);
+        hooks.push(exec_state);
         let overlays = Overlays::load(&mut ebpf, &btf);
         hooks.push(hooks::overlays(overlays.as_ref().err().map(ToString::to_string)));
         drop(btf);
@@ -91,6 +96,7 @@ impl BpfCollector {
             hooks,
             overlays: overlays.ok(),
             _exit: None,
+            exec,
             exits,
             #[cfg(feature = "bpf-log")]
             words,
@@ -208,6 +214,10 @@ impl Collector for BpfCollector {
 
     fn take_overlays(&mut self) -> Option<Overlays> {
         self.overlays.take()
+    }
+
+    fn take_program_events(&mut self) -> Option<ProgramEvents> {
+        ProgramEvents::attach(&self.exec.take()?, self.ebpf.take_map(PROGRAMS)?.try_into().ok()?)
     }
 
     fn hooks(&self) -> Vec<HookState> {

@@ -1,0 +1,233 @@
+//! Bursts: more jobs of one program start on a node than it has CPUs.
+//!
+//! A new job has no history, so it is judged by its [`Siblings`]. [`dispatch`] decides whether it runs at home, waits, or leaves.
+
+use mosix_model::{Affinity, Figures, NodeId, Params, time_per_work};
+
+/// Work of both nodes for placing one job, in seconds of a reference CPU (`pvm-bench burst`).
+pub const PLACEMENT_WORK_S: f64 = 0.14;
+/// Pause between two rounds of decisions. It bounds the wake-ups that a loop of short programs causes.
+pub const TICK_S: f64 = 0.015;
+/// A job waits at most this long for a verdict on its siblings, which may be waiting for it.
+pub const MAX_WAIT_S: f64 = 2.0;
+/// A job also waits this long for its turn to leave.
+const MAX_QUEUE_S: f64 = 8.0;
+/// The part of that work, and of serving files, that home does.
+const HOME_SHARE: f64 = 0.4;
+/// Jobs leave if that relieves home of this many times the work that it causes there.
+const MIN_GAIN: f64 = 1.5;
+/// Fewer surplus jobs gain too little if they turn out to be short.
+const MIN_SURPLUS: usize = 3;
+/// The mean follows about this many of the last jobs.
+const MEMORY: u32 = 16;
+
+/// Whether so many busy siblings are a burst on a node with so many CPUs.
+pub fn is_burst(jobs: usize, cpus: u16) -> bool {
+    let cpus = usize::from(cpus);
+    jobs >= cpus + MIN_SURPLUS.max(cpus / 2)
+}
+
+/// How many jobs may leave a node with so many CPUs at once.
+pub fn max_leaving(cpus: u16) -> u16 {
+    cpus.clamp(3, 16)
+}
+
+/// What a job has used at home. Times are seconds of a reference CPU.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Usage {
+    /// The work that another node could have done instead.
+    pub work_s: f64,
+    /// What its input and output would have added there.
+    pub remote_io_s: f64,
+    /// Its resident memory.
+    pub memory_bytes: u64,
+}
+
+impl Usage {
+    fn overhead_s(&self) -> f64 {
+        PLACEMENT_WORK_S + self.remote_io_s
+    }
+
+    fn gains(&self) -> bool {
+        self.work_s >= MIN_GAIN * HOME_SHARE * self.overhead_s()
+    }
+
+    /// Makes this the mean of `count` jobs, of which `other` is the last. For memory the peak counts, and fades.
+    fn add(&mut self, other: Self, count: u32) {
+        self.work_s += (other.work_s - self.work_s) / f64::from(count);
+        self.remote_io_s += (other.remote_io_s - self.remote_io_s) / f64::from(count);
+        self.memory_bytes = other.memory_bytes.max(self.memory_bytes - self.memory_bytes / u64::from(MEMORY));
+    }
+}
+
+/// The jobs of one program that have ended.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Siblings {
+    mean: Usage,
+    ended: u32,
+    /// Mean cost of the calls that placed jobs have really made to home.
+    served_s: f64,
+}
+
+/// What to expect of the next job.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Forecast {
+    /// Its siblings have only just started.
+    Unknown,
+    /// It is too short to leave, or has too much input and output.
+    Stays,
+    /// It gains by a CPU elsewhere, and uses at least this much.
+    Gains(Usage),
+}
+
+impl Siblings {
+    /// A job has ended at home.
+    pub fn ended_at_home(&mut self, usage: Usage) {
+        self.ended = (self.ended + 1).min(MEMORY);
+        self.mean.add(usage, self.ended);
+    }
+
+    /// A placed job has ended, and its calls to home have cost this much.
+    pub fn ended_away(&mut self, served_s: f64) {
+        self.served_s += (served_s - self.served_s) / 2.0;
+    }
+
+    /// Whether several jobs have ended at home, on average before this much work.
+    pub fn end_before(&self, work_s: f64) -> bool {
+        self.ended as usize >= MIN_SURPLUS && self.mean.work_s < work_s
+    }
+
+    /// `running` are the jobs at home. Their usage is a lower bound, so it counts only where it raises the mean.
+    pub fn forecast(&self, running: impl IntoIterator<Item = Usage>) -> Forecast {
+        let (mut mean, mut count) = (self.mean, self.ended);
+        for usage in running {
+            if usage.work_s > mean.work_s {
+                count += 1;
+                mean.add(usage, count);
+            }
+            mean.memory_bytes = mean.memory_bytes.max(usage.memory_bytes);
+        }
+        mean.remote_io_s = mean.remote_io_s.max(self.served_s);
+        match (mean.gains(), self.ended) {
+            (true, _) => Forecast::Gains(mean),
+            (false, 0) => Forecast::Unknown,
+            (false, _) => Forecast::Stays,
+        }
+    }
+}
+
+/// A job that has no node yet.
+#[derive(Debug, Clone, Copy)]
+pub struct Waiting<'a> {
+    /// By its siblings.
+    pub forecast: Forecast,
+    /// Extra time per unit of work that its program is known to need away from home.
+    pub kappa: f64,
+    /// Its user's rules.
+    pub affinity: &'a Affinity,
+    /// Seconds since its start.
+    pub age_s: f64,
+    /// Number of waiting jobs, including this one.
+    pub queue: u16,
+    /// Siblings are leaving or have left. They need the CPUs of home for their files, and their nodes may soon have room again.
+    pub is_spread: bool,
+}
+
+/// Another node that takes guests.
+#[derive(Debug, Clone, Copy)]
+pub struct Target {
+    /// Including the jobs that are on their way there.
+    pub figures: Figures,
+    /// No further transfer to it can begin now.
+    pub is_busy: bool,
+}
+
+/// What happens to a waiting job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dispatch {
+    /// It runs at home.
+    Run,
+    /// It sleeps. That wastes nothing, because all CPUs of home are taken.
+    Wait,
+    /// It moves to this node.
+    Leave(NodeId),
+}
+
+/// Decides about the oldest waiting job. The figures of `home` do not count the waiting jobs.
+pub fn dispatch(params: &Params, job: &Waiting<'_>, home: &Figures, targets: &[Target]) -> Dispatch {
+    let (usage, kappa, limit_s) = match job.forecast {
+        Forecast::Stays => return Dispatch::Run,
+        Forecast::Unknown => (Usage::default(), job.kappa, MAX_WAIT_S),
+        Forecast::Gains(usage) => (usage, job.kappa + usage.overhead_s() / usage.work_s, MAX_WAIT_S + MAX_QUEUE_S),
+    };
+    if home.has_free_cpu() || job.age_s >= limit_s {
+        return Dispatch::Run;
+    }
+    let time = |node: &Figures, kappa| (1.0 + job.affinity.at_birth(node.node, home.node)) * time_per_work(node, kappa);
+    let at_home = time(&home.with_more(job.queue, 0), 0.0);
+    let better = targets.iter().filter_map(|target| {
+        let after = target.figures.with_one_more(usage.memory_bytes);
+        let (there, fits) = (time(&after, kappa), after.memory_within(params.memory_limit) && job.affinity.allows(after.node));
+        (fits && there < at_home - params.margin).then_some((there, target))
+    });
+    match better.min_by(|(a, one), (b, other)| a.total_cmp(b).then(one.is_busy.cmp(&other.is_busy))) {
+        None if job.is_spread => Dispatch::Wait,
+        None => Dispatch::Run,
+        Some((_, best)) if best.is_busy || job.forecast == Forecast::Unknown => Dispatch::Wait,
+        Some((_, best)) => Dispatch::Leave(best.figures.node),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Usage = Usage { work_s: 2.0, remote_io_s: 0.0, memory_bytes: 100 };
+
+    fn node(id: u32, committed: u16) -> Figures {
+        Figures { node: NodeId(id), speed: 1.0, cpus: 1, committed, memory_total_bytes: 1000, memory_used_bytes: 0 }
+    }
+
+    fn job(affinity: &Affinity) -> Waiting<'_> {
+        Waiting { forecast: Forecast::Gains(LONG), kappa: 0.0, affinity, age_s: 0.0, queue: 3, is_spread: false }
+    }
+
+    fn on_busy_home(job: Waiting<'_>) -> Dispatch {
+        let targets = [node(1, 1), node(2, 0)].map(|figures| Target { figures, is_busy: false });
+        dispatch(&Params::default(), &job, &node(0, 1), &targets)
+    }
+
+    #[test]
+    fn siblings_show_whether_a_job_gains() {
+        let (mut siblings, short) = (Siblings::default(), Usage { work_s: 0.01, ..LONG });
+        assert_eq!(siblings.forecast([short; 32]), Forecast::Unknown, "many short runs are not one long run");
+        assert_eq!(siblings.forecast([LONG, short]), Forecast::Gains(LONG));
+        assert_eq!(siblings.forecast([Usage { remote_io_s: 2.0, ..LONG }]), Forecast::Unknown);
+        siblings.ended_at_home(short);
+        assert_eq!(siblings.forecast([short]), Forecast::Stays);
+        siblings.ended_at_home(LONG);
+        assert!(matches!(siblings.forecast([]), Forecast::Gains(_)));
+        siblings.ended_away(3.0);
+        assert_eq!(siblings.forecast([]), Forecast::Stays, "placed jobs have made many calls to home");
+    }
+
+    #[test]
+    fn a_job_leaves_only_if_it_gains_and_fits() {
+        let any = Affinity::default();
+        assert_eq!(on_busy_home(job(&any)), Dispatch::Leave(NodeId(2)));
+        assert_eq!(on_busy_home(Waiting { kappa: 3.0, ..job(&any) }), Dispatch::Run);
+        assert_eq!(on_busy_home(Waiting { forecast: Forecast::Gains(Usage { memory_bytes: 999, ..LONG }), ..job(&any) }), Dispatch::Run);
+        assert_eq!(on_busy_home(job(&Affinity { avoid: vec![NodeId(2)], ..Affinity::default() })), Dispatch::Leave(NodeId(1)));
+        assert_eq!(on_busy_home(job(&Affinity { stays: true, ..Affinity::default() })), Dispatch::Run);
+    }
+
+    #[test]
+    fn a_job_waits_only_briefly_and_only_while_home_is_busy() {
+        let any = Affinity::default();
+        let unknown = Waiting { forecast: Forecast::Unknown, ..job(&any) };
+        assert_eq!(on_busy_home(unknown), Dispatch::Wait);
+        assert_eq!(on_busy_home(Waiting { age_s: MAX_WAIT_S, ..unknown }), Dispatch::Run);
+        assert_eq!(dispatch(&Params::default(), &unknown, &node(0, 1), &[]), Dispatch::Run, "no node could take it");
+        assert_eq!(dispatch(&Params::default(), &unknown, &node(0, 0), &[Target { figures: node(1, 0), is_busy: false }]), Dispatch::Run);
+    }
+}

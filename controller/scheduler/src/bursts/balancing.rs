@@ -1,0 +1,34 @@
+//! Keeps balancing from moving jobs that end too soon for a move to pay, or whose loads placement is still evening out.
+
+use mosix_policy::{Candidate, Local, Stance};
+
+use super::jobs::State;
+use crate::Scheduler;
+
+/// From this work on, in seconds of a reference CPU for each second of the period, a job is balanced like any process.
+const LONG_WORK_S: f64 = 3.0;
+/// Jobs with less work than this, in the same unit, end about when their memory has been copied.
+const SHORT_WORK_S: f64 = 0.7;
+
+/// Removes the young jobs of bursts from the candidates.
+pub(crate) fn leave_out_jobs(scheduler: &Scheduler, local: &mut Local) {
+    if local.stance != Stance::Open || !local.figures.memory_within(scheduler.params.usher_limit) {
+        return;
+    }
+    let (jobs, guests, window) = (scheduler.jobs.borrow(), scheduler.migrator.guests(), scheduler.peers.window.borrow());
+    let has_idle_cpu =
+        window.usable(&scheduler.params, scheduler.node.now_s()).any(|heard| !heard.record.closed && heard.record.figures().has_free_cpu());
+    // Placement cannot use an idle CPU if it holds no job.
+    let is_placing = !has_idle_cpu || jobs.count(|job| matches!(job.state, State::Held | State::Leaving(_))) > 0;
+    let short_s = SHORT_WORK_S * scheduler.params.period_s;
+    let burst_of = |key: u64| jobs.bursts.get(jobs.all.get(&i32::try_from(key).ok()?)?.kind.as_ref()?);
+    let is_of_burst = |candidate: &Candidate| match guests.get(&candidate.key) {
+        Some(guest) => guest.work_before_s == 0.0,
+        None if i32::try_from(candidate.key).is_ok_and(|pid| jobs.exited.contains(&pid)) => true,
+        None => burst_of(candidate.key).is_some_and(|burst| is_placing && burst.placed > 0 || burst.siblings.end_before(short_s)),
+    };
+    let is_plain = |candidate: &Candidate| candidate.partners.is_empty() && candidate.affinity == Default::default();
+    local.candidates.retain(|candidate| {
+        candidate.cpu_age_s >= LONG_WORK_S * scheduler.params.period_s || !is_plain(candidate) || !is_of_burst(candidate)
+    });
+}

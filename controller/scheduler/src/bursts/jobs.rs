@@ -1,0 +1,260 @@
+//! The table of new programs and their bursts. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use mosix_policy::burst::{Forecast, Siblings, Usage};
+use mosix_policy::{Figures, NodeId};
+use mosix_probe::Comm;
+
+use crate::programs::Program;
+
+/// Further programs are left to balancing.
+const MAX_JOBS: usize = 4096;
+const MAX_BURSTS: usize = 256;
+/// A burst without jobs is forgotten after this time.
+const BURST_LIFETIME: Duration = Duration::from_secs(5);
+/// A job that is found asleep this many times in a row wants no CPU.
+const ASLEEP_LOOKS: u8 = 3;
+/// So little work does not show how a job's time is divided between itself and the kernel.
+const START_WORK_S: f64 = 0.02;
+
+/// What siblings have in common.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Kind {
+    pub(super) uid: u32,
+    pub(super) session: i32,
+    pub(super) program: Program,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// It runs at home, and nothing is decided.
+    New,
+    /// A thread is about to hold it.
+    Stopping,
+    Held,
+    Leaving(NodeId),
+    Away(NodeId),
+    /// It runs at home, and only balancing moves it.
+    Home,
+}
+
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) uid: u32,
+    pub(super) comm: Comm,
+    pub(super) started: Instant,
+    /// Known from the first look on.
+    pub(super) kind: Option<Kind>,
+    pub(super) state: State,
+    /// When it entered this state.
+    pub(super) since: Instant,
+    pub(super) looked: Instant,
+    pub(super) asleep_looks: u8,
+    pub(super) usage: Usage,
+    /// Its whole work at the last look, including that in the kernel.
+    pub(super) total_s: f64,
+    /// Cost of its calls to home.
+    pub(super) served_s: f64,
+}
+
+impl Job {
+    pub(super) fn is_awake(&self) -> bool {
+        self.kind.is_some() && self.asleep_looks == 0
+    }
+
+    pub(super) fn is_undecided(&self) -> bool {
+        matches!(self.state, State::New | State::Stopping | State::Held)
+    }
+
+    pub(super) fn node(&self) -> Option<NodeId> {
+        if let State::Leaving(node) | State::Away(node) = self.state { Some(node) } else { None }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Burst {
+    pub(super) siblings: Siblings,
+    last_seen: Option<Instant>,
+    /// It has had enough jobs at once to be placed.
+    pub(super) is_large: bool,
+    /// Jobs that have left.
+    pub(super) placed: u64,
+    /// A job could not leave, so its siblings stay until this time.
+    pub(super) barred_until: Option<Instant>,
+    pub(super) failures: u32,
+    /// Nodes that could not take a job, and until when they get no other.
+    pub(super) unfit: BTreeMap<NodeId, Instant>,
+    /// When a running sibling was last found able to leave.
+    pub(super) examined: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Jobs {
+    pub(super) all: BTreeMap<i32, Job>,
+    pub(super) bursts: BTreeMap<Kind, Burst>,
+    /// The last jobs that have ended on other nodes, or left them.
+    gone: VecDeque<(NodeId, Instant)>,
+    /// Placements that the event log does not have yet, by program.
+    pub(super) unreported: BTreeMap<Comm, u32>,
+    /// Jobs that have ended since the last sample, which may still list them.
+    pub(super) exited: BTreeSet<i32>,
+    /// CPU demand of all other processes in the last sample.
+    pub(super) other_load: f64,
+}
+
+impl Jobs {
+    pub(super) fn started(&mut self, pid: i32, uid: u32, comm: Comm, now: Instant) {
+        if self.all.len() < MAX_JOBS {
+            let (state, usage) = (State::New, Usage::default());
+            let job = Job {
+                uid,
+                comm,
+                started: now,
+                kind: None,
+                state,
+                since: now,
+                looked: now,
+                asleep_looks: 0,
+                usage,
+                total_s: 0.0,
+                served_s: 0.0,
+            };
+            self.all.insert(pid, job);
+        }
+    }
+
+    /// `total_s` is the whole work of the process at home.
+    pub(super) fn exited(&mut self, pid: i32, total_s: f64, now: Instant) {
+        let Some(job) = self.forget(pid, now) else { return };
+        if job.kind.is_some() && self.exited.len() < MAX_JOBS {
+            self.exited.insert(pid);
+        }
+        // A job that was too short to be looked at counts for all bursts with its name.
+        let is_sibling = |kind: &Kind| job.kind.as_ref().map_or(kind.uid == job.uid && kind.program.is_only(job.comm), |own| own == kind);
+        for (_, burst) in self.bursts.iter_mut().filter(|(kind, _)| is_sibling(kind)) {
+            if job.node().is_some() {
+                burst.siblings.ended_away(job.served_s);
+            } else {
+                let share = (job.usage.work_s + START_WORK_S) / (job.total_s + START_WORK_S);
+                burst.siblings.ended_at_home(Usage { work_s: share * total_s, ..job.usage });
+            }
+        }
+    }
+
+    pub(super) fn forget(&mut self, pid: i32, now: Instant) -> Option<Job> {
+        self.set(pid, None, now);
+        self.all.remove(&pid)
+    }
+
+    /// Changes the state of a job, or only notes that it is leaving its node.
+    pub(super) fn set(&mut self, pid: i32, state: Option<State>, now: Instant) {
+        let Some(job) = self.all.get_mut(&pid).filter(|job| Some(job.state) != state) else { return };
+        if let State::Away(node) = job.state {
+            self.gone.truncate(MAX_JOBS - 1);
+            self.gone.push_front((node, now));
+        }
+        let has_arrived = matches!((job.state, state), (State::Leaving(_), Some(State::Away(_))));
+        (job.state, job.since) = (state.unwrap_or(job.state), if has_arrived { job.since } else { now });
+    }
+
+    /// Forgets sleeping jobs and old bursts, and notes which bursts are large.
+    pub(super) fn update(&mut self, is_large: impl Fn(usize) -> bool, now: Instant) {
+        self.all.retain(|_, job| job.asleep_looks < ASLEEP_LOOKS);
+        let mut counts = BTreeMap::new();
+        for kind in self.all.values().filter(|job| job.is_awake()).filter_map(|job| job.kind.as_ref()) {
+            *counts.entry(kind).or_insert(0) += 1;
+        }
+        self.bursts.retain(|kind, burst| counts.contains_key(kind) || burst.last_seen.is_some_and(|seen| now < seen + BURST_LIFETIME));
+        for (kind, count) in counts {
+            if self.bursts.len() < MAX_BURSTS || self.bursts.contains_key(kind) {
+                let burst = self.bursts.entry(kind.clone()).or_default();
+                (burst.last_seen, burst.is_large) = (Some(now), burst.is_large || is_large(count));
+            }
+        }
+    }
+
+    pub(super) fn at_home<'a>(&'a self, kind: &'a Kind) -> impl Iterator<Item = (&'a i32, &'a Job)> {
+        self.all.iter().filter(move |(_, job)| job.state == State::Home && job.kind.as_ref() == Some(kind))
+    }
+
+    pub(super) fn forecast(&self, kind: &Kind, now: Instant) -> Forecast {
+        let burst = self.bursts.get(kind).filter(|burst| burst.barred_until.is_none_or(|until| now >= until));
+        burst.map_or(Forecast::Stays, |burst| burst.siblings.forecast(self.at_home(kind).map(|(_, job)| job.usage)))
+    }
+
+    pub(super) fn count(&self, is_counted: impl Fn(&Job) -> bool) -> u16 {
+        u16::try_from(self.all.values().filter(|job| is_counted(job)).count()).unwrap_or(u16::MAX)
+    }
+
+    /// Number of processes that want a CPU at home, without the undecided jobs.
+    pub(super) fn load_at_home(&self) -> u16 {
+        self.count(|job| job.state == State::Home && job.is_awake()).saturating_add(self.other_load.round() as u16)
+    }
+
+    /// Brings the figures of another node up to date. Its record is `age` old, and shows ends and growth up to a `period` later than arrivals.
+    pub(super) fn corrected(&self, figures: Figures, age: Duration, period: Duration, now: Instant) -> Figures {
+        let there = || self.all.values().filter(|job| job.node() == Some(figures.node));
+        let sent = there().filter(|job| now < job.since + age).count();
+        let gone = self.gone.iter().take_while(|(_, at)| now < *at + age + period).filter(|(node, _)| *node == figures.node).count();
+        let committed = (usize::from(figures.committed) + sent).saturating_sub(gone).max(there().count());
+        let growing: u64 = there().filter(|job| now < job.since + age + period).map(|job| job.usage.memory_bytes).sum();
+        Figures { committed: u16::try_from(committed).unwrap_or(u16::MAX), ..figures.with_more(0, growing) }
+    }
+
+    /// Whether the process sleeps until it is placed.
+    pub(crate) fn holds(&self, pid: i32) -> bool {
+        self.all.get(&pid).is_some_and(|job| matches!(job.state, State::Stopping | State::Held | State::Leaving(_)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const THERE: NodeId = NodeId(2);
+
+    fn started(count: i32, now: Instant) -> (Jobs, Kind) {
+        let (mut jobs, kind) = (Jobs::default(), Kind { uid: 1000, session: 1, program: Program::of(0, "cc1".into()) });
+        (0..count).for_each(|pid| jobs.started(pid, 1000, "cc1".into(), now));
+        jobs.all.values_mut().for_each(|job| job.kind = Some(kind.clone()));
+        jobs.update(|count| count >= 4, now);
+        (jobs, kind)
+    }
+
+    #[test]
+    fn an_old_record_is_corrected_by_placements_and_exits() {
+        let now = Instant::now();
+        let (mut jobs, _) = started(4, now);
+        let figures = |committed| Figures { node: THERE, speed: 1.0, cpus: 1, committed, memory_total_bytes: 9, memory_used_bytes: 0 };
+        (0..3).for_each(|pid| jobs.set(pid, Some(State::Away(THERE)), now));
+        assert_eq!(jobs.corrected(figures(2), SECOND, SECOND, now).committed, 5, "the record lacks our jobs");
+        let later = now + 9 * SECOND;
+        assert_eq!(jobs.corrected(figures(5), SECOND, SECOND, later).committed, 5, "the record has them");
+        jobs.exited(0, 0.0, later);
+        assert_eq!(jobs.corrected(figures(5), SECOND, SECOND, later).committed, 4);
+        assert_eq!(jobs.corrected(figures(0), SECOND, SECOND, later).committed, 2);
+    }
+
+    #[test]
+    fn a_job_that_ends_before_its_first_look_counts_as_short() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(4, now);
+        assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
+        jobs.started(9, 1000, "cc1".into(), now);
+        jobs.exited(9, 0.001, now);
+        assert_eq!(jobs.forecast(&kind, now), Forecast::Stays);
+    }
+
+    #[test]
+    fn the_table_is_bounded_and_forgets_sleepers() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(5000, now);
+        assert!(jobs.all.len() == MAX_JOBS && jobs.bursts[&kind].is_large);
+        jobs.all.values_mut().for_each(|job| job.asleep_looks = ASLEEP_LOOKS);
+        jobs.update(|_| true, now + BURST_LIFETIME);
+        assert!(jobs.all.is_empty() && jobs.bursts.is_empty());
+    }
+}

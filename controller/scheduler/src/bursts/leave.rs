@@ -1,0 +1,133 @@
+//! Moves a held job, if it and a running sibling could leave by the rules of balancing.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use mosix_eligibility::eligible::{AutoRules, ChannelKind, Plan, automatic};
+use mosix_eligibility::facts::has_semaphores;
+use mosix_eligibility::hazards::hazards;
+use mosix_eligibility::judging::{JudgeError, judge_process};
+use mosix_policy::{NodeId, Pace, Request};
+use mosix_protocol::local::Cause;
+use mosix_wire::events::PLACED;
+use tokio::task::{spawn_blocking, spawn_local};
+
+use super::jobs::{Kind, State};
+use crate::migrator::Migration;
+use crate::results::Trial;
+use crate::{Scheduler, backoff, moves, troubles};
+
+/// A sibling's examination holds for this long.
+const EXAMINATION_LIFETIME: Duration = Duration::from_secs(2);
+/// A new program first reads its modules and inputs from home, which says nothing about its later speed.
+const START_UP: Duration = Duration::from_secs(10);
+/// The event log gets one line for the placements of this time.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the next state of the job. `memory_bytes` is the memory that it is going to need.
+pub(super) async fn leave(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId, memory_bytes: u64) -> State {
+    if let Some(why) = examine(scheduler, pid, kind).await {
+        bar(scheduler, kind);
+        scheduler.remember("stays", Some(pid as u64), format!("the jobs of its burst start at home: {why}"));
+        return State::Home;
+    }
+    let request = Request { manual: false, cpus: 1, memory_bytes, ..moves::request(scheduler, pid) };
+    scheduler.recorder.because(request.id, PLACED.to_owned());
+    // The destination recognises a placed job by its lack of work.
+    let Err(error) = scheduler.migrator.migrate(Migration { pid, target, request, work_s: 0.0, lag_s: 0.0, progress: None }).await else {
+        note_placed(scheduler, pid, kind, target);
+        return State::Away(target);
+    };
+    if error.cause == Cause::Refused {
+        backoff::failed(scheduler, pid as u64, target, &error);
+        return State::Held;
+    }
+    if !error.is_transient && !has_ended(pid) {
+        backoff::failed(scheduler, pid as u64, target, &error);
+        if let Some(burst) = scheduler.jobs.borrow_mut().bursts.get_mut(kind) {
+            burst.unfit.insert(target, Instant::now() + troubles::backoff_after(burst.failures));
+            burst.failures += 1;
+        }
+    }
+    State::Home
+}
+
+fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId) {
+    scheduler.log.stats.borrow_mut().placed += 1;
+    let name = scheduler.node.name_of(target);
+    scheduler.remember("placed", Some(pid as u64), format!("on {name} at its start, because its burst had taken the CPUs of home"));
+    if scheduler.migrator.processes().contains_key(&pid) {
+        let pace = Pace { demand: 1.0, work_per_s: scheduler.effective_speed() };
+        scheduler.results.borrow_mut().begin(pid, Trial::new(kind.program.clone(), pace).with_grace(START_UP));
+    }
+    let mut jobs = scheduler.jobs.borrow_mut();
+    jobs.bursts.entry(kind.clone()).and_modify(|burst| burst.placed += 1);
+    if jobs.unreported.is_empty() {
+        spawn_local(report(scheduler.clone()));
+    }
+    *jobs.unreported.entry(kind.program.comm()).or_default() += 1;
+}
+
+async fn report(scheduler: Rc<Scheduler>) {
+    tokio::time::sleep(REPORT_INTERVAL).await;
+    let unreported = std::mem::take(&mut scheduler.jobs.borrow_mut().unreported);
+    let counts: Vec<String> = unreported.iter().map(|(comm, count)| format!("{count} x {comm}")).collect();
+    scheduler.recorder.decided("burst", None, &format!("placed on other nodes: {}", counts.join(", ")));
+}
+
+fn has_ended(pid: i32) -> bool {
+    !mosix_sys::procfs::Stat::read(pid).is_ok_and(|stat| !stat.has_exited() && !stat.is_exiting())
+}
+
+fn bar(scheduler: &Scheduler, kind: &Kind) {
+    let (mut jobs, now) = (scheduler.jobs.borrow_mut(), Instant::now());
+    if let Some(burst) = jobs.bursts.get_mut(kind).filter(|burst| burst.barred_until.is_none_or(|until| now >= until)) {
+        burst.barred_until = Some(now + troubles::backoff_after(burst.failures));
+        burst.failures += 1;
+    }
+}
+
+/// Why the job should stay. It has opened little so far, so its most advanced sibling is examined, too.
+async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String> {
+    let sibling = {
+        let jobs = scheduler.jobs.borrow();
+        let is_due = jobs.bursts.get(kind).and_then(|burst| burst.examined).is_none_or(|at| at.elapsed() >= EXAMINATION_LIFETIME);
+        jobs.at_home(kind).max_by(|(_, a), (_, b)| a.total_s.total_cmp(&b.total_s)).map(|(pid, _)| *pid).filter(|_| is_due)
+    };
+    let (rules, cpus, stubs) =
+        (AutoRules { min_age_ms: 0, ..scheduler.node.config.automatic.clone() }, scheduler.free_cpus(), scheduler.stubs());
+    let examination = spawn_blocking(move || {
+        let of_sibling = sibling.and_then(|sibling| {
+            match obstacle(sibling, &rules, cpus, &stubs) {
+                Err(JudgeError::Stays { is_transient: false, is_brief: false, reasons, .. }) => Some(reasons),
+                other => other.ok().flatten(),
+            }
+            .filter(|_| !has_ended(sibling))
+        });
+        of_sibling
+            .or_else(|| obstacle(pid, &rules, cpus, &stubs).unwrap_or_else(|error| Some(error.to_string())).filter(|_| !has_ended(pid)))
+    });
+    let why = examination.await.unwrap_or_else(|error| Some(error.to_string()));
+    if let Some(burst) = scheduler.jobs.borrow_mut().bursts.get_mut(kind).filter(|_| sibling.is_some() && why.is_none()) {
+        burst.examined = Some(Instant::now());
+    }
+    why
+}
+
+fn obstacle(pid: i32, rules: &AutoRules, cpus: usize, stubs: &BTreeSet<i32>) -> Result<Option<String>, JudgeError> {
+    let (plan, facts) = judge_process(pid, stubs, &[])?;
+    let cooperation = || cooperates(&plan).then(|| "they have sockets, locks or semaphores, whose use is measured first".to_owned());
+    Ok(automatic(&facts, rules, cpus).into_iter().chain(hazards(&plan)).next().or_else(cooperation))
+}
+
+/// Whether the process may depend on others, as a rank of MPI or a worker of a pool does.
+fn cooperates(plan: &Plan) -> bool {
+    let by_channel = plan.channels.iter().any(|channel| match channel.kind {
+        ChannelKind::Socket(_) => channel.fds.iter().all(|end| end.fd > nix::libc::STDERR_FILENO),
+        ChannelKind::Served { locks, .. } => locks,
+        ChannelKind::Listener(_) => true,
+        _ => false,
+    });
+    by_channel || plan.has_network || has_semaphores(plan.root.pid)
+}

@@ -1,0 +1,83 @@
+//! Measures jobs between the samples of the probe, which come too seldom for them.
+
+use std::time::{Duration, Instant};
+
+use mosix_policy::burst::Usage;
+use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
+
+use super::jobs::{Job, Kind, State};
+use crate::Scheduler;
+use crate::programs::Program;
+
+/// Work of both nodes for one call to home, in seconds of a reference CPU.
+const CALL_WORK_S: f64 = 100e-6;
+/// Interval for the jobs that run at home.
+const INTERVAL: Duration = Duration::from_millis(30);
+/// Most programs have ended before this age, and cost no look.
+const MIN_AGE: Duration = Duration::from_millis(5);
+
+/// Updates the jobs that run at home. Those with a decision matter only while others wait for one.
+pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
+    let mut jobs = scheduler.jobs.borrow_mut();
+    let is_needed = jobs.all.values().any(|job| job.is_undecided() && now >= job.started + MIN_AGE);
+    jobs.all.retain(|pid, job| {
+        let is_due = match job.state {
+            State::New => now >= job.started + MIN_AGE,
+            State::Home => is_needed && now >= job.looked + INTERVAL,
+            _ => false,
+        };
+        !is_due || measure(scheduler, *pid, job, now).is_some()
+    });
+}
+
+/// Updates a job from a report of its shim.
+pub(crate) fn heard(scheduler: &Scheduler, pid: i32) {
+    let (mut jobs, processes, now) = (scheduler.jobs.borrow_mut(), scheduler.migrator.processes(), Instant::now());
+    let Some(job) = jobs.all.get_mut(&pid) else { return };
+    match (processes.get(&pid), job.state) {
+        (Some(process), _) if process.node != scheduler.node.id() => {
+            job.served_s = process.calls as f64 * call_s(scheduler);
+            jobs.set(pid, Some(State::Away(process.node)), now);
+        }
+        (None, State::Away(_)) => jobs.exited(pid, 0.0, now),
+        // It has come home as a guest, which the samples count.
+        (Some(_), State::Away(_)) => drop(jobs.forget(pid, now)),
+        _ => {}
+    }
+}
+
+/// Notes the load of the processes that are no jobs. Call it with each new sample.
+pub(crate) fn sampled(scheduler: &Scheduler) {
+    let (mut jobs, sample) = (scheduler.jobs.borrow_mut(), scheduler.sample());
+    let is_job = |pid: i32| jobs.all.contains_key(&pid) || jobs.exited.contains(&pid);
+    let others = sample.processes.iter().filter(|process| !is_job(process.pid.cast_signed()));
+    jobs.other_load = others.map(|process| process.demand).sum();
+    jobs.exited.clear();
+}
+
+/// Recent round trips would mostly measure the overload that placement ends.
+fn call_s(scheduler: &Scheduler) -> f64 {
+    CALL_WORK_S + scheduler.peers.trips.borrow().shortest.unwrap_or_default().as_secs_f64() * scheduler.effective_speed()
+}
+
+/// `None`: the process has ended.
+fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, now: Instant) -> Option<()> {
+    let stat = Stat::read(pid).ok()?;
+    job.looked = now;
+    job.asleep_looks = if matches!(stat.state(), 'R' | 'D' | 't') { 0 } else { job.asleep_looks + 1 };
+    if job.kind.is_none() {
+        job.kind = Some(Kind { uid: job.uid, session: stat.session()?, program: Program::of(pid.cast_unsigned(), job.comm) });
+    }
+    let work_s = |ticks: u64| ticks as f64 / TICKS_PER_S as f64 * scheduler.speed();
+    job.total_s = work_s(stat.user_ticks()? + stat.system_ticks()?);
+    // Time in the kernel is mostly spent on files, which remain the work of home.
+    job.usage.work_s = work_s(stat.user_ticks()?);
+    if job.state == State::Home {
+        let io = procfs::text(pid, "io").unwrap_or_default();
+        let sum = |names: [&str; 2]| names.iter().filter_map(|name| procfs::number::<f64>(&io, name)).sum::<f64>();
+        let byte_s = scheduler.costs.borrow().byte_s() * scheduler.effective_speed();
+        let remote_io_s = sum(["syscr", "syscw"]) * call_s(scheduler) + sum(["rchar", "wchar"]) * byte_s;
+        job.usage = Usage { remote_io_s, memory_bytes: job.usage.memory_bytes.max(procfs::resident_bytes(pid).unwrap_or(0)), ..job.usage };
+    }
+    Some(())
+}

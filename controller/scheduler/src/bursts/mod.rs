@@ -1,0 +1,248 @@
+//! Places the surplus jobs of a burst on other nodes before they have memory.
+//!
+//! 1. The probe reports each execve(2), which never waits for this daemon. `jobs` lists the new programs, and `look` measures them.
+//! 2. When enough siblings want a CPU, those without one are [held](mosix_sys::hold). The others run at full speed, and show what to expect.
+//! 3. [`mosix_policy::burst`] decides for each held job.
+//! 4. `leave` orders an ordinary move, whose dump ends the hold. After any failure the job runs at home.
+//! 5. `balancing` corrects the result.
+
+mod balancing;
+mod jobs;
+mod leave;
+mod look;
+mod sys;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use mosix_config::Config;
+use mosix_eligibility::eligible::AutoRules;
+use mosix_eligibility::facts::has_semaphores;
+use mosix_eligibility::judging::{is_ours, parent_of};
+use mosix_policy::burst::{Dispatch, Forecast, TICK_S, Target, Waiting, dispatch, is_burst, max_leaving};
+use mosix_policy::{Affinity, Balancing, Figures, NodeId, Stance};
+use mosix_probe::{ProgramEvent, ProgramEvents};
+use mosix_sys::hold::{Hold, RENEWAL};
+use mosix_sys::procfs::Stat;
+use tokio::task::{spawn_blocking, spawn_local};
+
+pub(crate) use self::balancing::leave_out_jobs;
+pub(crate) use self::jobs::Jobs;
+use self::jobs::{Kind, State};
+pub(crate) use self::look::{heard, sampled};
+use crate::{Scheduler, balance, results};
+
+/// A job that has not been held at this age, or after this much work, is left to balancing.
+const MAX_NEW_AGE: Duration = Duration::from_secs(1);
+const MAX_NEW_WORK_S: f64 = 0.1;
+/// Time after which a job runs on although its move has not stopped it yet.
+const MAX_LEAVING: Duration = Duration::from_secs(3);
+/// Each takes a file descriptor.
+const MAX_HOLDS: usize = 512;
+/// Jobs that are being stopped at once; each takes two threads.
+const MAX_STOPPING: u16 = 64;
+
+/// Whether this configuration allows it. An `automatic.min_age_ms` above the default asks to leave young processes alone.
+pub fn is_wanted(config: &Config) -> bool {
+    config.policy.place && config.automatic.min_age_ms <= AutoRules::default().min_age_ms
+}
+
+struct Placer {
+    scheduler: Rc<Scheduler>,
+    /// The rules of the user of a new process.
+    affinity: Box<dyn Fn(i32) -> Affinity>,
+    holds: RefCell<BTreeMap<i32, Hold>>,
+}
+
+/// Places jobs until the daemon exits.
+///
+/// # Errors
+/// The events cannot be waited for.
+pub async fn run(scheduler: Rc<Scheduler>, events: ProgramEvents, affinity: impl Fn(i32) -> Affinity + 'static) -> std::io::Result<()> {
+    let placer = Rc::new(Placer { scheduler, affinity: Box::new(affinity), holds: RefCell::default() });
+    let (scheduler, mut events, mut renewed) = (&placer.scheduler, sys::watch(events)?, Instant::now());
+    loop {
+        if placer.holds.borrow().is_empty() && scheduler.jobs.borrow().count(jobs::Job::is_undecided) == 0 {
+            events.readable().await?.clear_ready();
+        }
+        let now = Instant::now();
+        events.get_mut().for_each(|event| placer.note(event, now));
+        look::at_home(scheduler, now);
+        scheduler.jobs.borrow_mut().update(|count| is_burst(count, scheduler.cpus()), now);
+        placer.decide(now);
+        placer.release_decided(now);
+        if now >= renewed + RENEWAL {
+            renewed = now;
+            placer.holds.borrow().values().for_each(Hold::renew);
+        }
+        tokio::time::sleep(Duration::from_secs_f64(TICK_S)).await;
+    }
+}
+
+impl Placer {
+    fn is_on(&self) -> bool {
+        self.scheduler.balancing() == Balancing::On && self.scheduler.stance() != Stance::Drain && !self.scheduler.migrator.is_stopping()
+    }
+
+    fn note(&self, event: ProgramEvent, now: Instant) {
+        let (mut jobs, rules) = (self.scheduler.jobs.borrow_mut(), &self.scheduler.node.config.automatic);
+        match event {
+            ProgramEvent::Exited { pid, cpu_ns } => jobs.exited(pid, cpu_ns as f64 / 1e9 * self.scheduler.speed(), now),
+            ProgramEvent::Started { pid, uid, comm } => {
+                jobs.forget(pid, now);
+                if self.is_on() && uid >= rules.min_uid && !is_ours(&comm) && rules.left_alone(&comm, Path::new("")).is_none() {
+                    jobs.started(pid, uid, comm, now);
+                }
+            }
+        }
+    }
+
+    /// Decides about all undecided jobs, the oldest first.
+    fn decide(self: &Rc<Self>, now: Instant) {
+        let undecided = |jobs: &Jobs| jobs.all.iter().filter(|(_, job)| job.is_undecided()).map(|(pid, job)| (job.started, *pid)).collect();
+        let mut queue: Vec<(Instant, i32)> = undecided(&self.scheduler.jobs.borrow());
+        queue.sort_unstable();
+        // If a job must wait, so must its younger siblings.
+        let mut waiting: Vec<Kind> = Vec::new();
+        for (_, pid) in queue {
+            let Some((kind, state)) = self.candidate(pid, now) else { continue };
+            let (decision, forecast) =
+                if waiting.contains(&kind) { (Dispatch::Wait, Forecast::Unknown) } else { self.dispatch(pid, &kind, now) };
+            match (decision, state, forecast) {
+                (Dispatch::Run, ..) => self.set(pid, State::Home),
+                (Dispatch::Leave(target), State::Held, Forecast::Gains(usage)) => self.send(pid, kind, target, usage.memory_bytes),
+                _ => {
+                    if state == State::New {
+                        self.hold(pid);
+                    }
+                    if decision == Dispatch::Wait && !waiting.contains(&kind) {
+                        waiting.push(kind);
+                    }
+                }
+            }
+        }
+    }
+
+    /// The kind and state of a job that is busy and part of a burst. Settles a job that is too old to become one.
+    fn candidate(&self, pid: i32, now: Instant) -> Option<(Kind, State)> {
+        let mut jobs = self.scheduler.jobs.borrow_mut();
+        let job = jobs.all.get(&pid)?;
+        let is_old = job.state == State::New && (now >= job.started + MAX_NEW_AGE || job.total_s >= MAX_NEW_WORK_S);
+        // A user, or a shortage of memory, has begun to move it.
+        let is_taken = job.state == State::New && self.scheduler.migrator.processes().contains_key(&pid);
+        if is_old || is_taken || !self.is_on() || job.is_awake() && jobs.load_at_home() < self.scheduler.cpus() {
+            jobs.set(pid, Some(State::Home), now);
+            return None;
+        }
+        let kind = job.kind.as_ref().filter(|kind| job.is_awake() && jobs.bursts.get(kind).is_some_and(|burst| burst.is_large))?;
+        Some((kind.clone(), job.state))
+    }
+
+    fn dispatch(&self, pid: i32, kind: &Kind, now: Instant) -> (Dispatch, Forecast) {
+        let (scheduler, jobs) = (&self.scheduler, self.scheduler.jobs.borrow());
+        let forecast = jobs.forecast(kind, now);
+        // One sibling must run, or nothing is learnt.
+        let is_scout = forecast == Forecast::Unknown && jobs.at_home(kind).next().is_none();
+        let Some(job) = jobs.all.get(&pid).filter(|_| !is_scout && forecast != Forecast::Stays) else { return (Dispatch::Run, forecast) };
+        let waiting = Waiting {
+            forecast,
+            kappa: results::kappa(scheduler, pid.cast_unsigned(), job.comm),
+            affinity: &(self.affinity)(pid),
+            age_s: now.saturating_duration_since(job.started).as_secs_f64(),
+            queue: jobs.count(|job| job.is_undecided() && job.is_awake()),
+            is_spread: jobs.count(|job| job.node().is_some() && job.kind.as_ref() == Some(kind)) > 0,
+        };
+        let home = Figures { committed: jobs.load_at_home(), ..scheduler.figures() };
+        (dispatch(&scheduler.params, &waiting, &home, &self.targets(&jobs, kind, now)), forecast)
+    }
+
+    fn targets(&self, jobs: &Jobs, kind: &Kind, now: Instant) -> Vec<Target> {
+        let (scheduler, now_s) = (&self.scheduler, self.scheduler.node.now_s());
+        let mut avoided = balance::recent_refusers(scheduler);
+        avoided.extend(scheduler.backoff.node_failures.borrow_mut().avoided(now));
+        avoided
+            .extend(jobs.bursts.get(kind).iter().flat_map(|burst| &burst.unfit).filter(|(_, until)| now < **until).map(|(node, _)| *node));
+        let is_full = jobs.count(|job| matches!(job.state, State::Leaving(_))) >= max_leaving(scheduler.cpus());
+        let window = scheduler.peers.window.borrow();
+        let open = window.usable(&scheduler.params, now_s).filter(|heard| !heard.record.closed && !avoided.contains(&heard.record.node));
+        let targets = open.filter(|heard| heard.record.features.covers(scheduler.features)).map(|heard| Target {
+            figures: jobs.corrected(
+                heard.record.figures(),
+                Duration::from_secs_f64(heard.age_s(now_s)),
+                scheduler.node.config.period(),
+                now,
+            ),
+            is_busy: is_full || jobs.count(|job| job.state == State::Leaving(heard.record.node)) >= scheduler.params.max_in,
+        });
+        targets.collect()
+    }
+
+    fn set(&self, pid: i32, state: State) {
+        self.scheduler.jobs.borrow_mut().set(pid, Some(state), Instant::now());
+    }
+
+    /// Changes the state at the end of a step, unless something else has happened to the job meanwhile.
+    fn advance(&self, pid: i32, from: State, to: State) {
+        if self.scheduler.jobs.borrow().all.get(&pid).is_some_and(|job| job.state == from) {
+            self.set(pid, to);
+        }
+    }
+
+    fn hold(self: &Rc<Self>, pid: i32) {
+        if self.holds.borrow().len() >= MAX_HOLDS || self.scheduler.jobs.borrow().count(|job| job.state == State::Stopping) >= MAX_STOPPING
+        {
+            return;
+        }
+        self.set(pid, State::Stopping);
+        let (placer, rules) = (self.clone(), self.scheduler.node.config.automatic.clone());
+        spawn_local(async move {
+            let state = match spawn_blocking(move || may_hold(pid, &rules).then(|| Hold::begin(pid))).await {
+                Ok(Some(Ok(Some(hold)))) => {
+                    placer.holds.borrow_mut().insert(pid, hold);
+                    State::Held
+                }
+                Ok(Some(Ok(None))) => State::New,
+                _ => State::Home,
+            };
+            placer.advance(pid, State::Stopping, state);
+            placer.release_decided(Instant::now());
+        });
+    }
+
+    fn send(self: &Rc<Self>, pid: i32, kind: Kind, target: NodeId, memory_bytes: u64) {
+        self.set(pid, State::Leaving(target));
+        self.scheduler.jobs.borrow_mut().all.entry(pid).and_modify(|job| job.usage.memory_bytes = memory_bytes);
+        let placer = self.clone();
+        spawn_local(async move {
+            let state = leave::leave(&placer.scheduler, pid, &kind, target, memory_bytes).await;
+            let is_released = state == State::Held && !placer.holds.borrow().contains_key(&pid);
+            placer.advance(pid, State::Leaving(target), if is_released { State::Home } else { state });
+        });
+    }
+
+    /// Ends the holds of the jobs that no longer wait. Only a job that stays is woken: a tracer would disturb a move.
+    fn release_decided(&self, now: Instant) {
+        let jobs = self.scheduler.jobs.borrow();
+        let is_late = |job: &jobs::Job| matches!(job.state, State::Leaving(_)) && now >= job.since + MAX_LEAVING;
+        for (pid, hold) in self.holds.borrow_mut().extract_if(.., |pid, _| !jobs.holds(*pid) || jobs.all.get(pid).is_some_and(is_late)) {
+            if jobs.all.get(&pid).is_some_and(|job| job.state == State::Home) {
+                spawn_blocking(move || hold.release());
+            }
+        }
+    }
+}
+
+/// The quick rules against a move. A spawned worker of a pool would be recalled when it opens the pool's semaphores, and
+/// `mosixctl run` moves its child itself.
+fn may_hold(pid: i32, rules: &AutoRules) -> bool {
+    let (Ok(stat), Ok(program)) = (Stat::read(pid), std::fs::read_link(format!("/proc/{pid}/exe"))) else { return false };
+    let is_ordinary =
+        stat.policy().is_some_and(|policy| [nix::libc::SCHED_OTHER, nix::libc::SCHED_BATCH, nix::libc::SCHED_IDLE].contains(&policy));
+    is_ordinary
+        && stat.nice() >= Some(rules.min_nice)
+        && rules.left_alone(stat.name(), &program).is_none()
+        && !parent_of(pid).is_some_and(|parent| has_semaphores(parent) || Stat::read(parent).is_ok_and(|stat| stat.name() == "mosixctl"))
+}

@@ -1,0 +1,174 @@
+//! Bursts: the surplus of `xargs -P` is placed at its start, and every job runs once, whatever is killed meanwhile.
+
+use std::fs;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+
+use mosix_lab::Child;
+use mosix_wire::control::{Reply, Request};
+use mosix_wire::events::{PLACED, Query, What};
+use nix::sys::signal::Signal;
+
+use crate::bed::{self, Bed, eventually};
+use crate::processes;
+use crate::steps::{self, FailPoint, Route};
+
+/// Computes for 0.3 s or until the file `stop` exists. Then it prints whether it has kept its identity, and appends a line to a file of its own.
+const JOB: &str = r#"
+#include <stdio.h>
+#include <time.h>
+#include <unistd.h>
+int main(int argc, char **argv) {
+    int pid = getpid(), parent = getppid();
+    while (clock() < CLOCKS_PER_SEC * 0.3 && access("stop", F_OK))
+        for (volatile int i = 0; i < 5000000; i++) {}
+    printf("%s\n", pid == getpid() && parent == getppid() ? "same" : "changed");
+    fputs("ran\n", fopen(argv[1], "a"));
+    return 7;
+}"#;
+/// Starts jobs until `stop` exists, and logs their statuses. The status 255 ends `xargs`.
+const STREAM: &str =
+    r#"cd "$1"; seq 9999 | xargs -P 6 -I@ sh -c '[ -e stop ] && exit 255; "$0" @; echo @ $? >>statuses' "$2" 2>/dev/null | cat >output"#;
+
+fn boot(name: &str, nodes: usize, more: &[&str]) -> Option<(Bed, PathBuf)> {
+    let bed = Bed::boot_with(name, nodes, true, &[&["timing.period_ms=1000", "automatic.min_age_ms=1000"], more].concat())?;
+    if !bed.counters(0).probe.starts_with("bpf") {
+        println!("skipped: placement needs BPF");
+        return None;
+    }
+    bed.lab.set_quota(false).unwrap();
+    let program = bed.compile("job", JOB, &[]);
+    Some((bed, program))
+}
+
+/// A stream of jobs in a directory that only home has.
+struct Burst {
+    dir: PathBuf,
+    script: Child,
+}
+
+impl Burst {
+    fn start(bed: &Bed, name: &str, program: &Path) -> Self {
+        let dir = bed.file(name);
+        fs::create_dir(&dir).unwrap();
+        Self { script: bed.start(bed.script(name, STREAM, &[&dir, program])), dir }
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.dir.join(name)).unwrap_or_default()
+    }
+
+    fn stop(&self) {
+        fs::write(self.dir.join("stop"), "").unwrap();
+    }
+
+    /// Checks all results, and returns the number of jobs whose parents saw them killed.
+    fn finish(mut self) -> usize {
+        self.stop();
+        assert!(bed::status(&mut self.script).success());
+        let (statuses, output) = (self.read("statuses"), self.read("output"));
+        let (good, killed): (Vec<_>, Vec<_>) =
+            statuses.lines().map(|line| line.split_once(' ').unwrap()).partition(|(_, status)| *status == "7");
+        assert!(!good.is_empty() && good.iter().all(|(job, _)| self.read(job) == "ran\n"), "{statuses}");
+        assert!(killed.iter().all(|(job, status)| *status == "137" && self.read(job).lines().count() <= 1), "{statuses}");
+        assert!(
+            output.lines().all(|line| line == "same") && (good.len()..=good.len() + killed.len()).contains(&output.lines().count()),
+            "{output}"
+        );
+        killed.len()
+    }
+}
+
+fn await_placements(bed: &Bed, count: u64) {
+    eventually("jobs are placed", || if bed.counters(0).placed >= count { Ok(()) } else { Err("too few".into()) });
+}
+
+#[test]
+fn lab_a_burst_is_placed_and_its_events_are_summed_up() {
+    let Some((bed, program)) = boot("burst", 3, &[]) else { return };
+    let burst = Burst::start(&bed, "burst", &program);
+    await_placements(&bed, 6);
+    assert_eq!(burst.finish(), 0);
+    let events = |details| match bed.ask(0, &Request::Events(Query { details, limit: 1000, ..Query::default() })) {
+        Ok(Reply::Events { events, .. }) => events.into_iter().map(|event| event.what),
+        other => panic!("{other:?}"),
+    };
+    let is_placement = |what: What| matches!(what, What::Moved { of, .. } if of.why == PLACED);
+    assert!(events(true).any(is_placement) && !events(false).any(is_placement));
+    let is_summary = |what: &What| matches!(what, What::Decision { text, .. } if text.ends_with(" x job"));
+    eventually("a summary is logged", || events(false).find(is_summary).ok_or_else(|| "none".into()));
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_short_sleeping_and_excluded_jobs_are_not_placed() {
+    let Some((bed, program)) = boot("unplaced", 2, &[r#"automatic.exclude_more=["job"]"#]) else { return };
+    let script = r#"set -e; seq 100 | xargs -P 12 -I@ awk 'BEGIN { while (i++ < 50000); }'; seq 24 | xargs -P 12 -I@ sleep 0.3
+        seq 6 | xargs -P 6 -I@ "$1" /dev/null | grep -c same | grep -qx 6"#;
+    assert!(bed::status(&mut bed.start(bed.script("unplaced", script, &[&program]))).success());
+    assert_eq!(bed.counters(0).placed, 0);
+}
+
+#[test]
+fn lab_a_burst_ends_while_mosixd_hangs() {
+    let Some((bed, program)) = boot("hung", 2, &[]) else { return };
+    let burst = Burst::start(&bed, "hung", &program);
+    let is_held = |pid: &i32| mosix_sys::hold::Hold::find(*pid).is_some_and(|hold| hold.is_asleep());
+    eventually("mosixd is stopped while it holds a job", || {
+        processes::kill(bed.daemon(0), Signal::SIGSTOP);
+        let is_stopped =
+            || mosix_sys::procfs::threads(bed.daemon(0)).unwrap().iter().all(|tid| matches!(processes::state(*tid), Some('T') | None));
+        eventually("its threads have stopped", || is_stopped().then_some(()).ok_or_else(String::new));
+        let jobs = bed.bodies("hung");
+        // A stopped tracer keeps its tracee.
+        if jobs.iter().any(is_held) && jobs.iter().all(|pid| processes::tracer(*pid).is_none()) {
+            return Ok(());
+        }
+        processes::kill(bed.daemon(0), Signal::SIGCONT);
+        Err("no job is held".into())
+    });
+    let killed = burst.finish();
+    processes::kill(bed.daemon(0), Signal::SIGCONT);
+    assert_eq!(killed, 0);
+}
+
+/// Runs `fault` at each point of the first move of a burst, and then `repair`. A job may end with a party that `carries` it after the commit.
+fn kill_at_each_step(name: &str, carries: bool, fault: fn(&Bed), repair: fn(&Bed)) {
+    let Some((bed, program)) = steps::are_enabled().then(|| boot(name, 2, &["policy.max_in=1"])).flatten() else { return };
+    for point in FailPoint::ALL {
+        let (path, known) = (Route::AWAY.socket(&bed, point), bed.commit_records().len());
+        let listener = UnixListener::bind(&path).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let burst = Burst::start(&bed, &format!("{point:?}"), &program);
+        let held = eventually("a move reaches the point", || listener.accept().map_err(|error| error.to_string()));
+        fs::remove_file(path).unwrap();
+        burst.stop();
+        fault(&bed);
+        drop((held, listener));
+        let killed = burst.finish();
+        assert!(killed == 0 || carries && bed.commit_records().len() > known, "{point:?}: {killed} jobs were killed");
+        repair(&bed);
+    }
+    bed.assert_nothing_left();
+}
+
+/// Also ends the back-off after a failed move.
+fn restart_mosixd(bed: &Bed) {
+    pvm_bench::cluster::Cluster::kill_daemon(bed, 0).unwrap();
+    bed.start_daemon(0);
+}
+
+#[test]
+fn lab_each_job_runs_once_if_mosixd_is_killed_at_any_step() {
+    kill_at_each_step("placer", false, |bed| processes::end(bed.daemon(0)), restart_mosixd);
+}
+
+#[test]
+fn lab_no_job_runs_twice_if_the_shim_at_home_is_killed_at_any_step() {
+    kill_at_each_step("sender", true, |bed| bed.session_shims(0).into_iter().for_each(processes::end), restart_mosixd);
+}
+
+#[test]
+fn lab_no_job_runs_twice_if_the_shim_at_the_target_is_killed_at_any_step() {
+    kill_at_each_step("taker", true, |bed| bed.guest_shims(1).into_iter().for_each(processes::end), restart_mosixd);
+}
