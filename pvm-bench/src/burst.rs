@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, ClusterSpec, ConfigItem};
 use crate::stats::extremes_and_median;
-use crate::{BenchError, Result, folders};
+use crate::{BenchError, Result, USER, folders};
 
 const TICK: Duration = Duration::from_millis(20);
 /// For the loads of the last run to fade.
@@ -130,7 +130,7 @@ fn measure(lab: &Lab, cluster: &Cluster, lines: &[String], stop: &StopFlag) -> R
     let before = read()?;
     let start = |(node, line): (&Node, &String)| {
         let argv = ["bash", "-o", "pipefail", "-c", &format!("{line} 2>&1 | cat >/dev/null")].map(str::to_owned);
-        node.spawn(Exec::new(argv).cwd("/tmp").signal_on_disconnect(Signal::SIGKILL))
+        node.spawn(Exec::new(argv).cwd("/tmp").run_as(USER, USER).signal_on_disconnect(Signal::SIGKILL))
     };
     for mut child in lab.nodes().iter().zip(lines).map(start).collect::<mosix_lab::Result<Vec<_>>>()? {
         let status = loop {

@@ -19,7 +19,7 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, ClusterSpec, tool_folders};
-use crate::{BenchError, Result, failed, folders, save_json};
+use crate::{BenchError, Result, USER, failed, folders, save_json};
 
 /// Begins the names of the source's archive.
 const ARCHIVE: &str = "criu_";
@@ -90,6 +90,7 @@ pub fn command(args: &CompileArgs) -> Result<()> {
     let lab = Lab::up(&LabSpec { id: args.id.clone(), run_dir, nodes: args.nodes.into(), speed: args.speed, ..LabSpec::default() })?
         .with_failure_logs();
     let compiler = project.write_compiler(&lab)?;
+    run(Command::new("chown").args(["--recursive", &format!("{USER}:{USER}")]).arg(&project.dir))?;
     let mut rows = vec![
         project.build(&lab, "all in one workstation", None, &stop)?,
         project.build(&lab, "each on the next one", Some(&compiler), &stop)?,
@@ -200,7 +201,7 @@ impl Project {
             Exec::new(argv).cwd(&self.dir).env("TMPDIR", &self.dir).env(BUILD_TIME.0, BUILD_TIME.1).signal_on_disconnect(Signal::SIGKILL);
         eprintln!("{way}");
         let started = Instant::now();
-        let mut make = home.spawn(exec)?;
+        let mut make = home.spawn(exec.run_as(USER, USER))?;
         let status: ExitStatus = loop {
             stop.check()?;
             if let Some(status) = make.wait_for(Some(TICK))? {

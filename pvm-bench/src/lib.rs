@@ -64,6 +64,9 @@ pub mod trips;
 pub mod up;
 pub mod zdtm;
 
+/// Jobs run as `nobody`: by default root's processes do not move, `mpirun` refuses root, and some programs need an entry in the user database.
+const USER: u32 = 65534;
+
 /// Result of the benchmark's operations.
 pub type Result<T> = std::result::Result<T, BenchError>;
 

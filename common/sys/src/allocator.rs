@@ -15,3 +15,14 @@ pub fn keep_memory_small() {
 /// Other allocators need no tuning.
 #[cfg(not(target_env = "gnu"))]
 pub fn keep_memory_small() {}
+
+/// Gives each large block a new mapping, whose pages cost nothing until they are used. By default glibc stops doing so when one such block
+/// has been freed, and calloc(3) may then have to clear the next one. Call this before any other thread exists.
+pub fn map_large_blocks() {
+    #[cfg(target_env = "gnu")]
+    for what in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+        const LARGE_BYTES: libc::c_int = 8 << 20;
+        // SAFETY: this changes only settings of the allocator.
+        unsafe { libc::mallopt(what, LARGE_BYTES) };
+    }
+}

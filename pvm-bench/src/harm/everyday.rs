@@ -13,10 +13,8 @@ use tempfile::TempDir;
 use super::scripts::Script;
 use super::{Bench, PATIENCE, Report, Row, SETTLE, TICK, bad, prepare};
 use crate::cluster::tool_folders;
-use crate::{Result, failed};
+use crate::{Result, USER, failed};
 
-/// `nobody`: `mpirun` refuses root, and some programs need an entry in the user database.
-const USER: u32 = 65534;
 /// Kills the processes whose working directory is at or below `$1`: servers that a failed job has left.
 const KILL_REST: &str =
     r#"for p in /proc/[0-9]*; do case $(readlink $p/cwd) in "$1" | "$1"/*) kill -9 ${p#/proc/} 2>/dev/null ;; esac; done; true"#;

@@ -184,6 +184,12 @@ impl Jobs {
         burst.map_or(Forecast::Stays, |burst| burst.siblings.forecast(self.at_home(kind).map(|(_, job)| job.usage)))
     }
 
+    /// Whether there are large bursts, and the jobs of each end before this much work.
+    pub(super) fn all_end_before(&self, work_s: f64) -> bool {
+        let mut large = self.bursts.values().filter(|burst| burst.is_large).peekable();
+        large.peek().is_some() && large.all(|burst| burst.siblings.end_before(work_s))
+    }
+
     pub(super) fn count(&self, is_counted: impl Fn(&Job) -> bool) -> u16 {
         u16::try_from(self.all.values().filter(|job| is_counted(job)).count()).unwrap_or(u16::MAX)
     }

@@ -40,6 +40,8 @@ const MAX_NEW_AGE: Duration = Duration::from_secs(1);
 const MAX_NEW_WORK_S: f64 = 0.1;
 /// Time after which a job runs on although its move has not stopped it yet.
 const MAX_LEAVING: Duration = Duration::from_secs(3);
+/// Pause while all jobs are shorter than this: looking at them only slows them down.
+const CALM_TICK_S: f64 = 0.05;
 /// Each takes a file descriptor.
 const MAX_HOLDS: usize = 512;
 /// Jobs that are being stopped at once; each takes two threads.
@@ -78,7 +80,8 @@ pub async fn run(scheduler: Rc<Scheduler>, events: ProgramEvents, affinity: impl
             renewed = now;
             placer.holds.borrow().values().for_each(Hold::renew);
         }
-        tokio::time::sleep(Duration::from_secs_f64(TICK_S)).await;
+        let is_calm = placer.holds.borrow().is_empty() && scheduler.jobs.borrow().all_end_before(CALM_TICK_S);
+        tokio::time::sleep(Duration::from_secs_f64(if is_calm { CALM_TICK_S } else { TICK_S })).await;
     }
 }
 

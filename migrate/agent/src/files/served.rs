@@ -369,6 +369,8 @@ fn serve(
     (direct, cache): (Vec<String>, Option<Store>),
     (pid_fence, new_pids): (fence::Fence, Numbers),
 ) -> Result<()> {
+    // Each FUSE thread has a buffer of 16 MiB, and uses little of it.
+    mosix_sys::allocator::map_large_blocks();
     // Held open here, the guest's ends of its pipes would never be seen closed.
     let systems = devices.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
