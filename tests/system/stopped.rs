@@ -6,6 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use crate::bed::{self, Bed, eventually};
 use crate::counter::Counter;
 use crate::processes;
+use crate::steps::{self, FailPoint, Route};
 
 /// All bodies with the mark are on this node, and so many of them are stopped. Looked at for a while: one that ran on would show.
 fn assert_stopped(bed: &Bed, mark: &str, node: &str, stopped: usize) {
@@ -107,6 +108,24 @@ fn lab_a_stopped_process_is_woken_during_its_move() {
         });
         bed.signal(pid, "TERM");
         assert_eq!(bed::status(&mut child).signal(), Some(nix::sys::signal::Signal::SIGTERM as i32), "after {delay_ms} ms");
+    }
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_a_sigstop_during_the_dump_stops_the_process() {
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot("latestop", 2, false)).flatten() else { return };
+    if !bed::criu_has("mosix-stop") {
+        return println!("skipped: this CRIU drops a SIGSTOP that comes during a dump");
+    }
+    for point in [FailPoint::Stopped, FailPoint::Dumped] {
+        let mut child = bed.start(bed.script("latestop", "while :; do :; done", &[]));
+        let pid = child.pid();
+        let (result, ()) = Route::AWAY.move_with(&bed, pid, point, || bed.signal(pid, "STOP"));
+        assert_stopped(&bed, "latestop", if result.is_ok() { "node2" } else { "node1" }, 1);
+        bed.signal(pid, "CONT");
+        bed.signal(pid, "TERM");
+        assert_eq!(bed::status(&mut child).signal(), Some(nix::libc::SIGTERM), "{point:?}");
     }
     bed.assert_nothing_left();
 }

@@ -54,6 +54,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0034-options.patch", include_str!("../../../migrate/criu/patches/0034-options.patch")),
     ("0035-resets.patch", include_str!("../../../migrate/criu/patches/0035-resets.patch")),
     ("0036-daemons.patch", include_str!("../../../migrate/criu/patches/0036-daemons.patch")),
+    ("0037-stop.patch", include_str!("../../../migrate/criu/patches/0037-stop.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.
