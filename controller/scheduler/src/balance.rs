@@ -299,7 +299,6 @@ fn split_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
 pub(crate) fn why_not_candidate(scheduler: &Scheduler, pid: i32) -> Option<&'static str> {
     let trees = scheduler.measured.trees.borrow();
     match trees.get(&Top::Process(pid as u32)) {
-        _ if scheduler.jobs.borrow().holds(pid) => Some("it is part of a burst, and sleeps until it is placed or a CPU is free here"),
         None if moves_with(scheduler, pid) == pid => Some("it needs less than half a CPU"),
         Some(tree) if tree.has_subtrees => Some("its children move independently, and it stays here as their parent"),
         Some(tree) if is_too_large(scheduler, tree) => Some("copying its memory would take longer than `timing.copy_ms` allows"),

@@ -178,7 +178,12 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         let wait_s = pin.until.saturating_duration_since(Instant::now()).as_secs_f64();
         not_automatic.push(format!("it could not be moved (attempt {}); the next attempt is in {wait_s:.0} s", pin.failures));
     }
-    let balancing = (refusals.is_empty() && is_safe).then(|| balancing(scheduler, pid as u64, not_automatic.is_empty())).flatten();
+    let balancing = if scheduler.jobs.borrow().holds(pid) {
+        not_automatic.clear();
+        Some("it is part of a burst, and sleeps until it is placed or a CPU is free here".to_owned())
+    } else {
+        (refusals.is_empty() && is_safe).then(|| balancing(scheduler, pid as u64, not_automatic.is_empty())).flatten()
+    };
     Ok(Explained {
         pid,
         balancing,

@@ -40,6 +40,8 @@ const CALL_WORK_S: f64 = 10e-6;
 const TRIAL_PERIOD: Duration = Duration::from_secs(10);
 /// ... unless its progress is below this fraction of that at home, which means that it sleeps.
 const SLEEP_RATIO: f64 = 0.01;
+/// A placed job first reads its headers, modules and inputs from home. So many calls say nothing about its later speed.
+const START_UP_CALLS: u64 = 1000;
 /// Delay before another attempt to recall a process; it doubles with each attempt.
 const RECALL_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_DOUBLINGS: u32 = 8;
@@ -64,6 +66,7 @@ pub(crate) struct Trial {
     place: Option<(NodeId, Moment)>,
     baseline: Option<Baseline>,
     loading: Loading,
+    is_placed: bool,
     evaluation: Option<Evaluation>,
     backoff_until: Option<Instant>,
     recalls: u32,
@@ -176,6 +179,7 @@ impl Trial {
             place: None,
             baseline: None,
             loading: Loading::default(),
+            is_placed: false,
             evaluation: None,
             backoff_until: None,
             recalls: 0,
@@ -183,9 +187,9 @@ impl Trial {
         }
     }
 
-    /// The same trial without a recall during this time.
-    pub(crate) fn with_grace(self, grace: Duration) -> Self {
-        Self { backoff_until: Some(Instant::now() + grace), ..self }
+    /// The trial of a job that was placed at its start.
+    pub(crate) fn placed(program: Program, before: Pace) -> Self {
+        Self { is_placed: true, ..Self::new(program, before) }
     }
 
     /// Processes a report about the process. Returns true if it should be recalled.
@@ -199,7 +203,8 @@ impl Trial {
         }
         let reported = (process.work_s, process.calls);
         let begin = Baseline { at: now, work_s: reported.0, calls: reported.1, last: reported, reports: 0 };
-        let is_starting = self.loading.on_report(process, now);
+        let is_starting = self.loading.on_report(process, now)
+            || self.is_placed && process.calls < START_UP_CALLS && process.since.elapsed() < TRIAL_PERIOD;
         let Some(baseline) = self.baseline.as_mut().filter(|_| !is_starting) else {
             self.baseline = Some(begin);
             return false;

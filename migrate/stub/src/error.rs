@@ -16,7 +16,6 @@ pub struct AdoptError {
     /// The member that failed.
     pub pid: i32,
     /// Why.
-    #[source]
     pub reason: AdoptReason,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use mosix_policy::burst::{Forecast, Siblings, Usage};
+use mosix_policy::burst::{Forecast, Siblings, Usage, is_burst};
 use mosix_policy::{Figures, NodeId};
 use mosix_probe::Comm;
 
@@ -55,6 +55,8 @@ pub(super) struct Job {
     pub(super) usage: Usage,
     /// Its whole work at the last look, including that in the kernel.
     pub(super) total_s: f64,
+    /// Its own memory during its start-up.
+    pub(super) anonymous_kib: u64,
     /// Cost of its calls to home.
     pub(super) served_s: f64,
 }
@@ -77,7 +79,7 @@ impl Job {
 pub(super) struct Burst {
     pub(super) siblings: Siblings,
     last_seen: Option<Instant>,
-    /// It has had enough jobs at once to be placed.
+    /// It has had enough jobs at once to be placed, and still has more than home has CPUs.
     pub(super) is_large: bool,
     /// Jobs that have left.
     pub(super) placed: u64,
@@ -119,6 +121,7 @@ impl Jobs {
                 asleep_looks: 0,
                 usage,
                 total_s: 0.0,
+                anonymous_kib: 0,
                 served_s: 0.0,
             };
             self.all.insert(pid, job);
@@ -160,7 +163,7 @@ impl Jobs {
     }
 
     /// Forgets sleeping jobs and old bursts, and notes which bursts are large.
-    pub(super) fn update(&mut self, is_large: impl Fn(usize) -> bool, now: Instant) {
+    pub(super) fn update(&mut self, cpus: u16, now: Instant) {
         self.all.retain(|_, job| job.asleep_looks < ASLEEP_LOOKS);
         let mut counts = BTreeMap::new();
         for kind in self.all.values().filter(|job| job.is_awake()).filter_map(|job| job.kind.as_ref()) {
@@ -170,7 +173,7 @@ impl Jobs {
         for (kind, count) in counts {
             if self.bursts.len() < MAX_BURSTS || self.bursts.contains_key(kind) {
                 let burst = self.bursts.entry(kind.clone()).or_default();
-                (burst.last_seen, burst.is_large) = (Some(now), burst.is_large || is_large(count));
+                (burst.last_seen, burst.is_large) = (Some(now), burst.is_large && count > cpus.into() || is_burst(count, cpus));
             }
         }
     }
@@ -226,7 +229,7 @@ mod tests {
         let (mut jobs, kind) = (Jobs::default(), Kind { uid: 1000, session: 1, program: Program::of(0, "cc1".into()) });
         (0..count).for_each(|pid| jobs.started(pid, 1000, "cc1".into(), now));
         jobs.all.values_mut().for_each(|job| job.kind = Some(kind.clone()));
-        jobs.update(|count| count >= 4, now);
+        jobs.update(1, now);
         (jobs, kind)
     }
 
@@ -255,12 +258,23 @@ mod tests {
     }
 
     #[test]
+    fn a_burst_ends_when_home_has_a_cpu_for_each_job() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(4, now);
+        for (pid, is_large) in [(0, true), (1, true), (2, false)] {
+            jobs.exited(pid, 1.0, now);
+            jobs.update(1, now);
+            assert_eq!(jobs.bursts[&kind].is_large, is_large);
+        }
+    }
+
+    #[test]
     fn the_table_is_bounded_and_forgets_sleepers() {
         let now = Instant::now();
         let (mut jobs, kind) = started(5000, now);
         assert!(jobs.all.len() == MAX_JOBS && jobs.bursts[&kind].is_large);
         jobs.all.values_mut().for_each(|job| job.asleep_looks = ASLEEP_LOOKS);
-        jobs.update(|_| true, now + BURST_LIFETIME);
+        jobs.update(1, now + BURST_LIFETIME);
         assert!(jobs.all.is_empty() && jobs.bursts.is_empty());
     }
 }

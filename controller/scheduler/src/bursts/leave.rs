@@ -20,8 +20,6 @@ use crate::{Scheduler, backoff, moves, troubles};
 
 /// A sibling's examination holds for this long.
 const EXAMINATION_LIFETIME: Duration = Duration::from_secs(2);
-/// A new program first reads its modules and inputs from home, which says nothing about its later speed.
-const START_UP: Duration = Duration::from_secs(10);
 /// The event log gets one line for the placements of this time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -59,7 +57,7 @@ fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId)
     scheduler.remember("placed", Some(pid as u64), format!("on {name} at its start, because its burst had taken the CPUs of home"));
     if scheduler.migrator.processes().contains_key(&pid) {
         let pace = Pace { demand: 1.0, work_per_s: scheduler.effective_speed() };
-        scheduler.results.borrow_mut().begin(pid, Trial::new(kind.program.clone(), pace).with_grace(START_UP));
+        scheduler.results.borrow_mut().begin(pid, Trial::placed(kind.program.clone(), pace));
     }
     let mut jobs = scheduler.jobs.borrow_mut();
     jobs.bursts.entry(kind.clone()).and_modify(|burst| burst.placed += 1);

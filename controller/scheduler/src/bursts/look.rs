@@ -15,6 +15,14 @@ const CALL_WORK_S: f64 = 100e-6;
 const INTERVAL: Duration = Duration::from_millis(30);
 /// Most programs have ended before this age, and cost no look.
 const MIN_AGE: Duration = Duration::from_millis(5);
+/// A job that has filled this much memory is past its start-up.
+const START_UP_KIB: u64 = 8 << 10;
+
+/// Whether a job has run for a clock tick, or has begun to grow. By then a trivial job has ended, and most others have installed their signal
+/// handlers and announced themselves to their siblings.
+pub(super) fn has_started_up(scheduler: &Scheduler, pid: i32) -> bool {
+    scheduler.jobs.borrow().all.get(&pid).is_some_and(|job| job.total_s > 0.0 || job.anonymous_kib >= START_UP_KIB)
+}
 
 /// Updates the jobs that run at home. Those with a decision matter only while others wait for one.
 pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
@@ -22,7 +30,8 @@ pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
     let is_needed = jobs.all.values().any(|job| job.is_undecided() && now >= job.started + MIN_AGE);
     jobs.all.retain(|pid, job| {
         let is_due = match job.state {
-            State::New => now >= job.started + MIN_AGE,
+            // Hundreds of jobs may be waiting for a CPU, and get on only slowly.
+            State::New => now >= job.looked + MIN_AGE.max(now.saturating_duration_since(job.started) / 8),
             State::Home => is_needed && now >= job.looked + INTERVAL,
             _ => false,
         };
@@ -72,6 +81,9 @@ fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, now: Instant) -> Opti
     job.total_s = work_s(stat.user_ticks()? + stat.system_ticks()?);
     // Time in the kernel is mostly spent on files, which remain the work of home.
     job.usage.work_s = work_s(stat.user_ticks()?);
+    if job.state == State::New && job.total_s == 0.0 && job.is_awake() {
+        job.anonymous_kib = procfs::number(&procfs::text(pid, "status").ok()?, "RssAnon").unwrap_or(0);
+    }
     if job.state == State::Home {
         let io = procfs::text(pid, "io").unwrap_or_default();
         let sum = |names: [&str; 2]| names.iter().filter_map(|name| procfs::number::<f64>(&io, name)).sum::<f64>();

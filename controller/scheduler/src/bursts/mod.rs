@@ -22,7 +22,7 @@ use mosix_config::Config;
 use mosix_eligibility::eligible::AutoRules;
 use mosix_eligibility::facts::has_semaphores;
 use mosix_eligibility::judging::{is_ours, parent_of};
-use mosix_policy::burst::{Dispatch, Forecast, TICK_S, Target, Waiting, dispatch, is_burst, max_leaving};
+use mosix_policy::burst::{Dispatch, Forecast, TICK_S, Target, Waiting, dispatch, max_leaving};
 use mosix_policy::{Affinity, Balancing, Figures, NodeId, Stance};
 use mosix_probe::{ProgramEvent, ProgramEvents};
 use mosix_sys::hold::{Hold, RENEWAL};
@@ -35,7 +35,7 @@ use self::jobs::{Kind, State};
 pub(crate) use self::look::{heard, sampled};
 use crate::{Scheduler, balance, results};
 
-/// A job that has not been held at this age, or after this much work, is left to balancing.
+/// A job that is in no burst at this age, or has not been held after this much work, is left to balancing.
 const MAX_NEW_AGE: Duration = Duration::from_secs(1);
 const MAX_NEW_WORK_S: f64 = 0.1;
 /// Time after which a job runs on although its move has not stopped it yet.
@@ -73,7 +73,7 @@ pub async fn run(scheduler: Rc<Scheduler>, events: ProgramEvents, affinity: impl
         let now = Instant::now();
         events.get_mut().for_each(|event| placer.note(event, now));
         look::at_home(scheduler, now);
-        scheduler.jobs.borrow_mut().update(|count| is_burst(count, scheduler.cpus()), now);
+        scheduler.jobs.borrow_mut().update(scheduler.cpus(), now);
         placer.decide(now);
         placer.release_decided(now);
         if now >= renewed + RENEWAL {
@@ -118,7 +118,7 @@ impl Placer {
                 (Dispatch::Run, ..) => self.set(pid, State::Home),
                 (Dispatch::Leave(target), State::Held, Forecast::Gains(usage)) => self.send(pid, kind, target, usage.memory_bytes),
                 _ => {
-                    if state == State::New {
+                    if state == State::New && look::has_started_up(&self.scheduler, pid) {
                         self.hold(pid);
                     }
                     if decision == Dispatch::Wait && !waiting.contains(&kind) {
@@ -133,15 +133,16 @@ impl Placer {
     fn candidate(&self, pid: i32, now: Instant) -> Option<(Kind, State)> {
         let mut jobs = self.scheduler.jobs.borrow_mut();
         let job = jobs.all.get(&pid)?;
-        let is_old = job.state == State::New && (now >= job.started + MAX_NEW_AGE || job.total_s >= MAX_NEW_WORK_S);
+        let kind = job.kind.clone().filter(|kind| job.is_awake() && jobs.bursts.get(kind).is_some_and(|burst| burst.is_large));
+        let is_left_over = job.state == State::Held && kind.is_none();
+        let is_old = job.state == State::New && (kind.is_none() && now >= job.started + MAX_NEW_AGE || job.total_s >= MAX_NEW_WORK_S);
         // A user, or a shortage of memory, has begun to move it.
         let is_taken = job.state == State::New && self.scheduler.migrator.processes().contains_key(&pid);
-        if is_old || is_taken || !self.is_on() || job.is_awake() && jobs.load_at_home() < self.scheduler.cpus() {
+        if is_old || is_left_over || is_taken || !self.is_on() || job.is_awake() && jobs.load_at_home() < self.scheduler.cpus() {
             jobs.set(pid, Some(State::Home), now);
             return None;
         }
-        let kind = job.kind.as_ref().filter(|kind| job.is_awake() && jobs.bursts.get(kind).is_some_and(|burst| burst.is_large))?;
-        Some((kind.clone(), job.state))
+        Some((kind?, job.state))
     }
 
     fn dispatch(&self, pid: i32, kind: &Kind, now: Instant) -> (Dispatch, Forecast) {
