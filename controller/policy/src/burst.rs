@@ -6,6 +6,8 @@ use mosix_model::{Affinity, Figures, NodeId, Params, time_per_work};
 
 /// Work of both nodes for placing one job, in seconds of a reference CPU (`pvm-bench burst`).
 pub const PLACEMENT_WORK_S: f64 = 0.14;
+/// The same for one call to home.
+pub const SERVED_CALL_WORK_S: f64 = 100e-6;
 /// Pause between two rounds of decisions. It bounds the wake-ups that a loop of short programs causes.
 pub const TICK_S: f64 = 0.015;
 /// A job waits at most this long for a verdict on its siblings, which may be waiting for it.

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_policy::burst::SERVED_CALL_WORK_S;
 use mosix_policy::{Balancing, Figures, Judgement, Move, NodeId, Pace, Rule, Stance, judge};
 use mosix_probe::Comm;
 use mosix_protocol::local::{Moment, Process};
@@ -230,7 +231,9 @@ impl Trial {
         let is_awake = judgement.away > SLEEP_RATIO * judgement.at_home;
         let is_explained = process.since.elapsed() < TRIAL_PERIOD || there.committed > there.cpus;
         let counts = if waits { is_exact || is_large } else { is_exact && is_large && is_awake && is_explained };
-        judgement.is_slower() && counts && self.backoff_until.is_none_or(|until| now >= until)
+        // Its siblings pay for that, even if it is not slower itself.
+        let burdens_home = self.is_placed && calls_per_s * SERVED_CALL_WORK_S > progress.max(WAIT_RATIO * home.speed);
+        (burdens_home || judgement.is_slower() && counts) && self.backoff_until.is_none_or(|until| now >= until)
     }
 }
 

@@ -2,15 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use mosix_policy::burst::Usage;
+use mosix_policy::burst::{SERVED_CALL_WORK_S, Usage};
 use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
 
 use super::jobs::{Job, Kind, State};
 use crate::Scheduler;
 use crate::programs::Program;
 
-/// Work of both nodes for one call to home, in seconds of a reference CPU.
-const CALL_WORK_S: f64 = 100e-6;
 /// Interval for the jobs that run at home.
 const INTERVAL: Duration = Duration::from_millis(30);
 /// Most programs have ended before this age, and cost no look.
@@ -66,7 +64,7 @@ pub(crate) fn sampled(scheduler: &Scheduler) {
 
 /// Recent round trips would mostly measure the overload that placement ends.
 fn call_s(scheduler: &Scheduler) -> f64 {
-    CALL_WORK_S + scheduler.peers.trips.borrow().shortest.unwrap_or_default().as_secs_f64() * scheduler.effective_speed()
+    SERVED_CALL_WORK_S + scheduler.peers.trips.borrow().shortest.unwrap_or_default().as_secs_f64() * scheduler.effective_speed()
 }
 
 /// `None`: the process has ended.
