@@ -13,8 +13,8 @@ use crate::programs::Program;
 const INTERVAL: Duration = Duration::from_millis(30);
 /// Most programs have ended before this age, and cost no look.
 const MIN_AGE: Duration = Duration::from_millis(5);
-/// A job that has filled this much memory is past its start-up.
-const START_UP_KIB: u64 = 8 << 10;
+/// A job that has filled this much memory is held at once: hundreds of larger ones would fill the link for too long.
+const START_UP_KIB: u64 = 2 << 10;
 
 /// Whether a job has run for a clock tick, or has begun to grow. By then a trivial job has ended, and most others have installed their signal
 /// handlers and announced themselves to their siblings.
