@@ -50,8 +50,9 @@ impl Usage {
         PLACEMENT_WORK_S + self.remote_io_s
     }
 
+    /// A job that would mostly wait for home stays, even if home would be relieved.
     fn gains(&self) -> bool {
-        self.work_s >= MIN_GAIN * HOME_SHARE * self.overhead_s()
+        self.work_s > self.remote_io_s && self.work_s >= MIN_GAIN * HOME_SHARE * self.overhead_s()
     }
 
     /// Makes this the mean of `count` jobs, of which `other` is the last. For memory the peak counts, and fades.
