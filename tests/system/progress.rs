@@ -32,7 +32,7 @@ fn send_away(bed: &Bed, script: &str, argument: &Path) -> [Child; 3] {
     all
 }
 
-/// Computes, and when told hardly gets on for some seconds: first while it imports modules, then while it reads data.
+/// Computes, and when told hardly gets on for some seconds: first while it imports modules, then while it opens data files.
 const LOADS: &str = r#"
 import os, sys, time
 def compute_until(name):
@@ -45,7 +45,7 @@ for number in range(300):
 open("imported", "w").close()
 compute_until("read")
 for number in range(3000):
-    open(f"data{number}").read()
+    os.close(os.open(f"data{number}", os.O_RDONLY))
     time.sleep(0.01)
 "#;
 

@@ -8,6 +8,9 @@ use mosix_protocol::local::{Process, is_library};
 const QUIET: Duration = Duration::from_secs(3);
 /// Maximum duration of a start-up. For a process that goes on longer, such as a linter, reading these files is the job.
 const MAX_DURATION: Duration = Duration::from_secs(30);
+/// A guest arrives with an empty cache, and lists directories before it opens its first library. That takes this long, and few calls.
+const SEARCH: Duration = Duration::from_secs(2);
+const SEARCH_CALLS: std::ops::Range<u64> = 1..100;
 
 /// The times of the first and the last report of the current phase of loading.
 #[derive(Debug, Clone, Copy, Default)]
@@ -20,6 +23,7 @@ impl Loading {
         if process.busiest.as_deref().is_some_and(is_library) {
             self.0 = Some((self.0.map_or(now, |(first, _)| first), now));
         }
-        self.0.is_some_and(|(first, _)| now.saturating_duration_since(first) < MAX_DURATION)
+        let is_searching = process.busiest.is_none() && SEARCH_CALLS.contains(&process.calls) && process.since.elapsed() < SEARCH;
+        is_searching || self.0.is_some_and(|(first, _)| now.saturating_duration_since(first) < MAX_DURATION)
     }
 }

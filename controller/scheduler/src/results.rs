@@ -68,6 +68,8 @@ pub(crate) struct Trial {
     baseline: Option<Baseline>,
     loading: Loading,
     is_placed: bool,
+    /// The last report of its start-up, which does not use up the [`TRIAL_PERIOD`].
+    started_up: Option<Instant>,
     evaluation: Option<Evaluation>,
     backoff_until: Option<Instant>,
     recalls: u32,
@@ -181,6 +183,7 @@ impl Trial {
             baseline: None,
             loading: Loading::default(),
             is_placed: false,
+            started_up: None,
             evaluation: None,
             backoff_until: None,
             recalls: 0,
@@ -191,6 +194,10 @@ impl Trial {
     /// The trial of a job that was placed at its start.
     pub(crate) fn placed(program: Program, before: Pace) -> Self {
         Self { is_placed: true, ..Self::new(program, before) }
+    }
+
+    fn has_just_started_up(&self, now: Instant) -> bool {
+        self.started_up.is_some_and(|at| now < at + TRIAL_PERIOD)
     }
 
     /// Processes a report about the process. Returns true if it should be recalled.
@@ -206,6 +213,9 @@ impl Trial {
         let begin = Baseline { at: now, work_s: reported.0, calls: reported.1, last: reported, reports: 0 };
         let is_starting = self.loading.on_report(process, now)
             || self.is_placed && process.calls < START_UP_CALLS && process.since.elapsed() < TRIAL_PERIOD;
+        if is_starting && (process.since.elapsed() < TRIAL_PERIOD || self.has_just_started_up(now)) {
+            self.started_up = Some(now);
+        }
         let Some(baseline) = self.baseline.as_mut().filter(|_| !is_starting) else {
             self.baseline = Some(begin);
             return false;
@@ -229,7 +239,7 @@ impl Trial {
         self.evaluation = Some(Evaluation { judgement, waits, calls_per_s, busiest: process.busiest.clone() });
         let (is_exact, is_large) = (reports >= EXACT_REPORTS, judgement.at_home > LARGE_LOSS_RATIO * judgement.away);
         let is_awake = judgement.away > SLEEP_RATIO * judgement.at_home;
-        let is_explained = process.since.elapsed() < TRIAL_PERIOD || there.committed > there.cpus;
+        let is_explained = process.since.elapsed() < TRIAL_PERIOD || self.has_just_started_up(now) || there.committed > there.cpus;
         let counts = if waits { is_exact || is_large } else { is_exact && is_large && is_awake && is_explained };
         // Its siblings pay for that, even if it is not slower itself.
         let burdens_home = self.is_placed && calls_per_s * SERVED_CALL_WORK_S > progress.max(WAIT_RATIO * home.speed);
