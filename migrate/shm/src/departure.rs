@@ -94,16 +94,23 @@ impl Listed {
     }
 }
 
+/// All mappings of these processes, and the objects among them that stay at home.
+fn staying(pids: &[i32]) -> io::Result<(BTreeMap<String, Mapped>, Vec<Object>)> {
+    let all = mapped(pids);
+    let is_reachable = |mapped: &Mapped| mapped.is_stand_in || mapped.status.stx_nlink > 0;
+    let exclusive = without_other_users(all.values().filter(|mapped| !is_reachable(mapped)).map(Mapped::id).collect(), pids);
+    let staying = all.iter().filter(|(_, mapped)| !exclusive.contains(&mapped.id()));
+    let objects = staying.map(|(key, mapped)| mapped.object(key)).collect::<io::Result<_>>()?;
+    Ok((all, objects))
+}
+
 /// Lists the objects of these processes in the image directory `dir`. Writes nothing if there are none.
 ///
 /// # Errors
 /// There are too many, or the list cannot be written.
 pub fn list(pids: &[i32], dir: &Path) -> io::Result<Listed> {
-    let all = mapped(pids);
-    let is_reachable = |mapped: &Mapped| mapped.is_stand_in || mapped.status.stx_nlink > 0;
-    let exclusive = without_other_users(all.values().filter(|mapped| !is_reachable(mapped)).map(Mapped::id).collect(), pids);
-    let staying = all.iter().filter(|(_, mapped)| !exclusive.contains(&mapped.id()));
-    let objects = staying.map(|(key, mapped)| mapped.object(key)).collect::<io::Result<Vec<_>>>().map_err(|error| match error.kind() {
+    // The processes run, and may unmap an object meanwhile.
+    let (all, objects) = staying(pids).or_else(|_| staying(pids)).or_else(|_| staying(pids)).map_err(|error| match error.kind() {
         ErrorKind::NotFound => io::Error::other(MoveError::transient("the process has just closed a semaphore; try again")),
         _ => error,
     })?;
