@@ -24,7 +24,7 @@ fn lab_who_becomes_another_program_while_moving_is_neither_lost_nor_doubled() {
             Ok(_) => moves += 1,
             Err(why) => {
                 println!("{why}");
-                assert!(why.contains("runs on"), "{why}");
+                assert!(why.contains("runs on"), "{why}; its status: {:?}", child.wait_for(Some(bed::PATIENCE)));
                 stays += 1;
             }
         }

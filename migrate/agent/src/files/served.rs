@@ -79,7 +79,7 @@ impl Files {
         reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
         let Home { stream, files: own, shim } = home;
         let home = stream.context("the guest has files that stay at home, and there is no connection to home")?;
-        let cache = if has_trees { Store::open(node_files::state_dir(setup)?).ok() } else { None };
+        let cache = if has_trees { open_cache(node_files::state_dir(setup)?) } else { None };
         if has_trees {
             node_files::keep(setup)?;
         }
@@ -342,6 +342,11 @@ fn inode_of(key: &str) -> Option<u64> {
         ("file", name) => u64::from_str_radix(name.split_once(':')?.1, 16).ok(),
         _ => None,
     }
+}
+
+fn open_cache(state_dir: &Path) -> Option<Store> {
+    let report = |error: &std::io::Error| eprintln!("mosix-agent: cannot open the file cache, so all contents come from home: {error}");
+    Store::open(state_dir).inspect_err(report).ok()
 }
 
 /// Ends the server when the shim has given the guest up and init has not ended by itself. Init then waits for a file of a home that is gone, and
