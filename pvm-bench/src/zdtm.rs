@@ -63,6 +63,8 @@ pub struct Options {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Outcome {
     Pass,
+    /// Passed, but came home as a guest, for this reason.
+    Guest(String),
     BareFails(String),
     MovedFails(String),
     Refused(String),
@@ -141,6 +143,10 @@ fn summed_up(mut done: Vec<(String, Outcome)>) -> Report {
                 report.moved.pass += 1;
                 continue;
             }
+            Outcome::Guest(why) => {
+                report.moved.pass += 1;
+                (&mut report.moved.guests, why)
+            }
             Outcome::BareFails(why) => (&mut report.bare.fail, why),
             Outcome::MovedFails(why) => (&mut report.moved.fail, why),
             Outcome::Refused(why) => (&mut report.moved.refused, why),
@@ -180,6 +186,7 @@ impl Shared<'_> {
         };
         match outcome {
             Outcome::Pass => Outcome::Pass,
+            Outcome::Guest(why) => Outcome::Guest(short(why)),
             Outcome::BareFails(why) => Outcome::BareFails(short(why)),
             Outcome::MovedFails(why) => Outcome::MovedFails(short(why)),
             Outcome::Refused(why) => Outcome::Refused(short(why)),
@@ -262,11 +269,14 @@ impl Shared<'_> {
             Err(why) => return Outcome::MovedFails(why),
         };
         let targets = (1..=self.options.hops as usize).filter_map(|hop| nodes.get((home + hop) % nodes.len()));
-        let mut stayed = None;
+        let (mut stayed, mut as_guest) = (None, None);
         for (target, hop) in targets.zip(1..) {
-            if let Err(why) = self.migrate(node, trial.pid, &target.name) {
-                stayed = Some((hop, why));
-                break;
+            match self.migrate(node, trial.pid, &target.name) {
+                Ok(why) => as_guest = as_guest.or(why),
+                Err(why) => {
+                    stayed = Some((hop, why));
+                    break;
+                }
             }
         }
         let mut ended = trial.end();
@@ -274,7 +284,7 @@ impl Shared<'_> {
             ended = Ok(());
         }
         match (stayed, ended) {
-            (None, Ok(())) => Outcome::Pass,
+            (None, Ok(())) => as_guest.map_or(Outcome::Pass, Outcome::Guest),
             (None, Err(why)) => Outcome::MovedFails(why),
             (Some((hop, why)), ended) => outcome_of_stay(hop, &why, ended),
         }
@@ -285,13 +295,14 @@ impl Shared<'_> {
         Trial::start(node, test, &dir.with_extension("unmoved")).and_then(Trial::end).is_err()
     }
 
-    fn migrate(&self, node: &Node, pid: i32, target: &str) -> std::result::Result<(), String> {
+    /// Returns why the test is a guest at home, if it is one.
+    fn migrate(&self, node: &Node, pid: i32, target: &str) -> std::result::Result<Option<String>, String> {
         let deadline = Instant::now() + PASSES_WITHIN;
         loop {
             let argv: [OsString; 4] = [self.mosixctl.clone().into(), "migrate".into(), pid.to_string().into(), target.into()];
             let (status, said) = node.output(Exec::new(argv).throttled(false)).map_err(|error| error.to_string())?;
             if status.success() {
-                return Ok(());
+                return Ok(said.split_once("it is a guest at home: ").map(|(_, why)| why.trim().to_owned()));
             }
             let is_passing = PASSING.iter().any(|passing| said.contains(passing)) && !said.contains(REFUSED);
             if !is_passing || Instant::now() > deadline {
@@ -317,6 +328,7 @@ fn outcome_of_stay(hop: u32, why: &str, ended: std::result::Result<(), String>) 
 fn in_words(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Pass => "passes".into(),
+        Outcome::Guest(why) => format!("passes as a guest at home: {why}"),
         Outcome::BareFails(why) => format!("fails under bare CRIU: {why}"),
         Outcome::MovedFails(why) => format!("FAILS moved: {why}"),
         Outcome::Refused(why) => format!("stays: {why}"),

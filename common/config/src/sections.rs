@@ -142,6 +142,8 @@ pub struct Moving {
     pub sockets: Vec<PathBuf>,
     /// CPU clocks continue after a move from this node. For this the C library is patched in the memory of the moved process.
     pub cpu_clocks: bool,
+    /// A process that comes home is rebuilt inside its stub. Otherwise it is a guest of its home.
+    pub rebuild: bool,
 }
 
 /// Methods of detecting changed pages, see `mosix_pages::track`.
@@ -189,6 +191,7 @@ impl Default for Moving {
             trusted: Vec::new(),
             sockets: vec!["/dev/log".into()],
             cpu_clocks: true,
+            rebuild: true,
         }
     }
 }

@@ -170,6 +170,33 @@ pub fn set_registers(tid: pid_t, mut regs: user_regs_struct) -> io::Result<()> {
     ptrace(libc::PTRACE_SETREGS, tid, 0, (&raw mut regs).cast())
 }
 
+/// `PTRACE_GETREGSET`: reads the register set `kind` (an `NT_*` of elf.h) into `buffer`, and returns its size.
+pub fn register_set(tid: pid_t, kind: usize, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut vector = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+    ptrace(libc::PTRACE_GETREGSET, tid, kind, (&raw mut vector).cast()).map(|()| vector.iov_len)
+}
+
+/// `PTRACE_SETREGSET`.
+pub fn set_register_set(tid: pid_t, kind: usize, bytes: &[u8]) -> io::Result<()> {
+    let mut vector = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
+    ptrace(libc::PTRACE_SETREGSET, tid, kind, (&raw mut vector).cast())
+}
+
+/// Whether two descriptors, each with its PID, refer to one open file description.
+pub fn is_same_description(one: (pid_t, c_int), other: (pid_t, c_int)) -> bool {
+    const KCMP_FILE: c_long = 0;
+    let [pid, fd, other_pid, other_fd] = [one.0, one.1, other.0, other.1].map(c_long::from);
+    // SAFETY: kcmp takes five integers, dereferences none of them and changes nothing.
+    unsafe { libc::syscall(libc::SYS_kcmp, pid, other_pid, KCMP_FILE, fd, other_fd) == 0 }
+}
+
+/// setsockopt(2) with an integer, for options that are known only by number.
+pub fn set_socket_option(socket: impl std::os::fd::AsFd, level: c_int, name: c_int, value: c_int) -> io::Result<()> {
+    let (fd, length) = (std::os::fd::AsRawFd::as_raw_fd(&socket.as_fd()), size_of_val(&value) as libc::socklen_t);
+    // SAFETY: the kernel reads `length` bytes of `value`, which outlives the call.
+    check(unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), length) }.into()).map(drop)
+}
+
 /// A restartable sequence area (`struct rseq`), as its thread registered it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RseqArea {

@@ -29,6 +29,18 @@ pub enum Failure {
     Os(&'static str, io::Error),
 }
 
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Died(end) => write!(f, "the process has ended ({end})"),
+            Self::Timeout(doing) => write!(f, "timed out {doing}"),
+            Self::Os(doing, error) => write!(f, "{doing}: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for Failure {}
+
 /// Turns a refused ptrace call into a failure that names it.
 pub fn os(doing: &'static str) -> impl FnOnce(io::Error) -> Failure {
     move |source| Failure::Os(doing, source)
@@ -122,6 +134,29 @@ impl Injector {
         meanwhile(entered);
         self.await_stop()?;
         self.result()
+    }
+
+    /// Runs code in the tracee from these registers until it executes `int3`, and returns the registers there. The kernel then unblocks SIGTRAP, and
+    /// resets its action.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn run_to_breakpoint(&mut self, start: user_regs_struct) -> Result<user_regs_struct, Failure> {
+        sys::set_registers(self.pid, user_regs_struct { orig_rax: u64::MAX, ..start }).map_err(os("setting registers"))?;
+        loop {
+            sys::resume(self.pid, 0).or_else(ignore_gone).map_err(os("resuming"))?;
+            let stop = wait_stop(self.pid, self.deadline, &mut self.others, "running injected code");
+            self.is_late |= matches!(stop, Err(Failure::Timeout(_)));
+            match stop? {
+                Stop::Ended(end) => return Err(Failure::Died(end)),
+                Stop::Signal(libc::SIGTRAP) if sys::signal_info(self.pid).is_ok_and(|info| info.code == libc::SI_KERNEL) => {
+                    return sys::registers(self.pid).map_err(os("reading registers"));
+                }
+                Stop::Signal(_) if Instant::now() > self.deadline => return Err(Failure::Timeout("running injected code")),
+                Stop::Signal(_) => self.keep_signal()?,
+                _ => {}
+            }
+        }
     }
 
     /// Calls execveat(2), which ends all other threads.

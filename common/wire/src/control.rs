@@ -371,6 +371,12 @@ pub struct Moved {
     pub patched: bool,
     /// Where the time went.
     pub record: Downtime,
+    /// It has come home, and is an ordinary process again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebuilt: bool,
+    /// Why it is a guest of its own home, and not an ordinary process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_rebuilt: Option<String>,
 }
 
 /// Where the time of a move went. Times in ms; those of the blackout count from the moment when the process was stopped.
@@ -459,6 +465,9 @@ pub struct Explained {
     /// What balancing would do with it now, and why. `None`: the other fields answer that, or the daemon is older.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing: Option<String>,
+    /// Why it is a guest of its own home, and not an ordinary process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_rebuilt: Option<String>,
     /// Rules that hold for it, with who made them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<String>,

@@ -37,6 +37,9 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
 /// A few lines about this process only.
 pub(crate) fn summary(explained: &Explained) -> String {
     let mut text = reasons(explained, MAX_REASONS);
+    if let Some(why) = &explained.not_rebuilt {
+        text += &format!("  a guest at home: {}\n", clean(why));
+    }
     if let Some(placed) = explained.decisions.iter().rfind(|decision| decision.rule == "placed") {
         text += &format!("  placed {}\n", clean(&placed.text));
     }

@@ -108,6 +108,7 @@ pub(crate) fn moved(moved: &Moved) -> String {
         milliseconds(moved.freeze_ms),
         bytes(moved.sent_bytes),
         downtime(&moved.record)
+            + &moved.not_rebuilt.as_ref().map(|why| format!("  it is a guest at home: {}\n", clean(why))).unwrap_or_default()
     )
 }
 

@@ -91,6 +91,8 @@ fn status() -> Status {
 
 fn moved() -> Moved {
     Moved {
+        rebuilt: false,
+        not_rebuilt: None,
         pid: 77,
         from: "ws1".into(),
         to: "ws2".into(),
@@ -183,6 +185,7 @@ fn a_refusal_is_one_line_and_exit_code_1() {
 #[test]
 fn explain_and_stats_and_balance() {
     let explained = Explained {
+        not_rebuilt: None,
         pid: 5,
         command: "vi".into(),
         node: "ws1".into(),

@@ -109,8 +109,9 @@ impl Admission for Rc<Scheduler> {
             Feedback::Process { pid, is_removed } => {
                 bursts::heard(self, pid);
                 if is_removed {
-                    results::forget(self, pid);
+                    crate::history::forget_if_ended(self, pid);
                 } else {
+                    crate::history::heard(self, pid);
                     results::heard(self, pid);
                 }
                 self.wake();

@@ -220,12 +220,15 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
     let learned = results::kappa(scheduler, process.pid, process.comm).max(polling::kappa_of_peer(scheduler, process));
     let leaves_alone = tree.busiest == process.pid && tree.cpu_ns == process.cpu_ns;
     let learned = if leaves_alone { learned.max(scheduler.measured.workers.borrow().kappa(process.pid)) } else { learned };
+    let history = scheduler.history(process.pid.cast_signed());
+    let (resident_s, restless, work_s) = history.map_or((age_s, 0.0, 0.0), |it| (it.since.elapsed().as_secs_f64(), it.restless, it.work_s));
+    let learned = learned.max(scheduler.measured.polling.borrow().kappa_of_rebuilt(process.pid, tree.busiest));
     Candidate {
         key,
         cpus: tree.cpus(),
-        cpu_age_s: work(scheduler, tree),
+        cpu_age_s: work(scheduler, tree).max(work_s / f64::from(tree.cpus())),
         wall_age_s: age_s,
-        resident_s: age_s,
+        resident_s,
         memory_bytes: tree.rss_bytes,
         home: scheduler.node.id(),
         kappa: scheduler.measured.ipc.borrow().kappa(tree.busiest).max(learned),
@@ -240,7 +243,7 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
         affinity: Affinity::default(),
         needs: scheduler.features,
         lag_s: scheduler.measured.fairness.borrow().lag_s(process.pid),
-        restless: 0.0,
+        restless: scheduler.params.restless(restless, resident_s),
         partners: scheduler.measured.ipc.borrow().partners(tree.busiest),
         unfit: scheduler.backoff.unfit.borrow().nodes(ProcessRef { key, program: Some(process.comm) }, Instant::now()),
     }

@@ -29,6 +29,7 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
             pid,
             node: scheduler.node.name_of(process.node),
             command: process.comm,
+            not_rebuilt: process.not_rebuilt,
             movable: !process.moving,
             refusals: if process.moving { vec!["it is being moved".to_owned()] } else { Vec::new() },
             not_automatic: Vec::new(),
@@ -185,6 +186,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         (refusals.is_empty() && is_safe).then(|| balancing(scheduler, pid as u64, not_automatic.is_empty())).flatten()
     };
     Ok(Explained {
+        not_rebuilt: None,
         pid,
         balancing,
         command: facts.comm.clone(),

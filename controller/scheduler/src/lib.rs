@@ -36,6 +36,7 @@ pub mod explain;
 mod fairness;
 pub mod gossip;
 mod habits;
+pub mod history;
 mod ipc;
 mod loading;
 mod log;

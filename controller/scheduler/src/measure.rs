@@ -119,6 +119,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
         let (ipc, balances) = (scheduler.measured.ipc.borrow(), scheduler.balance.get() != Balancing::Off);
         balances && sample.processes.iter().any(|process| !process.nested && wants_a_cpu(process) && ipc.needs_measurement(process))
     };
+    crate::history::sweep(scheduler);
     scheduler.results.borrow_mut().watch(&trees, scheduler.measured.speed.get().value);
     *scheduler.measured.trees.borrow_mut() = trees;
     *scheduler.measured.sample.borrow_mut() = sample;

@@ -31,6 +31,7 @@ pub async fn migrate(
     progress: Option<mpsc::UnboundedSender<String>>,
 ) -> Result<Moved, MoveError> {
     let (work_s, lag_s) = (measure::work_of(scheduler, pid), scheduler.measured.fairness.borrow().lag_s(pid.unsigned_abs()));
+    let work_s = work_s.max(scheduler.history(pid).map_or(0.0, |history| history.work_s));
     scheduler.migrator.migrate(Migration { pid, target, request, work_s, lag_s, progress }).await
 }
 

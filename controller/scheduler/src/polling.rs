@@ -106,7 +106,8 @@ impl Polling {
     /// Updates the measurements from a sample.
     pub(crate) fn watch(&mut self, sample: &Sample, now_s: f64, period_s: f64) {
         let mut old = std::mem::take(&mut self.watched);
-        for process in sample.processes.iter().filter(|process| process.nested && wants_a_cpu(process)) {
+        let has_returned = |process: &ProcessSample| self.returned.values().any(|loss| [process.pid, process.ppid].contains(&loss.root));
+        for process in sample.processes.iter().filter(|process| wants_a_cpu(process) && (process.nested || has_returned(process))) {
             let known = old.remove(&process.pid).filter(|known| known.start_time_ns == process.start_time_ns);
             let Some(mut watched) = known.or_else(|| Some(Watched::new(process.start_time_ns, Usage::of(process, now_s)?))) else {
                 continue;
@@ -127,6 +128,11 @@ impl Polling {
     /// Extra time per unit of work that a guest's process loses by polling.
     pub(crate) fn kappa(&self, pid: u32) -> f64 {
         self.watched.get(&pid).map_or(0.0, Watched::kappa)
+    }
+
+    /// As [`Self::kappa_of_returned`], for a group with this `root` that has been rebuilt.
+    pub(crate) fn kappa_of_rebuilt(&self, root: u32, pid: u32) -> f64 {
+        self.returned.iter().filter(|(_, loss)| loss.root == root).map(|(group, _)| self.kappa_of_returned(*group, pid)).fold(0.0, f64::max)
     }
 
     /// The loss with which a group has come home, as long as its process `pid` behaves like one that polls.
@@ -158,8 +164,12 @@ fn pollers(scheduler: &Scheduler) -> Vec<Poller> {
     let sample = scheduler.measured.sample.borrow();
     let find = |pid: u32| sample.processes.iter().find(|other| other.pid == pid);
     let poller = |(group, loss): (&u64, &Loss)| {
-        let first = find(guests.get(group)?.outer_pid?.cast_unsigned())?;
-        let ProcessSample { pid, uid, comm, .. } = *find(trees.get(&Top::Agent(first.ppid))?.busiest)?;
+        let top = match guests.get(group) {
+            Some(guest) => Top::Agent(find(guest.outer_pid?.cast_unsigned())?.ppid),
+            None if scheduler.migrator.processes().contains_key(&loss.root.cast_signed()) => return None,
+            None => Top::Process(loss.root),
+        };
+        let ProcessSample { pid, uid, comm, .. } = *find(trees.get(&top)?.busiest)?;
         (polling.kappa_of_returned(*group, pid) > 0.0).then(|| Poller { uid, comm, loss: *loss, kappa_here: polling.kappa(pid) })
     };
     polling.returned.iter().filter(|(_, loss)| loss.kappa > 0.0 && loss.kappa < MAX_KAPPA).filter_map(poller).collect()
@@ -201,6 +211,8 @@ pub(crate) fn admitted(scheduler: &Scheduler, request: &Request) {
     }
     let (processes, mut polling) = (scheduler.migrator.processes(), scheduler.measured.polling.borrow_mut());
     let old = std::mem::take(&mut polling.returned);
+    let is_rebuilt = |loss: &Loss| loss.until > Instant::now() && scheduler.history(loss.root.cast_signed()).is_some();
+    polling.returned.extend(old.iter().filter(|(_, loss)| is_rebuilt(loss) && !processes.contains_key(&loss.root.cast_signed())));
     let until = Instant::now() + LIFETIME;
     for process in processes.values() {
         let new = (process.node == request.source.node).then_some(Loss { kappa: request.kappa, until, root: process.root.cast_unsigned() });

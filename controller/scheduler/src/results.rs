@@ -56,6 +56,7 @@ pub(crate) struct Results {
     trials: BTreeMap<i32, Trial>,
     pub(crate) programs: Programs,
     pub(crate) recalls: Recalls,
+    pub(crate) histories: crate::history::Histories,
 }
 
 /// Evaluation of a process that the balancer has moved.
@@ -153,7 +154,7 @@ impl Results {
     }
 
     /// Ends the evaluation of a process.
-    fn end(&mut self, pid: i32) {
+    pub(crate) fn end(&mut self, pid: i32) {
         self.trials.remove(&pid);
         self.recalls.forget(pid);
     }
@@ -247,11 +248,6 @@ impl Trial {
     }
 }
 
-/// Forgets a process of this home that has exited, or is at home without a stub.
-pub(crate) fn forget(scheduler: &Scheduler, pid: i32) {
-    scheduler.results.borrow_mut().end(pid);
-}
-
 /// Handles a shim's report about a process of this home that has left, and recalls the process if it is slower away.
 pub(crate) fn heard(scheduler: &Rc<Scheduler>, pid: i32) {
     if scheduler.balance.get() != Balancing::On || scheduler.constraints.stance.get() != Stance::Open {
@@ -310,7 +306,8 @@ pub(crate) fn recall(scheduler: &Rc<Scheduler>, pid: i32, why: String) {
 /// Extra time per unit of work that a local process would need away from home, as learnt from other processes of its program.
 pub(crate) fn kappa(scheduler: &Scheduler, pid: u32, comm: Comm) -> f64 {
     let (results, now) = (scheduler.results.borrow(), Instant::now());
-    let known = results.recalls.of(pid.cast_signed(), Some(comm), now).or_else(|| results.programs.of_process(pid, comm, now));
+    let known = results.recalls.of(pid.cast_signed(), Some(comm), now).or_else(|| results.of_returned(pid.cast_signed(), now));
+    let known = known.or_else(|| results.programs.of_process(pid, comm, now));
     known.map_or(0.0, |slowdown| slowdown.kappa)
 }
 

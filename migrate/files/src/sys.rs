@@ -7,14 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use rustix::fs::{Mode, OFlags, openat};
 
-/// Whether two descriptors, each of a process, are the same open file description.
-pub fn is_same(one: (i32, i32), other: (i32, i32)) -> bool {
-    const KCMP_FILE: libc::c_long = 0;
-    let [pid, fd, other_pid, other_fd] = [one.0, one.1, other.0, other.1].map(libc::c_long::from);
-    // SAFETY: kcmp takes five integers, dereferences none of them and changes nothing.
-    let order = unsafe { libc::syscall(libc::SYS_kcmp, pid, other_pid, KCMP_FILE, fd, other_fd) };
-    order == 0
-}
+pub use mosix_sys::sys::is_same_description as is_same;
 
 /// Takes a write lease and gives it back. `EAGAIN` if the file has another description.
 pub(crate) fn try_write_lease(file: BorrowedFd<'_>) -> io::Result<()> {

@@ -10,8 +10,7 @@
 //! | `network` | the network namespace, and direct connections |
 //! | `processes` | the group, splits, placeholders, proxies and attributes |
 //!
-//! The return home is an ordinary hop: the target is home's own agent, and the body at home stays a stub. So there is one kind of move, and
-//! no code that turns a stub back into its process.
+//! A process that comes home is [rebuilt in its stub](mosix_home::receive_body). If that is impossible, it becomes a guest of home's own holder.
 
 mod channels;
 mod files;

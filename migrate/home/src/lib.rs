@@ -25,6 +25,7 @@ use migration::MigrationEvent;
 pub use migration::checkpoint;
 use migration::order::Goal;
 pub use migration::order::{MoveOrder, Spent};
+pub use migration::rebuild::receive_body;
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{self, Facts};
@@ -127,6 +128,7 @@ pub struct Info {
     pub(crate) moves: u32,
     pub(crate) moving: bool,
     pub(crate) stopped: bool,
+    pub(crate) homecoming: migration::rebuild::fallback::History,
 }
 
 /// A guest's requests to home.
@@ -172,6 +174,7 @@ impl Deputy {
             moves: info.moves,
             moving: info.moving,
             stopped: info.stopped,
+            not_rebuilt: info.homecoming.refusal.as_ref().map(|error| error.why.clone()),
             comm: self.comm.clone(),
             uid: self.uid,
         }
@@ -218,8 +221,16 @@ pub async fn move_process(
     };
     let (reply, answer) = oneshot::channel();
     let order = MoveOrder { spent, progress, ..MoveOrder::new(target, request, Goal::Move(reply)) };
-    events.send(Event::Migration(MigrationEvent::Ordered(order))).await.map_err(|_| MoveError::gone("the process has just ended"))?;
-    answer.await.map_err(|_| MoveError::gone("the process has just ended"))?
+    let _ = events.send(Event::Migration(MigrationEvent::Ordered(order))).await;
+    answer.await.map_err(|_| deputy_has_ended(pid))?
+}
+
+/// The error for an order that the deputy of this process has not taken any more.
+fn deputy_has_ended(pid: i32) -> MoveError {
+    match has_ended(pid) {
+        true => MoveError::gone("the process has just ended"),
+        false => MoveError::transient("the process is being moved already; try again in a moment"),
+    }
 }
 
 /// Checks whether a process that runs at home can move. Runs in a thread of its own, because leases must be renewed meanwhile.
@@ -390,6 +401,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         moves: 0,
         moving: false,
         stopped: false,
+        homecoming: Default::default(),
     };
     home.node.routes.iter().try_for_each(|routes| routes.add(group)).context("the state directory cannot be written")?;
     let info = Rc::new(Watched::new(info, &home.node.changed));

@@ -243,7 +243,10 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         Opening::Recall { stamp, call } => answer_holder(stream, mosix_home::recall(&host.home, stamp, call).await).await,
         Opening::NeedsRoot { stamp } => answer_holder(stream, mosix_home::replace_root(&host.home, stamp).await).await,
         Opening::Kills { group } => mosix_home::serve_kills(&host.home, group, peer.id, stream).await,
-        Opening::Body { stamp } => mosix_holder::receive_body(host, stamp, &peer, stream).await,
+        Opening::Body { stamp } => match mosix_home::receive_body(&host.home, stamp, &peer.name, stream).await {
+            Some(stream) => mosix_holder::receive_body(host, stamp, &peer, stream).await,
+            None => Ok(()),
+        },
         Opening::Tunnel { stamp } => mosix_holder::connect_tunnel(host, stamp, &peer, stream).await,
         opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {
             forward_to_daemon(&host.node, stream, peer, opening).await

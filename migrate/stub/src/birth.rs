@@ -142,16 +142,21 @@ fn of_another(failure: Failure) -> Failure {
 }
 
 /// A process that has just been cloned, in its first ptrace stop.
-struct Newborn(Injector);
+pub(crate) struct Newborn(pub(crate) Injector);
 
 impl Newborn {
     /// Has `maker` clone it; with this number if one is given.
     fn of(maker: &mut Injector, number: Option<i32>) -> Result<Self, Failure> {
+        Self::with_flags(maker, number, 0)
+    }
+
+    /// The same with these flags of clone(2).
+    pub(crate) fn with_flags(maker: &mut Injector, number: Option<i32>, flags: i32) -> Result<Self, Failure> {
         let doing = "creating a process with this PID";
         let Some(number) = number else {
-            return clone(maker, None, None)?.map_err(tracee::os("clone3")).and_then(|pid| Self::at_start(pid, maker));
+            return clone(maker, flags, None, None)?.map_err(tracee::os("clone3")).and_then(|pid| Self::at_start(pid, maker));
         };
-        match clone(maker, Some(number), None)? {
+        match clone(maker, flags, Some(number), None)? {
             Ok(pid) => return Self::at_start(pid, maker),
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             Err(error) => return Err(Failure::Os(doing, error)),
@@ -167,19 +172,20 @@ impl Newborn {
                 std::thread::sleep(PAUSE_WHILE_TAKEN);
                 continue;
             }
-            let new = Self::next(maker, number)?;
+            let mut new = Self::next(maker, number, flags)?;
             if new.0.pid == number {
                 return Ok(new);
             }
-            new.dismiss();
+            // SIGKILL would end the whole process of a thread.
+            if flags & libc::CLONE_THREAD == 0 { new.dismiss() } else { drop(new.0.call(libc::SYS_exit, &[0])) }
         }
         Err(Failure::Os(doing, io::Error::from_raw_os_error(libc::EEXIST)))
     }
 
     /// Has `maker` clone it with the kernel's cursor set so that the next number is this one; it gets another if somebody has it.
-    fn next(maker: &mut Injector, number: i32) -> Result<Self, Failure> {
+    fn next(maker: &mut Injector, number: i32, flags: i32) -> Result<Self, Failure> {
         let cursor = Cursor::lock(number, maker.deadline).map_err(tracee::os("setting the next PID"))?;
-        let pid = clone(maker, None, Some(&cursor))?.map_err(tracee::os("clone3"))?;
+        let pid = clone(maker, flags, None, Some(&cursor))?.map_err(tracee::os("clone3"))?;
         drop(cursor);
         Self::at_start(pid, maker)
     }
@@ -198,7 +204,7 @@ impl Newborn {
     }
 
     /// Ends it. Nobody sees a zombie: its parent is a stub, and stubs ignore SIGCHLD.
-    fn dismiss(self) {
+    pub(crate) fn dismiss(self) {
         let _ = sys::kill(self.0.pid, libc::SIGKILL);
         while let Ok(stop) = tracee::wait_stop(self.0.pid, self.0.deadline, &mut Vec::new(), "terminating an intermediate process") {
             if matches!(stop, Stop::Ended(_)) {
@@ -210,11 +216,12 @@ impl Newborn {
 }
 
 /// Has a stub clone; the new one is traced from its start. `cursor` is steered during the call. The inner result is the call's own.
-fn clone(maker: &mut Injector, number: Option<i32>, cursor: Option<&Cursor>) -> Result<io::Result<i32>, Failure> {
+fn clone(maker: &mut Injector, flags: i32, number: Option<i32>, cursor: Option<&Cursor>) -> Result<io::Result<i32>, Failure> {
     let place = (maker.base.rsp - 512) & !63;
     let (set_tid, count) = number.map_or((0, 0), |_| (place + CLONE_ARGS_BYTES, 1));
+    let exit_signal = if flags & libc::CLONE_THREAD == 0 { libc::SIGCHLD } else { 0 };
     // flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls, set_tid, set_tid_size, cgroup
-    let arguments = [libc::CLONE_PTRACE as u64, 0, 0, 0, libc::SIGCHLD as u64, 0, 0, 0, set_tid, count, 0];
+    let arguments = [(flags | libc::CLONE_PTRACE) as u64, 0, 0, 0, exit_signal as u64, 0, 0, 0, set_tid, count, 0];
     let mut bytes: Vec<u8> = arguments.iter().flat_map(|word| word.to_le_bytes()).collect();
     bytes.extend_from_slice(&number.unwrap_or(0).to_le_bytes());
     sys::write_memory(maker.pid, place, &bytes).map_err(tracee::os("writing to a stub"))?;

@@ -88,7 +88,7 @@ pub(crate) struct Stub {
     /// Its body had an alarm that the guest has now. A stub sets none.
     has_alarm: bool,
     /// In a group stop, by this signal.
-    stopped_by: Option<i32>,
+    pub(crate) stopped_by: Option<i32>,
     /// A SIGCONT continued it, but was not delivered yet: a stop signal may still cancel it.
     owes_cont: bool,
     /// It was told to end, so its exit is not delayed.
@@ -196,7 +196,7 @@ impl Keeper {
     }
 
     /// The kernel still knows whether a process is stopped that its tracer has let run: its next stop tells.
-    fn stay_stopped(&mut self, pid: i32) -> Result<(), StubError> {
+    pub(crate) fn stay_stopped(&mut self, pid: i32) -> Result<(), StubError> {
         let deadline = Instant::now() + ORDER_LIMIT;
         sys::interrupt(pid).or_else(tracee::ignore_gone).map_err(os(pid, "PTRACE_INTERRUPT"))?;
         loop {
@@ -374,7 +374,7 @@ impl Keeper {
     }
 
     /// Brings a stub, running or stopped, to a ptrace stop.
-    fn hold(&mut self, pid: i32, deadline: Instant) -> Result<(), StubError> {
+    pub(crate) fn hold(&mut self, pid: i32, deadline: Instant) -> Result<(), StubError> {
         self.stub(pid)?;
         sys::interrupt(pid).or_else(tracee::ignore_gone).map_err(os(pid, "PTRACE_INTERRUPT"))?;
         loop {
@@ -563,7 +563,7 @@ fn killed(pid: i32) -> StubError {
     StubError::Os { pid, doing: "giving an order to a killed stub", source: std::io::Error::from_raw_os_error(libc::ESRCH) }
 }
 
-fn failed(pid: i32, failure: Failure) -> StubError {
+pub(crate) fn failed(pid: i32, failure: Failure) -> StubError {
     match failure {
         Failure::Died(end) => StubError::Gone { pid, end },
         Failure::Timeout(_) => StubError::Timeout { pid },

@@ -26,6 +26,9 @@ pub(crate) const PLACE: Range<u64> = LOAD_ADDRESS..LOAD_ADDRESS + 0x1000;
 /// Memory for the arguments of the watcher's calls; the stack pointer is at its end.
 pub(crate) const SCRATCH: Range<u64> = LOAD_ADDRESS + 0x2000..LOAD_ADDRESS + 0xa000;
 
+/// All addresses that a stub needs.
+pub const OWN_MEMORY: Range<u64> = PLACE.start..SCRATCH.end;
+
 /// Whether the process is a stub: by its memory, since everything else looks as before.
 pub fn is_stub(pid: i32) -> bool {
     let image = stub_image();

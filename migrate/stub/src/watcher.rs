@@ -16,6 +16,7 @@ use crate::birth::{Birth, Identity};
 use crate::error::{AdoptError, AdoptReason, StubError};
 use crate::keeper::{ADOPT_LIMIT, Keeper, Member, ORDER_LIMIT, StubEvent};
 use crate::killed::Killed;
+use crate::lender::Lender;
 use crate::locks::RecordLock;
 use crate::sys;
 use mosix_sys::sys::{End, wait};
@@ -169,6 +170,12 @@ impl Watcher {
             let deadline = Instant::now() + Duration::from_secs(1);
             pids.into_iter().for_each(|pid| keeper.flush_signals(pid, deadline));
         })
+    }
+
+    /// Runs `work` on the thread that traces the stubs. It must limit its own time, since no stub is served meanwhile. After an error it has not run.
+    pub fn lend<T: Send + 'static>(&self, work: impl FnOnce(&mut Lender<'_>) -> T + Send + 'static) -> Result<T, StubError> {
+        const UNLIMITED: Duration = Duration::from_secs(u32::MAX as u64);
+        self.order(UNLIMITED, 0, move |keeper| work(&mut Lender(keeper)))
     }
 
     /// Pids of all stubs watched now, in no order.

@@ -18,6 +18,7 @@
 //! handles memory is its [`Precopy`]. If one of the two does not support page transfer, the images contain the memory, and all of it is
 //! sent in the blackout.
 
+mod clock;
 mod cpu_limit;
 mod descriptors;
 mod dump_inputs;

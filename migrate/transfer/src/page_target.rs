@@ -40,6 +40,8 @@ pub enum Windows {
         /// Sends orders to the waiting CRIU.
         order: Order,
     },
+    /// Windows are mapped in the stubs, at their final addresses. The function returns whether it has mapped one.
+    InStubs(Box<dyn Fn(&Region) -> bool + Send + Sync>),
     /// No windows: all pages go to the stores.
     Refused {
         /// Large mappings are filled from the stores after the start.
@@ -128,12 +130,20 @@ impl PageTarget {
 
 impl Place for PageTarget {
     fn add_window(&self, process: u16, window: &Window) -> io::Result<Option<Room>> {
-        let Windows::Made { waiting_pid, order, .. } = &*self.windows else { return Ok(None) };
         let pid = self.made().processes.get(&process).copied().ok_or_else(|| io::Error::other("a window of an unknown process"))?;
         let (start, length_bytes, no_reserve) = (window.range.start, window.range.bytes(), window.no_reserve);
+        let region = Region { pid, start, length_bytes, no_reserve, copy_only: false };
+        let (waiting_pid, order) = match &*self.windows {
+            Windows::Made { waiting_pid, order, .. } => (waiting_pid, order),
+            Windows::InStubs(map) if map(&region) => {
+                self.made().regions.push(region);
+                return Ok(Some(Room { pid, address: start }));
+            }
+            Windows::InStubs(_) | Windows::Refused { .. } => return Ok(None),
+        };
         match Self::ask(order, MemoryOrder::Window { pid, start, length_bytes, no_reserve })? {
             Ok(address) => {
-                self.made().regions.push(Region { pid, start, length_bytes, no_reserve, copy_only: false });
+                self.made().regions.push(region);
                 Ok(Some(Room { pid: *waiting_pid, address }))
             }
             // CRIU has no room for the window: its pages go to the store.

@@ -40,6 +40,20 @@ pub fn receive(mut stream: BlockingStream, dir: &Path, page_target: Option<PageT
     Ok(carried)
 }
 
+/// Adapts complete images to this node's CPU and to the present time. `clocks` are the offsets that the copy will have.
+///
+/// # Errors
+/// The copy could not run here.
+pub fn adapt(dir: &Path, clocks: mosix_protocol::agent::ClockOffsets) -> Result<()> {
+    use mosix_criu::images::{calls, fpu, tcp};
+    /// The original socket may still send for this long after the dump. The TCP timestamps of the copy are advanced by it.
+    const TCP_TIMESTAMP_ADVANCE_MS: u32 = 200;
+    fpu::fit(dir, fpu::Cpu::own())?;
+    crate::clock::settle(dir, clocks)?;
+    tcp::put_forward(dir, TCP_TIMESTAMP_ADVANCE_MS)?;
+    Ok(calls::repeat_waits(dir)?)
+}
+
 /// Writes CRIU's page maps with the location of each page, and checks that no page is missing.
 fn complete_images(dir: &Path, arrived: &[Arrived], page_target: &PageTarget, trusted: &[Trusted]) -> Result<()> {
     let parents = parents(dir)?;

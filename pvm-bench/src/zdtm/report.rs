@@ -39,6 +39,9 @@ pub struct Moved {
     pub fail: Vec<Why>,
     /// Stayed, for a reason that was told before anything was frozen, and passed where it was.
     pub refused: Vec<Why>,
+    /// Those that passed, but were not rebuilt when they came home.
+    #[serde(default)]
+    pub guests: Vec<Why>,
 }
 
 /// All of it.
@@ -87,7 +90,12 @@ impl Report {
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
-        let parts = [("bare CRIU fails", &self.bare.fail), ("fails moved", &self.moved.fail), ("refused", &self.moved.refused)];
+        let parts = [
+            ("bare CRIU fails", &self.bare.fail),
+            ("fails moved", &self.moved.fail),
+            ("refused", &self.moved.refused),
+            ("a guest at home", &self.moved.guests),
+        ];
         for (what, list) in parts {
             for Why { test, why } in list {
                 // Writing to a String cannot fail.
@@ -168,7 +176,7 @@ mod tests {
     fn the_figures_add_up() {
         let report = Report {
             bare: Bare { run: 5, pass: 4, fail: vec![why("e")] },
-            moved: Moved { pass: 2, fail: vec![why("c")], refused: vec![why("d")] },
+            moved: Moved { pass: 2, fail: vec![why("c")], refused: vec![why("d")], guests: Vec::new() },
             hops: 3,
             left_out: vec![LeftOut { test: "static/f".into(), why: "needs the network".into() }],
             ..Report::default()

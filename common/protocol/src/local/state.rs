@@ -61,6 +61,9 @@ pub struct Process {
     pub moving: bool,
     /// Stopped by job control.
     pub stopped: bool,
+    /// Why it is a guest of its own home, and not an ordinary process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_rebuilt: Option<String>,
     /// Program name.
     pub comm: String,
     /// Owner.

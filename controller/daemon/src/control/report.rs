@@ -110,7 +110,7 @@ fn away_row(daemon: &Daemon, pid: i32, info: &Process) -> ProcessRow {
         // Told of all together, for the root.
         cpu_s: if pid == info.root { info.work_s / daemon.scheduler.speed() } else { 0.0 },
         rss_bytes: if pid == info.root { info.rss_bytes } else { 0 },
-        moves: info.moves,
+        moves: daemon.scheduler.history(info.root).map_or(0, |history| history.moves).max(info.moves),
         state: state.to_owned(),
         rules: rules::short(&daemon.rules, pid),
     }
@@ -118,6 +118,7 @@ fn away_row(daemon: &Daemon, pid: i32, info: &Process) -> ProcessRow {
 
 fn native_row(daemon: &Daemon, process: &mosix_probe::ProcessSample) -> ProcessRow {
     let is_moving = daemon.scheduler.is_leaving(u64::from(process.pid));
+    let history = daemon.scheduler.history(process.pid.cast_signed());
     let state = match process.state {
         _ if is_moving => "moving",
         mosix_probe::State::Stopped | mosix_probe::State::Traced => "stopped",
@@ -129,10 +130,10 @@ fn native_row(daemon: &Daemon, process: &mosix_probe::ProcessSample) -> ProcessR
         command: process.comm.to_string(),
         uid: process.uid,
         node: daemon.node.identity.name().to_owned(),
-        since_s: measure::age_s(process),
+        since_s: history.as_ref().map_or_else(|| measure::age_s(process), |history| history.since.elapsed().as_secs_f64()),
         cpu_s: process.cpu_ns as f64 / 1e9,
         rss_bytes: process.rss_bytes,
-        moves: 0,
+        moves: history.map_or(0, |history| history.moves),
         state: state.to_owned(),
         rules: rules::short(&daemon.rules, process.pid as i32),
     }

@@ -46,6 +46,8 @@ pub enum Kind {
     RemapPath = 0x5913_3954,
     /// `ghost-file-ID.img`
     GhostFile = 0x5258_3605,
+    /// `fs-PID.img`
+    Fs = 0x5140_3912,
 }
 
 impl Kind {
@@ -64,6 +66,7 @@ impl Kind {
             Self::Seccomp => const { &framed(Self::Seccomp) },
             Self::TtyInfo => const { &framed(Self::TtyInfo) },
             Self::Fdinfo => const { &framed(Self::Fdinfo) },
+            Self::Fs => const { &framed(Self::Fs) },
             Self::Ids => const { &framed(Self::Ids) },
             Self::RemapPath => const { &framed(Self::RemapPath) },
             Self::GhostFile => const { &framed(Self::GhostFile) },
@@ -124,6 +127,14 @@ impl Image {
             return Err(self.malformed(format!("the record at byte {at} is truncated")));
         };
         Ok(self.bytes.get(self.at - length..self.at))
+    }
+
+    /// Decodes all remaining records.
+    ///
+    /// # Errors
+    /// As [`Self::record`].
+    pub fn all<M: Message + Default>(mut self) -> Result<Vec<M>, ImageError> {
+        std::iter::from_fn(|| self.record().transpose()).collect()
     }
 
     /// Decodes the one record of an image that has just one.

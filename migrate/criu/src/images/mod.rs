@@ -13,6 +13,7 @@
 pub mod calls;
 mod cores;
 pub mod cpu_time;
+pub mod donor;
 pub mod external;
 pub mod file;
 pub mod fpu;

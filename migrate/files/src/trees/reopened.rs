@@ -74,13 +74,21 @@ pub fn record(pids: &[i32], dir: &Path) -> io::Result<()> {
 /// # Errors
 /// A file was replaced, which is a transient [`MoveError`], or the record cannot be read.
 pub fn verify(dir: &Path) -> io::Result<()> {
+    verify_at(dir, |pid, link| Some(format!("/proc/{pid}/{link}")))
+}
+
+/// The same before the processes have their files. `path_of` gets a PID and a link below `/proc/PID`, and returns another link to that file.
+///
+/// # Errors
+/// As [`verify`].
+pub fn verify_at(dir: &Path, path_of: impl Fn(i32, &str) -> Option<String>) -> io::Result<()> {
     let originals: Vec<Original> = match fs::read(dir.join(RECORD)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         bytes => postcard::from_bytes(&bytes?).map_err(io::Error::other)?,
     };
     let stores = stores("self");
     for Original { pid, link, inode } in originals {
-        let path = format!("/proc/{pid}/{link}");
+        let Some(path) = path_of(pid, &link) else { continue };
         if inode_at(&path, &stores).is_some_and(|(found, _)| found.differs_from(inode)) {
             let name = fs::read_link(path)?;
             // A holder can learn only during the dump that a mapped file or a directory was deleted. CRIU then copies it.

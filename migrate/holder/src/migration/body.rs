@@ -12,18 +12,14 @@ use mosix_protocol::local::MoveError;
 use mosix_runtime::sys::memory_bytes;
 use mosix_transfer::failure::classify;
 use mosix_transfer::page_target::{PageTarget, Windows, make_stores};
-use mosix_transfer::receive::receive;
+use mosix_transfer::receive::{adapt, receive};
 use mosix_transfer::{Precopy, in_thread, room};
 use mosix_wire::blocking::{BlockingStream, Breaker};
 use mosix_wire::control::MemoryMode;
 use mosix_wire::tls::Stream;
 use tokio::sync::mpsc;
 
-use super::clock;
 use crate::processes::group::GuestGroup;
-
-/// The original socket may still send for this long after the dump. The TCP timestamps of the copy are advanced by it.
-const TCP_TIMESTAMP_ADVANCE_MS: u32 = 200;
 
 /// Passes an answer of the waiting CRIU to the receiving thread.
 type Answer = SyncSender<Result<u64, String>>;
@@ -153,10 +149,7 @@ impl Body {
                 return Err(checkpoint::keep(&saved, &saved, &carried));
             }
             let carried = receive(stream, &dir, page_target, limit_bytes)?;
-            mosix_criu::images::fpu::fit(&dir, mosix_criu::images::fpu::Cpu::own())?;
-            clock::settle(&dir, clocks)?;
-            mosix_criu::images::tcp::put_forward(&dir, TCP_TIMESTAMP_ADVANCE_MS)?;
-            mosix_criu::images::calls::repeat_waits(&dir)?;
+            adapt(&dir, clocks)?;
             mosix_criu::images::stubs::prepare(&dir, &carried.placeholders)?;
             if has_init {
                 mosix_criu::images::orphans::outlive_parent(&dir)?;

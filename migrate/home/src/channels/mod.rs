@@ -25,6 +25,7 @@ mod state;
 pub(crate) mod stdio;
 mod terminal;
 mod unix_datagrams;
+pub(crate) mod unread;
 mod writers;
 
 pub(crate) use state::ChannelEvent;

@@ -253,6 +253,10 @@ impl Listener {
         getsockopt(&self.file, sockopt::AcceptConn).unwrap_or(false)
     }
 
+    pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+
     pub(super) fn listen(&self) {
         if let Err(error) = listen(&self.file, Backlog::MAXCONN) {
             tracing::warn!("clients cannot connect to a socket of a process that is away: {error}");

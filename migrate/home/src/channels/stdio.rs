@@ -179,6 +179,12 @@ impl Stdio {
         Some(kind)
     }
 
+    /// Duplicates home's end of a pipe or socket, unless that is closed.
+    pub(crate) fn copy_of(&self, id: u16) -> Option<OwnedFd> {
+        let own = self.input_file(id).or_else(|| Some(self.listeners.get(&id)?.as_fd()));
+        own.map_or_else(|| self.writers.copy_of(id), |file| file.try_clone_to_owned().ok())
+    }
+
     /// Duplicates the descriptor of the terminal.
     pub(crate) fn copy_of_terminal(&self) -> Option<OwnedFd> {
         self.terminal.as_ref()?.duplicate()

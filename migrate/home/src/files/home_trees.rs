@@ -102,7 +102,7 @@ impl HomeTrees {
     }
 
     /// The agent with this PID is about to restore the group at home. Without a reply the group's locks keep it away.
-    pub(super) fn expect(&self, agent: i32, served: Vec<(u16, Descriptor, Shared<File>)>, reply: oneshot::Sender<Homecoming>) {
+    pub(crate) fn expect(&self, agent: i32, served: Vec<(u16, Descriptor, Shared<File>)>, reply: oneshot::Sender<Homecoming>) {
         let group = self.group.clone();
         tokio::task::spawn_local(async move {
             let examine = move || served.iter().map(|(id, end, file)| ServedFile::new(*id, (end.pid, end.fd), file)).collect();

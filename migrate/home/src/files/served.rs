@@ -140,6 +140,20 @@ impl Served {
         }
     }
 
+    /// Duplicates all descriptions for the processes themselves.
+    pub(crate) fn for_rebuild(&self) -> Result<BTreeMap<u16, mosix_rebuild::Served>> {
+        use mosix_rebuild::Served::{Cached, Shared, Stream};
+        let duplicate = |description: &Description| {
+            anyhow::ensure!(description.proxies.borrow().is_empty(), "a process that it has started away has locked an inherited file");
+            Ok(match &description.io {
+                Io::Stream(pipe) => Stream(pipe.try_clone()?.into()),
+                Io::File(file) if description.cached => Cached(file.try_clone()?.into()),
+                Io::File(file) => Shared(file.try_clone()?.into()),
+            })
+        };
+        self.files.borrow().iter().map(|(id, description)| Ok((*id, duplicate(description)?))).collect()
+    }
+
     /// A cached file, if the locks of this owner need no second description of it.
     pub(crate) fn locked_by_stub(&self, id: u16, owner: Owner) -> Option<Shared<File>> {
         let description = self.files.borrow().get(&id).filter(|description| description.cached)?.clone();

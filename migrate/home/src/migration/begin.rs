@@ -20,7 +20,8 @@ impl DeputyTask {
         if order.request.manual && !order.is_checkpoint() {
             order.request.source.node = self.info.borrow().node;
         }
-        let obstacle = match self.obstacle(&order) {
+        let rebuilds = self.choose_rebuild(&mut order);
+        let obstacle = match self.obstacle(&order, rebuilds) {
             None => self.prepare(order.is_checkpoint()).await.err(),
             obstacle => obstacle,
         };
@@ -40,13 +41,13 @@ impl DeputyTask {
         }
         let begin = if order.is_checkpoint() { Input::BeginCheckpoint { target } } else { On::Begin { target }.into() };
         let migration_id = MigrationId { epoch: last.epoch + 1, ..last };
-        self.migration = Some(Migration::new(order, migration_id));
+        self.migration = Some(Migration::new(order, migration_id).with_rebuild(rebuilds.then(|| self.new_rebuild(migration_id))));
         self.info.borrow_mut().moving = true;
         self.step(migration_id, begin).instrument(span(migration_id)).await;
     }
 
     /// Why the order cannot be carried out at present.
-    fn obstacle(&self, order: &MoveOrder) -> Option<MoveError> {
+    fn obstacle(&self, order: &MoveOrder, rebuilds: bool) -> Option<MoveError> {
         Some(if self.members.has_ended() {
             MoveError::failed("the process has just ended")
         } else if self.splits.is_in_progress() {
@@ -59,8 +60,9 @@ impl DeputyTask {
             MoveError::failed("the first process of the group has exited, and no other has taken its place")
         } else if let Some(why) = self.is_connected().filter(|_| order.is_checkpoint()) {
             MoveError::failed(why)
-        } else if order.target == self.info.borrow().node && !order.is_checkpoint() {
-            MoveError::failed(format!("it runs on {} already", self.node.name_of(order.target)))
+        } else if order.target == self.info.borrow().node && !order.is_checkpoint() && !rebuilds {
+            let why = order.not_rebuilt.as_ref().map(|why| format!(", as a guest: {why}")).unwrap_or_default();
+            MoveError::failed(format!("it runs on {} already{why}", self.node.name_of(order.target)))
         } else if self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(order.request.manual)) {
             MoveError::transient("the output of the process waits for a slow reader at home; try again later")
         } else {

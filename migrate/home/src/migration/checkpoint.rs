@@ -21,7 +21,6 @@ use mosix_criu::images::written::{self, path_of};
 use mosix_criu::images::{mapped, processes_in, unnamed};
 use mosix_model::Request;
 use mosix_protocol::agent::Carried;
-use mosix_protocol::local::MoveError;
 use mosix_runtime::sys::memory_bytes;
 use mosix_sys::procfs::innermost_pid;
 use mosix_transfer::failure::classify;
@@ -125,8 +124,8 @@ async fn save_now(home: &Rc<Home>, pid: i32, (dir, staged): (&Path, PathBuf), re
     let (reply, answer) = oneshot::channel();
     let id = request.id;
     let order = MoveOrder::new(home.node.id(), request, Goal::Checkpoint(Staging::new(staged.clone()), reply));
-    events.send(Event::Migration(MigrationEvent::Ordered(order))).await.map_err(|_| anyhow!("the process has just ended"))?;
-    let result = answer.await.unwrap_or_else(|_| Err(MoveError::gone("the process has just ended")));
+    let _ = events.send(Event::Migration(MigrationEvent::Ordered(order))).await;
+    let result = answer.await.unwrap_or_else(|_| Err(crate::deputy_has_ended(pid)));
     // The entry may belong to another request for the same group.
     home.saving.borrow_mut().retain(|other, (of, _)| (*other, *of) != (group, id));
     result?;

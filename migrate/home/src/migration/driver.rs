@@ -64,6 +64,8 @@ impl DeputyTask {
             }
             MigrationEvent::Fenced(migration_id) => self.step(migration_id, On::Fenced).await,
             MigrationEvent::BodyGone => self.body_gone().await,
+            MigrationEvent::Rebuild(migration_id, event) => self.rebuild_event(migration_id, event).await,
+            MigrationEvent::RetryRebuild(epoch) => self.retry_rebuild(epoch).await,
         }
     }
 

@@ -90,6 +90,10 @@ impl Holder {
         self.pending.begin_with(std::mem::take(&mut self.late));
     }
 
+    pub(super) fn pending(&self) -> &[ToAgent] {
+        self.pending.as_slice()
+    }
+
     pub(super) fn take_pending(&mut self) -> PendingMessages {
         std::mem::take(&mut self.pending)
     }

@@ -3,6 +3,7 @@
 //! - [`Migration`] is the state of one move, and [`Holder`] the node that has the guest, with the messages that wait for it;
 //! - [`begin`] checks an [`order`], [`driver`] feeds the commit state machine, [`phases`] executes its steps, and [`outcome`] answers the order;
 //! - [`offer`] describes the group for the destination, [`link`] carries the messages, and [`body`] dumps the original processes;
+//! - [`rebuild`] is the destination of a move home;
 //! - [`requests`], [`recall`] and [`checkpoint`] order moves for the holder, for a system call, and for a user who saves a process.
 
 mod begin;
@@ -16,6 +17,7 @@ pub(crate) mod order;
 mod outcome;
 mod pending_messages;
 mod phases;
+pub(crate) mod rebuild;
 pub(crate) mod recall;
 mod requests;
 mod state;

@@ -18,6 +18,8 @@ pub struct MoveOrder {
     pub(crate) progress: Option<mpsc::UnboundedSender<String>>,
     pub(crate) asked: Instant,
     pub(crate) goal: Goal,
+    /// Why this move home makes a guest.
+    pub(crate) not_rebuilt: Option<MoveError>,
 }
 
 /// Purpose of an order, with the sender for its result.
@@ -38,7 +40,7 @@ pub struct Spent {
 
 impl MoveOrder {
     pub(crate) fn new(target: NodeId, request: Request, goal: Goal) -> Self {
-        Self { target, request, spent: Spent::default(), progress: None, asked: Instant::now(), goal }
+        Self { target, request, spent: Spent::default(), progress: None, asked: Instant::now(), goal, not_rebuilt: None }
     }
 
     /// Directory for the images of a checkpoint; `None` for a move.

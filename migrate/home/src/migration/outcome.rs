@@ -8,10 +8,10 @@ use mosix_runtime::sys::has_ended;
 use mosix_wire::control::{MemoryMode, Moved};
 use mosix_wire::events::{Move, What};
 
-use super::Migration;
 use super::state::Arrival;
-use crate::MoveOrder;
+use super::{Migration, MigrationEvent};
 use crate::deputy::DeputyTask;
+use crate::{Event, MoveOrder};
 
 impl DeputyTask {
     pub(super) async fn report(&mut self, report: Report) {
@@ -50,7 +50,11 @@ impl DeputyTask {
             patched: (downtime.dumped, downtime.restored) == (MemoryMode::Patched, MemoryMode::Patched),
             sent_bytes: downtime.page_bytes + downtime.image_bytes,
             record: downtime,
+            rebuilt: self.rebuild().is_some(),
+            not_rebuilt: order.not_rebuilt.as_ref().map(|error| error.why.clone()),
         };
+        self.info.borrow_mut().homecoming.refusal = None;
+        order.not_rebuilt.clone().into_iter().for_each(|why| self.stay_guest(why));
         tracing::info!(
             pid = moved.pid,
             comm = self.plan.root.comm,
@@ -71,16 +75,23 @@ impl DeputyTask {
 
     async fn stayed(&mut self, why: String) {
         self.migration.as_mut().and_then(Migration::take_link);
+        self.discard_rebuild().await;
         if let Some(network) = &self.network {
             network.stayed().await;
         }
         self.info.borrow_mut().moving = false;
-        if !self.order().is_some_and(MoveOrder::is_checkpoint) {
-            self.record_failure(&why);
-        }
         let is_gone = (self.body.is_some() || !self.splits.is_splitting()) && (self.members.root_ended() || has_ended(self.plan.root.pid));
+        let is_refused = self.migration.as_ref().is_some_and(Migration::is_refused);
+        let error = self.migration.as_mut().filter(|_| !is_gone).map_or_else(|| MoveError::gone(&why), |it| it.abort_error(why.clone()));
+        if let Some(order) = self.fall_back(&error) {
+            let of = self.movement(&order, self.info.borrow().node);
+            self.node.scheduler.record(0, What::MoveFailed { of, error: format!("it comes home as a guest instead: {why}") });
+            let events = self.events.clone();
+            tokio::task::spawn_local(async move { events.send(Event::Migration(MigrationEvent::Ordered(order))).await });
+        } else if !self.order().is_some_and(MoveOrder::is_checkpoint) {
+            self.record_failure(&why, is_refused);
+        }
         if let Some(migration) = &mut self.migration {
-            let error = if is_gone { MoveError::gone(why) } else { migration.abort_error(why) };
             migration.stayed(error);
         }
         self.catch_up(false);
@@ -88,11 +99,10 @@ impl DeputyTask {
         self.over = self.body.is_some() || self.splits.is_splitting();
     }
 
-    fn record_failure(&self, why: &str) {
+    fn record_failure(&self, why: &str, is_refused: bool) {
         self.node.scheduler.tell(FromShim::GivenUp);
         tracing::info!(pid = self.plan.root.pid, "stays: {why}");
         // Refusals of automatic moves are not recorded: a full node refuses repeatedly, and such moves just go elsewhere.
-        let is_refused = self.migration.as_ref().is_some_and(Migration::is_refused);
         if let Some(order) = self.order().filter(|order| order.request.manual || !is_refused) {
             let of = self.movement(order, self.info.borrow().node);
             self.node.scheduler.record(order.request.id, What::MoveFailed { of, error: why.to_owned() });

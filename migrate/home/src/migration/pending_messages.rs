@@ -54,6 +54,10 @@ impl PendingMessages {
         fits
     }
 
+    pub(super) fn as_slice(&self) -> &[ToAgent] {
+        &self.orders
+    }
+
     /// Inserts earlier messages at the front.
     pub(super) fn begin_with(&mut self, earlier: Self) {
         self.orders.splice(..0, earlier.orders);

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mosix_commit::{Action, Event as On, Input, MigrationId, Record, Step};
+use mosix_commit::{Action, DestinationEvent, Event as On, Input, MigrationId, Record, Step};
 use mosix_eligibility::eligible::Member;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{Cause, MoveError};
@@ -64,6 +64,9 @@ impl DeputyTask {
     }
 
     fn send_offer(&mut self, destination: String) -> Option<Input> {
+        if self.tell_rebuild(DestinationEvent::Offer) {
+            return None;
+        }
         let (Some(offer), Some(migration)) = (self.offer(), &mut self.migration) else {
             return Some(On::Cancel { why: "the move was cancelled".into() }.into());
         };
@@ -83,10 +86,11 @@ impl DeputyTask {
             self.node.scheduler.record(order.request.id, What::MoveBegan(of));
         }
         self.migration.as_mut()?.copying();
-        if let Some(network) = &self.network {
-            network.connect(target.clone(), stamp);
+        let is_rebuild = self.rebuild().is_some();
+        if !is_rebuild {
+            self.network.iter().for_each(|network| network.connect(target.clone(), stamp));
+            self.introduce(stamp);
         }
-        self.introduce(stamp);
         if self.body.is_some() {
             return self.dump_body(stamp, target).await;
         }
@@ -94,7 +98,7 @@ impl DeputyTask {
             Some(holder) => holder.send(ToHolder::Dump { stamp, target, takes, needs }),
             None => self.dump_failed(stamp, MoveError::failed("the process has just ended")),
         }
-        None
+        is_rebuild.then_some(Input::Introduced)
     }
 
     /// Tells the destination of home's other processes, while the body still runs.
@@ -202,6 +206,7 @@ impl DeputyTask {
 
     fn send_commit(&self) {
         FailPoint::Committed.reach();
+        self.tell_rebuild(DestinationEvent::Commit);
         let Some(migration) = &self.migration else { return };
         // The terminal's foreground job may have changed since the offer: a process that must not read is stopped.
         if let Some(window) = self.channels.stdio().and_then(Stdio::window) {
@@ -291,6 +296,7 @@ impl DeputyTask {
     }
 
     fn send_abort(&self, epoch: u32, why: String) {
+        self.tell_rebuild(DestinationEvent::Abort);
         if let Some(migration) = self.migration.as_ref().filter(|migration| migration.has_link(epoch)) {
             migration.send(ToHolder::Abort { why });
         }

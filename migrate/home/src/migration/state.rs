@@ -18,6 +18,7 @@ use tracing::Span;
 
 use super::link::Link;
 use super::order::{Goal, MoveOrder};
+use super::rebuild::{Rebuild, RebuildEvent};
 
 /// Local events of a move.
 pub enum MigrationEvent {
@@ -37,6 +38,10 @@ pub enum MigrationEvent {
     Fenced(MigrationId),
     /// The original process has ended.
     BodyGone,
+    /// Progress of a rebuild.
+    Rebuild(MigrationId, RebuildEvent),
+    /// The pause has passed after the move of this epoch left the group a guest at home.
+    RetryRebuild(u32),
 }
 
 pub(crate) struct Migration {
@@ -44,6 +49,8 @@ pub(crate) struct Migration {
     departure: Option<Departure>,
     /// Link to the destination, until that has become the holder.
     link: Option<Link>,
+    /// Takes the place of the link if the group is rebuilt at home.
+    rebuild: Option<Box<Rebuild>>,
     /// Set until the order is answered, which is before the source is released.
     order: Option<MoveOrder>,
     /// CRIU keys of the channels at the destination.
@@ -84,6 +91,7 @@ impl Migration {
         Self {
             departure: None,
             link: None,
+            rebuild: None,
             order: Some(order),
             keys: Vec::new(),
             takes: MemoryMode::Images,
@@ -101,6 +109,22 @@ impl Migration {
 
     pub(crate) fn order(&self) -> Option<&MoveOrder> {
         self.order.as_ref()
+    }
+
+    pub(super) fn take_order(&mut self) -> Option<MoveOrder> {
+        self.order.take()
+    }
+
+    pub(super) fn with_rebuild(self, rebuild: Option<Rebuild>) -> Self {
+        Self { rebuild: rebuild.map(Box::new), ..self }
+    }
+
+    pub(super) fn rebuild(&self) -> Option<&Rebuild> {
+        self.rebuild.as_deref()
+    }
+
+    pub(super) fn rebuild_mut(&mut self) -> Option<&mut Rebuild> {
+        self.rebuild.as_deref_mut()
     }
 
     pub(crate) fn span(&self) -> Span {

@@ -50,7 +50,8 @@ impl DeputyTask {
             self.members.set_empty();
         }
         let nothing = !self.members.has_exits() && !self.members.is_empty();
-        if self.over || nothing {
+        let stubs_get_pages = self.rebuild().is_some_and(|rebuild| rebuild.is_receiving()) && !self.members.root_ended();
+        if self.over || nothing || stubs_get_pages {
             return;
         }
         if !self.may_report_exits() {

@@ -255,7 +255,7 @@ impl Members {
         self.is_reported_empty() || (self.root_ended && self.alive.is_subset(&self.dying))
     }
 
-    pub(super) fn has_exits(&self) -> bool {
+    pub(crate) fn has_exits(&self) -> bool {
         !self.exits.is_empty()
     }
 

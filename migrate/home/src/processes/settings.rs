@@ -87,6 +87,17 @@ impl Mirrors {
         self.request_scan();
     }
 
+    /// The changes to a stub that its process has not got yet.
+    pub(crate) fn unconfirmed(&self, stub: i32) -> Vec<Attribute> {
+        let changes = |mirror: &Mirror| Some(mirror.compare(&settings(stub, &free_cpus()).ok()?, &[]).for_away);
+        self.known.borrow().get(&stub).and_then(changes).unwrap_or_default()
+    }
+
+    /// Forgets the stub of a process that has been rebuilt, and may leave again before the next scan.
+    pub(crate) fn end(&self, stub: i32) {
+        self.known.borrow_mut().remove(&stub);
+    }
+
     /// Requests an early scan.
     pub(crate) fn request_scan(&self) {
         self.news.notify_one();

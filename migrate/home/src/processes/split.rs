@@ -135,6 +135,7 @@ fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
         share: Share::default(),
         needs: part.needs,
         clock_lead: old_group.clock_lead,
+        homecoming: old_group.homecoming.clone(),
         moves: 0,
         moving: false,
         stopped: false,

@@ -99,6 +99,7 @@ impl DeputyTask {
             stamp: MigrationId { epoch: holder.epoch, ..self.machine.migration_id() },
             node: self.info.borrow().node,
             clock_lead: self.info.borrow().clock_lead,
+            homecoming: self.info.borrow().homecoming.of_split(),
             plan,
             files,
             alive: self.members.alive().clone(),

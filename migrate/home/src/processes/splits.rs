@@ -92,6 +92,7 @@ pub struct OldGroup {
     pub(super) stamp: MigrationId,
     pub(super) node: NodeId,
     pub(super) clock_lead: Lead,
+    pub(super) homecoming: crate::migration::rebuild::fallback::History,
     /// Its channels refer to `files`.
     pub(super) plan: Plan,
     pub(super) files: Vec<OwnedFd>,
@@ -276,6 +277,16 @@ impl Splits {
     /// Whether this process was split off, and still lives.
     pub(crate) fn contains(&self, pid: i32) -> bool {
         self.left.contains_key(&pid)
+    }
+
+    /// Whether another group has, or is about to have, a placeholder for one of this group's processes.
+    pub(crate) fn has_placeholder_elsewhere(&self) -> bool {
+        self.is_splitting() || self.relatives.iter().any(|relative| !relative.members.is_empty() && !relative.events.is_closed())
+    }
+
+    /// Whether a placeholder has yet to exit as its process has.
+    pub(crate) fn has_unreported_exits(&self) -> bool {
+        !self.ended.is_empty()
     }
 
     /// Whether any split-off process still lives.

@@ -176,6 +176,37 @@ impl Homecoming {
         result
     }
 
+    /// Runs `work`, which may open the files that are guarded for the guest.
+    pub fn unguarded<T>(&self, work: impl FnOnce() -> T) -> T {
+        let number = self.held.numbers.fetch_add(1, Ordering::Relaxed);
+        self.held.guards.set_threads(number, Some(vec![nix::unistd::gettid().as_raw()]));
+        let result = work();
+        self.held.guards.set_threads(number, None);
+        result
+    }
+
+    /// For a rebuild: home's descriptions of the guest's locked files, by PID and descriptor. `None` if other processes had to be stopped for a lock.
+    pub fn descriptions(&self) -> Option<Vec<(i32, i32, Arc<File>)>> {
+        let all = lock(&self.plan.descriptors).iter().map(|one| (one.pid, one.fd, one.file.clone())).collect();
+        lock(&self.plan.rivals).is_none().then_some(all)
+    }
+
+    /// The processes have their [`Self::descriptions`]. `take` makes a PID set a record lock by a descriptor.
+    ///
+    /// # Errors
+    /// The first one of `take`. The processes must not run then.
+    pub fn pass_record_locks<E>(&self, mut take: impl FnMut(i32, i32, Lock) -> Result<(), E>) -> Result<(), E> {
+        let planned = std::mem::take(&mut *lock(&self.plan.descriptors));
+        let mut take_all = |exclusive: bool| {
+            let locks = planned.iter().flat_map(|one| one.locks.iter().map(move |lock| (one, *lock)));
+            let mut wanted = locks.filter(|(_, lock)| is_of_process(lock) && is_exclusive(lock) == exclusive);
+            wanted.try_for_each(|(one, lock)| take(one.pid, one.fd, lock))
+        };
+        take_all(false)?;
+        self.held.connections().iter().for_each(|calls| calls.close());
+        take_all(true)
+    }
+
     fn replace_served(&self, frozen: &[(i32, i32)], visitors: &[(i32, Visitor)]) -> io::Result<()> {
         let open_twice = std::mem::take(&mut *lock(&self.plan.open_twice));
         for ((inner, outer), (_, visitor)) in frozen.iter().zip(visitors) {

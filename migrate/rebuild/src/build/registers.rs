@@ -1,0 +1,73 @@
+//! Converts the registers in the images to the forms of ptrace(2).
+
+use std::arch::x86_64::__cpuid_count;
+use std::sync::LazyLock;
+
+use anyhow::{Context, Result};
+use libc::user_regs_struct;
+use mosix_sys::sys;
+use prost::encoding::{decode_key, decode_varint};
+
+use crate::images::messages::Fpu;
+
+/// Register sets, from elf.h.
+const NT_PRFPREG: usize = 2;
+const NT_X86_XSTATE: usize = 0x202;
+/// Above the size of the XSAVE area with AMX.
+const MAX_AREA_BYTES: usize = 16 << 10;
+/// The offset of the bits that say which components of the area are in use.
+const IN_USE: usize = 512;
+const X87_AND_SSE: u64 = 0b11;
+const PROTECTION_KEYS: u64 = 1 << 9;
+/// AVX, and the three of AVX-512.
+const COMPONENTS: [u32; 4] = [2, 5, 6, 7];
+
+/// `user_x86_regs_entry` has the fields in the kernel's order. CRIU has already rewound an interrupted system call.
+pub(super) fn general(mut message: &[u8]) -> Result<user_regs_struct> {
+    let mut all = [0; 27];
+    while !message.is_empty() {
+        let ((tag, _), value) = (decode_key(&mut message)?, decode_varint(&mut message)?);
+        if let Some(register) = all.get_mut(tag as usize - 1) {
+            *register = value;
+        }
+    }
+    let [r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, _, rest @ ..] = all;
+    let ([rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs], orig_rax) = (rest, u64::MAX);
+    #[rustfmt::skip]
+    let registers = user_regs_struct {
+        r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, orig_rax, rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs,
+    };
+    Ok(registers)
+}
+
+/// Sets the floating-point and vector registers, which injected calls do not change.
+pub(super) fn set_fpu(tid: i32, fpu: &Fpu) -> Result<()> {
+    // A virtual machine traps CPUID.
+    static OFFSETS: LazyLock<[usize; 4]> = LazyLock::new(|| COMPONENTS.map(|component| __cpuid_count(0xd, component).ebx as usize));
+    let mut area = vec![0; MAX_AREA_BYTES];
+    let mut read = |kind| sys::register_set(tid, kind, &mut area).map(|length| (kind, length));
+    let (kind, length) = read(NT_X86_XSTATE).or_else(|_| read(NT_PRFPREG))?;
+    area.truncate(length);
+    let before = area.get(IN_USE..).and_then(<[u8]>::first_chunk).map(|bytes| u64::from_ne_bytes(*bytes));
+    let mut put = |at: usize, bytes: &[u8]| {
+        area.get_mut(at..at + bytes.len()).map(|place| place.copy_from_slice(bytes)).context("its registers do not fit this CPU")
+    };
+    let narrow = |words: &[u32]| words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>();
+    let wide = |words: &[u64]| words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>();
+    // The layout of FXSAVE.
+    put(0, &[fpu.control, fpu.status, fpu.tags, fpu.opcode].map(|word| (word as u16).to_ne_bytes()).concat())?;
+    put(8, &[wide(&[fpu.instruction, fpu.operand]), narrow(&[fpu.mxcsr])].concat())?;
+    put(32, &[narrow(&fpu.x87), narrow(&fpu.xmm)].concat())?;
+    if let Some(before) = before {
+        let (xsave, mut in_use) = (&fpu.xsave, before & PROTECTION_KEYS | X87_AND_SSE);
+        let contents = [narrow(&xsave.ymm_upper), wide(&xsave.opmask), wide(&xsave.zmm_upper), wide(&xsave.zmm_high)];
+        for ((component, offset), bytes) in COMPONENTS.into_iter().zip(*OFFSETS).zip(contents) {
+            if xsave.in_use >> component & 1 == 1 && bytes.iter().any(|byte| *byte != 0) {
+                put(offset, &bytes)?;
+                in_use |= 1 << component;
+            }
+        }
+        put(IN_USE, &in_use.to_ne_bytes())?;
+    }
+    sys::set_register_set(tid, kind, &area).context("cannot set its vector registers")
+}

@@ -1,0 +1,104 @@
+//! Refuses processes that have state which their stubs cannot be given.
+
+use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use mosix_criu::images::PAGE_BYTES;
+use mosix_criu::images::file::Kind;
+use mosix_criu::images::messages::PstreeItem;
+use mosix_criu::images::pagemap::INHERIT;
+use mosix_protocol::agent::Carried;
+use mosix_protocol::local::MoveError;
+use mosix_sys::procfs::{self, Stat};
+
+use crate::build::RESERVED;
+use crate::images::messages::{Credentials, Thread};
+use crate::images::{Process, Tree, records, status};
+
+/// Most memory that children may still share with their parents. Each gets its own copy, during the downtime.
+const MAX_FORKED_BYTES: u64 = 256 << 20;
+/// In the image directory: TCP connections that a holder has accepted for a recalled process.
+const BACKLOG: &str = "backlog";
+
+/// What the images alone tell.
+pub(crate) fn tree(tree: &Tree, dir: &Path, carried: &Carried) -> Result<()> {
+    let has_backlog = !carried.callers.is_empty() || dir.join(BACKLOG).exists();
+    ensure!(!has_backlog, MoveError::transient("it has connections that it has not accepted yet"));
+    ensure!(records::<()>(&dir.join("remap-fpath.img"), Kind::RemapPath)?.is_empty(), "it uses a deleted directory or special file");
+    let tables: BTreeSet<u32> = tree.processes.iter().map(|process| process.ids.files_id).collect();
+    ensure!(tables.len() == tree.processes.len(), "its processes share a file descriptor table");
+    let forked_bytes = tree.processes.iter().map(|process| process.pages.count(INHERIT)).sum::<u64>() * PAGE_BYTES;
+    ensure!(forked_bytes <= MAX_FORKED_BYTES, "its processes share {} MiB since a fork, which would be duplicated", forked_bytes >> 20);
+    for vma in tree.processes.iter().flat_map(Process::mappings) {
+        use status::{ANON_PRIVATE, ANON_SHARED, FILE, HEAP, MEMFD, REGULAR, STACK, URING};
+        let is_known = vma.status & !(REGULAR | STACK | HEAP | FILE | ANON_SHARED | ANON_PRIVATE | MEMFD | URING) == 0;
+        ensure!(is_known, "it has a special mapping at {:#x}, such as that of io_setup(2)", vma.start);
+        ensure!(vma.end <= RESERVED.start || vma.start >= RESERVED.end, "it has memory at {:#x}, which its stub needs", RESERVED.start);
+    }
+    Ok(())
+}
+
+/// Compares a process with its stub.
+pub(crate) fn stub(tree: &Tree, process: &Process) -> Result<()> {
+    let pid = process.pid;
+    family(tree, &process.item)?;
+    let status = procfs::leader_text(pid, "status")?;
+    let filters: usize = procfs::number(&status, "Seccomp_filters").unwrap_or(0);
+    let mode: u32 = procfs::number(&status, "Seccomp").unwrap_or(0);
+    for thread in process.cores().map(|core| &core.thread) {
+        ensure!(has_credentials(&status, &thread.credentials), "process {pid} has changed its user, groups or capabilities");
+        ensure!((thread.seccomp_mode, filters_of(tree, thread)) == (mode, filters), "process {pid} has a new seccomp filter");
+    }
+    let root = std::fs::read_link(format!("/proc/{pid}/root"))?;
+    ensure!(tree.regular(process.fs.root)?.name == root.as_os_str().as_bytes(), "process {pid} has changed its root directory");
+    Ok(())
+}
+
+/// Within the group, a stub must have the parent, process group and session of its process. Relatives outside it are those of the stub.
+pub(crate) fn family(tree: &Tree, item: &PstreeItem) -> Result<()> {
+    let pid = item.pid.cast_signed();
+    let stat = Stat::of_thread(pid, pid).with_context(|| MoveError::transient(format!("process {pid} has no stub")))?;
+    let member = |pid: i32| tree.process(pid).map(|process| process.pid);
+    let is_same = |wanted: u32, found: Option<i32>| member(wanted.cast_signed()) == found.and_then(member);
+    // The shell may put the first process into a process group after it has left.
+    let is_same_group = is_same(item.pgid, stat.pgid()) || item.ppid == 0 && item.pgid != item.pid;
+    ensure!(
+        is_same(item.ppid, stat.ppid()) && is_same_group && is_same(item.sid, stat.session()),
+        "the stub of process {pid} has another parent, process group or session"
+    );
+    Ok(())
+}
+
+fn filters_of(tree: &Tree, thread: &Thread) -> usize {
+    let (all, newest) = (&tree.filters.all, (thread.seccomp_mode == libc::SECCOMP_MODE_FILTER).then_some(thread.filter));
+    std::iter::successors(newest, |index| all.get(*index as usize)?.previous).take(all.len()).count()
+}
+
+fn has_credentials(status: &str, wanted: &Credentials) -> bool {
+    let ids = |name| procfs::list(procfs::field(status, name).unwrap_or_default()).collect::<Vec<u32>>();
+    let bits = |words: &[u32]| words.iter().rev().fold(0, |all: u64, word| all << 32 | u64::from(*word));
+    let Credentials { inheritable, permitted, effective, bounding, ambient, .. } = wanted;
+    let sets = [("CapInh", inheritable), ("CapPrm", permitted), ("CapEff", effective), ("CapBnd", bounding), ("CapAmb", ambient)];
+    ids("Uid") == [wanted.uid, wanted.euid, wanted.suid, wanted.fsuid]
+        && ids("Gid") == [wanted.gid, wanted.egid, wanted.sgid, wanted.fsgid]
+        && ids("Groups") == wanted.groups
+        && sets.iter().all(|(name, set)| procfs::hex(status, name) == Some(bits(set)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_that_has_dropped_any_privilege_differs_from_its_stub() {
+        let status =
+            "Uid:\t0\t0\t0\t0\nGid:\t0\t0\t0\t0\nGroups:\t4 \nCapInh:\t0\nCapPrm:\t100000003\nCapEff:\t0\nCapBnd:\t0\nCapAmb:\t0\n";
+        let same = Credentials { groups: vec![4], permitted: vec![3, 1], ..Credentials::default() };
+        assert!(has_credentials(status, &same));
+        assert!(!has_credentials(status, &Credentials { fsuid: 7, ..same.clone() }));
+        assert!(!has_credentials(status, &Credentials { groups: Vec::new(), ..same.clone() }));
+        assert!(!has_credentials(status, &Credentials { permitted: vec![3, 0], ..same }));
+    }
+}
