@@ -538,7 +538,7 @@ fn start(lab: &Lab, node: &Node, dir: &Path, spec: &ClusterSpec, program: &Path,
 fn launch(node: &Node, program: &Path, config: &Path, log: &Path, is_throttled: bool) -> Result<Child> {
     let file = File::options().create(true).append(true).open(log).map_err(failed("opening a log"))?;
     let argv = [program.as_os_str().to_owned(), "--config".into(), config.as_os_str().to_owned()];
-    Ok(node.spawn(Exec::new(argv).throttled(is_throttled).stderr(file))?)
+    Ok(node.spawn(Exec::new(argv).env("STATE_DIRECTORY", config.with_extension("disk")).throttled(is_throttled).stderr(file))?)
 }
 
 /// A configuration with the settings that are for this node.

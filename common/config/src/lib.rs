@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use guests::Guests;
 pub use places::CgroupRoots;
 pub use sections::{
-    Checkpoints, Events, Files, Measuring, Metrics, Moving, NodeConfig, PolicyConfig, Programs, Timing, Track, Trusted, Watch,
+    Checkpoints, Events, Files, Jobs, Measuring, Metrics, Moving, NodeConfig, PolicyConfig, Programs, Timing, Track, Trusted, Watch,
 };
 
 /// The configuration file. Unknown keys are errors, so that `--check-config` finds misspelt ones.
@@ -69,6 +69,9 @@ pub struct Config {
     /// Processes that are saved again and again.
     #[serde(default)]
     pub checkpoints: Checkpoints,
+    /// Jobs that are parked or handed over.
+    #[serde(default)]
+    pub jobs: Jobs,
     /// Counters for Prometheus and its like.
     #[serde(default)]
     pub metrics: Metrics,

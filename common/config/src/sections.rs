@@ -310,6 +310,26 @@ impl Default for Checkpoints {
     }
 }
 
+/// Jobs that are parked or handed over.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Jobs {
+    /// They are stored in its subdirectory with this node's name; absent: `jobs` in `$STATE_DIRECTORY` or `/var/lib/mosix`.
+    pub dir: Option<PathBuf>,
+    /// Accept handovers.
+    pub accept: bool,
+    /// A job waits when so much of its output has not been read.
+    pub output_mib: u32,
+    /// A job's output and status are kept for so long after its end.
+    pub keep_days: u32,
+}
+
+impl Default for Jobs {
+    fn default() -> Self {
+        Self { dir: None, accept: true, output_mib: 256, keep_days: 30 }
+    }
+}
+
 /// Counters and a page over HTTP.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]

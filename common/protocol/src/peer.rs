@@ -63,6 +63,7 @@
 //! * *Affinities* (`Opening::Affinities`): home tells a holder what users want of the place of its guests. The answer is `true`. Older nodes
 //!   do not answer.
 //! * *Compatibility check* (`Opening::Pair`): finds incompatibilities between the two nodes.
+//! * *Jobs* (`Opening::Jobs`): a call of `mosixctl` about jobs, or a handover. `mosixd`'s module `jobs::peers` describes the stream.
 //! * *Checkpoint* (`Opening::Checkpoint`): home keeps a checkpoint on another node, too. `mosixd`'s module `checkpoints::copies` describes the stream.
 //!
 //! # Freezing a guest for a hop

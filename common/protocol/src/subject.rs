@@ -47,6 +47,7 @@ impl Subject {
             | Opening::Sees(_)
             | Opening::Affinities(_)
             | Opening::Checkpoint
+            | Opening::Jobs
             | Opening::Relayed { .. } => return None,
         };
         Some(Self::Group(group))

@@ -29,7 +29,7 @@ pub const CRIU_LINK: &str = "criu";
 pub const VERSION: u32 = 1;
 
 /// A saved process, with all that descended from it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// [`VERSION`].
     pub version: u32,
@@ -72,7 +72,8 @@ pub struct SavedFile {
     pub bytes: u64,
 }
 
-mod any_path {
+/// A path in JSON, for `#[serde(with)]`.
+pub mod any_path {
     use std::ffi::OsString;
     use std::os::unix::ffi::{OsStrExt, OsStringExt};
     use std::path::{Path, PathBuf};
@@ -86,11 +87,13 @@ mod any_path {
         Bytes(Vec<u8>),
     }
 
-    pub(super) fn serialize<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+    /// As a string, or as an array of bytes if it is not UTF-8.
+    pub fn serialize<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
         path.to_str().map_or_else(|| Name::Bytes(path.as_os_str().as_bytes().to_vec()), |text| Name::Text(text.to_owned())).serialize(to)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
+    /// From either form.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
         Ok(match Name::deserialize(from)? {
             Name::Text(text) => text.into(),
             Name::Bytes(bytes) => OsString::from_vec(bytes).into(),

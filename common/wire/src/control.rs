@@ -19,6 +19,13 @@ pub const MAX_LINE_BYTES: usize = 16 << 20;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
 pub enum Request {
+    /// A call about jobs, to any node.
+    Jobs {
+        /// `None`: this one.
+        node: Option<String>,
+        /// What is wanted.
+        call: crate::jobs::Call,
+    },
     /// The cluster as this node sees it.
     Status,
     /// The processes of this home: those away, and those that run here and want a CPU. `all` lists every local process.
@@ -144,6 +151,11 @@ pub enum Stance {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "snake_case")]
 pub enum Reply {
+    /// To [`Request::Jobs`].
+    Jobs {
+        /// What the node has answered.
+        answer: crate::jobs::Answer,
+    },
     /// To `Status`.
     Status(Status),
     /// To `Ps`.

@@ -12,7 +12,7 @@
 //! * [`frame`] sends typed messages and raw chunks over such a connection (or over any byte stream).
 //! * [`gossip`] seals and opens the single datagrams of the load gossip.
 //! * [`control`] is the protocol between `mosixctl` and its own node's daemon, [`rules`] what users want by it, [`events`] what the daemon has recorded,
-//!   [`metrics`] what its counters mean.
+//!   [`metrics`] what its counters mean, [`jobs`] the calls about parked and handed-over jobs.
 //! * [`view`] is what `mosixctl top` and the daemon's page show, [`recording`] plays what was recorded of it.
 //! * [`older`] recognises the failures that older releases report as text only.
 //! * [`words`] and [`format`] put events and figures in words.
@@ -28,6 +28,7 @@ pub mod events;
 pub mod format;
 pub mod frame;
 pub mod gossip;
+pub mod jobs;
 pub mod join;
 pub mod metrics;
 pub mod older;

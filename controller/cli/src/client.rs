@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request};
+use mosix_wire::jobs::{Action, Call};
 use mosix_wire::older;
 
 use crate::format::clean;
@@ -20,6 +21,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A move reports its stages, but sending many gigabytes is one of them. A new daemon waits for moves to end.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// All memory of a job, or its directories, are written to disk, sent and read again.
+const DISK_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// How often something is asked for after a passing refusal, and the shortest pause before.
 pub(crate) const MOST_TRIES: u32 = 10;
@@ -135,7 +139,10 @@ impl Client {
             | Request::SetCheckpoints(_)
             | Request::Renew
             | Request::Leave { .. } => MOVE_TIMEOUT,
-            Request::Doctor | Request::Pairs { .. } => CHECK_TIMEOUT,
+            Request::Jobs {
+                call: Call::Save { .. } | Call::About { action: Action::Resume { .. } | Action::Fetch { .. }, .. }, ..
+            } => DISK_TIMEOUT,
+            Request::Doctor | Request::Pairs { .. } | Request::Jobs { .. } => CHECK_TIMEOUT,
             _ => ANSWER_TIMEOUT,
         };
         stream.set_read_timeout(Some(self.patience.unwrap_or(usual))).context("cannot limit the wait for an answer")?;

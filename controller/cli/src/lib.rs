@@ -13,12 +13,13 @@ mod cluster;
 mod complete;
 mod events;
 mod explain;
+mod jobs;
 mod join;
 mod leave;
 mod machine;
+mod node;
 mod output;
 mod restore;
-mod rights;
 mod rules;
 mod run;
 mod setup;
@@ -32,7 +33,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum, ValueHint};
-use mosix_wire::control::{Check, Reply, Request, Stance};
+use mosix_wire::control::{Check, Reply, Request};
 use mosix_wire::format;
 use mosix_wire::rules::RuleKind;
 
@@ -47,7 +48,7 @@ const EXIT_CODES: &str = "\
 Commands can be shortened as long as they are unique: `mosixctl ex 4711`.
 
 Exit codes: 0 done, 1 refused or failed (standard error says why), 2 wrong usage.
-`run` and `restore` exit with the program's status, or 128 + signal if it was killed; `run`: 126 or 127 if it cannot start.";
+`run`, `restore`, `wait` and `attach` exit with the program's status, or 128 + signal if it was killed; `run`: 126 or 127 if it cannot start.";
 
 #[derive(Debug, Parser)]
 #[command(name = "mosixctl", version, about = "Show and control the MOSIX cluster from this node")]
@@ -63,6 +64,7 @@ struct Arguments {
     command: Command,
 }
 
+// The aliases are abbreviations that scripts may use, and that newer commands would make ambiguous.
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Show the nodes: load, memory, guests
@@ -96,6 +98,7 @@ enum Command {
     /// Keep processes off a node; those already there leave
     ///
     /// A process leaves for any node on which it is not ten times slower.
+    #[command(alias = "a")]
     Avoid(rules::WhoAndNodes),
     /// Keep processes together on one node
     ///
@@ -132,6 +135,7 @@ enum Command {
     ///
     /// Saved programs and libraries that have since changed are kept in `/var/tmp/mosix-restored-*` while the command runs. It uses the
     /// CRIU of the local `mosixd`, else the one that saved the process, else one on `PATH`.
+    #[command(alias = "res")]
     Restore(restore::Options),
     /// Show this node's event log: moves and their reasons, refusals, node changes
     Events(events::Options),
@@ -183,13 +187,11 @@ enum Command {
         /// New state; it lasts until the machine reboots
         state: Switch,
     },
-    /// Open this node to guests, evict them, or drain the node (root)
-    // Scripts may use this abbreviation, which `nproc` would make ambiguous.
+    /// Open a node to guests, evict them, or drain the node (root)
     #[command(alias = "n")]
-    Node {
-        /// New state; it lasts until the machine reboots
-        stance: Wanted,
-    },
+    Node(node::Options),
+    #[command(flatten)]
+    Jobs(jobs::Command),
     /// Restart the daemon with the installed program and configuration; processes keep running (root)
     Renew,
     /// Show the counters and the load of this node
@@ -208,8 +210,10 @@ enum Command {
         node: Option<String>,
     },
     /// Make this machine a member of a cluster
+    #[command(aliases = ["j", "jo"])]
     Join(join::Options),
     /// Remove this node from its cluster; processes keep running
+    #[command(alias = "l")]
     Leave(leave::Options),
     /// Create a cluster and manage its members
     #[command(subcommand)]
@@ -226,27 +230,6 @@ enum Switch {
     Off,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Wanted {
-    /// Accept guests
-    Open,
-    /// Send guests away, and accept no more
-    Evict,
-    /// Send all movable processes away, and accept no guests
-    Drain,
-}
-
-impl Wanted {
-    /// For the request, and in words.
-    fn told(self) -> (Stance, &'static str) {
-        match self {
-            Self::Open => (Stance::Open, "this node takes guests"),
-            Self::Evict => (Stance::Evict, "evicting guests from this node; `mosixctl guests` lists the remaining ones"),
-            Self::Drain => (Stance::Drain, "moving all movable processes off this node; `mosixctl ps` lists the remaining ones"),
-        }
-    }
-}
-
 /// The command line's definition, from which also manual pages and completions are made (`examples/manual.rs`).
 pub fn command() -> clap::Command {
     Arguments::command()
@@ -254,6 +237,10 @@ pub fn command() -> clap::Command {
 
 /// The program.
 pub fn main() -> ExitCode {
+    if std::env::args_os().skip(1).eq([mosix_keeper::ARGUMENT]) {
+        mosix_keeper::run_task();
+        return ExitCode::SUCCESS;
+    }
     // Does not return if a shell asks for completions.
     clap_complete::CompleteEnv::with_factory(command).var(complete::VARIABLE).complete();
     let arguments = Arguments::parse();
@@ -307,10 +294,8 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
             let text = "the daemon now runs with the installed program and configuration\n".to_owned();
             order(&client, &Request::Renew, output, &serde_json::json!({ "renewed": true }), text)?;
         }
-        Command::Node { stance } => {
-            let (stance, words) = stance.told();
-            order(&client, &Request::Stance { stance }, output, &serde_json::json!({ "stance": stance }), format!("{words}\n"))?;
-        }
+        Command::Node(options) => return node::execute(&options, &client, output),
+        Command::Jobs(command) => return jobs::execute(command, &client, output),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -8,6 +8,7 @@ use anyhow::Result;
 use mosix_scheduler::{Node, Orders, Scheduler};
 
 use crate::checkpoints::Checkpoints;
+use crate::jobs::Jobs;
 use crate::membership::Membership;
 use crate::older::OldDaemons;
 use crate::orders;
@@ -30,6 +31,7 @@ pub(crate) struct Daemon {
     pub(crate) rules: Rc<Rules>,
     /// Processes that are saved again and again.
     pub(crate) checkpoints: Rc<Checkpoints>,
+    pub(crate) jobs: Rc<Jobs>,
     pub(crate) membership: Rc<Membership>,
     /// Checks of this node with others.
     pub(crate) pairs: Rc<Pairs>,
@@ -43,9 +45,12 @@ impl Daemon {
         let recorder = Rc::new(Recorder::open(&node.config));
         let shims = Rc::new(Shims::new(node.clone(), older.clone()));
         let scheduler = Rc::new(Scheduler::new(node.clone(), shims.clone(), recorder.clone(), orders)?);
+        let rules = Rc::new(Rules::open(&scheduler, &shims, &recorder, orders.stance));
+        let checkpoints = Rc::new(Checkpoints::open(&scheduler, &shims));
         Ok(Self {
-            rules: Rc::new(Rules::open(&scheduler, &shims, &recorder, orders.stance)),
-            checkpoints: Rc::new(Checkpoints::open(&scheduler, &shims)),
+            jobs: Rc::new(Jobs::new(&scheduler, &shims, &rules, &checkpoints)),
+            rules,
+            checkpoints,
             membership: Rc::new(Membership::new(&scheduler, &shims)),
             pairs: Rc::new(Pairs::new(&scheduler)),
             usage: Rc::new(Usage::new(&node.config)),

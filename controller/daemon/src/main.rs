@@ -8,6 +8,7 @@
 //! | [`control`], [`page`], [`metrics`] | answers `mosixctl`, browsers and Prometheus |
 //! | [`link`] | connections to the shims; hands what they tell to those whom it concerns |
 //! | [`daemon`] | all parts below, put together |
+//! | [`jobs`] | parks, resumes and hands over jobs |
 //! | [`checkpoints`] | processes that are saved again and again |
 //! | [`membership`], [`pairs`] | who is in the cluster, and what does not fit between two nodes |
 //! | [`usage`] | shows CPU time and memory of processes that are away to `top` and `ps` |
@@ -24,6 +25,7 @@ mod checkpoints;
 mod control;
 mod daemon;
 mod http;
+mod jobs;
 mod link;
 mod membership;
 mod metrics;
@@ -31,6 +33,7 @@ mod older;
 mod orders;
 mod page;
 mod pairs;
+mod peer_stream;
 mod recorder;
 mod renewal;
 mod rules;
@@ -162,6 +165,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
     link::keep(&link, shims).await;
     spawn_local(membership::watch(daemon.membership.clone()));
     spawn_local(control::serve(daemon.clone(), control));
+    spawn_local(jobs::upkeep::run(daemon.jobs.clone()));
     service::is_up();
     daemon.recorder.note(What::Started { version: env!("CARGO_PKG_VERSION").to_owned() });
     let replaced = daemon.clone();

@@ -53,3 +53,9 @@ mod tests {
         assert!(unit.lines().any(|line| line.starts_with("ExecStop=") && line.contains("kill -WINCH \"$MAINPID\"")));
     }
 }
+
+/// Beside this program, or where the packages have it.
+pub(crate) fn mosixctl() -> PathBuf {
+    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join("mosixctl")));
+    beside.filter(|path| path.is_file()).unwrap_or_else(|| "mosixctl".into())
+}

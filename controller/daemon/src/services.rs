@@ -18,7 +18,7 @@ use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::daemon::Daemon;
 use crate::page::Page;
-use crate::{checkpoints, http, membership, metrics, pairs, rules};
+use crate::{checkpoints, control, http, membership, metrics, pairs, rules};
 
 /// Begins with all of it.
 ///
@@ -113,6 +113,7 @@ async fn answer_one(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
         Opening::Membership(notice) => membership::hear(&daemon.membership, &peer, *notice, stream).await,
         Opening::Pair => pairs::answer(&daemon.pairs, &peer, stream).await,
         Opening::Checkpoint => checkpoints::take(&daemon.node, &peer, stream).await,
+        Opening::Jobs => control::answer_peer(daemon, &peer.name, stream).await,
         Opening::Affinities(list) => {
             rules::hear(&daemon.rules, peer.id, list);
             frame::write_frame(&mut stream, &true).await?;

@@ -98,6 +98,8 @@ pub(crate) struct Shims {
     starting: RefCell<BTreeSet<i32>>,
     started: Notify,
     last_id: Cell<u64>,
+    /// These processes and their descendants can only move home.
+    pub(crate) pinned: RefCell<BTreeSet<i32>>,
     /// No process moves any more.
     pub(crate) is_stopping: Cell<bool>,
 }
@@ -109,6 +111,9 @@ impl Migrator for Shims {
             let Some(shim) = self.carrier(pid).await else {
                 return Err(MoveError::transient("mosix-shim is starting; try again in a moment"));
             };
+            if target != self.node.id() && self.is_pinned(pid) {
+                return Err(MoveError::transient("its job is being parked or handed over"));
+            }
             let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
             self.migrations.borrow_mut().insert(id, PendingMove { pid, progress, reply, shim: shim.clone() });
             shim.tell(ToShim::Migrate { id, pid, target, request, work_s, lag_s });
@@ -168,6 +173,7 @@ impl Shims {
             starting: RefCell::default(),
             started: Notify::default(),
             last_id: Cell::default(),
+            pinned: RefCell::default(),
             is_stopping: Cell::default(),
         }
     }
@@ -176,6 +182,12 @@ impl Shims {
     pub(crate) fn owner(&self, pid: i32) -> Option<u32> {
         let moved = self.processes().get(&pid).map(|process| process.uid);
         moved.or_else(|| process::uid(pid))
+    }
+
+    fn is_pinned(&self, pid: i32) -> bool {
+        let pinned = self.pinned.borrow();
+        !pinned.is_empty()
+            && std::iter::successors(Some(pid), |pid| mosix_eligibility::judging::parent_of(*pid)).any(|above| pinned.contains(&above))
     }
 
     /// All shims.

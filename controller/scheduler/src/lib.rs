@@ -118,7 +118,7 @@ pub struct Scheduler {
     /// Parameters of the policy.
     pub params: Params,
     /// Features of this node's CPUs.
-    pub(crate) features: Features,
+    pub features: Features,
     balance: Cell<Balancing>,
     measured: Measured,
     peers: Peers,

@@ -18,6 +18,9 @@ use crate::images::partial::PartialCalls;
 use crate::swrk::{CriuError, Reply, Stage};
 use crate::{Criu, DumpOptions, DumpRequest};
 
+/// Start of the name of the cgroup in which a job is frozen while it is parked or handed over.
+pub const JOB_PREFIX: &str = "mosix-saving-";
+
 /// Extended attribute of a freezer's folder: see [`Freezer::set_committed`].
 const COMMITTED: &str = "user.mosix.committed";
 

@@ -90,6 +90,20 @@ pub fn judge_held(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result
     })
 }
 
+/// Judges the trees of a job as one group. If it `is_held`, our CRIU traces it.
+///
+/// # Errors
+/// As [`judge_process`].
+pub fn judge_job(first: i32, others: &[i32], is_held: bool) -> Result<(Plan, Group), JudgeError> {
+    let mut group = facts::collect_trees(first, others, is_our_process)?;
+    forget_our_own(&mut group, &BTreeSet::new(), false);
+    if is_held {
+        ignore_tracer(&mut group);
+    }
+    let obstacle = if is_held { passed_descriptor(&group) } else { obstacle(&group) };
+    conclude(group, &Own::collect(&[])?, &[], obstacle)
+}
+
 fn ignore_tracer(group: &mut Group) {
     for member in group.members_mut() {
         member.state = if member.state == 't' { 'S' } else { member.state };
@@ -177,9 +191,14 @@ fn judge_once(
     leave_out_stubs(&mut group, stubs);
     forget_our_own(&mut group, stubs, is_guest);
     let obstacle = but(&mut group);
+    conclude(group, own, before, obstacle).map(|(plan, group)| (plan, group.root))
+}
+
+fn conclude(group: Group, own: &Own, before: &[Channel], obstacle: Option<String>) -> Result<(Plan, Group), JudgeError> {
+    let pid = group.root.pid;
     match judge_again(&group, own, before) {
         Verdict::Movable(plan) => match obstacle {
-            None => Ok((plan, group.root)),
+            None => Ok((plan, group)),
             Some(reasons) => {
                 Err(JudgeError::Stays { pid, program: group.root.comm, reasons, is_bound: false, is_brief: false, is_transient: true })
             }

@@ -248,9 +248,12 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             None => Ok(()),
         },
         Opening::Tunnel { stamp } => mosix_holder::connect_tunnel(host, stamp, &peer, stream).await,
-        opening @ (Opening::Record | Opening::Membership(_) | Opening::Pair | Opening::Affinities(_) | Opening::Checkpoint) => {
-            forward_to_daemon(&host.node, stream, peer, opening).await
-        }
+        opening @ (Opening::Record
+        | Opening::Membership(_)
+        | Opening::Pair
+        | Opening::Affinities(_)
+        | Opening::Checkpoint
+        | Opening::Jobs) => forward_to_daemon(&host.node, stream, peer, opening).await,
         Opening::Relayed { .. } => bail!("the connection was relayed twice"),
     }
 }

@@ -18,6 +18,7 @@
 //! handles memory is its [`Precopy`]. If one of the two does not support page transfer, the images contain the memory, and all of it is
 //! sent in the blackout.
 
+pub mod checkpoint;
 mod clock;
 mod cpu_limit;
 mod descriptors;
@@ -26,6 +27,7 @@ pub mod failure;
 pub mod files;
 pub mod follow;
 pub mod haste;
+mod live_state;
 pub mod members;
 pub mod page_target;
 mod precopy;

@@ -11,14 +11,11 @@ use std::thread::{Builder, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::members::with_orphans;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use mosix_attributes::carried::Group;
-use mosix_attributes::oom::{self, OwnScores};
 use mosix_config::Moving;
 use mosix_criu::images::processes_in;
-use mosix_criu::images::restarts::Restarts;
 use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
-use mosix_eligibility::eligible::restraints;
 use mosix_files::trees::{nameless, reopened};
 use mosix_model::Urgency;
 use mosix_pages::precopy::{self, Goal, Reason, Step};
@@ -27,16 +24,15 @@ use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
 use mosix_protocol::agent::{Carried, Placed};
 use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Trusted;
-use mosix_stub::stub_image::is_stub;
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::hold::Hold;
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::control::{Downtime, MemoryMode, Round};
 
-use super::cpu_limit::CpuLimited;
 use super::descriptors::RaisedLimits;
 use super::dump_inputs::{DumpInputs, check_mappings_of};
 use super::haste::Haste;
+use super::live_state::{LiveState, inspect_running, prepare_partial_calls};
 use super::{Form, Precopy, files, follow, remote_flush};
 
 /// Size of the send buffer: one TLS record and one system call carry many small frames.
@@ -250,8 +246,8 @@ fn send_images(
     dump(dumper, (pid, dir), &options(), |stage| match stage {
         DumpStage::Ready => {
             check.beforehand()?;
-            let (pids, found) = inspect_running(pid, attributes)?;
-            live_state = found;
+            let pids = with_orphans(pid)?;
+            live_state = inspect_running(&pids, attributes)?;
             pids.into_iter().try_for_each(check_mappings_of)
         }
         DumpStage::Quiet => check.before().map(|()| attributes.refuse_changes()),
@@ -297,57 +293,6 @@ fn dump(
     dumped.map_err(|error| veto.unwrap_or(error))
 }
 
-/// Flushes written files while the process still runs, which leaves little of this for the blackout. Returns the process with all its
-/// descendants, and their state that can only be read while they run.
-///
-/// # Errors
-/// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
-fn inspect_running(pid: i32, attributes: &Group) -> Result<(Vec<i32>, LiveState)> {
-    let pids = with_orphans(pid)?;
-    mosix_files::check_mapped_locks(&pids)?;
-    prepare_partial_calls(&pids);
-    remote_flush::flush(&pids)?;
-    attributes.examine(&pids);
-    let live_state =
-        LiveState { limited: CpuLimited::among(&pids)?, restarts: Restarts::among(&pids), oom_scores: attributes.oom_scores() };
-    // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
-    let inside = attributes.ask(&pids);
-    if let Some(why) = inside.values().flat_map(restraints).next() {
-        bail!("{why}");
-    }
-    attributes.know(inside);
-    Ok((pids, live_state))
-}
-
-/// Gives the processes room for the code that completes system calls which the stop shortens.
-fn prepare_partial_calls(pids: &[i32]) {
-    for pid in pids.iter().filter(|pid| !is_stub(**pid)) {
-        // A process that cannot be visited has ended, or cannot be dumped either.
-        if let Err(error) = mosix_sys::partial::make_room(*pid) {
-            tracing::debug!("{error}");
-        }
-    }
-}
-
-/// State that the copies need and that can only be read while the processes run.
-#[derive(Default)]
-struct LiveState {
-    limited: CpuLimited,
-    restarts: Restarts,
-    oom_scores: OwnScores,
-}
-
-impl LiveState {
-    /// Stores the state in the image folder `dir`. The processes must be frozen.
-    fn update_images(&self, dir: &Path) -> Result<()> {
-        self.limited.update_images(dir)?;
-        if !self.oom_scores.is_empty() {
-            mosix_criu::images::oom::give_back(dir, oom::FIRST, |pid| self.oom_scores.of(pid))?;
-        }
-        self.restarts.store(dir).context("cannot store the interrupted system calls")
-    }
-}
-
 /// Tracking options. If CRIU cannot leave out shared memory, this stays in the images, and all of it is copied in the blackout.
 fn tracking_options(pages: &Pages) -> Options {
     let (is_patched, shared) = match pages.precopy {
@@ -365,7 +310,7 @@ fn tracking_options(pages: &Pages) -> Options {
 }
 
 /// Options common to all dumps.
-fn options() -> DumpOptions<'static> {
+pub(crate) fn options() -> DumpOptions<'static> {
     const { assert!(mosix_eligibility::eligible::MAX_DELETED_BYTES == GHOST_LIMIT_BYTES as u64) };
     DumpOptions { ghost_limit_bytes: Some(GHOST_LIMIT_BYTES), tcp_established: true, ..DumpOptions::default() }
 }
@@ -479,8 +424,8 @@ impl<'scope> Stages<'scope, '_> {
 
     /// The last round before the freeze. CRIU has been started and has not touched the process.
     fn last_round(&mut self, mut copying: Copying) -> Result<Copying> {
-        let (pids, live_state) = inspect_running(self.pid, self.attributes)?;
-        self.live_state = live_state;
+        let pids = with_orphans(self.pid)?;
+        self.live_state = inspect_running(&pids, self.attributes)?;
         copying.source.follow(&pids)?;
         if !copying.is_futile {
             copying.round(&mut self.record)?;

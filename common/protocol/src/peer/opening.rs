@@ -140,6 +140,8 @@ pub enum Opening {
         /// The guest's group and epoch.
         stamp: MigrationId,
     },
+    /// For `mosixd`: a call about jobs, or a handover.
+    Jobs,
 }
 
 /// Identifies a file and its state on all nodes that have it from the same file system.

@@ -3,7 +3,6 @@
 //! It needs no daemon: CRIU makes the process again as a child of this program. Who can write the images decides what runs as whom, so the folder must be root's.
 
 mod files;
-mod images;
 mod only_one;
 
 use std::fs;
@@ -17,10 +16,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueHint};
 use files::Changed;
-use images::Images;
 use mosix_attributes::{cpu_time, oom};
 use mosix_criu::images::descriptors_of;
 use mosix_criu::{Criu, Reply as Answer, RestoreOptions, RestoreRequest, Stage};
+use mosix_keeper::images::Images;
+use mosix_keeper::rights::Rights;
 use mosix_wire::checkpoint::{CRIU_LINK, Checkpoint, Intact, Manifest};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -33,7 +33,6 @@ use signal_hook::iterator::Signals;
 use crate::client::Client;
 use crate::format::clean;
 use crate::output::Output;
-use crate::rights::Rights;
 use crate::run;
 
 /// For CRIU to read the images. Many gigabytes take minutes.

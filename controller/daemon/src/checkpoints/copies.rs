@@ -10,7 +10,6 @@
 //! A header without files has the other node remove the folder. Messages are JSON. A node that does not know the question closes the connection.
 
 use std::path::{Component, Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_protocol::peer::Opening;
@@ -18,21 +17,14 @@ use mosix_scheduler::Node;
 use mosix_wire::checkpoint::{Checkpoint, Manifest, Plan, numbers};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::folder::{self, Bounds};
-
-/// Longest message: the names of 100,000 files.
-const MAX_MESSAGE_BYTES: usize = 8 << 20;
-/// Piece of a file.
-const PIECE_BYTES: usize = 256 << 10;
-/// A connection on which nothing moves for so long has failed; the other disk may be slow.
-const STALL: Duration = Duration::from_secs(60);
+use crate::peer_stream::{STALL, hear, is_name, pass, say};
 
 /// What is to come.
 #[derive(Debug, Serialize, Deserialize)]
@@ -132,7 +124,6 @@ fn prepare(header: Header, home: &str) -> (Header, Answer) {
     let making = || {
         let is_plain =
             |path: &Path| path.is_absolute() && path.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
-        let is_name = |name: &str| !name.is_empty() && !name.contains('/') && ![".", ".."].contains(&name);
         if !is_plain(&header.dir) || !header.files.iter().all(|(name, _)| is_name(name)) {
             bail!("invalid file names");
         }
@@ -177,29 +168,6 @@ async fn receive(header: &Header, stream: &mut (impl AsyncRead + Unpin)) -> Resu
         folder::remove_old(&dir, bounds, 0)
     });
     finishing.await?
-}
-
-async fn pass(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin), mut left: u64) -> Result<()> {
-    let mut piece = vec![0; PIECE_BYTES];
-    while left > 0 {
-        let most = PIECE_BYTES.min(usize::try_from(left).unwrap_or(PIECE_BYTES));
-        let length = timeout(STALL, from.read(&mut piece[..most])).await.context("timed out while reading")??;
-        if length == 0 {
-            bail!("{left} bytes are missing");
-        }
-        timeout(STALL, to.write_all(&piece[..length])).await.context("timed out while writing")??;
-        left -= length as u64;
-    }
-    Ok(())
-}
-
-async fn say(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<()> {
-    Ok(frame::write_frame(stream, &serde_json::to_string(message)?).await?)
-}
-
-async fn hear<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> Result<T> {
-    let text: String = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
-    Ok(serde_json::from_str(&text)?)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::rc::Rc;
 use std::time::Duration;
@@ -88,7 +88,7 @@ struct Restored {
 
 /// Has it made again, from its newest checkpoint that is not damaged.
 async fn restore(plan: &Plan, socket: &Path) -> Result<Restored> {
-    let mut command = Command::new(program());
+    let mut command = Command::new(crate::service::mosixctl());
     command
         .arg("--socket")
         .arg(socket)
@@ -122,10 +122,4 @@ async fn restore(plan: &Plan, socket: &Path) -> Result<Restored> {
     };
     std::thread::Builder::new().name("restored".into()).spawn(waiting).context("cannot start a thread")?;
     Ok(serde_json::from_str(&answer.await??)?)
-}
-
-/// Beside this one, or where the packages have it.
-fn program() -> PathBuf {
-    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join("mosixctl")));
-    beside.filter(|path| path.is_file()).unwrap_or_else(|| "mosixctl".into())
 }

@@ -3,6 +3,7 @@
 //! Peers are known by their credentials: root may do all, another user sees all and moves only their own processes.
 
 mod doctor;
+mod jobs;
 mod report;
 mod troubles;
 
@@ -12,6 +13,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+pub(crate) use jobs::answer_peer;
 use mosix_policy::Balancing;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_scheduler::birth::birthplace;
@@ -23,7 +25,7 @@ pub(crate) use report::{stats, view};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::daemon::Daemon;
 use crate::recorder::Found;
@@ -84,10 +86,9 @@ pub(crate) async fn serve(daemon: Rc<Daemon>, listener: UnixListener) {
             Ok((stream, _)) => {
                 let daemon = daemon.clone();
                 tokio::task::spawn_local(async move {
-                    if let Err(error) = client(&daemon, stream).await {
+                    if let Err(error) = client(&daemon, stream, permit).await {
                         tracing::debug!("control: {error:#}");
                     }
-                    drop(permit);
                 });
             }
             Err(error) => {
@@ -98,7 +99,7 @@ pub(crate) async fn serve(daemon: Rc<Daemon>, listener: UnixListener) {
     }
 }
 
-async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
+async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream, permit: OwnedSemaphorePermit) -> Result<()> {
     let client = stream.peer_cred()?;
     let (reader, mut writer) = stream.split();
     let mut line = Vec::new();
@@ -108,6 +109,8 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
     if matches!(request, Ok(Request::Renew)) && client.uid() == 0 {
         return renewal::renew(daemon, Some(stream)).await;
     }
+    // These wait for output, and have a bound of their own.
+    let _permit = (!matches!(request, Ok(Request::Jobs { .. }))).then_some(permit);
     let reply = match request {
         Ok(request) => answer(daemon, client, request, &mut writer).await,
         Err(error) => Err(anyhow!("not understood: {error}; are mosixctl and mosixd of the same version?")),
@@ -175,22 +178,8 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
             daemon.save_orders();
             Ok(Reply::Done)
         }
-        Request::Stance { stance } => {
-            if uid != 0 {
-                bail!("only root may open, evict or drain a node");
-            }
-            let new = match stance {
-                Stance::Open => mosix_policy::Stance::Open,
-                Stance::Evict => mosix_policy::Stance::Evict,
-                Stance::Drain => mosix_policy::Stance::Drain,
-            };
-            if rules::order(&daemon.rules, new) {
-                daemon.recorder.note(What::Stance { stance, uid });
-            }
-            daemon.save_orders();
-            daemon.scheduler.wake();
-            Ok(Reply::Done)
-        }
+        Request::Stance { stance } => set_stance(daemon, uid, stance).map(|()| Reply::Done),
+        Request::Jobs { node, call } => Ok(jobs::answer_client(daemon, client, node, call).await),
         Request::Rules => rules::list(&daemon.rules),
         Request::SetRule(order) => rules::set(&daemon.rules, uid, order).await,
         Request::RemoveRules { ids } => rules::remove(&daemon.rules, uid, &ids).await,
@@ -238,6 +227,26 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         }
         Request::Migrate { pid, target } => migrate(daemon, uid, pid, &target, writer).await,
     }
+}
+
+fn set_stance(daemon: &Daemon, uid: u32, stance: Stance) -> Result<()> {
+    if uid != 0 {
+        bail!("only root may open, evict or drain a node");
+    }
+    let new = match stance {
+        Stance::Open => mosix_policy::Stance::Open,
+        Stance::Evict => mosix_policy::Stance::Evict,
+        Stance::Drain => mosix_policy::Stance::Drain,
+    };
+    if rules::order(&daemon.rules, new) {
+        daemon.recorder.note(What::Stance { stance, uid });
+    }
+    daemon.save_orders();
+    daemon.scheduler.wake();
+    if stance == Stance::Open {
+        daemon.jobs.node_has_opened();
+    }
+    Ok(())
 }
 
 fn may_move(daemon: &Daemon, uid: u32, pid: i32) -> Result<()> {

@@ -197,7 +197,7 @@ struct Repeats {
 impl Repeats {
     /// How many were left out before this one; `None`: this one is, too.
     fn take(&mut self, rule: &str, pid: Option<i32>, now: Instant) -> Option<u32> {
-        if matches!(rule, "burst" | "lost" | "restored") {
+        if matches!(rule, "burst" | "job" | "lost" | "restored") {
             return Some(0);
         }
         // Refusals come in turn for all processes that could leave.

@@ -24,7 +24,7 @@ pub(crate) use commands::{bring, in_words, list, remove, set, set_terms, short};
 use members::Members;
 use mosix_policy::{Affinity, NodeId};
 use mosix_scheduler::{Node, Scheduler};
-pub(crate) use owner::order;
+pub(crate) use owner::{is_always_open, order};
 use store::Kept;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;

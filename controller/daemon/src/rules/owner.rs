@@ -77,14 +77,24 @@ pub(super) async fn run(rules: Rc<Rules>) {
     }
 }
 
+/// The hours for guests, and how long the console must have been idle.
+fn times(rules: &Rules) -> (Hours, Duration) {
+    let (kept, config) = (rules.kept.borrow(), &rules.node.config.guests);
+    let ordered = kept.guests.welcome.as_ref().and_then(|text| text.parse().ok());
+    let idle_min = kept.guests.idle_min.unwrap_or(config.idle_min);
+    (ordered.unwrap_or_else(|| config.welcome.clone()), Duration::from_secs(idle_min.saturating_mul(60)))
+}
+
+/// Whether guests are welcome now and at all times.
+pub(crate) fn is_always_open(rules: &Rules) -> bool {
+    let ((welcome, idle), any) = (times(rules), WeekMinute::new(0, 0, 0));
+    let has_room = limits(&rules.kept.borrow(), &rules.node.config).count > 0;
+    rules.ordered() == Stance::Open && has_room && idle.is_zero() && welcome.contain(any) && welcome.next_change(any).is_none()
+}
+
 /// Why no guests may be here, if they may not.
 fn find_reason(rules: &Rules, console: &mut Option<Option<Console>>, now: &Zoned) -> Option<String> {
-    let (welcome, idle) = {
-        let (kept, config) = (rules.kept.borrow(), &rules.node.config.guests);
-        let ordered = kept.guests.welcome.as_ref().and_then(|text| text.parse().ok());
-        let idle_min = kept.guests.idle_min.unwrap_or(config.idle_min);
-        (ordered.unwrap_or_else(|| config.welcome.clone()), Duration::from_secs(idle_min.saturating_mul(60)))
-    };
+    let (welcome, idle) = times(rules);
     if let Some(why) = is_late(&welcome, now) {
         return Some(why);
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::file::{Builder, Image, Kind};
@@ -40,14 +41,17 @@ pub fn programs(dir: &Path) -> Result<Vec<RegFile>, ImageError> {
 /// `files.img` cannot be read or written.
 pub fn replace(dir: &Path, others: &BTreeMap<u32, (PathBuf, u32)>) -> Result<(), ImageError> {
     use prost::Message;
+    /// Our CRIU refuses a private file whose owner is not the one in this field.
+    const OWNER: u32 = 1000;
     let path = dir.join("files.img");
     let (mut image, mut builder) = (Image::open(&path, Kind::Files)?, Builder::new(Kind::Files));
     while let Some(record) = image.raw_record()? {
         let changed = File::decode(record).ok().and_then(|file| {
             let (reg, (path, mode)) = (file.reg?, others.get(&file.id)?);
-            let reg = RegFile { name: path.as_os_str().as_bytes().to_vec(), mode: Some(*mode), ..reg };
+            let mut reg = RegFile { name: path.as_os_str().as_bytes().to_vec(), mode: Some(*mode), ..reg }.encode_to_vec();
+            path.metadata().iter().for_each(|found| prost::encoding::uint32::encode(OWNER, &found.uid(), &mut reg));
             // Of two values of a field the last one counts.
-            super::cores::change(record, super::external::REG, |old| Some([old, &reg.encode_to_vec()].concat()))
+            super::cores::change(record, super::external::REG, |old| Some([old, &reg].concat()))
         });
         builder.add_raw(changed.as_deref().unwrap_or(record));
     }

@@ -54,9 +54,14 @@ pub fn collect_group(pid: i32) -> Result<Group, FactsError> {
 
 /// The same. The descriptors of the processes that the caller is going to ignore need not be looked at.
 pub(crate) fn collect_group_ignoring(pid: i32, is_ignored: fn(i32) -> bool) -> Result<Group, FactsError> {
+    collect_trees(pid, &[], is_ignored)
+}
+
+/// The same with the trees of `siblings` as further members.
+pub(crate) fn collect_trees(pid: i32, siblings: &[i32], is_ignored: fn(i32) -> bool) -> Result<Group, FactsError> {
     let mut group = Group::of_one(alone(pid)?);
     let mut next = 0;
-    let mut waiting = group.root.children.clone();
+    let mut waiting = [&group.root.children, siblings].concat();
     loop {
         for child in std::mem::take(&mut waiting) {
             match alone(child) {

@@ -39,8 +39,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 pub use fingerprint::Fingerprint;
-pub(crate) use group::collect_group_ignoring;
 pub use group::{Group, MAX_MEMBERS, collect_group, descendants};
+pub(crate) use group::{collect_group_ignoring, collect_trees};
 pub use inet::{Flow, InetProtocol, InetSocket, Sockets};
 use mosix_sys::path_text::text_of;
 use mosix_sys::procfs;

@@ -87,7 +87,8 @@ impl BodyFreezer {
                 if membership.is_within(&self.dir) {
                     continue;
                 }
-                if self.roots.all().into_iter().any(|root| membership.is_within(root)) {
+                let is_saved = membership.watched().any(|dir| dir.to_string_lossy().contains(mosix_criu::freezer::JOB_PREFIX));
+                if is_saved || self.roots.all().into_iter().any(|root| membership.is_within(root)) {
                     bail!(MoveError::transient(format!("PID {pid} of the process tree is being moved separately; try again in a moment")));
                 }
                 let membership = membership.touched_by(touched.iter(), &Mounts::read());

@@ -10,27 +10,28 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 use nix::unistd::{Gid, Uid, User, getgrouplist};
 
-use crate::format::clean;
+use mosix_wire::format::clean;
 
 const READ: u32 = 4;
 const WRITE: u32 = 2;
 
 /// What a user may do with files.
 #[derive(Debug)]
-pub(crate) struct Rights {
+pub struct Rights {
     uid: u32,
     groups: Vec<u32>,
 }
 
 impl Rights {
-    pub(crate) fn of(uid: u32) -> Self {
+    /// With the groups that the user has now.
+    pub fn of(uid: u32) -> Self {
         let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
         let groups = user.and_then(|user| getgrouplist(&std::ffi::CString::new(user.name).ok()?, user.gid).ok());
         Self { uid, groups: groups.unwrap_or_default().into_iter().map(Gid::as_raw).collect() }
     }
 
     /// Fails if a process has a file that its user could not have opened. `descriptors` are those that it is to have: CRIU has others there until it runs.
-    pub(crate) fn expect(&self, pid: i32, descriptors: &[u32]) -> Result<()> {
+    pub fn expect(&self, pid: i32, descriptors: &[u32]) -> Result<()> {
         let opened = descriptors.iter().map(|number| PathBuf::from(format!("/proc/{pid}/fd/{number}")));
         let mapped = fs::read_dir(format!("/proc/{pid}/map_files")).into_iter().flatten().flatten().map(|link| link.path());
         if let Some(link) = opened.chain(mapped).find(|link| !self.allow_link(link)) {

@@ -22,20 +22,27 @@ const CLOCK_SLACK_S: f64 = 5.0;
 const REMAPS: &str = "remap-fpath.img";
 /// Where replaced libraries are kept while the process lives. A process with a deleted library could be neither moved nor saved.
 const COPIES_IN: &str = "/var/tmp";
+const COPIES_PREFIX: &str = "mosix-restored-";
+
+/// Whether this is the saved version of a program or library.
+pub(crate) fn is_copy(path: &Path) -> bool {
+    path.strip_prefix(COPIES_IN).is_ok_and(|rest| rest.as_os_str().as_encoded_bytes().starts_with(COPIES_PREFIX.as_bytes()))
+}
 
 /// The folders are removed when this is dropped.
-pub(super) struct Images {
-    pub(super) dir: TempDir,
+pub struct Images {
+    /// The images for CRIU.
+    pub dir: TempDir,
     /// The programs and libraries that have changed on this machine. The process gets copies of its own ones.
-    pub(super) replaced: Vec<PathBuf>,
+    pub replaced: Vec<PathBuf>,
     copies: Option<TempDir>,
     /// The deleted files of the process, until it has opened them.
-    pub(super) unnamed: Vec<File>,
+    pub unnamed: Vec<File>,
 }
 
 impl Images {
     /// Files are as large as they are now. CRIU makes a time namespace if there are clocks to set.
-    pub(super) fn prepare(dir: &Path, manifest: &Manifest) -> Result<Self> {
+    pub fn prepare(dir: &Path, manifest: &Manifest) -> Result<Self> {
         let new = tempfile::tempdir().context("cannot create a temporary directory")?;
         written::without_sizes(dir, new.path())?;
         for entry in fs::read_dir(dir)? {
@@ -58,7 +65,7 @@ impl Images {
         let mut others = BTreeMap::new();
         for file in mapped::programs(dir)? {
             let (name, path) = (format!("{MAPPED_PREFIX}{}", file.id), written::path_of(&file));
-            if manifest.contents.get(&name).is_none_or(|content| is_unchanged(&path, content, file.mode)) {
+            if manifest.contents.get(&name).is_none_or(|content| !is_copy(&path) && is_unchanged(&path, content, file.mode)) {
                 continue;
             }
             let copy = self.folder_for(file.id)?.join(path.file_name().unwrap_or(name.as_ref()));
@@ -76,7 +83,7 @@ impl Images {
     fn folder_for(&mut self, id: u32) -> std::io::Result<PathBuf> {
         let copies = match &self.copies {
             Some(copies) => copies,
-            None => self.copies.insert(tempfile::Builder::new().prefix("mosix-restored-").tempdir_in(COPIES_IN)?),
+            None => self.copies.insert(tempfile::Builder::new().prefix(COPIES_PREFIX).tempdir_in(COPIES_IN)?),
         };
         let folder = copies.path().join(id.to_string());
         fs::create_dir(&folder)?;

@@ -1,0 +1,240 @@
+//! `logs` and `attach`. The latter is also the *stand-in*: the program that replaces a saved process for which a parent waits.
+//!
+//! SIGHUP and SIGTERM end only this command, since a shutdown sends them to all processes.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
+use std::io::{ErrorKind, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitCode;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use mosix_wire::jobs::{Action, Answer, Bytes, Input, JobRow, JobState, Stream};
+use nix::libc::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
+use nix::poll::{PollFd, PollFlags, poll};
+use signal_hook::iterator::Signals;
+use signal_hook::low_level::{emulate_default_handler, raise};
+
+use super::Which;
+use super::remote::{self, Remote};
+use super::terminal::{Newlines, Terminal};
+use crate::client::Client;
+
+/// Ctrl-]
+const DETACH_KEY: u8 = 0x1d;
+/// No signal tells a running process that it has been put in the foreground.
+const POLL_MS: u8 = 200;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    which: Which,
+    /// Exit as the job's process with this PID does
+    #[arg(long, hide = true)]
+    stand_in: Option<i32>,
+    /// The streams that this stand-in relays, with their descriptors, in JSON
+    #[arg(long, hide = true)]
+    relay: Option<String>,
+    /// The process was stopped
+    #[arg(long, hide = true)]
+    stopped: bool,
+}
+
+/// Where the job's output goes.
+type Sinks = BTreeMap<Stream, File>;
+
+fn terminal() -> MutexGuard<'static, Terminal> {
+    static TERMINAL: LazyLock<Mutex<Terminal>> = LazyLock::new(Mutex::default);
+    TERMINAL.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn job_of_stand_in(pid: i32) -> Option<String> {
+    let (line, flag) = (mosix_sys::procfs::text(pid, "cmdline").ok()?, format!("--stand-in={pid}"));
+    line.split('\0').zip(line.split('\0').skip(1)).find(|(_, next)| *next == flag).map(|(name, _)| name.to_owned())
+}
+
+pub(super) fn token() -> u64 {
+    RandomState::new().hash_one(0)
+}
+
+fn duplicate(fd: i32) -> Result<File> {
+    Ok(mosix_sys::sys::fd_of(std::process::id().cast_signed(), fd)?.into())
+}
+
+fn sinks(fds: &[(Stream, i32)]) -> Result<Sinks> {
+    fds.iter().map(|(stream, fd)| Ok((*stream, duplicate(*fd)?))).collect()
+}
+
+const STANDARD: [(Stream, i32); 3] = [(Stream::Terminal, 1), (Stream::Stdout, 1), (Stream::Stderr, 2)];
+
+pub(super) fn logs(mut job: Remote, follows: bool) -> Result<()> {
+    match copy_output(&mut job, &sinks(&STANDARD)?, Some(0), follows) {
+        Err(error) if error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == ErrorKind::BrokenPipe) => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
+    let (mut job, root) = (options.which.find(client)?, options.stand_in);
+    job.exists = root.is_some();
+    let (outputs, inputs) = match (&options.relay, root) {
+        (Some(relay), _) => {
+            let fds: Vec<(Stream, i32)> = serde_json::from_str(relay)?;
+            if let Some((_, fd)) = fds.iter().find(|(stream, _)| *stream == Stream::Terminal).filter(|_| fds.iter().all(|(_, fd)| *fd != 2))
+            {
+                nix::unistd::dup2_stderr(duplicate(*fd)?)?;
+            }
+            (Some(sinks(&fds)?), fds.into_iter().filter(|end| matches!(end, (Stream::Stdin, _) | (Stream::Terminal, 0))).collect())
+        }
+        (None, Some(_)) => (None, Vec::new()),
+        (None, None) => {
+            let input = job.describe()?.streams.into_iter().filter(|stream| [Stream::Stdin, Stream::Terminal].contains(stream)).min();
+            (Some(sinks(&STANDARD)?), input.map(|stream| (stream, 0)).into_iter().collect())
+        }
+    };
+    if options.stopped {
+        raise(SIGSTOP)?;
+        job.wait_until(|row| row.state == JobState::Running || row.status.is_some())?;
+        // It may have ended.
+        let _ = job.insist(&Action::Signal { number: SIGCONT, root: None });
+    }
+    let (signals, copy, relays) =
+        (Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2])?, job.clone(), outputs.is_some());
+    thread::Builder::new().spawn(move || forward_signals(copy, signals, root, relays))?;
+    for (stream, fd) in inputs {
+        let (job, file) = (job.clone(), duplicate(fd)?);
+        thread::Builder::new().spawn(move || copy_input(job, stream, &file, root.is_none()))?;
+    }
+    let own = |row: &JobRow| root.map_or(row.status, |root| row.statuses.get(&root.to_string()).copied());
+    let ended = match outputs {
+        Some(sinks) => copy_output(&mut job, &sinks, None, true),
+        None => job.wait_until(|row| own(row).is_some()),
+    };
+    std::mem::take(&mut *terminal()).reset();
+    let status = ended.and_then(|row| super::status(&JobRow { status: own(&row), ..row }))?;
+    if let Some(signal) = root.and(status.signal()) {
+        die(signal);
+    }
+    Ok(crate::run::exit_code(status))
+}
+
+/// Without a core dump.
+fn die(signal: i32) -> ! {
+    let _ = nix::sys::prctl::set_dumpable(false);
+    let _ = emulate_default_handler(signal);
+    std::process::exit(128 + signal)
+}
+
+fn detach(job: &Remote) {
+    std::mem::take(&mut *terminal()).reset();
+    let _ = writeln!(
+        std::io::stderr(),
+        "mosixctl: detached from job {0}: `mosixctl attach {0}` returns, `mosixctl kill {0}` ends it",
+        job.name
+    );
+}
+
+/// Without `from` it continues the last `attach`, and lets the keeper discard what has been copied.
+fn copy_output(job: &mut Remote, sinks: &Sinks, mut from: Option<u64>, follows: bool) -> Result<JobRow> {
+    let (consumes, mut newlines, mut waits) = (from.is_none(), Newlines::default(), false);
+    loop {
+        let (parts, next, has_gap, row) = match job.insist(&Action::Read { from, waits, consumes })? {
+            Answer::Output { parts, next, has_gap, job } => (parts, next, has_gap, job),
+            other => return Err(remote::misfit(other)),
+        };
+        if has_gap {
+            eprintln!("mosixctl: older output, which `attach` has delivered, was discarded (`jobs.output_mib`)");
+        }
+        terminal().job_runs = row.state != JobState::Parked;
+        if parts.is_empty() && (!follows || row.status.is_some() || row.state == JobState::Lost) {
+            return Ok(*row);
+        }
+        for (stream, Bytes(bytes)) in parts {
+            let bytes = if stream == Stream::Terminal && !terminal().is_raw() { newlines.convert(&bytes) } else { bytes };
+            sinks.get(&stream).map_or(Ok(()), |sink| write_all(sink, &bytes)).context("cannot write the job's output")?;
+        }
+        (from, waits) = (Some(next), follows);
+    }
+}
+
+fn is_ready(file: &File, what: PollFlags) -> bool {
+    poll(&mut [PollFd::new(file.as_fd(), what)], POLL_MS) == Ok(1)
+}
+
+/// The job may have left its descriptors in non-blocking mode.
+fn write_all(mut sink: &File, mut bytes: &[u8]) -> std::io::Result<()> {
+    while !bytes.is_empty() {
+        match sink.write(bytes) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => _ = is_ready(sink, PollFlags::POLLOUT),
+            written => bytes = &bytes[written?..],
+        }
+    }
+    Ok(())
+}
+
+fn copy_input(mut job: Remote, stream: Stream, mut source: &File, has_key: bool) -> Result<()> {
+    let (is_keyboard, mut size, mut bytes) = (stream == Stream::Terminal && source.is_terminal(), None, vec![0; 64 << 10]);
+    if is_keyboard {
+        terminal().file = Some(source.try_clone()?);
+    }
+    loop {
+        if is_keyboard {
+            let Some((rows, columns)) = ({ terminal().update() }) else {
+                thread::sleep(Duration::from_millis(POLL_MS.into()));
+                continue;
+            };
+            if size.replace((rows, columns)) != size {
+                job.insist(&Action::Resize(rows, columns))?;
+            }
+        }
+        if !is_ready(source, PollFlags::POLLIN) || is_keyboard && !terminal().is_raw() {
+            continue;
+        }
+        let length = source.read(&mut bytes)?;
+        if is_keyboard && has_key && bytes[..length] == [DETACH_KEY] {
+            detach(&job);
+            std::process::exit(0);
+        }
+        send(&mut job, stream, &bytes[..length])?;
+        if length == 0 {
+            return Ok(());
+        }
+    }
+}
+
+fn send(job: &mut Remote, stream: Stream, mut bytes: &[u8]) -> Result<()> {
+    let (mut token, mut pause) = (token(), Duration::ZERO);
+    loop {
+        match job.insist(&Action::Write(Input { stream, bytes: Bytes(bytes.to_vec()), token }))? {
+            Answer::Written(Some(length)) if length >= bytes.len() => return Ok(()),
+            Answer::Written(Some(length)) => (bytes, token, pause) = (&bytes[length..], self::token(), Duration::ZERO),
+            _ => {
+                terminal().update();
+                pause = remote::PAUSE.min(pause * 2 + Duration::from_millis(1));
+                thread::sleep(pause);
+            }
+        }
+    }
+}
+
+/// The keyboard's signals are for the whole job, others for the `root` alone.
+fn forward_signals(mut job: Remote, mut signals: Signals, root: Option<i32>, relays: bool) {
+    for number in &mut signals {
+        let root = root.filter(|_| !relays || ![SIGINT, SIGQUIT].contains(&number));
+        if number == SIGTSTP {
+            let mut terminal = terminal();
+            terminal.reset();
+            let _ = raise(SIGSTOP);
+        } else if [SIGHUP, SIGTERM].contains(&number)
+            || job.act(&Action::Signal { number, root }).is_err() && ![SIGUSR1, SIGUSR2].contains(&number)
+        {
+            detach(&job);
+            die(number);
+        }
+    }
+}

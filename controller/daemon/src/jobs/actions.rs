@@ -1,0 +1,154 @@
+//! What its user can do with a job of this node.
+
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use mosix_keeper::archive::Archive;
+use mosix_keeper::keep::{self, Request};
+use mosix_keeper::scope::Table;
+use mosix_keeper::store::output::{Log, delivered, set_delivered};
+use mosix_keeper::store::{Ledger, State};
+use mosix_wire::jobs::{Action, Answer, Bytes, JobState};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
+
+use super::disk::Job;
+use super::list::row;
+use super::{Caller, Jobs, arrival, blocking};
+
+/// Longest wait within one call.
+const POLL: Duration = Duration::from_secs(10);
+/// Of an archive in one answer.
+const PART_BYTES: usize = 4 << 20;
+
+pub(crate) async fn act(jobs: &Jobs, caller: Caller, name: &str, action: Action) -> Result<Answer> {
+    let is_change = matches!(action, Action::Resume { .. } | Action::Signal { .. } | Action::Remove);
+    let Some(job) = find(jobs, caller, name).await? else { return Ok(Answer::Absent) };
+    let claim = is_change.then(|| jobs.claim(name)).transpose()?;
+    match action {
+        Action::Wait => await_news(jobs, &job, u64::MAX).await?,
+        Action::Read { from: Some(from), waits, consumes } => {
+            if consumes {
+                blocking(&job.folder, move |folder| Ok(set_delivered(&folder, from.min(Log::open(&folder)?.end))?)).await?;
+            }
+            if waits {
+                await_news(jobs, &job, from).await?;
+            }
+        }
+        _ => {}
+    }
+    let Some(mut job) = find(jobs, caller, name).await? else { return Ok(Answer::Absent) };
+    match action {
+        Action::Wait => {}
+        Action::Resume { force } => arrival::resume(jobs, &mut job, force).await?,
+        Action::Signal { number, root } => signal(&mut job, Signal::try_from(number)?, root).await?,
+        Action::Read { from, .. } => return read(jobs, &job, from).await,
+        // Input that reaches a job after its dump would be lost.
+        Action::Write(_) if jobs.is_busy(name) || *job.state() != State::Running => return Ok(Answer::Written(None)),
+        Action::Write(input) => return Ok(Answer::Written(tell_keeper(&job, Request::Write(input)).await)),
+        Action::Resize(rows, columns) => drop(tell_keeper(&job, Request::Resize(rows, columns)).await),
+        Action::Fetch { dir, offset, token } => return fetch(jobs, job, dir, offset, token).await,
+        Action::Remove => {
+            ensure!(*job.state() == State::Running && !job.folder.has_keeper(), "job {name} has not ended: `mosixctl kill` ends it");
+            return job.remove().await.map(|()| Answer::Done);
+        }
+    }
+    drop(claim);
+    Ok(Answer::Job(row(jobs, &job).await?.into()))
+}
+
+pub(super) async fn find(jobs: &Jobs, caller: Caller, name: &str) -> Result<Option<Job>> {
+    jobs.disk.find(name).await?.filter(Job::is_here).map(|job| caller.expect_owner(job.record.uid).map(|()| job)).transpose()
+}
+
+async fn tell_keeper(job: &Job, request: Request) -> Option<usize> {
+    blocking(&job.folder, move |folder| keep::ask(&folder, &request)).await.ok()?
+}
+
+/// Waits for output behind `offset`, or a change of the job's state, for at most [`POLL`].
+async fn await_news(jobs: &Jobs, job: &Job, offset: u64) -> Result<()> {
+    let changed = jobs.changed.notified();
+    let known = row(jobs, job).await?;
+    let (ended, is_over) = (known.statuses.len(), known.status.is_some() || known.state == JobState::Lost);
+    let ask = move |folder| Ok((Log::open(&folder)?.end, keep::send(&folder, &Request::Await(offset, ended)).ok()));
+    let (end, keeper) = blocking(&job.folder, ask).await?;
+    let is_still = known.state == JobState::Parked || known.note.is_some() || jobs.is_busy(&job.record.name);
+    match keeper {
+        _ if is_over || end > offset => {}
+        Some(keeper) => {
+            keeper.set_nonblocking(true)?;
+            let mut keeper = UnixStream::from_std(keeper)?;
+            tokio::select! { _ = keeper.read_u8() => {}, _ = tokio::time::timeout(POLL, changed) => {} }
+        }
+        None if is_still => drop(tokio::time::timeout(POLL, changed).await),
+        None => {}
+    }
+    Ok(())
+}
+
+async fn read(jobs: &Jobs, job: &Job, from: Option<u64>) -> Result<Answer> {
+    let row = row(jobs, job).await?.into();
+    blocking(&job.folder, move |folder| {
+        let (log, from) = (Log::open(&folder)?, from.unwrap_or_else(|| delivered(&folder)));
+        let (parts, next) = log.read(from)?;
+        // A handover may just have deleted the log.
+        Ok(Answer::Output { parts, next: next.max(from), has_gap: from < log.start, job: row })
+    })
+    .await
+}
+
+async fn signal(job: &mut Job, signal: Signal, root: Option<i32>) -> Result<()> {
+    let name = job.record.name.clone();
+    match job.state() {
+        State::Running => {
+            blocking(job, move |job| {
+                let (keeper, table) = (job.keeper().with_context(|| format!("job {name} has ended"))?, Table::read(None)?);
+                let own = table.trees(&table.children(keeper)).into_iter().filter(|pid| table.owner(*pid) == Some(job.record.uid));
+                let own = own.filter(|pid| root.is_none() || mosix_sys::procfs::innermost_pid(*pid) == root);
+                // Some exit meanwhile.
+                own.for_each(|pid| _ = kill(Pid::from_raw(pid), signal));
+                Ok(())
+            })
+            .await
+        }
+        State::Parked if signal == Signal::SIGKILL => {
+            job.enter(Ledger { state: State::Running, ..job.record.ledger }).await?;
+            blocking(job, |Job { folder, record }| {
+                let mut progress = folder.progress()?;
+                record.roots.iter().for_each(|root| _ = progress.statuses.entry(*root).or_insert(libc::SIGKILL));
+                folder.set_progress(&progress).and_then(|()| folder.remove_images())
+            })
+            .await
+        }
+        State::Parked => bail!("job {name} is parked: resume it first, or discard it with `mosixctl kill -s KILL {name}`"),
+        _ => bail!("the handover of job {name} has not been confirmed"),
+    }
+}
+
+/// A job has one archive at a time.
+async fn fetch(jobs: &Jobs, job: Job, dir: PathBuf, offset: u64, token: u64) -> Result<Answer> {
+    ensure!(job.record.taken.iter().any(|taken| taken.dir == dir), "the job has not taken {} along", dir.display());
+    blocking(&jobs.disk, move |disk| {
+        let spool = job.folder.0.join("fetch");
+        let path = spool.join(token.to_string());
+        if offset == 0 {
+            let _ = std::fs::remove_dir_all(&spool);
+            std::fs::create_dir(&spool)?;
+            Archive::of(&dir)?
+                .pack((job.record.uid, job.record.gid), &path, disk.room(0)?)
+                .inspect_err(|_| _ = std::fs::remove_file(&path))?;
+        }
+        let mut part = vec![0; PART_BYTES];
+        let length = std::fs::File::open(&path).context("another command is fetching from this job")?.read_at(&mut part, offset)?;
+        part.truncate(length);
+        if length == 0 {
+            std::fs::remove_file(path)?;
+        }
+        Ok(Answer::Archive(Bytes(part)))
+    })
+    .await
+}

@@ -1,0 +1,146 @@
+//! `jobs.dir`: a directory for each job, and the bounds on them.
+
+use std::fs;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use mosix_config::Config;
+use mosix_keeper::store::{self, Folder, HISTORY, Ledger, Record, State};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+
+use super::blocking;
+use crate::peer_stream::is_name;
+
+/// Of one user on one node.
+const MAX_JOBS: usize = 1000;
+/// Disk space that jobs leave free.
+const RESERVE_BYTES: u64 = 256 << 20;
+
+#[derive(Debug, Clone)]
+pub(super) struct Disk {
+    dir: PathBuf,
+    node: String,
+    user_bytes: u64,
+}
+
+/// A job's directory, and its record as last read or written.
+#[derive(Debug, Clone)]
+pub(super) struct Job {
+    pub(super) folder: Folder,
+    pub(super) record: Record,
+}
+
+impl Disk {
+    pub(super) fn new(config: &Config) -> Self {
+        let state = std::env::var_os("STATE_DIRECTORY").and_then(|dirs| std::env::split_paths(&dirs).next());
+        let dir = config.jobs.dir.clone().unwrap_or_else(|| state.unwrap_or_else(|| "/var/lib/mosix".into()).join("jobs"));
+        let dir = std::path::absolute(&dir).unwrap_or(dir).join(&config.name);
+        Self { dir, node: config.name.clone(), user_bytes: config.checkpoints.user_mib.saturating_mul(1 << 20) }
+    }
+
+    fn folder(&self, name: &str) -> Result<Folder> {
+        ensure!(is_name(name), "{name:?} is not the name of a job: `mosixctl jobs` lists them");
+        Ok(Folder(self.dir.join(name)))
+    }
+
+    pub(super) async fn find(&self, name: &str) -> Result<Option<Job>> {
+        blocking(&self.folder(name)?, Job::read).await
+    }
+
+    /// A damaged record is logged, and left alone.
+    pub(super) fn all(&self) -> Vec<Job> {
+        let dirs = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+        let mut all: Vec<Job> =
+            dirs.filter_map(|dir| Job::read(Folder(dir)).inspect_err(|error| tracing::warn!("{error:#}")).ok()?).collect();
+        all.sort_by_key(|job| job.record.created_ms);
+        all
+    }
+
+    /// Whoever can change images can become root.
+    fn make(&self, dir: &Path) -> Result<fs::File> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let top = fs::File::open(&self.dir)?;
+        let is_private = top.metadata().is_ok_and(|found| found.uid() == 0 && found.mode() & 0o022 == 0);
+        ensure!(is_private, "{} must be writable for root alone", self.dir.display());
+        Ok(top)
+    }
+
+    /// A name that this node has never used.
+    pub(super) fn new_name(&self) -> Result<String> {
+        let (lock, counter) = (self.make(&self.dir)?, self.dir.join("last.json"));
+        lock.lock()?;
+        let number = store::load::<u64>(&counter)?.unwrap_or(0) + 1;
+        store::store(&counter, &number)?;
+        Ok(format!("{}-{number}", self.node))
+    }
+
+    pub(super) fn create(&self, record: Record) -> Result<Job> {
+        let folder = self.folder(&record.name)?;
+        self.make(&folder.0)?.sync_all()?;
+        folder.set_record(&record)?;
+        Ok(Job { folder, record })
+    }
+
+    /// The space for another job. With a `user`, that user's quota counts, too.
+    pub(super) fn room(&self, user: u32) -> Result<u64> {
+        let disk = nix::sys::statvfs::fstatvfs(self.make(&self.dir)?)?;
+        let free = (disk.blocks_available() * disk.fragment_size()).saturating_sub(RESERVE_BYTES);
+        if user == 0 {
+            return Ok(free);
+        }
+        let own: Vec<Job> = self.all().into_iter().filter(|job| job.record.uid == user).collect();
+        ensure!(own.len() < MAX_JOBS, "user {user} has {MAX_JOBS} jobs on {}: remove some with `mosixctl jobs --remove`", self.node);
+        let files = own.iter().flat_map(|job| [job.folder.0.clone(), job.folder.images()]).flat_map(fs::read_dir).flatten();
+        Ok(free.min(self.user_bytes.saturating_sub(files.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum())))
+    }
+
+    pub(super) fn expect_persistent(&self) -> Result<()> {
+        self.make(&self.dir)?;
+        ensure!(statfs(&self.dir)?.filesystem_type() != TMPFS_MAGIC, "{} is in memory: set `jobs.dir` to a disk", self.dir.display());
+        Ok(())
+    }
+}
+
+impl Job {
+    fn read(folder: Folder) -> Result<Option<Self>> {
+        Ok(folder.record()?.map(|record| Self { folder, record }))
+    }
+
+    pub(super) fn state(&self) -> &State {
+        &self.record.ledger.state
+    }
+
+    /// Whether this node answers for it.
+    pub(super) fn is_here(&self) -> bool {
+        matches!(self.state(), State::Running | State::Parked | State::Leaving(_))
+    }
+
+    /// PID of its keeper.
+    pub(super) fn keeper(&self) -> Option<i32> {
+        Some(getsockopt(&self.folder.with_socket(UnixStream::connect).ok()?, PeerCredentials).ok()?.pid())
+    }
+
+    /// Writes the record to disk.
+    pub(super) async fn store(&self) -> Result<()> {
+        blocking(self, |job| job.folder.set_record(&job.record)).await
+    }
+
+    /// The same with a new state. Of a job that another node has, only the record stays.
+    pub(super) async fn enter(&mut self, ledger: Ledger) -> Result<()> {
+        self.record.ledger = ledger;
+        self.store().await?;
+        if self.is_here() { Ok(()) } else { blocking(self, |job| job.clear()).await }
+    }
+
+    pub(super) fn clear(&self) -> Result<()> {
+        HISTORY.iter().map(|name| self.folder.0.join(name)).filter(|path| path.exists()).try_for_each(fs::remove_file)?;
+        self.folder.remove_images()
+    }
+
+    pub(super) async fn remove(&self) -> Result<()> {
+        blocking(self, |job| job.clear().and_then(|()| Ok(fs::remove_dir_all(job.folder.0)?))).await
+    }
+}

@@ -1,0 +1,115 @@
+//! Describes jobs.
+
+use anyhow::{Result, ensure};
+use mosix_keeper::scope::{Table, command};
+use mosix_keeper::store::State;
+use mosix_keeper::store::output::{Log, delivered};
+use mosix_scheduler::Migrator as _;
+use mosix_sys::procfs;
+use mosix_wire::jobs::{Answer, JobRow, JobState};
+
+use super::disk::Job;
+use super::{Caller, Jobs, blocking, tasks};
+
+/// A job with a record.
+pub(super) async fn row(jobs: &Jobs, job: &Job) -> Result<JobRow> {
+    let limit = tasks::output_bytes(jobs);
+    let (mut row, is_current) =
+        blocking(job, move |job| Ok((stored_row(&job, limit)?, job.folder.record()?.is_some_and(|now| now.ledger == job.record.ledger))))
+            .await?;
+    if row.state != JobState::Ended && (!is_current || jobs.is_busy(&job.record.name)) {
+        (row.state, row.note) = (JobState::Moving, None);
+    }
+    Ok(located(jobs, row))
+}
+
+fn stored_row(job: &Job, output_limit: u64) -> Result<JobRow> {
+    // In this order: a keeper stores the statuses before it exits.
+    let (record, has_keeper, statuses) = (&job.record, job.folder.has_keeper(), job.folder.progress()?.statuses);
+    let status = record.roots.iter().map(|root| statuses.get(root).copied()).collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
+    let (state, note) = match job.state() {
+        State::Running if status.is_some() => (JobState::Ended, None),
+        State::Running if has_keeper => {
+            let log = Log::open(&job.folder)?;
+            let is_full = log.end - log.start >= output_limit && delivered(&job.folder) < log.end;
+            (JobState::Running, is_full.then(|| "it waits until `mosixctl attach` reads its output".into()))
+        }
+        State::Running if job.folder.images().exists() => {
+            (JobState::Lost, Some("its keeper died while it resumed: `mosixctl resume --force` starts it from its images".into()))
+        }
+        State::Running => (JobState::Lost, Some("its keeper was killed, or the machine went down without a drain".into())),
+        State::Parked => {
+            (JobState::Parked, record.error.clone().or(record.resumes_after.as_ref().map(|_| "until the next boot, or `node open`".into())))
+        }
+        State::Leaving(node) => (JobState::Moving, Some(format!("{node} has not confirmed the handover"))),
+        _ => (JobState::Moving, None),
+    };
+    let children = job.keeper().and_then(|keeper| procfs::leader_text(keeper, "children").ok()).unwrap_or_default();
+    Ok(JobRow {
+        job: Some(record.name.clone()),
+        uid: record.uid,
+        command: record.command.clone(),
+        pid: procfs::list(&children).min(),
+        state,
+        note,
+        status,
+        statuses: statuses.iter().map(|(pid, status)| (pid.to_string(), *status)).collect(),
+        streams: record.streams.clone(),
+        taken: record.taken.clone(),
+        ..JobRow::default()
+    })
+}
+
+/// Fills in its nodes.
+pub(super) fn located(jobs: &Jobs, row: JobRow) -> JobRow {
+    let node = row.pid.and_then(|pid| Some(jobs.shims.processes().get(&pid)?.node)).unwrap_or(jobs.node.id());
+    JobRow { home: jobs.node.config.name.clone(), node: jobs.node.name_of(node), ..row }
+}
+
+async fn named(jobs: &Jobs, caller: Caller) -> Result<Vec<JobRow>> {
+    let mut rows = Vec::new();
+    for job in blocking(&jobs.disk, |disk| Ok(disk.all())).await?.iter().filter(|job| job.is_here() && caller.may_use(job.record.uid)) {
+        rows.push(row(jobs, job).await?);
+    }
+    Ok(rows)
+}
+
+/// Jobs with a record, and groups that run on other nodes.
+pub(crate) async fn list(jobs: &Jobs, caller: Caller) -> Result<Answer> {
+    let mut rows = named(jobs, caller).await?;
+    for (pid, process) in jobs.shims.processes().iter().filter(|(pid, it)| it.root == **pid && it.node != jobs.node.id()) {
+        if caller.may_use(process.uid) && rows.iter().all(|row| row.pid != Some(*pid)) {
+            rows.push(located(jobs, JobRow { uid: process.uid, command: process.comm.clone(), pid: Some(*pid), ..JobRow::default() }));
+        }
+    }
+    Ok(Answer::Jobs(rows))
+}
+
+/// What a reboot would end.
+pub(crate) async fn survey(jobs: &Jobs, caller: Caller) -> Result<Answer> {
+    ensure!(caller.uid == 0, "only root may drain a node");
+    let (home, min_uid) = (&jobs.node.config.name, jobs.node.config.automatic.min_uid);
+    let unnamed = move |moved: Vec<i32>| {
+        let table = Table::read(caller.pid)?;
+        let row = |roots: &Vec<i32>| {
+            let pid = *roots.first()?;
+            Some(JobRow { uid: table.owner(pid)?, command: command(roots), pid: Some(pid), ..JobRow::default() })
+        };
+        Ok(table.jobs(min_uid, &moved).iter().filter_map(row).collect::<Vec<_>>())
+    };
+    let moved = jobs.shims.processes().keys().copied().collect();
+    let mut own: Vec<JobRow> = blocking(&moved, unnamed).await?.into_iter().map(|row| located(jobs, row)).collect();
+    own.extend(
+        named(jobs, caller).await?.into_iter().filter(|row| row.pid.is_some() || row.state == JobState::Moving && row.note.is_none()),
+    );
+    let guests = jobs.shims.guests();
+    let guests = guests.values().filter(|guest| guest.home != *home).map(|guest| JobRow {
+        uid: guest.outer_pid.and_then(|pid| jobs.shims.owner(pid)).unwrap_or(0),
+        command: guest.outer_pid.and_then(|pid| procfs::text(pid, "comm").ok()).unwrap_or_default().trim_end().to_owned(),
+        home: guest.home.clone(),
+        node: home.clone(),
+        pid: guest.outer_pid.and_then(procfs::innermost_pid),
+        ..JobRow::default()
+    });
+    Ok(Answer::Survey { jobs: own, guests: guests.collect() })
+}

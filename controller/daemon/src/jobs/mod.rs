@@ -1,0 +1,134 @@
+//! Jobs that have left their shells. The daemon alone writes their records, and keeps nothing in memory that a crash could lose. [`mosix_keeper`]
+//! does the work on processes.
+//!
+//! | module | subject |
+//! |---|---|
+//! | [`list`], [`actions`] | `mosixctl jobs`, `logs`, `attach`, `wait`, `kill` and `fetch` |
+//! | [`departure`], [`handover`] | parks a job or hands it over, after [`gather`] has brought it home |
+//! | [`arrival`] | accepts or resumes one |
+//! | [`upkeep`] | completes what a crash or a reboot has interrupted |
+//! | [`peers`], [`tasks`], [`disk`] | other nodes, helper processes, `jobs.dir` |
+
+pub(crate) mod actions;
+pub(crate) mod arrival;
+pub(crate) mod departure;
+mod disk;
+mod gather;
+mod handover;
+pub(crate) mod list;
+pub(crate) mod peers;
+mod tasks;
+pub(crate) mod upkeep;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use anyhow::{Result, ensure};
+use disk::Disk;
+use mosix_protocol::local::MoveError;
+use mosix_scheduler::{Node, Scheduler};
+use tokio::sync::Notify;
+
+use crate::checkpoints::Checkpoints;
+use crate::rules::Rules;
+use crate::shims::Shims;
+
+/// The jobs of this node.
+pub(crate) struct Jobs {
+    node: Rc<Node>,
+    scheduler: Rc<Scheduler>,
+    shims: Rc<Shims>,
+    rules: Rc<Rules>,
+    checkpoints: Rc<Checkpoints>,
+    disk: Disk,
+    /// Only the holder of a job's [`Claim`] changes its record.
+    busy: RefCell<BTreeSet<String>>,
+    /// A claim has ended.
+    changed: Notify,
+    /// There may be work for [`upkeep`].
+    due: Notify,
+    /// Since the last round of [`upkeep`].
+    has_opened: Cell<bool>,
+}
+
+/// Who asks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Caller {
+    pub(crate) uid: u32,
+    /// `None` on another node.
+    pub(crate) pid: Option<i32>,
+}
+
+impl Caller {
+    fn may_use(self, owner: u32) -> bool {
+        [0, owner].contains(&self.uid)
+    }
+
+    fn expect_owner(self, owner: u32) -> Result<()> {
+        ensure!(self.may_use(owner), "the job belongs to user {owner}: only that user and root may use it");
+        Ok(())
+    }
+}
+
+impl Jobs {
+    pub(crate) fn new(scheduler: &Rc<Scheduler>, shims: &Rc<Shims>, rules: &Rc<Rules>, checkpoints: &Rc<Checkpoints>) -> Self {
+        Self {
+            node: scheduler.node.clone(),
+            scheduler: scheduler.clone(),
+            shims: shims.clone(),
+            rules: rules.clone(),
+            checkpoints: checkpoints.clone(),
+            disk: Disk::new(&scheduler.node.config),
+            busy: RefCell::default(),
+            changed: Notify::new(),
+            due: Notify::new(),
+            has_opened: Cell::new(false),
+        }
+    }
+
+    /// Resumes the jobs that a drain has parked.
+    pub(crate) fn node_has_opened(&self) {
+        self.has_opened.set(true);
+        self.due.notify_one();
+    }
+
+    fn claim(&self, name: &str) -> Result<Claim<'_>> {
+        let is_free = self.busy.borrow_mut().insert(name.to_owned());
+        ensure!(is_free, MoveError::transient(format!("job {name} is being saved or resumed: try again")));
+        Ok(Claim { jobs: self, name: name.to_owned() })
+    }
+
+    fn is_busy(&self, name: &str) -> bool {
+        self.busy.borrow().contains(name)
+    }
+
+    /// For the log and `mosixctl events`.
+    fn note(&self, name: &str, what: &str) {
+        let text = format!("job {name} {}", mosix_wire::format::clean(what));
+        tracing::info!("{text}");
+        self.scheduler.remember("job", None, text);
+    }
+}
+
+/// The right to change a job.
+struct Claim<'a> {
+    jobs: &'a Jobs,
+    name: String,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.jobs.busy.borrow_mut().remove(&self.name);
+        self.jobs.changed.notify_waiters();
+    }
+}
+
+/// Runs `work` with a copy of `value` on a helper thread.
+async fn blocking<V: Clone + Send + 'static, T: Send + 'static>(
+    value: &V,
+    work: impl FnOnce(V) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let value = value.clone();
+    tokio::task::spawn_blocking(|| work(value)).await?
+}

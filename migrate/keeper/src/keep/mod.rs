@@ -1,0 +1,88 @@
+//! The keeper of a job: [`restore`]s it as its child, and [`serve`]s it until its last process has exited, or it has been saved again.
+
+mod restore;
+mod serve;
+mod streams;
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+
+use anyhow::{Context, Result};
+use mosix_criu::freezer::Freezer;
+use mosix_wire::jobs::Input;
+use nix::mount::{MsFlags, mount};
+use nix::sys::signal::SigSet;
+use serde::{Deserialize, Serialize};
+
+use crate::Site;
+use crate::layout::Layout;
+use crate::store::Folder;
+
+/// A job to resume. If its PIDs are in use, the keeper is started as PID 1 of new PID and mount namespaces.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Order {
+    /// The epoch in which it is to run.
+    pub epoch: u32,
+    /// Its files may have changed.
+    pub force: bool,
+}
+
+/// A line of JSON to the keeper's socket. Each has a connection of its own, and is answered by a [`Reply`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Request {
+    /// Closes the connection when the log ends behind this offset, or the number of roots that have ended is not this one.
+    Await(u64, usize),
+    /// Writes as much input as fits, and answers with that length.
+    Write(Input),
+    /// Sets the rows and columns of the terminal.
+    Resize(u16, u16),
+    /// The job is frozen: writes all its output to disk.
+    Flush,
+}
+
+/// The keeper's answer.
+pub type Reply = Result<Option<usize>, String>;
+
+/// Sends a request to the keeper of a job.
+pub fn send(folder: &Folder, request: &Request) -> Result<UnixStream> {
+    let mut keeper = folder.with_socket(UnixStream::connect).context("the job's keeper has exited")?;
+    keeper.write_all(format!("{}\n", serde_json::to_string(request)?).as_bytes())?;
+    Ok(keeper)
+}
+
+/// The same, and waits for the answer.
+pub fn ask(folder: &Folder, request: &Request) -> Result<Option<usize>> {
+    let mut line = String::new();
+    BufReader::new(send(folder, request)?).read_line(&mut line)?;
+    serde_json::from_str::<Reply>(&line).context("the job's keeper has exited")?.map_err(anyhow::Error::msg)
+}
+
+pub(crate) fn keep(site: &Site, folder: &Folder, order: &Order) -> Result<()> {
+    let _lock = folder.lock("keeper")?;
+    let layout = Layout::load(folder)?;
+    detach(site, &layout)?;
+    let mut streams = streams::Streams::create(folder, &layout)?;
+    let keeper = serve::Keeper::new(site, folder, order.epoch)?;
+    // The saved versions of upgraded libraries live as long as this.
+    let _images = restore::restore(site, folder, order, &layout, &mut streams)?;
+    crate::answer(Ok(()));
+    keeper.serve(streams);
+    Ok(())
+}
+
+/// Leaves the daemon's session and cgroup. Signals are blocked: those of the terminal and of a shutdown are for the job.
+fn detach(site: &Site, layout: &Layout) -> Result<()> {
+    if std::process::id() == 1 {
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).context("cannot separate mounts")?;
+        mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).context("cannot mount /proc")?;
+        let highest = layout.pids.iter().max().unwrap_or(&1);
+        std::fs::write("/proc/sys/kernel/ns_last_pid", highest.to_string())
+            .with_context(|| format!("PID {highest} exceeds kernel.pid_max"))?;
+    }
+    nix::sys::prctl::set_name(&std::ffi::CString::new(crate::NAME)?)?;
+    nix::sys::prctl::set_child_subreaper(true)?;
+    nix::unistd::setsid()?;
+    SigSet::all().thread_block()?;
+    Freezer::create(&site.cgroups[2])?.enter(0)?;
+    Ok(mosix_attributes::oom::unprotect_self()?)
+}

@@ -1,0 +1,78 @@
+//! Restores a job, and lets it run only if its record says so.
+
+use std::io::{Read, Write};
+
+use anyhow::{Result, ensure};
+use mosix_attributes::Cpus;
+use mosix_attributes::carried::{Group, Restored};
+use mosix_criu::freezer::enter_or_gone;
+use mosix_criu::images::descriptors_of;
+use mosix_criu::{Criu, Reply, RestoreOptions, RestoreRequest, Stage};
+use mosix_sys::fail_point::FailPoint;
+use mosix_wire::checkpoint::Manifest;
+use nix::unistd::{Pid, getpgid, tcsetpgrp};
+
+use super::Order;
+use super::streams::Streams;
+use crate::images::Images;
+use crate::layout::Layout;
+use crate::rights::Rights;
+use crate::store::Folder;
+use crate::{NAME, Site, archive};
+
+pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layout, streams: &mut Streams) -> Result<Images> {
+    let dir = folder.images();
+    let manifest = Manifest::verify(&dir)?;
+    ensure!(
+        site.features.covers(layout.features),
+        "this CPU lacks features that the job may use: {}",
+        site.features.lacks(layout.features)
+    );
+    for (index, archive) in layout.archives.iter().enumerate() {
+        archive.unpack((layout.uid, layout.gid), &archive::file_in(&dir, index))?;
+    }
+    layout.expect_as_saved(order.force)?;
+    let (mut images, saved) = (Images::prepare(&dir, &manifest)?, &manifest.checkpoint);
+    let prepare = || -> Result<Restored> {
+        let rights = Rights::of(layout.uid);
+        if let Some(terminal) = streams.terminal() {
+            // CRIU gives it the owner of the old one.
+            std::os::unix::fs::fchown(terminal, Some(layout.uid), None)?;
+            if !layout.leads_session {
+                tcsetpgrp(terminal, getpgid(Some(Pid::from_raw(saved.pid)))?)?;
+            }
+        }
+        for pid in &saved.processes {
+            rights.expect(*pid, &descriptors_of(&dir, *pid)?)?;
+            site.limits.iter().try_for_each(|cgroup| enter_or_gone(cgroup, *pid))?;
+        }
+        let restored = Group::at_home(Cpus::of(0)?).restore(&saved.processes, &dir)?;
+        FailPoint::Restored.reach();
+        crate::answer(Ok(()));
+        std::io::stdin().read_to_end(&mut Vec::new())?;
+        ensure!(folder.record()?.is_some_and(|record| record.ledger.lets_run(order.epoch)), "mosixd has not committed the job");
+        Ok(restored)
+    };
+    let (inherit, mut prepared) = (streams.for_criu(layout), Ok(Restored::default()));
+    let request =
+        RestoreRequest { images_dir: images.dir.path(), inherit: &inherit, terminal: streams.terminal(), shell_job: saved.shell_job };
+    // A job that leads no process group joins that of CRIU, which must not be the keeper's.
+    let options = RestoreOptions { no_breakpoints: true, group: Some(0), ..RestoreOptions::default() };
+    let resumed = Criu::at(&site.criu).restore(&request, &options, crate::save::TIMEOUT, &mut |stage| {
+        if stage == Stage::PostRestore {
+            prepared = prepare();
+        }
+        if prepared.is_ok() { Reply::Continue } else { Reply::Veto("the keeper has refused".into()) }
+    });
+    let Restored { own, mut refused } = prepared?;
+    resumed?;
+    // The job runs, so nothing may fail any more.
+    streams.hand_over();
+    images.unnamed.clear();
+    refused.extend(
+        own.iter().flat_map(|(thread, all)| mosix_attributes::own::set(*thread, all).unwrap_or_else(|error| vec![error.to_string()])),
+    );
+    refused.extend(folder.remove_images().err().map(|error| format!("{error:#}")));
+    refused.iter().for_each(|why| drop(writeln!(std::io::stderr(), "{NAME}: {why}")));
+    Ok(images)
+}

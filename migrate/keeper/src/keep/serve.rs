@@ -1,0 +1,190 @@
+//! The keeper's loop. While the disk or the log is full, it reads no output, so that the job waits as for any slow reader.
+
+use std::collections::VecDeque;
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use mosix_wire::jobs::{Input, Stream};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::Signal;
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::process::{WaitOptions, wait};
+use rustix::termios::{Winsize, tcsetwinsize};
+
+use super::streams::Streams;
+use super::{Reply, Request};
+use crate::Site;
+use crate::store::output::{Log, RECORD_BYTES};
+use crate::store::{Folder, Progress};
+
+/// Between attempts to write to a full log or disk.
+const RETRY_MS: u16 = 200;
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// With more of them, the oldest is answered. Its client has usually given up.
+const MAX_WAITERS: usize = 64;
+/// Reads that empty a stream: the largest pipe, or a terminal, which returns 4 KiB each time.
+const DRAIN_READS: usize = 32;
+
+pub(super) struct Keeper {
+    folder: Folder,
+    epoch: u32,
+    roots: Vec<i32>,
+    limit: u64,
+    log: Log,
+    /// Output that has been read, and is not in the log yet.
+    unwritten: VecDeque<(Stream, Vec<u8>)>,
+    progress: Progress,
+    /// The number of its statuses on disk.
+    stored: usize,
+    listener: UnixListener,
+    exits: SignalFd,
+    /// Clients with their [`Request::Await`].
+    waiters: VecDeque<(UnixStream, u64, usize)>,
+}
+
+impl Keeper {
+    pub(super) fn new(site: &Site, folder: &Folder, epoch: u32) -> Result<Self> {
+        let listener = folder.with_socket(|path| {
+            let _ = std::fs::remove_file(&path);
+            UnixListener::bind(path)
+        })?;
+        listener.set_nonblocking(true)?;
+        let progress = folder.progress()?;
+        Ok(Self {
+            folder: folder.clone(),
+            epoch,
+            roots: folder.record()?.context("the job has been removed")?.roots,
+            limit: site.output_bytes,
+            log: Log::open(folder)?,
+            unwritten: VecDeque::new(),
+            stored: progress.statuses.len(),
+            progress,
+            listener,
+            exits: SignalFd::with_flags(&Signal::SIGCHLD.into(), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
+            waiters: VecDeque::new(),
+        })
+    }
+
+    pub(super) fn serve(mut self, mut streams: Streams) {
+        loop {
+            let has_children = self.reap(&mut streams);
+            let has_room = self.write_out().is_ok() && self.log.make_room(self.limit).unwrap_or(false);
+            if has_room {
+                self.read(&mut streams, 1);
+            }
+            let is_stored = self.write_out().is_ok() && (self.stored == self.progress.statuses.len() || self.store().is_ok());
+            if !has_children && is_stored {
+                return;
+            }
+            while let Ok((client, _)) = self.listener.accept() {
+                let _ = self.answer(client, &mut streams);
+            }
+            let excess = self.waiters.len().saturating_sub(MAX_WAITERS);
+            self.waiters.drain(..excess);
+            self.waiters.retain(|(_, offset, ended)| self.log.end <= *offset && self.stored == *ended);
+            let flows = has_room && is_stored;
+            let outputs = streams.own.iter().filter(|(stream, _)| flows && **stream != Stream::Stdin).map(|(_, file)| file.as_fd());
+            let mut all: Vec<_> =
+                outputs.chain([self.listener.as_fd(), self.exits.as_fd()]).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+            let _ = poll(&mut all, if flows { PollTimeout::NONE } else { RETRY_MS.into() });
+        }
+    }
+
+    /// Returns whether children are left.
+    fn reap(&mut self, streams: &mut Streams) -> bool {
+        while let Ok(Some(_)) = self.exits.read_signal() {}
+        loop {
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) if self.roots.contains(&pid.as_raw_pid()) && !self.is_superseded() => {
+                    self.read(streams, DRAIN_READS);
+                    self.progress.statuses.entry(pid.as_raw_pid()).or_insert(status.as_raw());
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => return true,
+                Err(_) => {
+                    self.read(streams, DRAIN_READS);
+                    return false;
+                }
+            }
+        }
+    }
+
+    /// Whether the job has been saved again, so that the death of these processes is not its end.
+    fn is_superseded(&self) -> bool {
+        self.folder.record().is_ok_and(|record| record.is_some_and(|record| record.ledger.supersedes(self.epoch)))
+    }
+
+    /// Reads each output at most so many times, and closes those that have ended.
+    fn read(&mut self, streams: &mut Streams, times: usize) {
+        let mut bytes = [0; RECORD_BYTES];
+        streams.own.retain(|stream, file| {
+            for _ in (0..times).filter(|_| *stream != Stream::Stdin) {
+                match file.read(&mut bytes) {
+                    Ok(0) => return false,
+                    Ok(length) => self.unwritten.push_back((*stream, bytes[..length].to_vec())),
+                    Err(error) => return error.kind() == ErrorKind::WouldBlock,
+                }
+            }
+            true
+        });
+    }
+
+    fn write_out(&mut self) -> Result<()> {
+        while let Some((stream, bytes)) = self.unwritten.front() {
+            self.log.append(*stream, bytes).context("cannot write the job's output")?;
+            self.unwritten.pop_front();
+        }
+        Ok(())
+    }
+
+    /// A status reaches the disk after the output before it.
+    fn store(&mut self) -> Result<()> {
+        self.log.sync()?;
+        self.folder.set_progress(&self.progress)?;
+        self.stored = self.progress.statuses.len();
+        Ok(())
+    }
+
+    fn answer(&mut self, mut client: UnixStream, streams: &mut Streams) -> Result<()> {
+        let mut line = String::new();
+        client.set_read_timeout(Some(CLIENT_TIMEOUT))?;
+        BufReader::new(&client).read_line(&mut line)?;
+        let result = match serde_json::from_str(&line)? {
+            Request::Await(offset, ended) => {
+                self.waiters.push_back((client, offset, ended));
+                return Ok(());
+            }
+            Request::Write(input) => Ok(self.write(streams, &input)),
+            Request::Resize(ws_row, ws_col) => {
+                let size = Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 };
+                streams.terminal().map_or(Ok(()), |terminal| tcsetwinsize(terminal, size)).map(|()| None).map_err(Into::into)
+            }
+            Request::Flush => {
+                self.reap(streams);
+                self.read(streams, DRAIN_READS);
+                self.write_out().and_then(|()| self.store()).map(|()| None)
+            }
+        };
+        let reply: Reply = result.map_err(|error| format!("{error:#}"));
+        Ok(writeln!(client, "{}", serde_json::to_string(&reply)?)?)
+    }
+
+    /// Input that the job can no longer read counts as written.
+    fn write(&mut self, streams: &mut Streams, Input { stream, bytes, token }: &Input) -> Option<usize> {
+        if self.progress.last_input.0 != *token {
+            let written = match streams.own.get(stream).map(|mut file| file.write(&bytes.0)) {
+                Some(Ok(length)) => length,
+                Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => return None,
+                _ => bytes.0.len(),
+            };
+            self.progress.last_input = (*token, written);
+        }
+        if bytes.0.is_empty() && *stream == Stream::Stdin {
+            streams.own.remove(stream);
+        }
+        Some(self.progress.last_input.1)
+    }
+}

@@ -1,0 +1,65 @@
+//! The keeper's pseudo-terminal and pipes, which replace those of the job's old parent.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use anyhow::Result;
+use mosix_wire::jobs::Stream;
+use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
+
+use crate::layout::Layout;
+use crate::store::Folder;
+
+pub(super) struct Streams {
+    /// The keeper's ends, which never block.
+    pub(super) own: BTreeMap<Stream, File>,
+    /// The job's ends. That of the terminal stays open here, since the job may close and reopen it.
+    theirs: BTreeMap<Stream, OwnedFd>,
+}
+
+impl Streams {
+    pub(super) fn create(folder: &Folder, layout: &Layout) -> Result<Self> {
+        let mut streams = Self { own: BTreeMap::new(), theirs: BTreeMap::new() };
+        for stream in layout.ends.iter().map(|end| end.stream) {
+            let (own, theirs): (OwnedFd, OwnedFd) = match stream {
+                Stream::Terminal => nix::pty::openpty(None, None).map(|pty| (pty.master, pty.slave))?,
+                Stream::Stdin => std::io::pipe().map(|(reader, writer)| (writer.into(), reader.into()))?,
+                Stream::Stdout | Stream::Stderr => std::io::pipe().map(|(reader, writer)| (reader.into(), writer.into()))?,
+            };
+            [&own, &theirs].into_iter().try_for_each(|end| fcntl_setfd(end, FdFlags::CLOEXEC))?;
+            ioctl_fionbio(&own, true)?;
+            std::os::unix::fs::fchown(&theirs, Some(layout.uid), None)?;
+            if stream == Stream::Terminal && !layout.leads_session {
+                rustix::process::ioctl_tiocsctty(&theirs)?;
+            }
+            streams.own.insert(stream, own.into());
+            streams.theirs.insert(stream, theirs);
+        }
+        if let Some((mut pipe, unread)) = streams.own.get(&Stream::Stdin).zip(std::fs::read(folder.images().join(crate::save::INPUT)).ok())
+        {
+            rustix::pipe::fcntl_setpipe_size(pipe, unread.len().max(rustix::pipe::fcntl_getpipe_size(pipe)?))?;
+            pipe.write_all(&unread)?;
+        }
+        Ok(streams)
+    }
+
+    /// The job's ends, by CRIU's names.
+    pub(super) fn for_criu(&self, layout: &Layout) -> Vec<(String, BorrowedFd<'_>)> {
+        layout
+            .ends
+            .iter()
+            .flat_map(|end| end.keys.iter().filter_map(|key| Some((key.clone(), self.theirs.get(&end.stream)?.as_fd()))))
+            .collect()
+    }
+
+    pub(super) fn terminal(&self) -> Option<BorrowedFd<'_>> {
+        self.theirs.get(&Stream::Terminal).map(AsFd::as_fd)
+    }
+
+    /// The job has its ends.
+    pub(super) fn hand_over(&mut self) {
+        self.theirs.retain(|stream, _| *stream == Stream::Terminal);
+    }
+}

@@ -1,0 +1,155 @@
+//! The files of a job, as far as they can be seen: those that it has open or mapped, its working directories, and paths among its arguments.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use mosix_eligibility::facts::Group;
+use nix::fcntl::{FcntlArg, fcntl};
+use serde::{Deserialize, Serialize};
+
+use super::Layout;
+use crate::images::is_copy;
+
+/// Each node has its own copy of these.
+const SYSTEM: [&str; 5] = ["/usr", "/bin", "/sbin", "/lib", "/lib64"];
+/// A boot empties these.
+const VOLATILE: [&str; 4] = ["/tmp", "/dev/shm", "/run/lock", "/run"];
+
+/// How a job uses a file. If in several ways, the last one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Use {
+    /// It may open it later.
+    Argument,
+    /// A program or library, of which the checkpoint has a copy.
+    Program,
+    /// A directory, or a file that it only appends to: others may change it.
+    Place,
+    /// It depends on the contents.
+    Contents,
+    ReadLock,
+    WriteLock,
+}
+
+/// A file or directory of a job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UsedFile {
+    #[serde(with = "mosix_wire::checkpoint::any_path")]
+    path: PathBuf,
+    how: Use,
+    /// Device and inode.
+    id: (u64, u64),
+    is_remote: bool,
+    version: Version,
+}
+
+/// Size and time of modification.
+type Version = (u64, i64, i64);
+
+fn version(found: &Metadata) -> Version {
+    (found.len(), found.mtime(), found.mtime_nsec())
+}
+
+/// The attributes of a regular file or directory, fresh from its server, and whether it has one.
+fn look(path: &Path) -> Option<(Metadata, bool)> {
+    let known = fs::metadata(path).ok().filter(|found| found.is_file() || found.is_dir())?;
+    let open = |flags| File::options().read(true).custom_flags(flags).open(path).ok();
+    let is_remote = !mosix_files::is_local(open(libc::O_PATH)?);
+    Some((is_remote.then(|| open(libc::O_NONBLOCK)?.metadata().ok()).flatten().unwrap_or(known), is_remote))
+}
+
+pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
+    let mut all = BTreeMap::<PathBuf, Use>::new();
+    let mut add =
+        |path: Option<PathBuf>, how: Use| drop(path.map(|path| all.entry(path).and_modify(|old| *old = how.max(*old)).or_insert(how)));
+    for member in group.members() {
+        let (pid, maps) = (member.pid, mosix_sys::procfs::text(member.pid, "maps").unwrap_or_default());
+        let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();
+        add(link("cwd"), Use::Place);
+        for fd in &member.fds {
+            let how = match () {
+                () if fd.locks.iter().any(|lock| lock.contains("WRITE")) => Use::WriteLock,
+                () if !fd.locks.is_empty() => Use::ReadLock,
+                () if fd.mode & libc::S_IFMT == libc::S_IFDIR || fd.flags & (libc::O_APPEND | libc::O_PATH) != 0 => Use::Place,
+                () => Use::Contents,
+            };
+            add(link(&format!("fd/{}", fd.fd)), how);
+        }
+        let code: Vec<&str> = mosix_sys::procfs::maps(&maps).filter(|map| map.is_executable()).map(|map| map.name).collect();
+        for map in mosix_sys::procfs::maps(&maps).filter(|map| map.name.starts_with('/')) {
+            let is_program =
+                !map.writes_to_file() && (code.contains(&map.name) || map.name.starts_with("/usr/") || is_copy(map.name.as_ref()));
+            add(fs::read_link(map.link(pid)).ok(), if is_program { Use::Program } else { Use::Contents });
+        }
+        let arguments = member.cmdline.iter().skip(1).filter_map(|word| word.rsplit('=').next()).filter(|word| word.starts_with('/'));
+        // An output may not exist yet.
+        arguments.map(Path::new).for_each(|path| add(path.ancestors().take(2).find_map(|it| it.canonicalize().ok()), Use::Argument));
+    }
+    let is_kernels = |path: &Path| ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir)) && !path.starts_with("/dev/shm");
+    let named = all.into_iter().filter(|(path, _)| path.is_absolute() && path.parent().is_some() && !is_kernels(path) && !is_copy(path));
+    let describe = |(path, how): (PathBuf, Use)| {
+        let (found, is_remote) = look(&path)?;
+        Some(UsedFile { path, how, id: (found.dev(), found.ino()), is_remote, version: version(&found) })
+    };
+    named.filter_map(describe).collect()
+}
+
+impl Layout {
+    /// On another node: fails unless that has all files of the job that are not below `taken`.
+    pub fn expect_shared(&self, taken: &[PathBuf]) -> Result<()> {
+        ensure!(!self.has_network, "the job has network sockets, which belong to the addresses of its home");
+        let is_same_kernel = self.boot == crate::store::kernel_boot();
+        for file in self.files.iter().filter(|file| !taken.iter().any(|dir| file.path.starts_with(dir))) {
+            let (name, is_system) = (file.path.display(), SYSTEM.iter().any(|dir| file.path.starts_with(dir)));
+            let is_same = |(found, is_remote): (Metadata, bool)| match is_system {
+                true => file.how < Use::Contents || version(&found) == file.version,
+                false => found.ino() == file.id.1 && (is_remote || file.is_remote || is_same_kernel && found.dev() == file.id.0),
+            };
+            let hint = if is_system { "install the same software" } else { "`handover --take` copies directories" };
+            ensure!(look(&file.path).is_some_and(is_same), "it does not share {name} with the job's home: {hint}");
+            ensure!(file.how < Use::ReadLock, "the job has a lock on {name}, which cannot pass to another node");
+        }
+        Ok(())
+    }
+
+    /// Before a restore: fails if the job would find its files missing or locked, or, unless `may_differ`, changed.
+    pub(crate) fn expect_as_saved(&self, may_differ: bool) -> Result<()> {
+        for file in self.files.iter().filter(|file| file.how >= Use::Place) {
+            let name = file.path.display();
+            let (found, _) = look(&file.path).with_context(|| format!("{name} is missing: put it back, or mount its file system"))?;
+            // Taking a lock file often truncates it.
+            let is_empty = found.len() == 0 && file.version.0 == 0;
+            if file.how >= Use::Contents && version(&found) != file.version && !is_empty && !may_differ {
+                bail!("{name} has changed since the job was saved. With `resume --force` the job continues at its old offset");
+            }
+            ensure!(file.how < Use::ReadLock || can_lock(&file.path, file.how == Use::WriteLock)?, "another process has locked {name}");
+        }
+        Ok(())
+    }
+
+    /// What a reboot would delete: the user's directories in `/tmp` and the like that the job uses, and its other files there.
+    pub(crate) fn volatile(&self) -> Vec<PathBuf> {
+        let is_users = |path: &&Path| fs::metadata(path).is_ok_and(|found| found.uid() == self.uid);
+        let highest = |file: &UsedFile| {
+            let base = VOLATILE.iter().find(|dir| file.path.starts_with(dir))?;
+            let below = file.path.ancestors().take_while(|path| *path != Path::new(base));
+            Some(below.filter(is_users).last().or(file.path.is_file().then_some(&file.path))?.to_owned())
+        };
+        let mut all: Vec<PathBuf> = self.files.iter().filter_map(highest).collect();
+        all.sort();
+        all.dedup_by(|inner, outer| inner.starts_with(outer));
+        all
+    }
+}
+
+/// CRIU would wait for the lock.
+fn can_lock(path: &Path, is_exclusive: bool) -> Result<bool> {
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+    let l_type = if is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK } as i16;
+    let mut range = libc::flock { l_type, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+    fcntl(&file, FcntlArg::F_OFD_GETLK(&mut range))?;
+    let whole = if is_exclusive { file.try_lock() } else { file.try_lock_shared() };
+    Ok(i32::from(range.l_type) == libc::F_UNLCK && !matches!(whole, Err(fs::TryLockError::WouldBlock)))
+}

@@ -1,0 +1,182 @@
+//! What connects a job with its machine. A keeper takes over its terminal and standard streams, and [`files`] are opened again by path. Any other
+//! connection refuses the job.
+
+pub mod files;
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, bail, ensure};
+use files::UsedFile;
+use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_eligibility::facts::{Fd, Group};
+use mosix_eligibility::judging::judge_job;
+use mosix_model::Features;
+use mosix_sys::procfs::{self, Stat};
+use mosix_sys::sys::fd_of;
+use mosix_wire::jobs::Stream;
+use serde::{Deserialize, Serialize};
+
+use crate::rights::Rights;
+use crate::store::{Folder, load};
+
+/// In the image directory.
+pub(crate) const FILE: &str = "layout.json";
+
+/// A job as it runs, or as it was saved.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Layout {
+    /// The user of all its processes.
+    pub uid: u32,
+    /// The group of the first one.
+    pub gid: u32,
+    /// The IDs of all its threads.
+    pub pids: Vec<i32>,
+    /// Resident memory.
+    pub memory_bytes: u64,
+    /// What its keeper takes over.
+    pub ends: Vec<End>,
+    /// What it uses by path.
+    pub files: Vec<UsedFile>,
+    /// It has network sockets, which belong to this machine's addresses.
+    pub has_network: bool,
+    /// The kernel's boot ID, during which the device numbers of `files` hold.
+    pub boot: String,
+    /// Those of the CPU on which it was saved.
+    pub features: Features,
+    /// The directories and files of the archives beside its images, in their order.
+    pub archives: Vec<crate::archive::Archive>,
+    /// Its first process leads a session.
+    pub leads_session: bool,
+}
+
+/// The job's end of a stream.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct End {
+    /// Which one.
+    pub stream: Stream,
+    /// CRIU's names of it.
+    pub(crate) keys: Vec<String>,
+    pub(crate) fds: Vec<Descriptor>,
+}
+
+impl End {
+    /// It is a deleted file, in which cron collects output.
+    pub(crate) fn is_file(&self) -> bool {
+        self.keys.iter().any(|key| key.starts_with("file["))
+    }
+
+    pub(crate) fn link(&self) -> Option<String> {
+        self.fds.first().map(|Descriptor { pid, fd }| format!("/proc/{pid}/fd/{fd}"))
+    }
+}
+
+impl Layout {
+    /// Of a saved job.
+    pub fn load(folder: &Folder) -> Result<Self> {
+        load(&folder.images().join(FILE))?.with_context(|| format!("{} is missing or incomplete", folder.images().display()))
+    }
+
+    /// Examines the job with these roots, which CRIU may hold.
+    pub(crate) fn of(roots: &[i32], is_held: bool) -> Result<Self> {
+        let (first, others) = roots.split_first().context("the job has just ended")?;
+        let (plan, group) = judge_job(*first, others, is_held)?;
+        let members: BTreeSet<i32> = plan.members().map(|member| member.pid).collect();
+        let mut ends: Vec<End> =
+            plan.tty.iter().map(|tty| End { stream: Stream::Terminal, keys: plan.external_terminals(), fds: tty.fds.clone() }).collect();
+        for channel in &plan.channels {
+            let Some(at) = channel.fds.iter().min_by_key(|at| at.fd) else { continue };
+            let fd = group.members().filter(|member| member.pid == at.pid).flat_map(|member| &member.fds).find(|fd| fd.fd == at.fd);
+            let fd = fd.context("a process of the job has just exited")?;
+            let stream =
+                stream_of(channel, (at.pid, fd), &members, &ends).with_context(|| format!("descriptor {} of process {}", at.fd, at.pid))?;
+            ends.extend(stream.map(|stream| End { stream, keys: vec![channel.key.clone()], fds: channel.fds.clone() }));
+        }
+        expect_self_contained(&group, &members, &ends)?;
+        Ok(Self {
+            uid: plan.root.uid,
+            gid: plan.root.gid,
+            pids: members.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default()).chain(group.ended.iter().copied()).collect(),
+            memory_bytes: plan.memory_bytes(),
+            files: files::used_by(&group),
+            has_network: plan.has_network,
+            boot: crate::store::kernel_boot(),
+            features: Features::default(),
+            archives: Vec::new(),
+            leads_session: plan.root.sid == plan.root.pid,
+            ends,
+        })
+    }
+
+    /// The paths of its archives.
+    pub fn archived(&self) -> Vec<std::path::PathBuf> {
+        self.archives.iter().map(|archive| archive.path.clone()).collect()
+    }
+
+    /// What CRIU must leave out.
+    pub(crate) fn external(&self) -> Vec<String> {
+        self.ends.iter().filter(|end| end.stream == Stream::Terminal || end.is_file()).flat_map(|end| end.keys.clone()).collect()
+    }
+
+    /// Whether no process of this node has one of its PIDs.
+    pub fn are_pids_free(&self) -> bool {
+        let groups: BTreeSet<i32> = procfs::pids()
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(|pid| Stat::of_thread(pid, pid).ok())
+            .flat_map(|it| [it.pgid(), it.session()])
+            .flatten()
+            .collect();
+        !self.pids.iter().any(|pid| groups.contains(pid) || std::fs::exists(format!("/proc/{pid}")).unwrap_or(true))
+    }
+}
+
+/// `None` if CRIU restores it by itself.
+fn stream_of(channel: &Channel, (pid, fd): (i32, &Fd), members: &BTreeSet<i32>, known: &[End]) -> Result<Option<Stream>> {
+    let others: Vec<_> = fd.holders.iter().filter(|holder| !members.contains(&holder.pid)).collect();
+    let is_pipe = fd.link.starts_with("pipe:[");
+    let reads = fd.flags & libc::O_ACCMODE == libc::O_RDONLY;
+    // A shell keeps its own streams at higher numbers while it redirects those of a command.
+    let candidates: &[Stream] = match channel.kind {
+        _ if is_pipe && !has_other_end(pid, fd.fd)? => return Ok(None),
+        _ if is_pipe && reads => {
+            let is_kept = others.iter().any(|holder| holder.writes && Stat::read(holder.pid).is_ok_and(|stat| stat.name() == crate::NAME));
+            ensure!(is_kept || rustix::io::ioctl_fionread(fd_of(pid, fd.fd)?)? == 0, "a process outside the job is sending it input");
+            &[Stream::Stdin]
+        }
+        ChannelKind::Served { stream: false, .. } if fd.links > 0 => return Ok(None),
+        ChannelKind::Served { stream: false, .. } if ![1, 2].contains(&fd.fd) => bail!("it shares the deleted file {}", fd.link),
+        ChannelKind::Served { stream: true, .. } if !is_pipe => bail!("{} is a FIFO, whose other end cannot come along", fd.link),
+        ChannelKind::PipeOut { .. } | ChannelKind::Served { .. } if fd.fd == 2 => &[Stream::Stderr, Stream::Stdout],
+        ChannelKind::PipeOut { .. } | ChannelKind::Served { .. } => &[Stream::Stdout, Stream::Stderr],
+        _ => bail!("it is a Unix socket that processes outside the job use, or can connect to"),
+    };
+    let is_standard = !(3..10).contains(&fd.fd) && known.iter().all(|end| !end.keys.contains(&channel.key));
+    let free = candidates.iter().find(|stream| is_standard && known.iter().all(|end| end.stream != **stream));
+    free.map(|stream| Some(*stream)).context("it is a pipe to a process outside the job, and not a standard stream")
+}
+
+fn has_other_end(pid: i32, fd: i32) -> Result<bool> {
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+    let pipe = fd_of(pid, fd).context(mosix_protocol::local::MoveError::transient("it has just been closed"))?;
+    Ok(poll(&mut [PollFd::new(std::os::fd::AsFd::as_fd(&pipe), PollFlags::empty())], PollTimeout::ZERO)? == 0)
+}
+
+fn expect_self_contained(group: &Group, members: &BTreeSet<i32>, ends: &[End]) -> Result<()> {
+    let (uid, rights) = (group.root.uids[0], Rights::of(group.root.uids[0]));
+    for member in group.members() {
+        let pid = member.pid;
+        ensure!(member.uids.iter().all(|id| *id == uid), "process {pid} ({}) of the job runs as another user", member.comm);
+        if let Some(peer) =
+            member.fds.iter().filter_map(|fd| fd.inet.as_ref()).flat_map(|socket| &socket.flows).find_map(|flow| flow.remote)
+        {
+            bail!("process {pid} ({}) has a network connection to {peer}, which would break", member.comm);
+        }
+        for map in member.maps.iter().filter(|map| map.shared && map.writable) {
+            let is_own = map.holders.iter().all(|holder| members.contains(holder)) && (map.links == 0 || !map.name.ends_with(" (deleted)"));
+            ensure!(is_own, "process {pid} ({}) has mapped {}, which other processes share or can open", member.comm, map.name);
+        }
+        let by_path = member.fds.iter().filter(|fd| !ends.iter().any(|end| end.fds.contains(&Descriptor { pid, fd: fd.fd })));
+        rights.expect(pid, &by_path.map(|fd| fd.fd.cast_unsigned()).collect::<Vec<_>>())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Parks a job on disk, and resumes it under a *keeper*, which is its parent and has its terminal, output and exit status. A handover does the
+//! first on one node and the second on another.
+//!
+//! | module | subject |
+//! |---|---|
+//! | [`scope`] | which processes form a job |
+//! | [`layout`] | its streams and files, and whether they allow that |
+//! | [`save`] | freezes and dumps it; afterwards thaws it, or replaces it by `mosixctl attach` |
+//! | [`keep`] | the keeper |
+//! | [`store`] | its directory: the record that decides where it runs, and its output |
+//! | [`archive`] | directories that travel with it |
+//! | [`images`], [`rights`] | make a checkpoint fit this machine |
+//!
+//! `mosixd` coordinates. Each [`Task`] runs in a process of its own, which may be in the job's PID namespace, and outlives the daemon.
+
+pub mod archive;
+pub mod images;
+pub mod keep;
+pub mod layout;
+mod place;
+pub mod rights;
+pub mod save;
+pub mod scope;
+pub mod store;
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use mosix_protocol::local::MoveError;
+use mosix_transfer::failure::classify;
+pub use place::Place;
+use serde::{Deserialize, Serialize};
+
+/// The only argument with which `mosixctl` runs a [`Task`].
+pub const ARGUMENT: &str = "--keeper-task";
+/// Name of a keeper's process.
+pub const NAME: &str = "mosix-keeper";
+
+/// What a task needs of its node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Site {
+    /// The node's name.
+    pub name: String,
+    /// Path of CRIU.
+    pub criu: PathBuf,
+    /// The control socket of `mosixd`.
+    pub socket: PathBuf,
+    /// The cgroups for guests and for this home's moves, and that for keepers.
+    pub cgroups: [PathBuf; 3],
+    /// Further cgroups that restored processes join.
+    pub limits: Vec<PathBuf>,
+    /// CPU features of the node.
+    pub features: mosix_model::Features,
+    /// CPU clocks are to continue.
+    pub cpu_clocks: bool,
+    /// A job waits when so much of its output has not been read.
+    pub output_bytes: u64,
+}
+
+/// A line of JSON on standard input, as a pair with its [`Place`]. The answer is one on standard output: a `Result` whose error is an encoded [`MoveError`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Task {
+    /// Returns the [`layout::Layout`] of a running job.
+    Examine(save::Order),
+    /// Freezes and dumps it, and returns the same.
+    Save(Site, store::Folder, save::Order),
+    /// Thaws or ends the frozen original, as the record says.
+    Settle(Site, store::Folder),
+    /// Restores the job, answers, and waits for the end of standard input. If the record then says that the job runs, answers again, and keeps it.
+    Keep(Site, store::Folder, keep::Order),
+}
+
+/// Runs the task on standard input.
+pub fn run_task() {
+    match take_task() {
+        Ok(Task::Examine(order)) => answer(layout::Layout::of(&order.roots, false)),
+        Ok(Task::Save(site, folder, order)) => answer(save::save(&site, &folder, &order)),
+        Ok(Task::Settle(site, folder)) => answer(save::settle(&site, &folder)),
+        Ok(Task::Keep(site, folder, order)) => answer(keep::keep(&site, &folder, &order)),
+        Err(error) => answer::<()>(Err(error)),
+    }
+}
+
+fn take_task() -> Result<Task> {
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line)?;
+    let (place, task): (Place, Task) =
+        serde_json::from_str(&line).context("mosixctl and mosixd have different versions: run `mosixctl renew`")?;
+    place.enter().context("cannot start a process for the job")?;
+    Ok(task)
+}
+
+/// The daemon may have gone.
+fn answer<T: Serialize>(result: Result<T>) {
+    let line = result.and_then(|value| Ok(serde_json::to_value(value)?)).map_err(|error| MoveError::encode(&classify(&error)));
+    let _ = writeln!(std::io::stdout(), "{}", serde_json::json!(line));
+}

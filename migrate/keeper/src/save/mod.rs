@@ -1,0 +1,188 @@
+//! Freezes a job and writes its checkpoint. It stays frozen until [`settle`], which follows the record on disk, and so can run after any crash.
+
+mod settle;
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use mosix_attributes::Cpus;
+use mosix_attributes::carried::Group;
+use mosix_criu::freezer::{Freezer, JOB_PREFIX, Moment, dump_and_hold, enter_or_gone};
+use mosix_criu::images::{calls, external, processes_in, terminals};
+use mosix_criu::{Criu, DumpOptions, DumpRequest};
+use mosix_eligibility::facts::descendants;
+use mosix_protocol::agent::Carried;
+use mosix_protocol::local::MoveError;
+use mosix_sys::procfs::{self, Stat};
+use mosix_transfer::send::{DumpStage, Dumper};
+use mosix_wire::checkpoint::{self, Checkpoint};
+use mosix_wire::jobs::Stream;
+use serde::{Deserialize, Serialize};
+pub use settle::Frozen;
+pub(crate) use settle::settle;
+
+use crate::archive::{self, Archive};
+use crate::layout::{self, Layout};
+use crate::store::output::{self, Log};
+use crate::store::{Folder, store};
+use crate::{Site, keep};
+
+/// For CRIU to write or read all memory.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(3600);
+/// In the image directory: what the job has not read of its standard input.
+pub(crate) const INPUT: &str = "input";
+
+/// A job to save.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Order {
+    /// Its processes whose parents stay behind.
+    pub roots: Vec<i32>,
+    /// The directories to take along; `None`: those that a reboot would delete.
+    pub take: Option<Vec<PathBuf>>,
+    /// The disk space that it may use.
+    pub limit_bytes: u64,
+}
+
+pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout> {
+    let _lock = folder.lock("save")?;
+    let record = folder.record()?.context("the job has been removed")?;
+    let (before, root) = (Layout::of(&order.roots, false)?, *order.roots.first().context("the job has just ended")?);
+    let mut room = order.room_after(&before)?;
+    let dir = folder.images().with_added_extension("partial");
+    folder.remove_images()?;
+    fs::DirBuilder::new().mode(0o700).create(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let own = cgroup_of(site, root)?;
+    let freezer = Freezer::known(own.join(format!("{JOB_PREFIX}{}", record.name)));
+    let mut frozen = Frozen { epoch: record.ledger.epoch, freezer: freezer.dir().to_owned(), processes: 0 };
+    frozen.store(folder)?;
+    gather(site, &order.roots, &own, &freezer)?;
+    let attributes = Group::at_home(Cpus::of(0)?).with_cpu_clocks(site.cpu_clocks);
+    let mut dumper = JobDumper { site, roots: &order.roots, dir: &dir, freezer: &freezer, layout: before };
+    mosix_transfer::checkpoint::dump(&dir, &|| freezer.members(), &attributes, &mut dumper)?;
+    let mut layout = Layout { features: site.features, ..dumper.layout };
+    calls::repeat_waits(&dir)?;
+    terminals::prepare(&dir, !layout.leads_session)?;
+    external::prepare(&dir, &layout.external())?;
+    save_streams(folder, &dir, &layout)?;
+    for (index, path) in order.take.clone().unwrap_or_else(|| layout.volatile()).iter().enumerate() {
+        let archive = Archive::of(path)?;
+        room -= archive.pack((layout.uid, layout.gid), &archive::file_in(&dir, index), room)?;
+        layout.archives.push(archive);
+    }
+    store(&dir.join(layout::FILE), &layout)?;
+    let known = Checkpoint {
+        version: checkpoint::VERSION,
+        pid: root,
+        command: record.command,
+        uid: layout.uid,
+        home: site.name.clone(),
+        criu: site.criu.clone(),
+        ..Checkpoint::default()
+    };
+    frozen.processes = mosix_transfer::checkpoint::complete(&dir, &folder.images(), known)?.processes.len();
+    frozen.store(folder)?;
+    Ok(layout)
+}
+
+impl Order {
+    /// The disk space that the job's memory leaves.
+    pub fn room_after(&self, layout: &Layout) -> Result<u64> {
+        let (needed, left) = (layout.memory_bytes >> 20, self.limit_bytes >> 20);
+        let why = || format!("it needs {needed} MiB, and {left} MiB are left on the disk of `jobs.dir`, or within `checkpoints.user_mib`");
+        self.limit_bytes.checked_sub(layout.memory_bytes).with_context(why)
+    }
+}
+
+/// The cgroup-v2 directory of a process.
+fn cgroup_of(site: &Site, pid: i32) -> Result<PathBuf> {
+    let is_cgroup = |dir: &&Path| dir.join("cgroup.controllers").exists();
+    let (mount, all) = (site.cgroups[0].ancestors().filter(is_cgroup).last(), procfs::text(pid, "cgroup")?);
+    let path = mount.zip(all.lines().find_map(|line| line.strip_prefix("0::/")));
+    path.map(|(mount, path)| mount.join(path)).with_context(|| format!("process {pid} is in no cgroup v2"))
+}
+
+/// Moves the job into a freezer below its `own` cgroup, whose limits so still apply.
+fn gather(site: &Site, roots: &[i32], own: &Path, freezer: &Freezer) -> Result<()> {
+    const MAX_ROUNDS: usize = 16;
+    // A shim takes this lock when it freezes a process for a move.
+    let _turn = File::open(&site.cgroups[0]).and_then(|dir| dir.lock().map(|()| dir))?;
+    let is_moving = |dir: &Path| site.cgroups[..2].iter().any(|root| dir.starts_with(root)) || dir.to_string_lossy().contains(JOB_PREFIX);
+    for _ in 0..MAX_ROUNDS {
+        let all = roots.iter().map(|root| descendants(*root)).collect::<Result<Vec<_>, _>>()?.concat();
+        let living = all.into_iter().filter(|pid| Stat::read(pid).is_ok_and(|stat| !stat.has_exited() && !stat.is_exiting()));
+        let outside: Vec<_> = living.filter_map(|pid| Some((pid, cgroup_of(site, pid).ok().filter(|dir| dir != freezer.dir())?))).collect();
+        if outside.is_empty() {
+            return Ok(());
+        }
+        for (pid, dir) in outside {
+            ensure!(!is_moving(&dir), MoveError::transient(format!("process {pid} is being moved or saved already")));
+            ensure!(dir == own, "process {pid} is in another cgroup than the rest of the job");
+            enter_or_gone(Freezer::create(freezer.dir())?.dir(), pid)?;
+        }
+    }
+    bail!(MoveError::transient("the job starts processes faster than they can be frozen"))
+}
+
+struct JobDumper<'a> {
+    site: &'a Site,
+    roots: &'a [i32],
+    dir: &'a Path,
+    freezer: &'a Freezer,
+    /// After the dump: as the job was frozen.
+    layout: Layout,
+}
+
+impl Dumper for JobDumper<'_> {
+    fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
+        let (root, others) = self.roots.split_first().context("the job has just ended")?;
+        // CRIU's patch 0027 dumps these along, and restores them as orphans, which the keeper adopts.
+        fs::write(self.dir.join("orphans"), others.iter().flat_map(|pid| pid.to_ne_bytes()).collect::<Vec<_>>())?;
+        let external = self.layout.external();
+        let request = DumpRequest { pid: *root, images_dir: self.dir, external: &external, shell_job: !self.layout.leads_session };
+        let options = DumpOptions { file_locks: true, tcp_established: false, no_breakpoints: true, ..*options };
+        let mut at = |moment| match moment {
+            Moment::Before => on_stage(DumpStage::Ready),
+            Moment::Stopped => on_stage(DumpStage::Stopped),
+            Moment::Held { since } => on_stage(DumpStage::Held { since, carried: Carried::default() }),
+        };
+        // Most failures come from a process that has just started or exited.
+        dump_and_hold(&Criu::at(&self.site.criu), &request, &options, self.freezer, &[], TIMEOUT, &mut at).map_err(MoveError::transient)?;
+        let is_whole = processes_in(self.dir)?.len() == self.freezer.members().len();
+        ensure!(is_whole, MoveError::transient("a process has just left the job's tree, or this CRIU lacks the patch for pipelines"));
+        self.layout = Layout::of(self.roots, true)?;
+        ensure!(self.layout.external() == external, MoveError::transient("its open files changed meanwhile"));
+        Ok(())
+    }
+}
+
+/// Saves what is in the job's streams, and leaves it there in case the job is thawed.
+fn save_streams(folder: &Folder, dir: &Path, layout: &Layout) -> Result<()> {
+    let has_keeper = folder.has_keeper();
+    if has_keeper {
+        keep::ask(folder, &keep::Request::Flush)?;
+    }
+    for (end, link) in layout.ends.iter().filter_map(|end| Some((end, end.link()?))) {
+        let open = || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&link);
+        if end.stream == Stream::Stdin && has_keeper {
+            let (pipe, (mut reader, writer)) = (open()?, std::io::pipe()?);
+            let size = rustix::pipe::fcntl_setpipe_size(&writer, rustix::pipe::fcntl_getpipe_size(&pipe)?)?;
+            if rustix::io::ioctl_fionread(&pipe)? > 0 {
+                rustix::pipe::tee(&pipe, &writer, size, rustix::pipe::SpliceFlags::NONBLOCK)?;
+            }
+            drop(writer);
+            std::io::copy(&mut reader, &mut File::create(dir.join(INPUT))?)?;
+        } else if end.is_file() {
+            // Its reader looks at it only when the job has ended, and may be gone by then.
+            let (mut file, mut log, mut bytes) = (open()?, Log::open(folder)?, vec![0; output::RECORD_BYTES]);
+            while let length @ 1.. = file.read(&mut bytes)? {
+                log.append(end.stream, &bytes[..length])?;
+            }
+            log.sync().and_then(|()| output::set_delivered(folder, log.end))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! The end of a save. Without a commit the original is thawed. With one it is killed, except that roots for which a parent waits become
+//! `mosixctl attach`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use mosix_criu::freezer::{Freezer, enter_or_gone};
+use mosix_stub::stub_image::OWN_MEMORY;
+use mosix_stub::{End, Lender, Member, Watcher};
+use mosix_sys::procfs::{self, Stat};
+use mosix_sys::sys;
+use mosix_wire::jobs::Stream;
+use serde::{Deserialize, Serialize};
+
+use crate::Site;
+use crate::layout::Layout;
+use crate::store::{Folder, Record, load, store};
+
+const FILE: &str = "frozen.json";
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// For the arguments of `attach`, at the end of a stub's memory.
+const ARGUMENT_BYTES: u64 = 16 << 10;
+
+/// An original that has not been settled.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Frozen {
+    pub(super) epoch: u32,
+    pub(super) freezer: PathBuf,
+    /// Their number in the images.
+    pub(super) processes: usize,
+}
+
+impl Frozen {
+    /// `None` if the job has none.
+    pub fn load(folder: &Folder) -> Result<Option<Self>> {
+        load(&folder.0.join(FILE))
+    }
+
+    pub(super) fn store(&self, folder: &Folder) -> Result<()> {
+        store(&folder.0.join(FILE), self)
+    }
+
+    /// Fails if a process has been killed or signalled, of which the images know nothing.
+    pub fn expect_untouched(&self) -> Result<()> {
+        use libc::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+        let of_users = [SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGUSR1, SIGUSR2, SIGTERM].iter().fold(0, |all, signal| all | 1 << (signal - 1));
+        let members = Freezer::known(&self.freezer).read_members()?;
+        let is_untouched = |pid: &i32| procfs::status(*pid).is_ok_and(|status| status.pending & of_users == 0);
+        ensure!(members.len() == self.processes && members.iter().all(is_untouched), "the job got a signal while it was being saved");
+        Ok(())
+    }
+}
+
+pub(crate) fn settle(site: &Site, folder: &Folder) -> Result<()> {
+    let _lock = folder.lock("save")?;
+    let Some(frozen) = Frozen::load(folder)? else { return Ok(()) };
+    let (freezer, record) = (Freezer::known(&frozen.freezer), folder.record()?.context("the job has lost its record")?);
+    if record.ledger.supersedes(frozen.epoch) {
+        if frozen.epoch == 0
+            && let Err(error) = attach_roots(site, folder, &record, &freezer)
+        {
+            eprintln!("{}: the old parent of job {} sees it killed: {error:#}", crate::NAME, record.name);
+        }
+        freezer.kill()?;
+    } else {
+        freezer.thaw()?;
+        let started = Instant::now();
+        while freezer.holds_anybody() && started.elapsed() < TIMEOUT {
+            freezer.members().into_iter().try_for_each(|pid| leave(&freezer, pid))?;
+        }
+        folder.remove_images()?;
+    }
+    freezer.remove_within(TIMEOUT);
+    Ok(std::fs::remove_file(folder.0.join(FILE))?)
+}
+
+fn leave(freezer: &Freezer, pid: i32) -> std::io::Result<()> {
+    freezer.dir().parent().map_or(Ok(()), |own| enter_or_gone(own, pid))
+}
+
+/// The processes become stubs first, so that none runs its program again, even if this process dies.
+fn attach_roots(site: &Site, folder: &Folder, record: &Record, freezer: &Freezer) -> Result<()> {
+    let (members, layout) = (freezer.members(), Layout::load(folder)?);
+    let streams_of = |root: i32| -> Vec<(Stream, i32)> {
+        layout.ends.iter().filter_map(|end| Some((end.stream, end.fds.iter().find(|at| at.pid == root)?.fd))).collect()
+    };
+    let has_parent = |root: i32| {
+        Stat::read(root)
+            .ok()
+            .and_then(|stat| Stat::read(stat.ppid().filter(|ppid| *ppid > 1)?).ok())
+            .is_some_and(|it| it.name() != "systemd")
+    };
+    // An orphan without streams is killed, which frees its PID for the job.
+    let awaited: Vec<i32> = record
+        .roots
+        .iter()
+        .copied()
+        .filter(|root| members.contains(root) && (has_parent(*root) || !streams_of(*root).is_empty()))
+        .collect();
+    let Some(relay) = awaited.iter().copied().max_by_key(|root| streams_of(*root).len()) else { return Ok(()) };
+    let member = |pid: &i32| Member { pid: *pid, swallow: Vec::new(), was_stopped: false, has_alarm: false, on_event: Box::new(|_| ()) };
+    let watcher = Watcher::start()?;
+    watcher.adopt_group(members.iter().map(member).collect(), freezer.dir())?;
+    for pid in members.iter().filter(|pid| !awaited.contains(pid)) {
+        let _ = watcher.finish(*pid, End::Signaled { signal: libc::SIGKILL, core: false });
+    }
+    for root in awaited {
+        let mut words: Vec<OsString> =
+            vec![std::env::current_exe()?.into(), "--socket".into(), site.socket.clone().into(), "attach".into()];
+        words.extend([record.name.clone(), format!("--stand-in={root}")].map(OsString::from));
+        let streams = streams_of(root);
+        if root == relay {
+            words.push(format!("--relay={}", serde_json::to_string(&streams)?).into());
+        }
+        leave(freezer, root)?;
+        watcher.lend(move |lender| execute(lender, root, words, &streams))??;
+    }
+    Ok(())
+}
+
+/// Makes a stub run a program, with no descriptors but those of `streams`.
+fn execute(lender: &mut Lender<'_>, pid: i32, mut words: Vec<OsString>, streams: &[(Stream, i32)]) -> Result<()> {
+    let mut stub = lender.take(pid, Instant::now() + TIMEOUT)?;
+    words.extend(lender.is_stopped(pid).then(|| "--stopped".into()));
+    for fd in procfs::fds(pid)? {
+        let is_kept = streams.iter().any(|(_, kept)| *kept == fd);
+        stub.call(libc::SYS_fcntl, &[fd as u64, libc::F_SETFD as u64, u64::from(!is_kept)])??;
+    }
+    // Its zombie children keep their PIDs in use.
+    while stub.call(libc::SYS_wait4, &[u64::MAX, 0, libc::WNOHANG as u64])?.is_ok_and(|reaped| reaped > 0) {}
+    let list = OWN_MEMORY.end - ARGUMENT_BYTES;
+    let (null, mut pointers, mut texts) = (list + 8 * words.len() as u64, Vec::new(), vec![0; 8]);
+    for word in &words {
+        pointers.extend((null + texts.len() as u64).to_ne_bytes());
+        texts.extend(word.as_encoded_bytes().iter().chain(&[0]));
+    }
+    sys::write_memory(pid, list, &[pointers, texts].concat())?;
+    // On success the stub stops within the call, at the event of its new program.
+    let failed = stub.call(libc::SYS_execve, &[null + 8, list, null])?.err();
+    ensure!(!mosix_stub::stub_image::is_stub(pid), "its user cannot run mosixctl: {failed:?}");
+    sys::set_blocked(pid, 0).and_then(|()| sys::detach(pid, 0))?;
+    lender.forget(pid);
+    Ok(())
+}

@@ -1,0 +1,157 @@
+//! The directory of a job, in format 1. Only root can read it.
+//!
+//! | file | writer | content |
+//! |---|---|---|
+//! | `job.json` | `mosixd` | the [`Record`] |
+//! | `progress.json` | the keeper | [`Progress`] |
+//! | `output`, `delivered` | the keeper, `mosixd` | [`output`] |
+//! | `frozen.json` | [`crate::save`] | the original, until it is settled |
+//! | `images/` | the same | a checkpoint, with the job's layout, unread input and archives |
+//! | `keeper.sock`, `keeper.lock`, `save.lock` | | |
+
+pub mod output;
+mod state;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use mosix_wire::jobs::{Stream, Taken};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+pub use state::{Ledger, State, Verdict};
+
+/// Of the directory's content.
+pub const VERSION: u32 = 1;
+/// The files besides the images that a handover copies.
+pub const HISTORY: [&str; 3] = [PROGRESS, output::LOG, output::DELIVERED];
+const RECORD: &str = "job.json";
+const PROGRESS: &str = "progress.json";
+
+/// A job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Record {
+    /// [`VERSION`].
+    pub version: u32,
+    /// Its name, unique in the cluster.
+    pub name: String,
+    /// When it got that, in ms since 1970. This tells it from a job of a reinstalled node.
+    pub created_ms: u64,
+    /// Its user.
+    pub uid: u32,
+    /// Its group.
+    pub gid: u32,
+    /// Its command line.
+    pub command: String,
+    /// The processes whose parent the keeper has replaced, in the order of their pipeline.
+    pub roots: Vec<i32>,
+    /// What the keeper has taken over.
+    pub streams: Vec<Stream>,
+    /// Directories that it has taken along.
+    pub taken: Vec<Taken>,
+    /// Where it is.
+    pub ledger: Ledger,
+    /// A parked job resumes by itself, but not during this [`boot`].
+    pub resumes_after: Option<String>,
+    /// Why it has not resumed.
+    pub error: Option<String>,
+}
+
+/// What keepers have seen of a job.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// The status of each root that has ended, as of wait(2).
+    pub statuses: BTreeMap<i32, i32>,
+    /// The token of the last input, and how much of it was written.
+    pub last_input: (u64, usize),
+}
+
+/// The directory of a job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Folder(pub PathBuf);
+
+impl Folder {
+    /// Its checkpoint.
+    pub fn images(&self) -> PathBuf {
+        self.0.join("images")
+    }
+
+    /// `None` if there is no such job.
+    pub fn record(&self) -> Result<Option<Record>> {
+        let record: Option<Record> = load(&self.0.join(RECORD))?;
+        ensure!(record.as_ref().is_none_or(|it| it.version == VERSION), "{} was written by a newer version", self.0.display());
+        Ok(record)
+    }
+
+    /// Returns when it is on disk.
+    pub fn set_record(&self, record: &Record) -> Result<()> {
+        store(&self.0.join(RECORD), record)
+    }
+
+    /// Empty until a root has ended.
+    pub fn progress(&self) -> Result<Progress> {
+        Ok(load(&self.0.join(PROGRESS))?.unwrap_or_default())
+    }
+
+    /// Returns when it is on disk.
+    pub fn set_progress(&self, progress: &Progress) -> Result<()> {
+        store(&self.0.join(PROGRESS), progress)
+    }
+
+    /// Whether a keeper lives.
+    pub fn has_keeper(&self) -> bool {
+        File::open(self.0.join("keeper.lock")).is_ok_and(|file| file.try_lock_shared().is_err())
+    }
+
+    /// Waits for the lock `keeper` or `save`.
+    pub fn lock(&self, name: &str) -> Result<File> {
+        let path = self.0.join(format!("{name}.lock"));
+        File::create(&path).and_then(|file| file.lock().map(|()| file)).with_context(|| format!("cannot lock {}", path.display()))
+    }
+
+    /// Calls `work` with a path of the keeper's socket that fits into `sockaddr_un`.
+    pub fn with_socket<T>(&self, work: impl FnOnce(String) -> std::io::Result<T>) -> std::io::Result<T> {
+        let dir = File::open(&self.0)?;
+        work(format!("/proc/self/fd/{}/keeper.sock", dir.as_raw_fd()))
+    }
+
+    /// Deletes the checkpoint, if there is one.
+    pub fn remove_images(&self) -> Result<()> {
+        let all = [self.images(), self.images().with_added_extension("partial")];
+        let remove = |dir: &PathBuf| fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()));
+        all.iter().filter(|dir| dir.exists()).try_for_each(remove)
+    }
+}
+
+/// Differs after each start of this machine or container.
+pub fn boot() -> String {
+    let init = mosix_sys::procfs::Stat::read(1).ok().and_then(|stat| stat.start_ticks());
+    format!("{} {}", kernel_boot(), init.unwrap_or(0))
+}
+
+pub(crate) fn kernel_boot() -> String {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
+/// Reads JSON; `None` if there is no such file.
+pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        bytes => bytes.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Replaces a JSON file in one step, and returns when that is on disk.
+pub fn store(path: &Path, value: &impl Serialize) -> Result<()> {
+    let new = path.with_added_extension("new");
+    let write = || {
+        let mut file = File::create(&new)?;
+        file.write_all(&serde_json::to_vec(value)?).and_then(|()| file.sync_all())?;
+        fs::rename(&new, path)?;
+        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,89 @@
+//! Images that stay on disk, with all memory, copies of the mapped programs, and checksums.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use mosix_attributes::carried::Group;
+use mosix_criu::images::file::{Image, Kind};
+use mosix_criu::images::messages::{PstreeItem, RegFile};
+use mosix_criu::images::written::{self, path_of};
+use mosix_criu::images::{mapped, processes_in, unnamed};
+use mosix_sys::fail_point::FailPoint;
+use mosix_sys::procfs::innermost_pid;
+use mosix_wire::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, written_by_others};
+use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
+
+use crate::live_state::{inspect_running, prepare_partial_calls};
+use crate::remote_flush;
+use crate::send::{DumpStage, Dumper, options};
+
+/// Dumps the local processes that `members` lists into `dir`, and leaves them frozen, which they may also be after an error.
+pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dumper: &mut dyn Dumper) -> Result<()> {
+    prepare_partial_calls(&members());
+    let live_state = inspect_running(&members(), attributes)?;
+    dumper.dump(&options(), &mut |stage| {
+        if matches!(stage, DumpStage::Stopped) {
+            FailPoint::Stopped.reach();
+        }
+        Ok(())
+    })?;
+    FailPoint::Dumped.reach();
+    remote_flush::flush(&members())?;
+    attributes.store(&members(), dir).context("cannot store the attributes of the process")?;
+    live_state.update_images(dir)
+}
+
+/// Makes the images in `staged` a checkpoint. The user's directory appears complete or not at all.
+pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
+    // Written last before the process resumed.
+    let frozen = fs::metadata(staged.join("files.img"))?;
+    // Deleted files are in the images. Their names may belong to other files.
+    let deleted = unnamed::ids(staged)?;
+    let files = written::written(staged)?.into_iter().filter(|file| !deleted.contains(&file.id));
+    let checkpoint = Checkpoint {
+        time_ms: u64::try_from(frozen.mtime() * 1000 + frozen.mtime_nsec() / 1_000_000).unwrap_or(0),
+        processes: processes_in(staged)?,
+        shell_job: is_shell_job(staged, known.pid)?,
+        files: files.map(|file| SavedFile { path: path_of(&file), bytes: file.size.unwrap_or(0) }).collect(),
+        ..known
+    };
+    for file in mapped::programs(staged)? {
+        // Without a copy, the restore needs the file itself.
+        if let Some(mut original) = open_as(checkpoint.uid, &file) {
+            io::copy(&mut original, &mut File::create_new(staged.join(format!("{MAPPED_PREFIX}{}", file.id)))?)?;
+        }
+    }
+    // A process that has come home is a guest here, and its agent has copies of some descriptors.
+    let is_agent = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|name| mosix_eligibility::judging::is_ours(name.trim_end()));
+    let is_own = |pid| innermost_pid(pid).is_none_or(|pid| checkpoint.processes.contains(&pid)) || is_agent(pid);
+    let shared_files = written_by_others(&checkpoint.files, is_own);
+    let manifest = Manifest::write(staged, checkpoint, shared_files)?;
+    fs::rename(staged, dir)?;
+    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+    Ok(manifest.checkpoint)
+}
+
+/// Opens a mapped file with the rights of the process's owner, who may have put a link in its place meanwhile.
+fn open_as(uid: u32, file: &RegFile) -> Option<File> {
+    const NOGROUP: Gid = Gid::from_raw(65534);
+    let uid = Uid::from_raw(uid);
+    let own = (setfsgid(User::from_uid(uid).ok().flatten().map_or(NOGROUP, |user| user.gid)), setfsuid(uid));
+    let opened = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path_of(file));
+    setfsuid(own.1);
+    setfsgid(own.0);
+    opened.ok().filter(|opened| opened.metadata().is_ok_and(|now| now.is_file() && Some(now.len()) == file.size))
+}
+
+/// Whether the root process is not the leader of its session.
+fn is_shell_job(images: &Path, pid: i32) -> Result<bool> {
+    let mut image = Image::open(&images.join("pstree.img"), Kind::Pstree)?;
+    while let Some(item) = image.record::<PstreeItem>()? {
+        if item.pid == pid.unsigned_abs() {
+            return Ok(item.sid != item.pid);
+        }
+    }
+    bail!("process {pid} is not in its images")
+}

@@ -1,0 +1,96 @@
+//! Jobs that are parked, handed over and drained. The scenarios are in `handover.sh`.
+
+use std::os::unix::net::UnixListener;
+
+use mosix_sys::fail_point::FailPoint;
+
+use crate::bed::{Bed, eventually};
+use crate::processes;
+use crate::scenario::Scenario;
+use crate::steps::{self, Route};
+
+const SCRIPT: &str = include_str!("handover.sh");
+
+fn run(name: &str) {
+    let Some(bed) = Bed::boot_with(name, 3, false, &["jobs.output_mib=1", "automatic.min_uid=1000"]) else { return };
+    Scenario::start(&bed, name, SCRIPT, &[name]).finish();
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_a_job_changes_its_home_and_its_parent_gets_output_and_status() {
+    run("handover");
+}
+
+#[test]
+fn lab_no_input_or_output_is_lost_in_a_handover() {
+    run("streams");
+}
+
+#[test]
+fn lab_a_pipeline_is_parked_as_a_whole() {
+    run("pipeline");
+}
+
+#[test]
+fn lab_a_parked_job_survives_an_upgrade_and_keeps_its_lock() {
+    run("upgrade");
+}
+
+#[test]
+fn lab_a_directory_is_taken_along_and_fetched() {
+    run("take");
+}
+
+#[test]
+fn lab_the_old_terminal_controls_a_job_after_its_handover() {
+    run("terminal");
+}
+
+#[test]
+fn lab_a_drain_succeeds_only_if_a_reboot_loses_no_job() {
+    run("drain");
+}
+
+/// Kills a node's daemon and shims at each point. Afterwards exactly one copy runs, and its output is complete.
+fn matrix(verb: &str, victim: usize, points: &[FailPoint]) {
+    let Some(mut bed) = steps::are_enabled().then(|| Bed::boot(&format!("{verb}{victim}"), 2, false)).flatten() else { return };
+    for point in points {
+        let (mark, path) = (format!("{point:?}"), Route::AWAY.socket(&bed, *point));
+        let listener = UnixListener::bind(&path).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let scenario = Scenario::start(&bed, &mark, SCRIPT, &["faulty", verb]);
+        let held = eventually("the command reaches the point", || listener.accept().map_err(|error| error.to_string()));
+        std::fs::remove_file(path).unwrap();
+        bed.kill_daemon(victim);
+        drop(held);
+        bed.restart(victim);
+        scenario.create("repaired");
+        scenario.await_file("runs");
+        eventually("one copy is left", || {
+            let copies = bed.bodies(&mark).into_iter().filter(|pid| processes::name(*pid).is_some_and(|name| name == "perl")).count();
+            if copies == 1 { Ok(()) } else { Err(format!("there are {copies}")) }
+        });
+        scenario.create("checked");
+        scenario.finish();
+    }
+    bed.assert_nothing_left();
+}
+
+const HANDOVER: [FailPoint; 6] =
+    [FailPoint::Dumped, FailPoint::Received, FailPoint::Restored, FailPoint::Accepted, FailPoint::Committed, FailPoint::Running];
+
+#[test]
+fn lab_fault_old_home_in_a_handover() {
+    matrix("handover", 0, &HANDOVER);
+}
+
+#[test]
+fn lab_fault_new_home_in_a_handover() {
+    matrix("handover", 1, &HANDOVER);
+}
+
+#[test]
+fn lab_fault_home_while_parking() {
+    matrix("park", 0, &[FailPoint::Stopped, FailPoint::Dumped, FailPoint::Accepted, FailPoint::Committed]);
+}

@@ -1,0 +1,205 @@
+# Scenarios for parking, handover and drain, as root on node1. Usage: bash handover.sh SCENARIO, in a directory that only node1 has.
+set -euxo pipefail
+user=(setpriv --reuid 4242 --regid 4242 --clear-groups)
+stranger=(setpriv --reuid 4243 --regid 4243 --clear-groups)
+chown 4242 .
+here=$PWD
+# Prints the numbers from 1 until SIGUSR1, then the last one again, and exits with 7.
+counter='$| = 1; $SIG{USR1} = sub { $end = 1 }; until ($end) { print ++$n, "\n"; select undef, undef, undef, 0.01 } print "$n\n"; exit 7'
+
+await() { until "$@"; do sleep 0.05; done 2>/dev/null; }
+longer() { [ "$(wc -l <"$1")" -gt "$2" ]; }
+grows() { await test -s "$1"; await longer "$1" "$(wc -l <"$1")"; }
+counted() { cmp <(head -n -1 "$1") <(seq "$(tail -n 1 "$1")"); }
+exits() { local status=0; "${@:2}" || status=$?; [ $status = "$1" ]; }
+refused() { exits 1 "${@:2}" >"$here.said" 2>&1; cat "$here.said"; grep -q -- "$1" "$here.said"; }
+listed() { mosixctl jobs | grep -E "$1"; }
+
+# Starts a job of the user in the root directory. Its standard streams are pipes to processes of root.
+piped() {
+    exec 8> >(cat >"$here/$1.out") 9> >(cat >"$here/$1.err")
+    "${user[@]}" env -C / "${@:2}" <&0 >&8 2>&9 8>&- 9>&- &
+    exec 8>&- 9>&-
+}
+
+# Starts a job of the user here, with its output in a file.
+filed() {
+    "${user[@]}" sh -c 'exec "$@" >"$0" 2>&1' "$@" &
+}
+
+handover() {
+    piped job perl -e "warn qq(early\n); END { warn qq(late\n) } $counter"
+    local pid=$!
+    grows job.out
+    mosixctl migrate $pid node3
+    listed "^- .*node1 +node3 +$pid"
+    refused 'belongs to user' "${stranger[@]}" mosixctl handover $pid
+    refused 'no node' mosixctl handover $pid node9
+    for node in node2 node3 node1 node2; do
+        "${user[@]}" mosixctl handover $pid $node
+        listed "^node1-1 .*running +$node"
+        grows job.out
+    done
+    for verb in logs attach wait kill park; do refused 'no job' "${stranger[@]}" mosixctl $verb node1-1; done
+    refused 'has not ended' mosixctl jobs --remove node1-1
+    kill -USR1 $pid
+    exits 7 wait $pid
+    exits 7 "${user[@]}" mosixctl wait node1-1
+    await counted job.out
+    await grep -zPx 'early\nlate\n' job.err
+    mosixctl logs node1-1 >logs.out 2>logs.err
+    cmp logs.out <(tail -n "$(wc -l <logs.out)" job.out)
+    grep -x late logs.err
+    mosixctl jobs --remove node1-1
+    refused 'no job' mosixctl wait node1-1
+}
+
+# More input and output than the bound of the log, through two handovers.
+streams() {
+    piped job perl -pe 'BEGIN { $| = 1; print "0\n" } select undef, undef, undef, 0.01 unless $. % 2000' < <(await test -e go; seq 500000; await test -e end)
+    local pid=$!
+    await test -s job.out
+    mosixctl handover $pid node2
+    touch go
+    await longer job.out 1
+    mosixctl handover $pid node3
+    touch end
+    wait $pid
+    seq 0 500000 >expected
+    await cmp job.out expected
+}
+
+pipeline() {
+    set -m
+    "${user[@]}" perl -e "$counter" 2>/dev/null </dev/null | "${user[@]}" sh -c 'trap "" USR1; cat >out' >/dev/null 2>&1 &
+    set +m
+    local pid=$!
+    grows out
+    for _ in 1 2; do
+        mosixctl park $pid
+        exits 1 pgrep -u 4242 'perl|cat'
+        mosixctl resume $pid
+        grows out
+    done
+    mosixctl kill -s usr1 node1-1
+    mosixctl wait node1-1
+    exits 7 wait $pid
+    counted out
+}
+
+upgrade() {
+    mkdir lib
+    cp "$(ldd /usr/bin/perl | awk '/libm\./ { print $3 }')" /usr/bin/perl lib
+    filed out env LD_LIBRARY_PATH=lib flock lock lib/perl -e "$counter"
+    grows out
+    mosixctl park $!
+    refused 'is parked' mosixctl kill node1-1
+    for file in lib/*; do rm "$file"; cp /bin/true "$file"; done
+    refused 'has locked' flock lock mosixctl resume node1-1
+    touch out
+    refused 'has changed' mosixctl resume node1-1
+    mosixctl resume --force node1-1
+    refused 'not parked' mosixctl resume node1-1
+    grows out
+    mosixctl park node1-1
+    mosixctl resume node1-1
+    exits 1 flock -n lock true
+    pkill -USR1 -u 4242 perl
+    exits 7 wait $!
+    counted out
+}
+
+take() {
+    filed out perl -e "$counter"
+    grows out
+    refused 'does not share' mosixctl handover $!
+    grows out
+    "${user[@]}" mosixctl handover $! node2 --take .
+    "${user[@]}" mosixctl handover $! node3
+    refused 'has not ended' mosixctl fetch node1-1
+    kill -USR1 $!
+    exits 7 wait $!
+    touch edited
+    refused 'edited has changed' mosixctl fetch node1-1
+    rm edited
+    "${user[@]}" mosixctl fetch node1-1
+    counted out
+}
+
+terminal() {
+    shown() { await grep -a -- "$1" screen; }
+    mkfifo keys
+    "${user[@]}" env -C / script -qfc 'exec bash --norc -i' /dev/null <keys >screen &
+    exec 7>keys
+    echo "stty rows 31 cols 97; perl -e 'print 6 * 7, qq(ready\n); print uc, qx(stty size) while <STDIN>'" >&7
+    shown 42ready
+    mosixctl handover "$(pgrep -u 4242 perl)" node2
+    echo first >&7
+    shown FIRST
+    shown '31 97'
+    printf '\032' >&7
+    shown Stopped
+    mosixctl park node1-1
+    mosixctl resume node1-1
+    echo 'echo $((6 * 7))again; fg' >&7
+    shown 42again
+    echo second >&7
+    shown SECOND
+    printf '\003' >&7
+    exits 130 mosixctl wait node1-1
+    await exits 1 pgrep -u 4242 mosixctl
+    echo 'echo status $?; exit' >&7
+    shown 'status 130'
+}
+
+drain() {
+    piped free perl -e "$counter"
+    local free=$!
+    filed bound perl -e "$counter"
+    local bound=$!
+    filed stuck perl -MIO::Socket -e '$l = IO::Socket::INET->new(Listen => 1); $c = IO::Socket::INET->new("127.0.0.1:" . $l->sockport);' -e "$counter"
+    local stuck=$!
+    for file in free.out bound stuck; do grows $file; done
+    mosixctl migrate $bound node2
+    mosixctl node drain --all node2
+    exits 1 listed node2
+    mosixctl node open node2
+    mosixctl node evict | grep 'would still end 3 jobs'
+    refused 'only root' "${user[@]}" mosixctl node drain --all node2
+    refused "process $free .* would be handed over" mosixctl node drain --all --dry-run
+    exits 1 listed node1-
+    refused "process $stuck .*connection" mosixctl node drain --all
+    listed 'running +node[23]'
+    listed 'parked +node1'
+    grows stuck
+    (await grep -q waiting progress; kill $stuck) &
+    mosixctl node drain --all --wait 2>progress
+    mosixctl node open
+    grows bound
+    await exits 1 listed moving
+    kill -USR1 $free $bound
+    exits 7 wait $free
+    exits 7 wait $bound
+    counted bound
+    await counted free.out
+}
+
+# The test injects a fault while the command in the arguments runs, and creates `repaired` afterwards.
+faulty() {
+    piped job perl -e "$counter"
+    local pid=$!
+    grows job.out
+    mosixctl "$1" $pid || true
+    await test -e repaired
+    await exits 1 listed moving
+    if listed parked; then mosixctl resume $pid || true; fi
+    await exits 1 listed 'moving|parked'
+    grows job.out
+    touch runs
+    await test -e checked
+    kill -USR1 $pid
+    exits 7 wait $pid
+    await counted job.out
+}
+
+"$@"
