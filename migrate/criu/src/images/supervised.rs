@@ -1,6 +1,6 @@
 //! Takes out of a guest's images what its holder has added: the supervisor's seccomp filter, and the parking of threads whose calls are held.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use mosix_sys::park::{ALL_BLOCKED, Parked};
@@ -23,9 +23,9 @@ const FILTERED: i32 = 2;
 struct Filter {
     #[prost(bytes = "vec", required, tag = "1")]
     program: Vec<u8>,
-    /// Index of the filter that was installed before.
+    /// Index of the next filter of the chain, which was installed later: CRIU lists the oldest one first.
     #[prost(uint32, optional, tag = "2")]
-    previous: Option<u32>,
+    next: Option<u32>,
     #[prost(uint32, optional, tag = "3")]
     flags: Option<u32>,
 }
@@ -43,7 +43,7 @@ struct Thread {
     blocked: Option<u64>,
     #[prost(int32, optional, tag = "11")]
     seccomp_mode: Option<i32>,
-    /// Index of its newest filter.
+    /// Index of its oldest filter.
     #[prost(uint32, optional, tag = "12")]
     filter: Option<u32>,
 }
@@ -78,25 +78,22 @@ pub fn release(dir: &Path, is_supervisors: impl Fn(&[u8]) -> bool, parked: &BTre
     cores::rewrite(dir, |thread, core| {
         let unfiltered = change(core, THREAD, |thread| {
             let Thread { seccomp_mode, filter, .. } = Thread::decode(thread).ok()?;
-            let disabled = Thread { seccomp_mode: Some(DISABLED), ..Thread::default() };
-            (seccomp_mode == Some(FILTERED) && removed.contains(&filter?)).then(|| with(thread, &disabled))
+            let next = *removed.get(&filter.filter(|_| seccomp_mode == Some(FILTERED))?)?;
+            Some(with(thread, &Thread { seccomp_mode: Some(next.map_or(DISABLED, |_| FILTERED)), filter: next, blocked: None }))
         });
         parked.get(&thread).and_then(|parked| unpark(unfiltered.as_deref().unwrap_or(core), *parked)).or(unfiltered)
     })
 }
 
-/// Empties these filters and takes them out of all chains. Returns their indices; those of the others stay.
-fn remove_filters(dir: &Path, is_supervisors: impl Fn(&[u8]) -> bool) -> Result<BTreeSet<u32>, ImageError> {
+/// Empties these filters, each of which begins a chain. Returns their indices, with those of their successors.
+fn remove_filters(dir: &Path, is_supervisors: impl Fn(&[u8]) -> bool) -> Result<BTreeMap<u32, Option<u32>>, ImageError> {
     let path = dir.join("seccomp.img");
     let filters = if path.exists() { Image::open(&path, Kind::Seccomp)?.record::<Filters>()? } else { None };
-    let Some(mut filters) = filters else { return Ok(BTreeSet::new()) };
-    let removed: BTreeSet<u32> = (0..).zip(&filters.all).filter(|(_, filter)| is_supervisors(&filter.program)).map(|(at, _)| at).collect();
-    for (index, filter) in (0..).zip(&mut filters.all) {
-        // The supervisor's filter is the oldest of each chain.
-        filter.previous = filter.previous.filter(|previous| !removed.contains(previous));
-        if removed.contains(&index) {
-            filter.program.clear();
-        }
+    let Some(mut filters) = filters else { return Ok(BTreeMap::new()) };
+    let mut removed = BTreeMap::new();
+    for (index, filter) in (0..).zip(&mut filters.all).filter(|(_, filter)| is_supervisors(&filter.program)) {
+        filter.program.clear();
+        removed.insert(index, filter.next);
     }
     let mut image = Builder::new(Kind::Seccomp);
     image.add(&filters);
@@ -154,11 +151,11 @@ mod tests {
     fn own_filters_stay_and_parked_threads_repeat_their_calls() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        let filter = |program: &[u8], previous| Filter { program: program.to_vec(), previous, flags: None };
+        let filter = |program: &[u8], next| Filter { program: program.to_vec(), next, flags: None };
         let mut image = Builder::new(Kind::Seccomp);
-        image.add(&Filters { all: vec![filter(b"holder", None), filter(b"own", Some(0))] });
+        image.add(&Filters { all: vec![filter(b"holder", None), filter(b"own", None), filter(b"holder", Some(1))] });
         image.write(&path("seccomp.img")).unwrap();
-        let (waiting, other) = (core(0, libc::SYS_pause as u64, 998), core(1, 0, 500));
+        let (waiting, other) = (core(0, libc::SYS_pause as u64, 998), core(2, 0, 500));
         for (name, core) in [("core-7.img", waiting), ("core-8.img", other)] {
             let mut image = Builder::new(Kind::Core);
             image.add(&core);
@@ -168,11 +165,11 @@ mod tests {
         release(dir.path(), |program| program == b"holder", &BTreeMap::from([(7, parked), (8, parked)])).unwrap();
 
         let filters: Filters = Image::open(&path("seccomp.img"), Kind::Seccomp).unwrap().only().unwrap();
-        assert_eq!(filters.all, [filter(b"", None), filter(b"own", None)]);
+        assert_eq!(filters.all, [filter(b"", None), filter(b"own", None), filter(b"", Some(1))]);
         let read = |name| Image::open(&path(name), Kind::Core).unwrap().only::<Core>().unwrap();
         let Core { info, task, thread } = read("core-7.img");
         assert_eq!((info.registers.ax, info.registers.ip), (Some(29), Some(998)));
         assert_eq!((task.blocked, thread.blocked, thread.seccomp_mode), (Some(4), Some(4), Some(DISABLED)));
-        assert_eq!(read("core-8.img"), other);
+        assert_eq!(read("core-8.img"), core(1, 0, 500));
     }
 }
