@@ -16,6 +16,8 @@ use crate::processes;
 
 /// After this, what should have happened is taken as never happening. Far more than it needs on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(40);
+/// The setting for tests of guests at home, which any process becomes that cannot be rebuilt.
+pub(crate) const NO_REBUILD: &str = "moving.rebuild=false";
 /// Lines of each daemon's log that a failed test shows.
 const LOG_LINES: usize = 60;
 /// Environment variable by which a test's processes are found on all nodes.
@@ -326,7 +328,7 @@ impl Bed {
                 left.push(format!("{name}: {} guests, {} away", row.guests, row.away));
             }
             let helpers = processes::descendants(self.shim(node));
-            left.extend(helpers.into_iter().map(|(pid, comm)| format!("{name}: process {pid} ({comm})")));
+            left.extend(helpers.into_iter().map(|(pid, comm)| format!("{name}: process {pid} ({comm}) in {:?}", processes::waits(pid))));
             let state =
                 |group: &String| ["procs", "events"].map(|file| fs::read_to_string(format!("{group}/cgroup.{file}")).unwrap_or_default());
             left.extend(

@@ -28,7 +28,7 @@ step("shared")
 
 #[test]
 fn lab_a_process_stays_while_a_move_would_break_its_mapping() {
-    let Some(bed) = Bed::boot("mappedlock", 3, false) else { return };
+    let Some(bed) = Bed::boot_with("mappedlock", 3, false, &[crate::bed::NO_REBUILD]) else { return };
     let job = separate(&bed);
     let mapper = Program::start(&bed, "mapper", MAPPER);
     let pid = mapper.child.pid();

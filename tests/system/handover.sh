@@ -1,31 +1,4 @@
-# Scenarios for parking, handover and drain, as root on node1. Usage: bash handover.sh SCENARIO, in a directory that only node1 has.
-set -euxo pipefail
-user=(setpriv --reuid 4242 --regid 4242 --clear-groups)
-stranger=(setpriv --reuid 4243 --regid 4243 --clear-groups)
-chown 4242 .
-here=$PWD
-# Prints the numbers from 1 until SIGUSR1, then the last one again, and exits with 7.
-counter='$| = 1; $SIG{USR1} = sub { $end = 1 }; until ($end) { print ++$n, "\n"; select undef, undef, undef, 0.01 } print "$n\n"; exit 7'
-
-await() { until "$@"; do sleep 0.05; done 2>/dev/null; }
-longer() { [ "$(wc -l <"$1")" -gt "$2" ]; }
-grows() { await test -s "$1"; await longer "$1" "$(wc -l <"$1")"; }
-counted() { cmp <(head -n -1 "$1") <(seq "$(tail -n 1 "$1")"); }
-exits() { local status=0; "${@:2}" || status=$?; [ $status = "$1" ]; }
-refused() { exits 1 "${@:2}" >"$here.said" 2>&1; cat "$here.said"; grep -q -- "$1" "$here.said"; }
-listed() { mosixctl jobs | grep -E "$1"; }
-
-# Starts a job of the user in the root directory. Its standard streams are pipes to processes of root.
-piped() {
-    exec 8> >(cat >"$here/$1.out") 9> >(cat >"$here/$1.err")
-    "${user[@]}" env -C / "${@:2}" <&0 >&8 2>&9 8>&- 9>&- &
-    exec 8>&- 9>&-
-}
-
-# Starts a job of the user here, with its output in a file.
-filed() {
-    "${user[@]}" sh -c 'exec "$@" >"$0" 2>&1' "$@" &
-}
+# Parking, handover and drain. `scenario.sh` has the helpers.
 
 handover() {
     piped job perl -e "warn qq(early\n); END { warn qq(late\n) } $counter"
@@ -129,7 +102,7 @@ take() {
 terminal() {
     shown() { await grep -a -- "$1" screen; }
     mkfifo keys
-    "${user[@]}" env -C / script -qfc 'exec bash --norc -i' /dev/null <keys >screen &
+    "${user[@]}" env --default-signal -C / script -qfc 'exec bash --norc -i' /dev/null <keys >screen &
     exec 7>keys
     echo "stty rows 31 cols 97; perl -e 'print 6 * 7, qq(ready\n); print uc, qx(stty size) while <STDIN>'" >&7
     shown 42ready
@@ -192,8 +165,8 @@ faulty() {
     mosixctl "$1" $pid || true
     await test -e repaired
     await exits 1 listed moving
-    if listed parked; then mosixctl resume $pid || true; fi
-    await exits 1 listed 'moving|parked'
+    if listed 'parked +node'; then mosixctl resume $pid || true; fi
+    await exits 1 listed 'moving|parked +node'
     grows job.out
     touch runs
     await test -e checked
@@ -201,5 +174,3 @@ faulty() {
     exits 7 wait $pid
     await counted job.out
 }
-
-"$@"

@@ -107,7 +107,9 @@ fn lab_some_of_crius_own_tests_pass_moved() {
     // As `cargo xtask zdtm` without `--apart`: all nodes have the tests' folder.
     let Some((lab, dir)) = bed::lab_with("zdtm", 3, mosix_lab::Folders::Shared) else { return };
     let only = ["pthread0", "cow0", "proc-self", "unhashed_proc", "pidfd_child"].map(|name| format!("static/{name}")).to_vec();
-    let options = Options { suite, hops: 3, only, jobs: 2, work: dir.path().join("work"), config: Vec::new() };
+    // A rebuild gives each process its own copy of the pages that `cow0` expects to be shared.
+    let config = vec![bed::NO_REBUILD.parse().unwrap()];
+    let options = Options { suite, hops: 3, only, jobs: 2, work: dir.path().join("work"), config };
     let report = run(&lab, &options, &mosix_lab::StopFlag::default()).unwrap();
     lab.down().unwrap();
     assert!(report.bare.pass >= 6, "{report:?}");

@@ -19,7 +19,7 @@ fn start(bed: &Bed) -> (Child, impl FnMut(&str) -> String) {
 
 #[test]
 fn lab_start_times_stay_and_cpu_times_grow() {
-    let Some(bed) = Bed::boot("start-times", 3, false) else { return };
+    let Some(bed) = Bed::boot_with("start-times", 3, false, &[crate::bed::NO_REBUILD]) else { return };
     let (child, mut ask) = start(&bed);
     for target in ["node2", "node3", "home", "node2"] {
         let (newest, before, ticks) = (ask("fork"), ask("start_times"), ask("ticks").parse::<u64>().unwrap());

@@ -42,6 +42,7 @@ mod hidden_state;
 mod holdings;
 mod home_names;
 mod home_trees;
+mod homecoming;
 mod hostile;
 mod identity;
 mod images;

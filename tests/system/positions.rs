@@ -127,7 +127,7 @@ fn lab_an_append_through_dev_fd_leaves_the_shared_position() {
 
 #[test]
 fn lab_the_agent_of_an_idle_guest_with_a_shared_output_sleeps() {
-    let Some(bed) = Bed::boot("idleinit", 2, false) else { return };
+    let Some(bed) = Bed::boot_with("idleinit", 2, false, &[crate::bed::NO_REBUILD]) else { return };
     let ((stdin, _orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let words = vec!["python3".into(), "-c".into(), REREADS.into(), bed.file("log").into()];
     let _parent = bed.start(bed.program("idle", words).stdin(stdin).stdout(stdout));

@@ -145,3 +145,9 @@ impl Drop for Debugger {
         let _ = self.0.wait();
     }
 }
+
+/// The name of each thread, and the kernel function in which it waits.
+pub(crate) fn waits(pid: i32) -> Vec<[String; 2]> {
+    use mosix_sys::procfs::{text, threads};
+    threads(pid).unwrap_or_default().iter().map(|tid| ["comm", "wchan"].map(|file| text(tid, file).unwrap_or_default())).collect()
+}

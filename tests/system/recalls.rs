@@ -76,7 +76,7 @@ fn lab_new_namespaces_and_datagrams_to_unknown_sockets_need_home() {
 
 #[test]
 fn lab_a_guest_stays_at_home_with_a_pipe_that_it_was_sent_there() {
-    let Some(bed) = Bed::boot("passed-pipe", 3, false) else { return };
+    let Some(bed) = Bed::boot_with("passed-pipe", 3, false, &[crate::bed::NO_REBUILD]) else { return };
     let mut sides = start(&bed);
     assert_recalled(&bed, &mut sides, "passed_pipe");
     let guest = &mut sides.1;

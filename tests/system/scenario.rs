@@ -1,4 +1,4 @@
-//! A bash script that uses `mosixctl` on `node1`, in a directory of its own. A failed test shows its trace.
+//! A bash function that uses `mosixctl` on `node1`, in a directory of its own. A failed test shows its trace.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +18,7 @@ impl Scenario {
         let (dir, mosixctl) = (bed.file(mark), mosix_lab::find_beside("mosixctl").unwrap());
         fs::create_dir(&dir).unwrap();
         fs::set_permissions(bed.file(""), fs::Permissions::from_mode(0o755)).unwrap();
-        fs::write(dir.with_extension("sh"), script).unwrap();
+        fs::write(dir.with_extension("sh"), [include_str!("scenario.sh"), script, r#""$@""#].concat()).unwrap();
         bed.lab.set_quota(false).unwrap();
         let words = ["env".into(), "-C".into(), dir.clone().into(), "bash".into(), dir.with_extension("sh").into()];
         let trace = File::create(dir.with_extension("trace")).unwrap();

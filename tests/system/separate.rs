@@ -50,7 +50,7 @@ fn lab_a_killed_shim_of_a_guest_costs_that_guest_alone() {
 
 #[test]
 fn lab_a_killed_shim_of_a_session_costs_that_session_alone() {
-    let Some(bed) = Bed::boot("one-session", 3, false) else { return };
+    let Some(bed) = Bed::boot_with("one-session", 3, false, &[crate::bed::NO_REBUILD]) else { return };
     let [lost, other, back] = ["lost", "stays", "back"].map(|mark| Job::start(&bed, mark));
     [&lost, &other, &back].into_iter().for_each(|job| drop(bed.must_move(job.pid(), "node2")));
     bed.must_move(back.pid(), "home");

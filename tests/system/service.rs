@@ -109,11 +109,12 @@ fn lab_neither_restart_nor_stop_of_the_service_ends_a_process() {
     assert!(jobs.iter().all(|job| job.settled(&bed).as_deref() == Some("node1")));
     manager.start().unwrap();
     assert_eq!(bed.shim(0), shim);
-    // Ctrl-C is for all.
+    // Ctrl-C ends all that the shims carry. The other jobs are ordinary processes again.
+    eventually("it moves", || bed.migrate(jobs[0].pid(), "node2"));
     bed.signal(manager.main, "INT");
     manager.main_ends();
     assert!(bed.shims(0).is_empty());
-    jobs.into_iter().for_each(|job| job.finish(&bed, End::Killed));
+    jobs.into_iter().zip([End::Killed, End::Asked, End::Asked]).for_each(|(job, end)| job.finish(&bed, end));
 }
 
 #[test]

@@ -35,8 +35,11 @@ impl Scarce {
             Self::Disk => {
                 let size = amount.map_or("50%".to_owned(), |kib| format!("$(($(df --output=used /run | tail -n 1) + {kib}))k"));
                 let command = format!("mount -o remount,size={size} /run");
-                let (status, said) = bed.node(node).output(Exec::new(["sh", "-c", &command])).unwrap();
-                assert!(status.success(), "{command}: {said}");
+                // It fails if the daemon has written an event meanwhile.
+                crate::bed::eventually(&command, || {
+                    let (status, said) = bed.node(node).output(Exec::new(["sh", "-c", &command])).unwrap();
+                    if status.success() { Ok(()) } else { Err(said) }
+                });
             }
             Self::Files => {
                 let daemon = bed.shim(node);

@@ -155,7 +155,7 @@ assert os.waitpid(child(work), 0)[1] == 0
 
 #[test]
 fn lab_a_child_stays_if_it_opens_a_socket_during_its_split() {
-    let Some(bed) = steps::are_enabled().then(|| Bed::boot("changes", 3, false)).flatten() else { return };
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot_with("changes", 3, false, &[crate::bed::NO_REBUILD])).flatten() else { return };
     let job = separate(&bed);
     let (tree, child) = tree_away(&bed, CHANGES);
     bed.must_move(tree.child.pid(), "node1");

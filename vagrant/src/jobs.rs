@@ -164,7 +164,7 @@ fn why_not(home: &Machine, job: &Job) -> Outcome {
 }
 
 /// Compares a job's output, result first, with what it must be.
-fn right(output: &str) -> Outcome {
+pub(crate) fn right(output: &str) -> Outcome {
     let mut lines = output.lines();
     let result = lines.next().unwrap_or_default();
     let Some((count, value)) =

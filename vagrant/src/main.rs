@@ -5,12 +5,13 @@
 //! | [`spec`] | `cluster.yaml` |
 //! | [`system`] | the disk that all machines start from |
 //! | [`machine`], [`cluster`] | qemu in the workstations of a lab; `provision.sh` makes them nodes |
-//! | [`jobs`], [`events`] | what must not notice, and what happens |
+//! | [`jobs`], [`events`], [`maintenance`] | what must not notice, and what happens |
 
 mod cluster;
 mod events;
 mod jobs;
 mod machine;
+mod maintenance;
 mod run;
 mod spec;
 mod system;
@@ -76,6 +77,9 @@ struct ClusterArgs {
     /// Let nothing happen; leave the machines running
     #[arg(long, conflicts_with = "quick")]
     keep: bool,
+    /// Instead of the events: drain, upgrade and reboot each machine, then switch the last one off
+    #[arg(long, conflicts_with_all = ["quick", "keep", "events"])]
+    maintenance: bool,
     /// Only these events
     #[arg(value_parser = event, value_name = "EVENT")]
     events: Vec<Event>,
@@ -125,6 +129,11 @@ fn make_cluster(cli: &Cli, spec: &Spec, system: &System, args: &ClusterArgs, dir
     }
     if args.keep {
         return Ok(ExitCode::SUCCESS);
+    }
+    if args.maintenance {
+        let wrong = maintenance::run(&cluster)?;
+        println!("machines: {wrong} jobs went wrong; {} s in all", started.elapsed().as_secs());
+        return Ok(ExitCode::from(u8::from(wrong > 0)));
     }
     let events: Vec<Event> = match (args.events.is_empty(), args.quick) {
         (false, _) => args.events.clone(),

@@ -85,6 +85,23 @@ pub fn can_be_repeated(call: i64, arguments: [u64; 4]) -> bool {
 /// # Errors
 /// The process is as it was, but for threads that were seen already.
 pub fn repeat_waits(pid: i32, limit: Duration) -> Result<(), VisitError> {
+    for_each_thread(pid, limit, repeat)
+}
+
+/// A dump ends restart_syscall(2) with EINTR. This gives such threads of a frozen process the number of their `original` call, which
+/// [`repeat_waits`] needs.
+///
+/// # Errors
+/// As [`repeat_waits`].
+pub fn name_restarted(pid: i32, limit: Duration, original: impl Fn(i32) -> Option<i64> + Sync) -> Result<(), VisitError> {
+    for_each_thread(pid, limit, |tid| {
+        let now = sys::registers(tid)?;
+        let is_ended = now.orig_rax == libc::SYS_restart_syscall as u64 && now.rax == EINTR;
+        original(tid).filter(|_| is_ended).map_or(Ok(()), |call| sys::set_registers(tid, user_regs_struct { orig_rax: call as u64, ..now }))
+    })
+}
+
+fn for_each_thread(pid: i32, limit: Duration, change: impl Fn(i32) -> io::Result<()> + Sync) -> Result<(), VisitError> {
     let deadline = Instant::now() + limit;
     as_tracer(pid, "waits", || {
         let mut threads = Vec::new();
@@ -96,7 +113,7 @@ pub fn repeat_waits(pid: i32, limit: Duration) -> Result<(), VisitError> {
                     Stop::Signal(signal) => signal,
                     _ => 0,
                 };
-            repeat(tid).and_then(|()| sys::detach(tid, signal)).or_else(ignore_gone).map_err(os(pid, "PTRACE_DETACH"))?;
+            change(tid).and_then(|()| sys::detach(tid, signal)).or_else(ignore_gone).map_err(os(pid, "PTRACE_DETACH"))?;
         }
         Ok(())
     })

@@ -79,6 +79,14 @@ impl Freezer {
         if self.cgroup.is_freezing().unwrap_or(false) {
             self.members().into_iter().for_each(|pid| drop(repeat_waits(pid, LIMIT)));
         }
+        self.thaw_killed()
+    }
+
+    /// Thaws the cgroup without tracing its processes, whose system calls no longer matter.
+    ///
+    /// # Errors
+    /// As [`Self::thaw`].
+    pub fn thaw_killed(&self) -> io::Result<()> {
         match self.cgroup.thaw() {
             Err(error) if is_gone(&error) => Ok(()),
             result => result.map_err(|error| self.unwritten("0", &error)),
@@ -240,10 +248,10 @@ pub fn dump_and_hold(
         let _ = mosix_sys::forget_terminal_stop(pid, deadline);
     }
     let (mut since, mut is_held) = (Instant::now(), false);
-    let mut partial = PartialCalls::default();
+    let (mut partial, mut restarts) = (PartialCalls::default(), crate::images::restarts::Restarts::among(&freezer.members()));
     let result = criu.dump_with(request, options, deadline, &mut |stage| {
         let done = match stage {
-            Stage::PreDump => beside(Moment::Before),
+            Stage::PreDump => beside(Moment::Before).map(|()| restarts.extend(&freezer.members())),
             Stage::QueryExtFiles => {
                 since = Instant::now();
                 let enter = |dir: &PathBuf| freezer.members().into_iter().try_for_each(|pid| enter_or_gone(dir, pid));
@@ -272,6 +280,9 @@ pub fn dump_and_hold(
             Err(reason) => Reply::Veto(reason),
         }
     });
+    if freezer.cgroup.is_freezing().unwrap_or(false) {
+        restarts.repair(&freezer.members());
+    }
     match result {
         Ok(()) => Ok(Held { since }),
         Err(_) if is_held => Ok(Held { since }),

@@ -310,8 +310,7 @@ fn restore_options(request: &RestoreRequest<'_>, images: &File, options: &Restor
         inherit_fd: inherit.collect(),
         lazy_pages: options.lazy_pages.then_some(true),
         tcp_established: options.tcp_established.then_some(true),
-        // Images have locks only if their dump has asked for them.
-        file_locks: Some(true),
+        file_locks: options.file_locks.then_some(true),
         ..common_options(images, request.shell_job, RESTORE_LOG)
     }
 }

@@ -100,6 +100,8 @@ pub struct RestoreOptions<'a> {
     pub lazy_pages: bool,
     /// Make established TCP connections again; the network must be as it was.
     pub tcp_established: bool,
+    /// Take the file locks that the images list.
+    pub file_locks: bool,
 }
 
 impl RestoreOptions<'_> {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use mosix_criu::images::PAGE_BYTES;
-use mosix_criu::images::file::Kind;
+use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::PstreeItem;
 use mosix_criu::images::pagemap::INHERIT;
 use mosix_protocol::agent::Carried;
@@ -14,7 +14,7 @@ use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{self, Stat};
 
 use crate::build::RESERVED;
-use crate::images::messages::{Credentials, Thread};
+use crate::images::messages::{Credentials, Packet, Thread};
 use crate::images::{Process, Tree, records, status};
 
 /// Most memory that children may still share with their parents. Each gets its own copy, during the downtime.
@@ -27,6 +27,8 @@ pub(crate) fn tree(tree: &Tree, dir: &Path, carried: &Carried) -> Result<()> {
     let has_backlog = !carried.callers.is_empty() || dir.join(BACKLOG).exists();
     ensure!(!has_backlog, MoveError::transient("it has connections that it has not accepted yet"));
     ensure!(records::<()>(&dir.join("remap-fpath.img"), Kind::RemapPath)?.is_empty(), "it uses a deleted directory or special file");
+    ensure!(!has_descriptors_in_flight(dir)?, MoveError::transient("it has sent a descriptor that it has not received yet"));
+    start_times(tree, dir)?;
     let tables: BTreeSet<u32> = tree.processes.iter().map(|process| process.ids.files_id).collect();
     ensure!(tables.len() == tree.processes.len(), "its processes share a file descriptor table");
     let forked_bytes = tree.processes.iter().map(|process| process.pages.count(INHERIT)).sum::<u64>() * PAGE_BYTES;
@@ -40,6 +42,30 @@ pub(crate) fn tree(tree: &Tree, dir: &Path, carried: &Carried) -> Result<()> {
     Ok(())
 }
 
+/// A process that was started away gets the start time of its stub. psutil and Java would take it for another process with the same PID.
+fn start_times(tree: &Tree, dir: &Path) -> Result<()> {
+    let mut names = tree.files.values().filter_map(|file| file.regular.as_ref()?.name.rsplit(|byte| *byte == b'/').next());
+    if names.any(|name| name.starts_with(b"_psutil_linux") || name == b"libjava.so") {
+        for (pid, times) in mosix_attributes::stat_times::stored(dir)?.into_iter().filter(|(pid, _)| tree.process(*pid).is_some()) {
+            let is_same = Stat::of_thread(pid, pid).is_ok_and(|stub| stub.start_ticks() == Some(times.start));
+            ensure!(is_same, MoveError::transient(format!("it uses psutil or Java, and the start time of process {pid} would change")));
+        }
+    }
+    Ok(())
+}
+
+fn has_descriptors_in_flight(dir: &Path) -> Result<bool> {
+    let Some(path) = Some(dir.join("sk-queues.img")).filter(|path| path.exists()) else { return Ok(false) };
+    let mut queues = Image::open(&path, Kind::SocketQueues)?;
+    while let Some(packet) = queues.record::<Packet>()? {
+        if !packet.rights.is_empty() {
+            return Ok(true);
+        }
+        queues.skip(packet.bytes as usize);
+    }
+    Ok(false)
+}
+
 /// Compares a process with its stub.
 pub(crate) fn stub(tree: &Tree, process: &Process) -> Result<()> {
     let pid = process.pid;
@@ -47,8 +73,14 @@ pub(crate) fn stub(tree: &Tree, process: &Process) -> Result<()> {
     let status = procfs::leader_text(pid, "status")?;
     let filters: usize = procfs::number(&status, "Seccomp_filters").unwrap_or(0);
     let mode: u32 = procfs::number(&status, "Seccomp").unwrap_or(0);
+    // CRIU lists the filters that all threads have only for the leader.
+    let leader = &process.leader.thread;
+    let first = tree.filters.all.get(leader.filter as usize).filter(|_| leader.seccomp_mode == libc::SECCOMP_MODE_FILTER);
+    let has_common_filters = first.is_some_and(|filter| filter.flags & libc::SECCOMP_FILTER_FLAG_TSYNC != 0);
+    ensure!(first.is_none() || has_common_filters, "the threads of process {pid} have different seccomp filters");
     for thread in process.cores().map(|core| &core.thread) {
         ensure!(has_credentials(&status, &thread.credentials), "process {pid} has changed its user, groups or capabilities");
+        let thread = if has_common_filters { leader } else { thread };
         ensure!((thread.seccomp_mode, filters_of(tree, thread)) == (mode, filters), "process {pid} has a new seccomp filter");
     }
     let root = std::fs::read_link(format!("/proc/{pid}/root"))?;
@@ -72,8 +104,8 @@ pub(crate) fn family(tree: &Tree, item: &PstreeItem) -> Result<()> {
 }
 
 fn filters_of(tree: &Tree, thread: &Thread) -> usize {
-    let (all, newest) = (&tree.filters.all, (thread.seccomp_mode == libc::SECCOMP_MODE_FILTER).then_some(thread.filter));
-    std::iter::successors(newest, |index| all.get(*index as usize)?.previous).take(all.len()).count()
+    let (all, oldest) = (&tree.filters.all, (thread.seccomp_mode == libc::SECCOMP_MODE_FILTER).then_some(thread.filter));
+    std::iter::successors(oldest, |index| all.get(*index as usize)?.next).take(all.len()).count()
 }
 
 fn has_credentials(status: &str, wanted: &Credentials) -> bool {

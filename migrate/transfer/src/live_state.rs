@@ -1,6 +1,7 @@
 //! What must be done and read before a dump, while the processes still run.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use mosix_attributes::carried::Group;
@@ -12,6 +13,13 @@ use mosix_stub::stub_image::is_stub;
 use crate::cpu_limit::CpuLimited;
 use crate::remote_flush;
 
+/// Longest time for a queried process to return to its wait.
+const WAIT_AGAIN: Duration = Duration::from_millis(100);
+
+fn is_running(pid: &i32) -> bool {
+    mosix_sys::procfs::status(*pid).is_ok_and(|status| status.state == 'R')
+}
+
 /// Flushes written files while the process still runs, which leaves little of this for the blackout.
 ///
 /// # Errors
@@ -21,9 +29,18 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
     prepare_partial_calls(pids);
     remote_flush::flush(pids)?;
     attributes.examine(pids);
-    let live_state = LiveState { limited: CpuLimited::among(pids)?, restarts: Restarts::among(pids), oom_scores: attributes.oom_scores() };
+    let mut live_state =
+        LiveState { limited: CpuLimited::among(pids)?, restarts: Restarts::among(pids), oom_scores: attributes.oom_scores() };
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
+    let mut woken: Vec<i32> = pids.iter().copied().filter(|pid| !is_running(pid)).collect();
     let inside = attributes.ask(pids);
+    woken.retain(|pid| inside.contains_key(pid));
+    // It then continues a timed wait by restart_syscall(2).
+    let asked = Instant::now();
+    while woken.iter().any(is_running) && asked.elapsed() < WAIT_AGAIN {
+        std::thread::sleep(Duration::from_micros(200));
+    }
+    live_state.restarts.extend(&woken);
     if let Some(why) = inside.values().flat_map(restraints).next() {
         bail!("{why}");
     }

@@ -37,7 +37,10 @@ pub(super) const BENCH_PROGRAMS: [&str; 10] =
 const BENCH_FOLDER: &str = "usr/lib/mosix-bench";
 
 /// Files of the repository that are installed as they are.
-const FILES: [(&str, &str); 5] = [
+const FILES: [(&str, &str); 8] = [
+    ("packaging/debian/mosix-drain.service", "usr/lib/systemd/system/mosix-drain.service"),
+    ("packaging/debian/after-drain.conf", "usr/lib/systemd/system/session-.scope.d/mosix.conf"),
+    ("packaging/debian/after-drain.conf", "usr/lib/systemd/system/user@.service.d/mosix.conf"),
     ("packaging/debian/mosixd.service", "usr/lib/systemd/system/mosixd.service"),
     ("packaging/debian/needrestart.conf", "etc/needrestart/conf.d/mosix.conf"),
     ("packaging/grafana/mosix.json", "usr/share/mosix/grafana.json"),

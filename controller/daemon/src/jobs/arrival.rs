@@ -167,7 +167,7 @@ async fn restore(jobs: &Jobs, job: &Job, force: bool) -> Result<Running> {
     if blocking(&job.folder, |folder| Ok(Layout::load(&folder)?.are_pids_free())).await? {
         match attempt(Place::Node).await {
             Ok(keeper) => return Ok(keeper),
-            Err(error) => tracing::warn!("job {} was not restored in the node's PID namespace: {error:#}", job.record.name),
+            Err(error) => tracing::info!("job {} was not restored in the node's PID namespace: {error:#}", job.record.name),
         }
     }
     attempt(Place::Isolated).await

@@ -48,6 +48,8 @@ pub enum Kind {
     GhostFile = 0x5258_3605,
     /// `fs-PID.img`
     Fs = 0x5140_3912,
+    /// `sk-queues.img`
+    SocketQueues = 0x5626_4026,
 }
 
 impl Kind {
@@ -67,6 +69,7 @@ impl Kind {
             Self::TtyInfo => const { &framed(Self::TtyInfo) },
             Self::Fdinfo => const { &framed(Self::Fdinfo) },
             Self::Fs => const { &framed(Self::Fs) },
+            Self::SocketQueues => const { &framed(Self::SocketQueues) },
             Self::Ids => const { &framed(Self::Ids) },
             Self::RemapPath => const { &framed(Self::RemapPath) },
             Self::GhostFile => const { &framed(Self::GhostFile) },
@@ -127,6 +130,11 @@ impl Image {
             return Err(self.malformed(format!("the record at byte {at} is truncated")));
         };
         Ok(self.bytes.get(self.at - length..self.at))
+    }
+
+    /// Skips data that follows a record.
+    pub fn skip(&mut self, bytes: usize) {
+        self.at = self.at.saturating_add(bytes).min(self.bytes.len());
     }
 
     /// Decodes all remaining records.

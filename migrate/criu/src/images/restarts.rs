@@ -30,6 +30,23 @@ impl Restarts {
         Self(restarted.collect())
     }
 
+    /// Adds those of a later look.
+    pub fn extend(&mut self, pids: &[i32]) {
+        self.0.extend(Self::among(pids).0);
+    }
+
+    /// Lets the frozen originals continue these calls if they are thawed.
+    pub(crate) fn repair(&self, pids: &[i32]) {
+        const LIMIT: std::time::Duration = std::time::Duration::from_millis(100);
+        let call = |thread: i32| self.call(innermost_pid(thread)?);
+        for pid in
+            pids.iter().filter(|pid| !self.0.is_empty() && threads(**pid).is_ok_and(|all| all.into_iter().any(|it| call(it).is_some())))
+        {
+            // It may have been killed.
+            let _ = mosix_sys::waits::name_restarted(*pid, LIMIT, call);
+        }
+    }
+
     /// Leaves them beside the images in `dir`.
     ///
     /// # Errors

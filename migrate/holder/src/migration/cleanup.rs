@@ -57,7 +57,7 @@ impl GuestTask {
         let state_dir = self.group.node().config.state_dir.clone();
         let removal = tokio::task::spawn_blocking(move || {
             if is_killed {
-                let _ = freezer.thaw();
+                let _ = freezer.thaw_killed();
             }
             // Until they have ended, the agent's CRIU and the receiving thread may still create files.
             ending.into_iter().for_each(Ending::join);

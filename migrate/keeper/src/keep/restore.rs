@@ -57,7 +57,7 @@ pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layo
     let request =
         RestoreRequest { images_dir: images.dir.path(), inherit: &inherit, terminal: streams.terminal(), shell_job: saved.shell_job };
     // A job that leads no process group joins that of CRIU, which must not be the keeper's.
-    let options = RestoreOptions { no_breakpoints: true, group: Some(0), ..RestoreOptions::default() };
+    let options = RestoreOptions { no_breakpoints: true, group: Some(0), file_locks: true, ..RestoreOptions::default() };
     let resumed = Criu::at(&site.criu).restore(&request, &options, crate::save::TIMEOUT, &mut |stage| {
         if stage == Stage::PostRestore {
             prepared = prepare();

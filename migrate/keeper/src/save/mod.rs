@@ -56,7 +56,8 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout
     folder.remove_images()?;
     fs::DirBuilder::new().mode(0o700).create(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let own = cgroup_of(site, root)?;
-    let freezer = Freezer::known(own.join(format!("{JOB_PREFIX}{}", record.name)));
+    // Containers can share a cgroup, and have jobs of the same name.
+    let freezer = Freezer::known(own.join(format!("{JOB_PREFIX}{}-{:x}", record.name, std::time::UNIX_EPOCH.elapsed()?.as_nanos())));
     let mut frozen = Frozen { epoch: record.ledger.epoch, freezer: freezer.dir().to_owned(), processes: 0 };
     frozen.store(folder)?;
     gather(site, &order.roots, &own, &freezer)?;

@@ -17,6 +17,7 @@ use descriptors::Table;
 use mosix_protocol::local::MoveError;
 use mosix_stub::{Birth, End, Identity, Lender, clone_thread};
 use mosix_sys::fail_point::FailPoint;
+use mosix_sys::procfs;
 use mosix_sys::sys::{self, SigInfo};
 
 use crate::images::{Process, Tree};
@@ -106,6 +107,11 @@ impl Prepared {
             if self.tree.zombies.iter().any(|(zombie, _)| zombie.ppid == site.process.item.pid) {
                 signals::reset_action(&mut site.leader, libc::SIGCHLD)?;
             }
+            // The same for children whose stubs have been continued.
+            let relatives = self.tree.processes.iter().map(|process| &process.item).chain(&self.tree.placeholders);
+            for child in relatives.filter(|item| item.ppid == site.process.item.pid) {
+                let _ = site.leader.try_call(syscall!(SYS_waitid, libc::P_PID, child.pid, 0, libc::WCONTINUED | libc::WNOHANG, 0))?;
+            }
             state::set_last(&mut site.leader, site.process)?;
             signals::set_actions(&mut site.leader, site.process)
         })
@@ -115,9 +121,9 @@ impl Prepared {
 /// A process that is killed after the point of no return is left out, and the others continue, as at any other time.
 fn for_living(sites: &mut Vec<Site<'_>>, mut work: impl FnMut(&mut Site<'_>) -> Result<()>) -> Result<()> {
     let is_killed = |pid: i32| {
-        mosix_sys::procfs::leader_text(pid, "status").map_or(true, |status| {
-            let is_pending = mosix_sys::procfs::hex(&status, "ShdPnd").is_some_and(|pending| pending >> (libc::SIGKILL - 1) & 1 == 1);
-            is_pending || mosix_sys::procfs::field(&status, "VmSize").is_none()
+        procfs::leader_text(pid, "status").map_or(true, |status| {
+            let is_pending = procfs::hex(&status, "ShdPnd").is_some_and(|pending| pending >> (libc::SIGKILL - 1) & 1 == 1);
+            is_pending || procfs::field(&status, "VmSize").is_none()
         })
     };
     let mut result = Ok(());
@@ -137,6 +143,7 @@ fn hold<'a>(tree: &'a Tree, lender: &mut Lender<'_>, sites: &mut Vec<Site<'a>>, 
     }
     tree.placeholders.iter().try_for_each(|item| check::family(tree, item))?;
     tree.processes.iter().try_for_each(|process| check::stub(tree, process))?;
+    tree.processes.iter().try_for_each(|process| reap_old_zombies(lender, process.pid))?;
     for (item, task) in tree.zombies.iter().filter(|(item, _)| tree.process(item.ppid.cast_signed()).is_some()) {
         let [pid, parent, group, session, status] = [item.pid, item.ppid, item.pgid, item.sid, task.exit_status].map(u32::cast_signed);
         let identity = Identity { group, session, comm: task.name.clone(), command_line: Vec::new() };
@@ -150,6 +157,19 @@ fn hold<'a>(tree: &'a Tree, lender: &mut Lender<'_>, sites: &mut Vec<Site<'a>>, 
     for process in &tree.processes {
         let leader = Thread::new(lender.take(process.pid, deadline)?);
         sites.push(Site { process, leader, others: Vec::new(), table: Table::default() });
+    }
+    Ok(())
+}
+
+/// A stub still has the zombies that its process had when it left. The guest may have reaped their copies.
+fn reap_old_zombies(lender: &mut Lender<'_>, parent: i32) -> Result<()> {
+    for child in procfs::list::<i32>(&procfs::leader_text(parent, "children")?) {
+        if !lender.has(child) && procfs::Stat::read(child).is_ok_and(|stat| stat.has_exited()) {
+            let mut stub = lender.take(parent, Instant::now() + TIMEOUT)?;
+            let reaped = stub.call(libc::SYS_wait4, &[child as u64, 0, (libc::WNOHANG | libc::__WALL) as u64]);
+            lender.give_back(stub);
+            reaped.map(drop)?;
+        }
     }
     Ok(())
 }

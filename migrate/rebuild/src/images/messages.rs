@@ -58,7 +58,7 @@ messages! {
         7 interval_s: u64 = uint64; 8 interval_ns: u64 = uint64; 9 left_s: u64 = uint64; 10 left_ns: u64 = uint64; 11 thread: u32 = uint32;
     }
     Filters { 1 all: Vec<Filter> = message repeated; }
-    Filter { 2 previous: Option<u32> = uint32 optional; }
+    Filter { 2 next: Option<u32> = uint32 optional; 3 flags: u64 = uint64; }
     Fs { 1 cwd: u32 = uint32; 2 root: u32 = uint32; 3 umask: u32 = uint32; }
 
     Descriptor { 1 file: u32 = uint32; 2 flags: u32 = uint32; 4 fd: i32 = int32; }
@@ -85,6 +85,7 @@ messages! {
         2 inode: u32 = uint32; 5 flags: i32 = int32; 6 criu_flags: u32 = uint32; 8 peer: u32 = uint32;
         10 options: SocketOptions = message required; 11 name: Vec<u8> = bytes;
     }
+    Packet { 2 bytes: u32 = uint32; 4 rights: Vec<Vec<u8>> = bytes repeated; }
     InetSocket {
         4 kind: i32 = int32; 6 state: u32 = uint32; 7 port: u32 = uint32; 8 peer_port: u32 = uint32; 9 flags: i32 = int32;
         10 backlog: i32 = int32; 11 address: Vec<u32> = uint32 repeated; 12 peer_address: Vec<u32> = uint32 repeated;

@@ -1,0 +1,72 @@
+//! A process that comes home is rebuilt inside its stub. The scenarios are in `homecoming.sh`.
+
+use mosix_sys::fail_point::FailPoint;
+
+use crate::bed::{Bed, eventually};
+use crate::job::{End, Job};
+use crate::processes;
+use crate::scenario::Scenario;
+use crate::steps::{self, Route};
+
+const SCRIPT: &str = include_str!("homecoming.sh");
+
+fn run(name: &str) {
+    let Some(bed) = Bed::boot(name, 3, false) else { return };
+    Scenario::start(&bed, name, SCRIPT, &[name]).finish();
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_a_process_that_is_back_home_is_as_before_and_needs_no_shim() {
+    let Some(bed) = Bed::boot("ordinary", 2, false) else { return };
+    let scenario = Scenario::start(&bed, "ordinary", SCRIPT, &["ordinary"]);
+    scenario.await_file("home");
+    bed.assert_nothing_left();
+    (0..2).for_each(|node| bed.kill_daemon(node));
+    scenario.create("killed");
+    scenario.finish();
+}
+
+#[test]
+fn lab_a_process_that_cannot_be_rebuilt_is_a_guest_until_it_can() {
+    run("fallback");
+}
+
+#[test]
+fn lab_an_own_seccomp_filter_survives_a_hop_and_a_rebuild() {
+    run("seccomp");
+}
+
+/// Runs `fault` at each point of a rebuild, and then `repair`. The process must survive from the point `safe` on, and never run twice.
+fn matrix(name: &str, safe: FailPoint, fault: fn(&Bed), repair: fn(&mut Bed)) {
+    use FailPoint::{Committed, Copied, Dumped, Received, Restored, Running};
+    let Some(mut bed) = steps::are_enabled().then(|| Bed::boot(name, 2, false)).flatten() else { return };
+    let mut is_safe = false;
+    for point in [Copied, Dumped, Received, Committed, Restored, Running] {
+        is_safe |= point == safe;
+        let job = Job::start(&bed, &format!("{point:?}"));
+        bed.must_move(job.pid(), "node2");
+        let _ = Route { source: 1, target: 0 }.move_with(&bed, job.pid(), point, || fault(&bed));
+        repair(&mut bed);
+        eventually("the move has ended", || if bed.is_moving(job.pid()) { Err("not yet".into()) } else { Ok(()) });
+        let place = job.settled(&bed);
+        assert!(place.as_deref().map_or(!is_safe, |place| place == "node1"), "{point:?}: {place:?}");
+        job.finish(&bed, if place.is_some() { End::Asked } else { End::Killed });
+        bed.assert_nothing_left();
+    }
+}
+
+#[test]
+fn lab_fault_home_mosixd_in_a_rebuild() {
+    matrix("r-mosixd", FailPoint::Copied, |bed| processes::end(bed.daemon(0)), |bed| bed.start_daemon(0));
+}
+
+#[test]
+fn lab_fault_source_in_a_rebuild() {
+    matrix("r-source", FailPoint::Committed, |bed| bed.kill_daemon(1), |bed| bed.restart(1));
+}
+
+#[test]
+fn lab_fault_home_shim_in_a_rebuild() {
+    matrix("r-shim", FailPoint::Running, |bed| bed.session_shims(0).into_iter().for_each(processes::end), |_| ());
+}
