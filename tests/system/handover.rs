@@ -43,6 +43,11 @@ fn lab_a_directory_is_taken_along_and_fetched() {
 }
 
 #[test]
+fn lab_a_job_keeps_a_temporary_directory_that_it_does_not_have_open() {
+    run("temporary");
+}
+
+#[test]
 fn lab_the_old_terminal_controls_a_job_after_its_handover() {
     run("terminal");
 }

@@ -83,6 +83,7 @@ upgrade() {
 }
 
 take() {
+    echo old >notes
     filed out perl -e "$counter"
     grows out
     refused 'does not share' mosixctl handover $!
@@ -90,13 +91,28 @@ take() {
     "${user[@]}" mosixctl handover $! node2 --take .
     "${user[@]}" mosixctl handover $! node3
     refused 'has not ended' mosixctl fetch node1-1
+    echo new >notes
     kill -USR1 $!
     exits 7 wait $!
-    touch edited
-    refused 'edited has changed' mosixctl fetch node1-1
-    rm edited
-    "${user[@]}" mosixctl fetch node1-1
     counted out
+    "${user[@]}" mosixctl fetch node1-1
+    grep new notes
+    echo edited >out
+    refused 'out has changed' mosixctl fetch node1-1
+    mosixctl fetch node1-1 --to copy
+    counted copy/*/out
+}
+
+# A loop of short commands, whose temporary directory is deleted as by a boot.
+temporary() {
+    piped job bash -c 'dir=$(mktemp -d); echo 7 >$dir/code; echo $dir; until [ -e $dir/end ]; do now=$(date); done; read code <$dir/code; rm -r $dir; exit $code'
+    await test -s job.out
+    refused "does not share $(cat job.out)" mosixctl handover $!
+    mosixctl park $!
+    rm -r "$(cat job.out)"
+    mosixctl resume $!
+    touch "$(cat job.out)/end"
+    exits 7 wait $!
 }
 
 terminal() {

@@ -364,8 +364,8 @@ fn lab_a_deleted_file_stays_shared() {
     let why = bed.migrate(pid, "node2").unwrap_err();
     assert!(why.contains("/srv/job/shared"), "{why}");
     bed.must_move(pid, "node1");
-    let why = bed.migrate(pid, "node2").unwrap_err();
-    assert!(why.contains("/srv/job/shared"), "{why}");
+    // Now home has the description, and serves it.
+    bed.must_move(pid, "node2");
     allow("deleted");
     sharer.succeeds();
     allow("written");

@@ -98,7 +98,7 @@ pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
         }
     };
     if options.stopped {
-        raise(SIGSTOP)?;
+        // This process was stopped, too, and has been continued.
         job.wait_until(|row| row.state == JobState::Running || row.status.is_some())?;
         // It may have ended.
         let _ = job.insist(&Action::Signal { number: SIGCONT, root: None });
@@ -116,7 +116,15 @@ pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
         None => job.wait_until(|row| own(row).is_some()),
     };
     std::mem::take(&mut *terminal()).reset();
-    let status = ended.and_then(|row| super::status(&JobRow { status: own(&row), ..row }))?;
+    let row = ended?;
+    // The parent's next command may read the results.
+    if options.relay.is_some() && !row.taken.is_empty() {
+        // A stand-in begins with SIGCHLD ignored, which would discard the status of tar.
+        signal_hook::flag::register(nix::libc::SIGCHLD, Default::default())?;
+        super::fetch::fetch(&mut job, None)
+            .with_context(|| format!("job {} has ended, but its files are still on {}", job.name, row.home))?;
+    }
+    let status = super::status(&JobRow { status: own(&row), ..row })?;
     if let Some(signal) = root.and(status.signal()) {
         die(signal);
     }
@@ -134,7 +142,7 @@ fn detach(job: &Remote) {
     std::mem::take(&mut *terminal()).reset();
     let _ = writeln!(
         std::io::stderr(),
-        "mosixctl: detached from job {0}: `mosixctl attach {0}` returns, `mosixctl kill {0}` ends it",
+        "mosixctl: detached from job {0}: it has not ended. See `mosixctl attach`, `resume` and `kill`",
         job.name
     );
 }

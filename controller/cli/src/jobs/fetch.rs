@@ -1,21 +1,21 @@
 //! `mosixctl fetch`: copies the directories of `handover --take` back.
 
+use std::fs::File;
 use std::io::{Seek, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use mosix_keeper::archive;
-use mosix_wire::format::clean;
+use mosix_keeper::archive::{self, Owner};
 use mosix_wire::jobs::{Action, Answer, Bytes, JobState, Taken};
 use nix::unistd::{Uid, User};
 
 use super::remote::{Remote, misfit};
-use crate::output::Output;
 
 const NOGROUP: u32 = 65534;
 
-pub(super) fn execute(mut job: Remote, below: Option<&Path>, output: Output) -> Result<()> {
+/// Returns the local directories.
+pub(super) fn fetch(job: &mut Remote, below: Option<&Path>) -> Result<Vec<PathBuf>> {
     let row = job.describe()?;
     ensure!(!row.taken.is_empty(), "job {} has taken no directory along", job.name);
     let has_ended = [JobState::Ended, JobState::Lost].contains(&row.state);
@@ -24,46 +24,81 @@ pub(super) fn execute(mut job: Remote, below: Option<&Path>, output: Output) -> 
     for Taken { dir, time_ms } in &row.taken {
         let place = below.map_or_else(|| dir.clone(), |below| below.join(dir.file_name().unwrap_or_default()));
         ensure!(below.is_none() || !place.exists(), "{} exists: name another directory", place.display());
-        let parts = download(&mut job, dir)?;
+        let parts = download(job, dir)?;
         if !place.exists() {
             std::fs::create_dir_all(&place).with_context(|| format!("cannot create {}", place.display()))?;
             std::os::unix::fs::lchown(&place, Some(row.uid), None)?;
-        } else if let Some(file) = changed_file(&place, *time_ms)? {
-            bail!("{} has changed here since the handover, or was fetched before: name another directory with --to", file.display());
         }
-        let mut tar = archive::tar(owner, &place);
-        tar.args(["--extract", "--preserve-permissions"]).stdin(parts);
-        archive::finish(tar).with_context(|| format!("cannot unpack {}", place.display()))?;
+        unpack(&parts, owner, &place, &local_edits(&parts, owner, &place, time_ms.cast_signed())?)?;
         places.push(place);
     }
-    output.print(&places, || places.iter().map(|place| clean(&format!("fetched {} from {}", place.display(), row.home)) + "\n").collect())
+    Ok(places)
+}
+
+fn unpack(mut parts: &File, owner: Owner, place: &Path, except: &[PathBuf]) -> Result<()> {
+    parts.rewind()?;
+    let mut tar = archive::tar(owner, place);
+    tar.args(["--extract", "--preserve-permissions", "--anchored", "--no-wildcards"]).stdin(parts.try_clone()?);
+    except.iter().for_each(|name| _ = tar.arg("--exclude").arg(name));
+    archive::finish(tar).with_context(|| format!("cannot unpack {}", place.display()))
+}
+
+/// The files of the archive that have changed only here. Fails if one has changed on both sides.
+fn local_edits(parts: &File, owner: Owner, place: &Path, since_ms: i64) -> Result<Vec<PathBuf>> {
+    let (changed, mut edits) = (changed_files(place, since_ms)?, Vec::new());
+    if changed.is_empty() {
+        return Ok(edits);
+    }
+    let private = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir_in(spool())?;
+    let copy = private.path().join("copy");
+    std::fs::create_dir(&copy)?;
+    [&copy, private.path()].iter().try_for_each(|dir| std::os::unix::fs::lchown(dir, Some(owner.0), None))?;
+    unpack(parts, owner, &copy, &[])?;
+    for name in changed {
+        let version = |dir: &Path| dir.join(&name).symlink_metadata().ok().map(|it| (ms(it.mtime(), it.mtime_nsec()), it.len()));
+        match version(&copy).filter(|theirs| Some(*theirs) != version(place)) {
+            Some((time, _)) if time > since_ms => bail!("{} has changed here and in the job: use `fetch --to`", place.join(name).display()),
+            Some(_) => edits.push(name),
+            None => {}
+        }
+    }
+    Ok(edits)
+}
+
+fn ms(seconds: i64, ns: i64) -> i64 {
+    seconds.saturating_mul(1000).saturating_add(ns / 1_000_000)
+}
+
+fn spool() -> PathBuf {
+    std::env::var_os("TMPDIR").map_or("/var/tmp".into(), PathBuf::from)
 }
 
 /// Nothing is unpacked unless the archive is complete.
-fn download(job: &mut Remote, dir: &Path) -> Result<std::fs::File> {
-    let spool = std::env::var_os("TMPDIR").map_or("/var/tmp".into(), PathBuf::from);
+fn download(job: &mut Remote, dir: &Path) -> Result<File> {
+    let spool = spool();
     let no_room = || format!("cannot write to {}: set TMPDIR", spool.display());
     let (mut file, token) = (tempfile::tempfile_in(&spool).with_context(no_room)?, super::attach::token());
     loop {
         match job.act(&Action::Fetch { dir: dir.to_owned(), offset: file.stream_position()?, token })? {
-            Answer::Archive(Bytes(part)) if part.is_empty() => return Ok(file.rewind().map(|()| file)?),
+            Answer::Archive(Bytes(part)) if part.is_empty() => return Ok(file),
             Answer::Archive(Bytes(part)) => file.write_all(&part).with_context(no_room)?,
             other => return Err(misfit(other)),
         }
     }
 }
 
-fn changed_file(top: &Path, since_ms: u64) -> Result<Option<PathBuf>> {
-    let mut dirs = vec![top.to_owned()];
+/// By their names in an archive of `top`.
+fn changed_files(top: &Path, since_ms: i64) -> Result<Vec<PathBuf>> {
+    let (mut dirs, mut changed) = (vec![PathBuf::from(".")], Vec::new());
     while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()))? {
-            let (path, found) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))?;
+        for entry in std::fs::read_dir(top.join(&dir)).with_context(|| format!("cannot read {}", top.join(&dir).display()))? {
+            let (name, found) = entry.and_then(|entry| Ok((dir.join(entry.file_name()), entry.metadata()?)))?;
             if found.is_dir() {
-                dirs.push(path);
-            } else if found.ctime() * 1000 + found.ctime_nsec() / 1_000_000 > since_ms.cast_signed() {
-                return Ok(Some(path));
+                dirs.push(name);
+            } else if ms(found.ctime(), found.ctime_nsec()) > since_ms {
+                changed.push(name);
             }
         }
     }
-    Ok(None)
+    Ok(changed)
 }

@@ -77,7 +77,7 @@ pub(crate) enum Command {
     },
     /// Copy the directories that a job has taken along to this node
     ///
-    /// The command deletes nothing, and refuses if a file here has changed since the handover.
+    /// The command deletes nothing, and refuses if a file has changed both here and in the job.
     Fetch {
         #[command(flatten)]
         which: Which,
@@ -142,13 +142,20 @@ pub(crate) fn execute(command: Command, client: &Client, output: Output) -> Resu
             output.print(&remote::row(which.find(client)?.act(&Action::Signal { number: signal as i32, root: None })?)?, String::new)?;
         }
         Command::Wait(which) => {
-            let row = which.find(client)?.wait_until(|row| row.status.is_some())?;
+            let mut job = which.find(client)?;
+            if job.describe()?.state == JobState::Parked {
+                output.progress(&format!("job {} is parked; waiting", job.name));
+            }
+            let row = job.wait_until(|row| row.status.is_some())?;
             output.print(&row, String::new)?;
             return status(&row).map(crate::run::exit_code);
         }
         Command::Logs { which, follow } => attach::logs(which.find(client)?, follow)?,
         Command::Attach(options) => return attach::execute(&options, client),
-        Command::Fetch { which, to } => fetch::execute(which.find(client)?, to.as_deref(), output)?,
+        Command::Fetch { which, to } => {
+            let places = fetch::fetch(&mut which.find(client)?, to.as_deref())?;
+            output.print(&places, || places.iter().map(|place| clean(&format!("fetched {}", place.display())) + "\n").collect())?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

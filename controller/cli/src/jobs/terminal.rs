@@ -3,7 +3,11 @@
 
 use std::fs::File;
 
-use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr};
+use rustix::termios::{
+    InputModes, LocalModes, OptionalActions, OutputModes, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
+};
+
+const CTRL_Z: u8 = 0x1a;
 
 #[derive(Debug, Default)]
 pub(super) struct Terminal {
@@ -26,11 +30,12 @@ impl Terminal {
         }
         let file = self.file.as_ref().filter(|file| self.job_runs && is_foreground(file))?;
         if self.original.is_none() {
-            let mut raw = self.original.insert(tcgetattr(file).ok()?).clone();
+            let mut raw = self.original.insert(canonical(tcgetattr(file).ok()?)).clone();
             raw.make_raw();
             raw.local_modes |= LocalModes::ISIG;
             raw.special_codes[SpecialCodeIndex::VINTR] = 0;
             raw.special_codes[SpecialCodeIndex::VQUIT] = 0;
+            raw.special_codes[SpecialCodeIndex::VSUSP] = CTRL_Z;
             tcsetattr(file, OptionalActions::Now, &raw).ok()?;
         }
         tcgetwinsize(file).ok().map(|size| (size.ws_row, size.ws_col))
@@ -42,6 +47,14 @@ impl Terminal {
             let _ = tcsetattr(file, OptionalActions::Now, &original);
         }
     }
+}
+
+/// A job that was saved in raw mode will restore the keeper's terminal, not this one.
+fn canonical(mut modes: Termios) -> Termios {
+    modes.local_modes |= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ECHOE | LocalModes::ISIG | LocalModes::IEXTEN;
+    modes.input_modes |= InputModes::ICRNL;
+    modes.output_modes |= OutputModes::OPOST | OutputModes::ONLCR;
+    modes
 }
 
 fn is_foreground(terminal: &File) -> bool {

@@ -110,7 +110,12 @@ async fn signal(job: &mut Job, signal: Signal, root: Option<i32>) -> Result<()> 
                 let own = table.trees(&table.children(keeper)).into_iter().filter(|pid| table.owner(*pid) == Some(job.record.uid));
                 let own = own.filter(|pid| root.is_none() || mosix_sys::procfs::innermost_pid(*pid) == root);
                 // Some exit meanwhile.
-                own.for_each(|pid| _ = kill(Pid::from_raw(pid), signal));
+                for pid in own.map(Pid::from_raw) {
+                    if kill(pid, signal).is_ok() && [Signal::SIGTERM, Signal::SIGHUP].contains(&signal) {
+                        // As a shell does, since a stopped process would not take it.
+                        let _ = kill(pid, Signal::SIGCONT);
+                    }
+                }
                 Ok(())
             })
             .await

@@ -1,5 +1,6 @@
 //! The old home's side of a handover. [`mosix_keeper::store::Ledger`] has the protocol.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -29,15 +30,16 @@ pub(super) async fn choose(jobs: &Jobs, wanted: Option<&str>, layout: &Layout, t
     let names = wanted.map_or_else(|| nodes.iter().take(MAX_CANDIDATES).map(|node| node.name.as_str()).collect(), |name| vec![name]);
     ensure!(!names.is_empty(), "no other node is up");
     let (question, mut second_best, mut reasons) =
-        (Message::Check { layout: layout.clone().into(), take: take.to_vec() }, None, Vec::new());
+        (Message::Check { layout: layout.clone().into(), take: take.to_vec() }, None, BTreeMap::<String, Vec<&str>>::new());
     for name in names {
         match peers::ask(&jobs.node, name, &question).await {
             Ok(true) => return Ok(name.to_owned()),
             Ok(false) => second_best = second_best.or(Some(name.to_owned())),
-            Err(error) => reasons.push(format!("{name} cannot take the job: {error}")),
+            Err(error) => reasons.entry(error.to_string()).or_default().push(name),
         }
     }
-    reasons.truncate(MAX_REASONS);
+    let reasons: Vec<_> =
+        reasons.iter().take(MAX_REASONS).map(|(why, nodes)| format!("{} cannot take the job: {why}", nodes.join(", "))).collect();
     second_best.with_context(|| reasons.join("; "))
 }
 

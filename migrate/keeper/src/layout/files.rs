@@ -1,4 +1,5 @@
-//! The files of a job, as far as they can be seen: those that it has open or mapped, its working directories, and paths among its arguments.
+//! The files of a job, as far as they can be seen: those that it has open or mapped, its working directories, paths among its arguments,
+//! and its [temporary](super::temporary) files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -87,6 +88,7 @@ pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
         // An output may not exist yet.
         arguments.map(Path::new).for_each(|path| add(path.ancestors().take(2).find_map(|it| it.canonicalize().ok()), Use::Argument));
     }
+    super::temporary::named_by(group).into_iter().for_each(|path| add(Some(path), Use::Argument));
     let is_kernels = |path: &Path| ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir)) && !path.starts_with("/dev/shm");
     let named = all.into_iter().filter(|(path, _)| path.is_absolute() && path.parent().is_some() && !is_kernels(path) && !is_copy(path));
     let describe = |(path, how): (PathBuf, Use)| {
@@ -99,7 +101,7 @@ pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
 impl Layout {
     /// On another node: fails unless that has all files of the job that are not below `taken`.
     pub fn expect_shared(&self, taken: &[PathBuf]) -> Result<()> {
-        ensure!(!self.has_network, "the job has network sockets, which belong to the addresses of its home");
+        ensure!(!self.has_network, "the job has sockets with addresses of its home");
         let is_same_kernel = self.boot == crate::store::kernel_boot();
         for file in self.files.iter().filter(|file| !taken.iter().any(|dir| file.path.starts_with(dir))) {
             let (name, is_system) = (file.path.display(), SYSTEM.iter().any(|dir| file.path.starts_with(dir)));

@@ -2,6 +2,7 @@
 //! connection refuses the job.
 
 pub mod files;
+mod temporary;
 
 use std::collections::BTreeSet;
 
@@ -11,6 +12,7 @@ use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
 use mosix_eligibility::facts::{Fd, Group};
 use mosix_eligibility::judging::judge_job;
 use mosix_model::Features;
+use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys::fd_of;
 use mosix_wire::jobs::Stream;
@@ -37,7 +39,7 @@ pub struct Layout {
     pub ends: Vec<End>,
     /// What it uses by path.
     pub files: Vec<UsedFile>,
-    /// It has network sockets, which belong to this machine's addresses.
+    /// It has sockets with addresses of this machine.
     pub has_network: bool,
     /// The kernel's boot ID, during which the device numbers of `files` hold.
     pub boot: String,
@@ -86,7 +88,11 @@ impl Layout {
         for channel in &plan.channels {
             let Some(at) = channel.fds.iter().min_by_key(|at| at.fd) else { continue };
             let fd = group.members().filter(|member| member.pid == at.pid).flat_map(|member| &member.fds).find(|fd| fd.fd == at.fd);
-            let fd = fd.context("a process of the job has just exited")?;
+            let fd = fd.context(MoveError::transient("a process of the job has just exited"))?;
+            // A running job may have given the other end to a child that came and went during the examination.
+            if !is_held && fd.link.starts_with("pipe:[") && fd.holders.iter().all(|holder| members.contains(&holder.pid)) {
+                continue;
+            }
             let stream =
                 stream_of(channel, (at.pid, fd), &members, &ends).with_context(|| format!("descriptor {} of process {}", at.fd, at.pid))?;
             ends.extend(stream.map(|stream| End { stream, keys: vec![channel.key.clone()], fds: channel.fds.clone() }));
@@ -98,7 +104,7 @@ impl Layout {
             pids: members.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default()).chain(group.ended.iter().copied()).collect(),
             memory_bytes: plan.memory_bytes(),
             files: files::used_by(&group),
-            has_network: plan.has_network,
+            has_network: plan.has_network || plan.channels.iter().any(|channel| matches!(channel.kind, ChannelKind::Listener(_))),
             boot: crate::store::kernel_boot(),
             features: Features::default(),
             archives: Vec::new(),
@@ -148,7 +154,8 @@ fn stream_of(channel: &Channel, (pid, fd): (i32, &Fd), members: &BTreeSet<i32>, 
         ChannelKind::Served { stream: true, .. } if !is_pipe => bail!("{} is a FIFO, whose other end cannot come along", fd.link),
         ChannelKind::PipeOut { .. } | ChannelKind::Served { .. } if fd.fd == 2 => &[Stream::Stderr, Stream::Stdout],
         ChannelKind::PipeOut { .. } | ChannelKind::Served { .. } => &[Stream::Stdout, Stream::Stderr],
-        _ => bail!("it is a Unix socket that processes outside the job use, or can connect to"),
+        ChannelKind::Listener(_) if others.is_empty() => return Ok(None),
+        _ => bail!("it is a Unix socket that processes outside the job use"),
     };
     let is_standard = !(3..10).contains(&fd.fd) && known.iter().all(|end| !end.keys.contains(&channel.key));
     let free = candidates.iter().find(|stream| is_standard && known.iter().all(|end| end.stream != **stream));
@@ -157,7 +164,7 @@ fn stream_of(channel: &Channel, (pid, fd): (i32, &Fd), members: &BTreeSet<i32>, 
 
 fn has_other_end(pid: i32, fd: i32) -> Result<bool> {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-    let pipe = fd_of(pid, fd).context(mosix_protocol::local::MoveError::transient("it has just been closed"))?;
+    let pipe = fd_of(pid, fd).context(MoveError::transient("it has just been closed"))?;
     Ok(poll(&mut [PollFd::new(std::os::fd::AsFd::as_fd(&pipe), PollFlags::empty())], PollTimeout::ZERO)? == 0)
 }
 
