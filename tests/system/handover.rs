@@ -48,6 +48,14 @@ fn lab_a_job_keeps_a_temporary_directory_that_it_does_not_have_open() {
 }
 
 #[test]
+fn lab_the_child_of_a_session_leader_keeps_its_terminal() {
+    let Some(bed) = Bed::boot("leader", 2, false) else { return };
+    for how in ["move", "handover"] {
+        Scenario::start(&bed, how, SCRIPT, &["leader", how]).finish();
+    }
+}
+
+#[test]
 fn lab_the_old_terminal_controls_a_job_after_its_handover() {
     run("terminal");
 }

@@ -141,6 +141,24 @@ terminal() {
     shown 'status 130'
 }
 
+# As in tmux, the job leads the session of its terminal. Its child must keep that as /dev/tty.
+leader() {
+    local child='$SIG{USR1} = sub { open T, q(>/dev/tty) or die; print T qq(mine\n) }; print qq(ready\n); sleep'
+    mkfifo keys
+    exec 7<>keys
+    env -C / script -qefc "exec ${user[*]} perl -e 'fork and wait and exit 7; $child'" /dev/null <keys >screen 7>&- &
+    await grep ready screen
+    if [ "$1" = move ]; then
+        mosixctl migrate "$(pgrep -o -u 4242 perl)" node2
+    else
+        mosixctl handover "$(pgrep -n -u 4242 perl)" node2
+        mosixctl handover node1-1 node1
+    fi
+    pkill -USR1 -n -u 4242 perl
+    exits 7 wait $!
+    grep mine screen
+}
+
 drain() {
     piped free perl -e "$counter"
     local free=$!

@@ -7,6 +7,7 @@ portrait() {
     grep -E '^(Name|Umask|PPid|TracerPid|[UG]id|NS|Threads|Sig(Ign|Cgt)|Cap|NoNewPrivs|Seccomp|Cpus)' /proc/$1/status
     cat /proc/$1/{cgroup,limits,cmdline,oom_score_adj,task/$1/children}
     ls /proc/$1/task
+    grep -c -- "---p 00000000 00:00" /proc/$1/maps
     readlink /proc/$1/{exe,cwd,ns/*,fd/*}
     grep -h ^lock /proc/$1/fdinfo/*
 }
@@ -17,6 +18,7 @@ ordinary() {
         async { sleep }->detach; $counter"
     local pid=$!
     grows job.out
+    await exits 1 grep -q 'State:.R' /proc/$pid/task/*/status
     portrait $pid >before
     for _ in $(seq "${1:-3}"); do
         mosixctl migrate $pid node2

@@ -43,6 +43,12 @@ pub(crate) async fn is_shutdown() -> bool {
     asked.is_ok_and(|answer| answer.is_ok_and(|answer| answer.stdout.starts_with(b"stopping")))
 }
 
+/// Beside this program, or where the packages have it.
+pub(crate) fn mosixctl() -> PathBuf {
+    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join("mosixctl")));
+    beside.filter(|path| path.is_file()).unwrap_or_else(|| "mosixctl".into())
+}
+
 #[cfg(test)]
 mod tests {
     #[test]
@@ -52,10 +58,4 @@ mod tests {
         // For the main process of version 0.1.0, which would end its daemon.
         assert!(unit.lines().any(|line| line.starts_with("ExecStop=") && line.contains("kill -WINCH \"$MAINPID\"")));
     }
-}
-
-/// Beside this program, or where the packages have it.
-pub(crate) fn mosixctl() -> PathBuf {
-    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join("mosixctl")));
-    beside.filter(|path| path.is_file()).unwrap_or_else(|| "mosixctl".into())
 }

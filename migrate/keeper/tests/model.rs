@@ -47,7 +47,12 @@ fn steps(world: &World, at: usize, judge: Judge) -> Result<Vec<World>, &'static 
         let mut next = world.clone();
         change(&mut next).map(|()| all.push(next))
     };
-    let set = |new: Node| move |world: &mut World| Ok(drop(std::mem::replace(&mut world[at], new.clone())));
+    let set = |new: Node| {
+        move |world: &mut World| {
+            world[at] = new.clone();
+            Ok(())
+        }
+    };
     let done = |ledger: Ledger| Node { ledger: Some(ledger), is_busy: false, source: None, ..node.clone() };
     let (is_parked, running) = (ledger.state == State::Parked, Ledger { state: State::Running, ..*ledger });
     // The daemon gives up, or crashes: its connections break.
@@ -76,7 +81,10 @@ fn steps(world: &World, at: usize, judge: Judge) -> Result<Vec<World>, &'static 
         if offer.is_some() && world.iter().all(|any| any.source != Some(at)) {
             let new =
                 Node { ledger: offer, body: Body::Held(ledger.epoch + 1), has_latest: node.has_latest, is_busy: true, source: Some(at) };
-            step(&|world| Ok(drop(std::mem::replace(&mut world[to], new.clone()))))?;
+            step(&|world| {
+                world[to] = new.clone();
+                Ok(())
+            })?;
         }
         // It has answered "prepared", and may have crashed since.
         let is_prepared = other.source == Some(at) && other.body == Body::Held(ledger.epoch + 1);

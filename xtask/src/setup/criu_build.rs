@@ -55,6 +55,8 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0035-resets.patch", include_str!("../../../migrate/criu/patches/0035-resets.patch")),
     ("0036-daemons.patch", include_str!("../../../migrate/criu/patches/0036-daemons.patch")),
     ("0037-stop.patch", include_str!("../../../migrate/criu/patches/0037-stop.patch")),
+    ("0038-ctty.patch", include_str!("../../../migrate/criu/patches/0038-ctty.patch")),
+    ("0039-padding.patch", include_str!("../../../migrate/criu/patches/0039-padding.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::ImageError;
 use super::file::{Builder, Image, Kind};
+use super::messages::PstreeItem;
 
 /// `type` of a terminal that the caller of CRIU provides.
 const EXTERNAL: i32 = 5;
@@ -79,6 +80,21 @@ struct Winsize {
 struct Pty {
     #[prost(uint32, required, tag = "1")]
     index: u32,
+}
+
+/// Makes the session of `leader` that of a shell job, which is restored into the caller's session. An unpatched CRIU gives a session leader its terminal only
+/// after it has forked, so its children would have none.
+///
+/// # Errors
+/// `pstree.img` cannot be read or written.
+pub fn dissolve_session(images_dir: &Path, leader: i32) -> Result<(), ImageError> {
+    /// CRIU replaces it.
+    const OUTSIDE: u32 = 1;
+    let (path, mut tree) = (images_dir.join("pstree.img"), Builder::new(Kind::Pstree));
+    for item in Image::open(&path, Kind::Pstree)?.all::<PstreeItem>()? {
+        tree.add(&PstreeItem { sid: if item.sid == leader.cast_unsigned() { OUTSIDE } else { item.sid }, ..item });
+    }
+    tree.write(&path)
 }
 
 /// Makes the image ready for a restore, and returns the numbers of the pseudo-terminals in it.

@@ -38,9 +38,7 @@ pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layo
         if let Some(terminal) = streams.terminal() {
             // CRIU gives it the owner of the old one.
             std::os::unix::fs::fchown(terminal, Some(layout.uid), None)?;
-            if !layout.leads_session {
-                tcsetpgrp(terminal, getpgid(Some(Pid::from_raw(saved.pid)))?)?;
-            }
+            tcsetpgrp(terminal, getpgid(Some(Pid::from_raw(saved.pid)))?)?;
         }
         for pid in &saved.processes {
             rights.expect(*pid, &descriptors_of(&dir, *pid)?)?;

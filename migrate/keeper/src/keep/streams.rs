@@ -31,7 +31,7 @@ impl Streams {
             [&own, &theirs].into_iter().try_for_each(|end| fcntl_setfd(end, FdFlags::CLOEXEC))?;
             ioctl_fionbio(&own, true)?;
             std::os::unix::fs::fchown(&theirs, Some(layout.uid), None)?;
-            if stream == Stream::Terminal && !layout.leads_session {
+            if stream == Stream::Terminal {
                 rustix::process::ioctl_tiocsctty(&theirs)?;
             }
             streams.own.insert(stream, own.into());

@@ -63,8 +63,11 @@ fn look(path: &Path) -> Option<(Metadata, bool)> {
 
 pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
     let mut all = BTreeMap::<PathBuf, Use>::new();
-    let mut add =
-        |path: Option<PathBuf>, how: Use| drop(path.map(|path| all.entry(path).and_modify(|old| *old = how.max(*old)).or_insert(how)));
+    let mut add = |path: Option<PathBuf>, how: Use| {
+        if let Some(path) = path {
+            all.entry(path).and_modify(|old| *old = how.max(*old)).or_insert(how);
+        }
+    };
     for member in group.members() {
         let (pid, maps) = (member.pid, mosix_sys::procfs::text(member.pid, "maps").unwrap_or_default());
         let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();

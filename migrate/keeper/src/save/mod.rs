@@ -66,7 +66,10 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout
     mosix_transfer::checkpoint::dump(&dir, &|| freezer.members(), &attributes, &mut dumper)?;
     let mut layout = Layout { features: site.features, ..dumper.layout };
     calls::repeat_waits(&dir)?;
-    terminals::prepare(&dir, !layout.leads_session)?;
+    if layout.ends.iter().any(|end| end.stream == Stream::Terminal) {
+        terminals::dissolve_session(&dir, root)?;
+    }
+    terminals::prepare(&dir, true)?;
     external::prepare(&dir, &layout.external())?;
     save_streams(folder, &dir, &layout)?;
     for (index, path) in order.take.clone().unwrap_or_else(|| layout.volatile()).iter().enumerate() {
