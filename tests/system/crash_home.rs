@@ -52,7 +52,7 @@ fn lab_a_killed_daemon_of_home_loses_and_doubles_nothing() {
 
 #[test]
 fn lab_a_process_that_is_away_ends_with_its_homes_daemon() {
-    let Some(mut bed) = Bed::boot("away", 3, false) else { return };
+    let Some(mut bed) = Bed::boot_with("away", 3, false, &[crate::bed::NO_REBUILD]) else { return };
     for delay_ms in [0, 40, 80, 120, 300] {
         one_crash(&mut bed, &format!("hop{delay_ms}"), Some("node2"), "node3", delay_ms);
         one_crash(&mut bed, &format!("back{delay_ms}"), Some("node2"), "home", delay_ms);

@@ -39,10 +39,13 @@ ordinary() {
 
 # The sleep has been stopped once, so it continues by restart_syscall(2) when the refused rebuild thaws it.
 fallback() {
-    piped job perl -e '$| = 1; $SIG{USR1} = sub { close M }; open M, "+</dev/ptmx" or die; print "open\n"; sleep 999; print "woken\n"; sleep'
+    piped job perl -e '$| = 1; $SIG{USR1} = sub { close M }; $SIG{USR2} = sub { $away = 1 }; print "up\n"; sleep 1 until $away;
+        open M, "+</dev/ptmx" or die; print "open\n"; sleep 999; print "woken\n"; sleep'
     local pid=$!
     await test -s job.out
     mosixctl migrate $pid node2
+    kill -USR2 $pid
+    await grep open job.out
     kill -STOP $pid
     await pgrep -u 4242 -r T,t
     sleep 0.2

@@ -36,6 +36,11 @@ impl History {
     }
 }
 
+fn has_terminal_master(stub: i32) -> bool {
+    let is_master = |fd: &i32| std::fs::read_link(format!("/proc/{stub}/fd/{fd}")).is_ok_and(|path| path.ends_with("ptmx"));
+    mosix_sys::procfs::fds(stub).is_ok_and(|fds| fds.iter().any(is_master))
+}
+
 impl DeputyTask {
     /// The conditions that need no images.
     pub(super) fn may_rebuild(&self) -> Result<(), MoveError> {
@@ -46,6 +51,10 @@ impl DeputyTask {
         // That ancestor learns of its stops and its exit only through this deputy.
         if self.splits.has_placeholder_elsewhere() || ancestors.any(|pid| self.home.deputies.borrow().contains_key(&pid)) {
             return Err(MoveError::transient("its parent, or another relative that it has left, is a guest"));
+        }
+        // Refusing it later would cost a second dump. A guest at home may try, since it may have closed the terminal.
+        if self.info.borrow().node != self.node.id() && self.members.alive().iter().any(|pid| has_terminal_master(*pid)) {
+            return Err(MoveError::failed("it has a pseudo-terminal of its own"));
         }
         if self.splits.has_unreported_exits() || self.members.root_ended() {
             return Err(MoveError::transient("one of its processes has just exited"));
