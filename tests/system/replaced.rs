@@ -34,9 +34,14 @@ fn lab_a_process_keeps_files_that_are_replaced_during_its_move() {
         for name in ["input", "table", "work"] {
             let rename = |(from, to)| fs::rename(job.join(name).with_extension(from), job.join(name).with_extension(to)).unwrap();
             let swap = || [("", "old"), ("new", ""), ("old", "new")].into_iter().for_each(rename);
-            let why = route.move_with(&bed, user.child.pid(), FailPoint::Dumped, swap).0.unwrap_err();
-            assert!(why.contains(&format!("/srv/job/{name} was replaced during the move")), "{why}");
+            let (result, ()) = route.move_with(&bed, user.child.pid(), FailPoint::Dumped, swap);
             swap();
+            match result {
+                Err(why) => assert!(why.contains(&format!("/srv/job/{name} was replaced during the move")), "{why}"),
+                // After the refused rebuild, a second dump has found the file by its new name.
+                Ok(()) if route.target == 0 => drop(bed.must_move(user.child.pid(), "node3")),
+                Ok(()) => panic!("{route:?} has ignored the new {name}"),
+            }
         }
         bed.must_move(user.child.pid(), &bed.node(route.target).name);
     }
