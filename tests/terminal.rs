@@ -244,9 +244,9 @@ fn job_control(world: &World, shell: &Shell, moved: bool) -> String {
     std::thread::sleep(Duration::from_millis(300));
     migrate(third, "node3");
     killed_while_waited_for(&mut terminal, third, "USR2");
+    let text = terminal.whole()[start..].to_owned();
     terminal.press("exit\n");
     terminal.expect("exit");
-    let text = terminal.whole()[start..].to_owned();
     // Only where the shell prints a PID: the same digits can be an argument or an exit status.
     [(first, "PID1"), (second, "PID2"), (third, "PID3")].into_iter().fold(text, |text, (pid, name)| {
         ["job", "[1]"].iter().fold(text, |text, lead| text.replace(&format!("{lead} {pid}\r"), &format!("{lead} {name}\r")))
