@@ -84,7 +84,7 @@ impl Disk {
         Ok(Job { folder, record })
     }
 
-    /// The space for another job. With a `user`, that user's quota counts, too.
+    /// The space for another job. Unless `user` is root, that user's quota counts, too.
     pub(super) fn room(&self, user: u32) -> Result<u64> {
         let disk = nix::sys::statvfs::fstatvfs(self.make(&self.dir)?)?;
         let free = (disk.blocks_available() * disk.fragment_size()).saturating_sub(RESERVE_BYTES);
