@@ -46,13 +46,24 @@ impl Builder<'_> {
             self.memory.read_exact_at(&mut bytes, range.start).map(|()| (range.start, bytes))
         });
         let rescued: Vec<(u64, Vec<u8>)> = rescued.collect::<Result<_, _>>().context("cannot read a window")?;
-        for gap in gaps(USER_SPACE, kept.iter().map(|vma| vma.start..vma.end).chain([RESERVED]).chain(vdso.in_place())) {
-            self.leader.queue(syscall!(SYS_munmap, gap.start, gap.end - gap.start))?;
-        }
+        // /proc/PID/cmdline and environ must stay readable throughout: a script that polls with `pgrep -f` would take the job for finished.
+        let stack = new
+            .iter()
+            .copied()
+            .find(|vma| vma.status & status::ANON_PRIVATE != 0 && (vma.start..vma.end).contains(&process.mm.mm_env_start));
+        let staying = kept.iter().map(|vma| vma.start..vma.end).chain([RESERVED]).chain(vdso.in_place());
+        let (mut staying, shown): (Vec<_>, _) = (staying.collect(), shown_pages(process.pid)?);
+        self.unmap_except(&[&staying[..], &shown].concat())?;
         vdso.map(self.leader)?;
+        staying.extend(vdso.final_place());
+        if let Some(stack) = stack {
+            staying.push(stack.start..stack.end);
+            self.replace_stack(stack, &pages, &[&staying[..], &shown].concat())?;
+        }
         self.set_program()?;
+        self.unmap_except(&staying)?;
         kept.iter().try_for_each(|vma| self.trim(vma))?;
-        new.iter().try_for_each(|vma| self.map(vma))?;
+        new.iter().filter(|vma| stack.is_none_or(|stack| stack.start != vma.start)).try_for_each(|vma| self.map(vma, vma.start))?;
         kept.iter().chain(&new).try_for_each(|vma| self.advise(vma))?;
         self.leader.flush()?;
         rescued.iter().try_for_each(|(start, bytes)| self.write(*start, bytes))?;
@@ -62,6 +73,23 @@ impl Builder<'_> {
             self.leader.queue(syscall!(SYS_madvise, guard.start, guard.end - guard.start, MADV_GUARD_INSTALL))?;
         }
         Ok(())
+    }
+
+    fn unmap_except(&mut self, staying: &[Range<u64>]) -> Result<()> {
+        let mut gaps = gaps(USER_SPACE, staying.iter().cloned()).into_iter();
+        gaps.try_for_each(|gap| self.leader.queue(syscall!(SYS_munmap, gap.start, gap.end - gap.start)))
+    }
+
+    /// Fills in arguments and environment outside the `used` addresses, and then moves the mapping into place, which is atomic.
+    fn replace_stack(&mut self, stack: &Vma, pages: &Pages<'_>, used: &[Range<u64>]) -> Result<()> {
+        let (mm, bytes) = (&self.process.mm, stack.end - stack.start);
+        let free = gaps(USER_SPACE, used.iter().cloned()).into_iter().find(|gap| gap.end - gap.start >= bytes);
+        let spare = free.context("its address space is full")?.start;
+        self.map(stack, spare)?;
+        self.leader.flush()?;
+        let texts = mm.mm_arg_start.min(mm.mm_env_start).max(stack.start)..stack.end;
+        pages.for_each(texts, |start, text| self.write(spare + (start - stack.start), text))?;
+        self.leader.queue(syscall!(SYS_mremap, spare, bytes, bytes, libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, stack.start))
     }
 
     fn is_in_window(&self, vma: &Vma) -> bool {
@@ -80,13 +108,13 @@ impl Builder<'_> {
         self.leader.queue(syscall!(SYS_mprotect, vma.start, vma.end - vma.start, vma.prot))
     }
 
-    fn map(&mut self, vma: &Vma) -> Result<()> {
+    fn map(&mut self, vma: &Vma, address: u64) -> Result<()> {
         let flags = vma.flags.cast_signed() | libc::MAP_FIXED_NOREPLACE;
         let (flags, fd, offset) = match Key::of(vma, &self.prepared.tree) {
             Some(key) => (flags & !libc::MAP_ANONYMOUS, self.table.fd(key)?, vma.pgoff),
             None => (flags, -1, 0),
         };
-        self.leader.queue(syscall!(SYS_mmap, vma.start, vma.end - vma.start, vma.prot, flags, fd, offset))
+        self.leader.queue(syscall!(SYS_mmap, address, vma.end - vma.start, vma.prot, flags, fd, offset))
     }
 
     fn advise(&mut self, vma: &Vma) -> Result<()> {
@@ -137,6 +165,13 @@ impl Builder<'_> {
         let mut by_child = || anyhow::Ok(with_user_namespace(&mut self.leader.tracee, |child| child.call(libc::SYS_prctl, &arguments))???);
         by_child().map(drop).context("it has started another program since it left, which needs unprivileged user namespaces at home")
     }
+}
+
+/// The pages from which `/proc` reads a stub's arguments and environment.
+fn shown_pages(pid: i32) -> Result<Vec<Range<u64>>> {
+    let stat = procfs::Stat::of_thread(pid, pid)?;
+    let texts = [stat.arguments(), stat.environment()].into_iter().flatten();
+    Ok(texts.map(|text| text.start / PAGE_BYTES * PAGE_BYTES..text.end.next_multiple_of(PAGE_BYTES)).collect())
 }
 
 /// The first fields of `struct prctl_mm_map`.

@@ -46,6 +46,11 @@ impl Vdso {
         (self.wanted == Some(self.now.start)).then(|| self.now.clone())
     }
 
+    /// Its addresses after [`Self::map`].
+    pub(super) fn final_place(&self) -> Option<Range<u64>> {
+        self.wanted.map(|start| start..start + (self.now.end - self.now.start))
+    }
+
     /// Call this before the stack is mapped: the kernel keeps a distance from that.
     pub(super) fn map(&self, stub: &mut Thread) -> Result<()> {
         if let Some(start) = self.wanted.filter(|_| self.in_place().is_none()) {
