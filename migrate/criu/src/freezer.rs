@@ -43,6 +43,20 @@ impl Freezer {
         }
     }
 
+    /// Like [`Self::create`], but never creates the parent: a guest's cgroup that has just been removed must not reappear.
+    ///
+    /// # Errors
+    /// From mkdir(2).
+    pub fn create_child(dir: impl Into<PathBuf>) -> io::Result<Self> {
+        let dir = dir.into();
+        match fs::create_dir(&dir) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                Err(io::Error::new(error.kind(), format!("cannot create the cgroup {}: {error}", dir.display())))
+            }
+            _ => Ok(Self::known(dir)),
+        }
+    }
+
     /// One that was made before, and may be gone by now: then it stays so.
     pub fn known(dir: impl Into<PathBuf>) -> Self {
         Self { cgroup: Cgroup::new(dir) }

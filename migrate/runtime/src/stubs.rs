@@ -75,7 +75,7 @@ pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue:
 }
 
 fn adopt(watcher: &Watcher, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> Result<()> {
-    let alone = Freezer::create(dir)?;
+    let alone = Freezer::create_child(dir)?;
     let occupants =
         back.watched().map(|dir| Occupant::of(dir)).collect::<Result<Vec<_>, _>>().context("the cgroup of the process would be empty")?;
     let signal_queue = signal_queue.clone();

@@ -170,5 +170,7 @@ fn clean_up(node: &Node, pid: i32) {
         tracing::error!(pid, "the mosix-shim of a guest or a session was killed, along with its processes");
         let (cgroups, config) = (node.cgroups.clone(), node.config.clone());
         spawn_blocking(move || recover::clean_up(&cgroups, &config, &groups));
+    } else {
+        recover::remove_unowned_freezers(&node.cgroups, &node.config.state_dir);
     }
 }

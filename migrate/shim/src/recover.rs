@@ -13,6 +13,7 @@ use mosix_commit::{MigrationId, Record};
 use mosix_config::{CgroupRoots, Config};
 use mosix_criu::freezer::Freezer;
 use mosix_runtime::cgroups::{remove_in_background, remove_when_empty};
+use mosix_runtime::routes;
 use mosix_runtime::stubs;
 use mosix_transfer::{files, spill};
 use nix::sys::signal::{Signal, kill};
@@ -99,6 +100,14 @@ pub(crate) fn clean_up(cgroups: &CgroupRoots, config: &Config, groups: &BTreeSet
         std::thread::sleep(CLEANUP_INTERVAL);
     }
     kill_abandoned_stubs(cgroups);
+}
+
+/// Removes the empty freezers of home's groups that have ended. A killed process can stay in its freezer until its tracer, the shim, has exited.
+pub(crate) fn remove_unowned_freezers(cgroups: &CgroupRoots, state_dir: &Path) {
+    let is_unowned = |name: &str| name.starts_with(HOME_PREFIX) && group_of(name).is_some_and(|group| !routes::has(state_dir, group));
+    let entries = std::fs::read_dir(&cgroups.home).into_iter().flatten().flatten();
+    let unowned = entries.filter(|entry| is_unowned(&entry.file_name().to_string_lossy()));
+    unowned.for_each(|entry| remove_in_background(vec![Freezer::known(entry.path())]));
 }
 
 /// Kills the stubs whose shim died during a stub handoff. Blocks for [`STUB_HANDOFF_TIMEOUT`] if there are any, to tell them from handoffs of running shims.

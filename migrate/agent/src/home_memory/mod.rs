@@ -126,7 +126,7 @@ impl HomeMemory {
     /// CRIU is about to resume the guest: keeps it from running until [`Self::arm`].
     pub(crate) fn hold(&self, guest: &Freezer, mut pids: impl Iterator<Item = i32>) -> Result<()> {
         if self.has_stand_ins() {
-            let room = Freezer::create(guest.dir().join(WAITING_ROOM))?;
+            let room = Freezer::create_child(guest.dir().join(WAITING_ROOM))?;
             pids.try_for_each(|pid| room.enter(pid))?;
         }
         Ok(())

@@ -45,7 +45,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     if let Some(pty) = terminal.pty() {
         guest_ends.extend(pty.external()?);
     }
-    let freezer = Freezer::create(&setup.freezer)?;
+    let freezer = Freezer::known(&setup.freezer);
     let migration = Migration::start(&setup)?;
     guest_ends.extend(file_ends);
     guest_ends.extend(filter_socket);

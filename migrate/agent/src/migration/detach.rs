@@ -41,7 +41,7 @@ impl Detach {
         if setup.ppid > 1 && restored.len() == 1 && procfs::threads(setup.pid)?.len() == 1 {
             return Ok(());
         }
-        Freezer::create(self.room.dir())?;
+        Freezer::create_child(self.room.dir())?;
         for pid in self.guest.read_members()?.into_iter().filter(|pid| restored.contains(pid)) {
             self.room.enter(pid)?;
             self.held.push(pid);

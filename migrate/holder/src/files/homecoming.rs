@@ -50,7 +50,7 @@ impl Return {
         let members = freezer.members().into_iter().filter_map(|outer| Some((innermost_pid(outer)?, outer)));
         let pids: Vec<(i32, i32)> = members.filter(|(inner, _)| wanted.contains(inner)).collect();
         ensure!(pids.len() == wanted.len(), "a process with file locks was not restored");
-        let room = self.room.insert(WaitingRoom { cgroup: Freezer::create(freezer.dir().join(WAITING_ROOM))?, pids });
+        let room = self.room.insert(WaitingRoom { cgroup: Freezer::create_child(freezer.dir().join(WAITING_ROOM))?, pids });
         room.pids.iter().try_for_each(|(_, outer)| room.cgroup.enter(*outer)).context("cannot hold a process until it has its file locks")
     }
 
