@@ -382,7 +382,8 @@ impl DerefMut for Bed {
 
 /// Reasons to ask again: the last move is answered a moment before all of it is done, a shell opens files while it starts or is just starting a program, and of a busy server's
 /// connections one may always be ending.
-const PASSING: [&str; 5] = [
+const PASSING: [&str; 6] = [
+    "a semaphore; try again",
     "being moved already",
     "open files changed meanwhile",
     "while it was being frozen",

@@ -45,7 +45,11 @@ impl Program {
         for round in 0..nodes.len() {
             for (worker, node) in self.workers.iter().zip(nodes.iter().cycle().skip(round)) {
                 if bed.place_of(*worker) != *node {
-                    bed.migrate(*worker, node).unwrap_or_else(|why| panic!("{worker} to {node}: {why}\n{}", self.output()));
+                    // A worker that is in the middle of sem_open(3) stays where it is.
+                    let moved = bed
+                        .migrate(*worker, node)
+                        .or_else(|why| if why.contains("cannot map") { bed.migrate(*worker, node) } else { Err(why) });
+                    moved.unwrap_or_else(|why| panic!("{worker} to {node}: {why}\n{}", self.output()));
                 }
             }
         }

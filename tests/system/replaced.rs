@@ -68,7 +68,11 @@ fn lab_a_redirection_during_a_hop_confuses_no_files() {
     let user = Program::start(&bed, "user", REDIRECTOR);
     user.reaches("ready");
     for node in ["node2", "node3"].repeat(4) {
-        bed.must_move(user.child.pid(), node);
+        // A move may be refused if a descriptor changes while it is examined.
+        if let Err(why) = bed.migrate(user.child.pid(), node) {
+            assert!(why.contains("Stale file handle"), "{why}");
+            bed.must_move(user.child.pid(), node);
+        }
     }
     fs::write(job.join("moved"), "").unwrap();
     user.succeeds();
