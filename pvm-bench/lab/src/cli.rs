@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use comfy_table::{Table, presets};
-use mosix_lab::{Exec, Folders, Lab, LabSpec, Node, SlowNodes, StopFlag, default_run_dir, holder, rsh, selftest};
+use mosix_lab::{Exec, Folders, Lab, LabSpec, Link, Node, SlowNodes, StopFlag, default_run_dir, holder, rsh, selftest};
 use nix::sys::signal::Signal;
 use nix::unistd::User;
 use signal_hook::iterator::Signals;
@@ -67,6 +67,9 @@ enum Command {
         /// Wanted state
         state: OnOff,
     },
+    /// Passes packets between the nodes; started by `up --link`
+    #[command(hide = true)]
+    Switch { link: Link },
     /// Pid 1 of a node; started by `up`
     #[command(hide = true)]
     Init {
@@ -98,6 +101,8 @@ struct UpArgs {
     /// All nodes have the machine's /tmp, /var/tmp, /dev/shm, /home, /srv and /opt [default: only the first one]
     #[arg(long)]
     shared: bool,
+    #[arg(long, help = Link::HELP)]
+    link: Option<Link>,
     /// Leave the lab up and return
     #[arg(long)]
     keep: bool,
@@ -133,6 +138,7 @@ impl Cli {
         let spec = LabSpec { run_dir, id, ..LabSpec::default() };
         match self.command {
             Command::Init { node_dir } => holder::run(&node_dir)?,
+            Command::Switch { link } => link.run_switch(|| eprintln!("ready"))?,
             Command::Up(args) => up(spec, args)?,
             Command::Down => {
                 let found = Lab::take_down(&spec.id, &spec.lab_dir())?;
@@ -157,7 +163,8 @@ fn attach(spec: &LabSpec) -> anyhow::Result<Lab> {
 }
 
 fn up(spec: LabSpec, args: UpArgs) -> anyhow::Result<()> {
-    let UpArgs { nodes, speed, slow, prefix, shared, keep } = args;
+    let UpArgs { nodes, speed, slow, prefix, shared, link, keep } = args;
+    link.into_iter().for_each(Link::choose);
     let stop = StopFlag::install()?;
     let lab = Lab::up_with(&LabSpec { nodes, speed, slow, name_prefix: prefix, keep, ..spec }, Folders::chosen(shared))?;
     println!("lab {} is up: {} nodes, files in {}", lab.id(), lab.nodes().len(), lab.dir().display());

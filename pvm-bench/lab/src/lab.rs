@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use crate::Link;
 use crate::clean;
 use crate::error::{Result, failed};
 use crate::folders::Folders;
@@ -48,6 +49,14 @@ impl Lab {
     /// # Errors
     /// As [`Self::up`].
     pub fn up_with(spec: &LabSpec, folders: Folders) -> Result<Self> {
+        Self::up_linked(spec, folders, Link::chosen()?)
+    }
+
+    /// As [`Self::up_with`], with these links between the nodes.
+    ///
+    /// # Errors
+    /// As [`Self::up`].
+    pub fn up_linked(spec: &LabSpec, folders: Folders, link: Option<Link>) -> Result<Self> {
         let state = start::plan(spec)?;
         let program = start::find_program(spec.lab_program.as_deref())?;
         let mut lock = LabLock::try_take(&spec.id)?.ok_or_else(|| lock::busy(&spec.id, "its owner runs"))?;
@@ -66,7 +75,7 @@ impl Lab {
         }
         start::start_holders(&mut lab.state, &program, &reader)?;
         drop(reader);
-        network::connect(&lab.state)?;
+        network::connect(&lab.state, link, &program)?;
         if spec.keep {
             lab.keep()?;
         }

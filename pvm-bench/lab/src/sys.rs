@@ -68,3 +68,22 @@ pub(crate) fn signal_with_parent(command: &mut Command, signal: Signal) {
     // SAFETY: the closure makes one system call and allocates nothing.
     unsafe { command.pre_exec(move || Ok(nix::sys::prctl::set_pdeathsig(signal)?)) };
 }
+
+/// Makes a packet socket pass unsegmented packets without checksums, each behind a header that says so (`PACKET_VNET_HDR`).
+pub(crate) fn pass_batches(socket: std::os::fd::BorrowedFd<'_>) -> io::Result<()> {
+    let on: nix::libc::c_int = 1;
+    // SAFETY: the kernel reads one `int`, which lives through the call.
+    let result =
+        unsafe { nix::libc::setsockopt(socket.as_raw_fd(), nix::libc::SOL_PACKET, nix::libc::PACKET_VNET_HDR, (&raw const on).cast(), 4) };
+    Ok(Errno::result(result).map(drop)?)
+}
+
+/// Lets this thread run at once and on any CPU, as far as the kernel permits.
+pub(crate) fn run_first() {
+    let mut all = nix::sched::CpuSet::new();
+    let _ = (0..nix::sched::CpuSet::count()).try_for_each(|cpu| all.set(cpu));
+    let _ = nix::sched::sched_setaffinity(Pid::from_raw(0), &all);
+    let _ = nix::sys::prctl::set_timerslack(1);
+    // SAFETY: the kernel reads the structure, which lives through the call.
+    unsafe { nix::libc::sched_setscheduler(0, nix::libc::SCHED_FIFO, &nix::libc::sched_param { sched_priority: 1 }) };
+}
