@@ -34,7 +34,7 @@ pub enum NetworkError {
         why: String,
     },
     /// The kernel lacks links for programs that look at packets (tcx).
-    #[error("that needs Linux 6.6 or newer")]
+    #[error("that needs a kernel with tcx (Linux 6.6, or a backport)")]
     Old,
     /// There is a bound for everything.
     #[error("there is no room for {what} (at most {most})")]

@@ -3,9 +3,8 @@
 use std::io::ErrorKind;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-use aya::programs::tc::SchedClassifierLink;
-use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
-use aya::util::KernelVersion;
+use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
+use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader};
 
 use crate::NetworkError;
@@ -24,16 +23,18 @@ static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
     Mutex::new(loader)
 });
 
-/// Since then an attached program is a descriptor, and ends with its daemon. Before, it stays on the interface after a crash, and is taken from there by numbers that another
-/// program may have: one of a daemon that is being replaced, or of another namespace.
-const OLDEST: KernelVersion = KernelVersion::new(6, 6, 0);
-
 /// How often an interrupted check of a program is repeated.
 const MOST_REPEATS: u32 = 20;
 
-/// Whether sockets can move on this kernel.
+/// Whether sockets can move on this kernel, which needs tcx. With that an attached program is a descriptor, and ends with its daemon. Without, it stays on
+/// the interface after a crash, and is removed by numbers that another program may have.
 pub fn is_supported() -> bool {
-    KernelVersion::current().is_ok_and(|current| current >= OLDEST)
+    // Only EINVAL says that the kernel does not know the hook. Other errors, such as a lack of privileges, are reported when a program is loaded.
+    static HAS_TCX: LazyLock<bool> = LazyLock::new(|| match SchedClassifier::query_tcx("lo", TcAttachType::Ingress) {
+        Err(ProgramError::SyscallError(error)) => error.io_error.kind() != ErrorKind::InvalidInput,
+        _ => true,
+    });
+    *HAS_TCX
 }
 
 /// Loads an object and those of its programs that look at packets.
@@ -66,7 +67,9 @@ pub(crate) fn verified(mut load: impl FnMut() -> Result<(), ProgramError>) -> Re
 /// Attaches a program to an interface of the thread's network namespace, for as long as the result lives.
 pub(crate) fn attach(ebpf: &mut Ebpf, name: &str, interface: &str, direction: TcAttachType) -> Result<SchedClassifierLink, NetworkError> {
     let program = classifier(ebpf, name)?;
-    program.attach(interface, direction).and_then(|link| program.take_link(link)).map_err(NetworkError::bpf("attaching them"))
+    // Without the option, aya chooses by the version number.
+    let attached = program.attach_with_options(interface, direction, TcAttachOptions::TcxOrder(LinkOrder::default()));
+    attached.and_then(|link| program.take_link(link)).map_err(NetworkError::bpf("attaching them"))
 }
 
 fn classifier<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut SchedClassifier, NetworkError> {

@@ -279,6 +279,28 @@ pub(crate) fn with_unwritten<T>(huge: bool, look: impl FnOnce(u64) -> T) -> io::
     Ok(result)
 }
 
+/// Calls `look` with a new, written page, and again after mremap(2) has moved it.
+pub(crate) fn with_moving_page(mut look: impl FnMut(Range) -> io::Result<()>) -> io::Result<()> {
+    const BYTES: usize = 4096;
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_POPULATE;
+    // SAFETY: a new mapping at an address the kernel chooses.
+    let first = unsafe { libc::mmap(std::ptr::null_mut(), 2 * BYTES, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
+    if first == libc::MAP_FAILED {
+        return Err(io::Error::last_os_error());
+    }
+    let (second, page) = (first.wrapping_byte_add(BYTES), |at: *mut c_void| Range { start: at as u64, end: at as u64 + BYTES as u64 });
+    let before = look(page(second));
+    // SAFETY: both pages are ours, and nothing points into them.
+    let is_moved = unsafe { libc::mremap(second, BYTES, BYTES, libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, first) } == first;
+    if !is_moved {
+        return Err(io::Error::last_os_error());
+    }
+    let after = look(page(first));
+    // SAFETY: only this page is still ours.
+    unsafe { libc::munmap(first, BYTES) };
+    before.and(after)
+}
+
 fn foreign(pieces: &[Range]) -> Vec<iovec> {
     pieces.iter().map(|piece| iovec { iov_base: piece.start as *mut c_void, iov_len: piece.bytes() as usize }).collect()
 }

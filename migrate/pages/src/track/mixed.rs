@@ -75,20 +75,13 @@ struct Stretch {
 }
 
 pub(super) fn is_supported() -> bool {
-    protect::is_supported() && neighbours::is_supported() && kernel() >= (6, 13)
-}
-
-/// The kernel's version, (0, 0) if it cannot be read.
-fn kernel() -> (u32, u32) {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|word| word.parse().ok());
-    numbers.next().zip(numbers.next()).unwrap_or_default()
+    protect::is_supported() && neighbours::is_supported() && protect::ends_with_mremap()
 }
 
 impl Mixed {
     pub(super) fn start(pid: i32, take: Option<Take>) -> io::Result<Mixed> {
         if !is_supported() {
-            return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is older than 6.13, or has no userfaultfd"));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel lacks the userfaultfd features of Linux 6.13"));
         }
         Ok(Mixed { pid, take, content: Content::start(pid)?, protection: Protection::None, protected: Vec::new() })
     }

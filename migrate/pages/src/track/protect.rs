@@ -54,6 +54,22 @@ pub(super) fn is_supported() -> bool {
     *SUPPORTED.get_or_init(|| sys::own_userfaultfd().and_then(|uffd| sys::uffd_set_up(&uffd)).is_ok())
 }
 
+/// Whether a page loses its protection when mremap(2) moves it out of a registered mapping.
+pub(super) fn ends_with_mremap() -> bool {
+    static ENDS: OnceLock<bool> = OnceLock::new();
+    let probe = || {
+        let (uffd, pagemap) = (sys::own_userfaultfd()?, Pagemap::open(std::process::id().cast_signed())?);
+        sys::uffd_set_up(&uffd)?;
+        let written = Query { mask: category::WRITTEN, wanted: category::WRITTEN, protect: true, check: true, ..Query::default() };
+        let mut times_written = 0;
+        sys::with_moving_page(|page| {
+            sys::uffd_register(&uffd, page).and_then(|()| pagemap.scan(page, written, &mut |_, _| times_written += 1))
+        })?;
+        io::Result::Ok(times_written == 2)
+    };
+    *ENDS.get_or_init(|| probe().unwrap_or(false))
+}
+
 impl WriteProtect {
     pub(super) fn start(pid: i32, take: Option<super::Take>) -> io::Result<WriteProtect> {
         if !is_supported() {
