@@ -1,5 +1,6 @@
 //! Shared libraries without which CRIU does not start.
 
+use std::io::Read;
 use std::path::Path;
 use std::process::Command;
 
@@ -17,8 +18,26 @@ fn not_found(ldd: &str) -> Vec<String> {
     ldd.lines().filter_map(|line| Some(line.trim().strip_suffix("=> not found")?.trim().to_owned())).collect()
 }
 
-/// The command that installs them: Debian names packages after their libraries.
-pub(crate) fn apt_command(libraries: &[String]) -> String {
+/// The command that installs them on this system.
+pub(crate) fn install_command(libraries: &[String]) -> String {
+    if Path::new("/usr/bin/dnf").exists() {
+        return libraries.iter().fold("dnf install".to_owned(), |command, library| format!("{command} '{library}()(64bit)'"));
+    }
+    apt_command(libraries)
+}
+
+impl crate::Criu {
+    /// Whether it needs no shared library, and so also runs among the files of another system.
+    pub fn is_static(&self) -> bool {
+        let mut head = [0; 4096];
+        let is_read = std::fs::File::open(self.path()).and_then(|mut file| file.read_exact(&mut head)).is_ok();
+        // The name of the dynamic linker follows the program headers.
+        is_read && head.starts_with(b"\x7fELF") && !head.windows(4).any(|bytes| bytes == b"/ld-")
+    }
+}
+
+/// Debian names packages after their libraries.
+fn apt_command(libraries: &[String]) -> String {
     let package = |library: &String| {
         let (name, version) = library.split_once(".so.")?;
         let dash = if name.ends_with(|last: char| last.is_ascii_digit()) { "-" } else { "" };

@@ -37,7 +37,7 @@ pub enum CriuError {
         r#source: io::Error,
     },
     /// Shared libraries are missing.
-    #[error("CRIU at {program} does not start without {}; run: {}", libraries.join(", "), crate::libraries::apt_command(libraries))]
+    #[error("CRIU at {program} does not start without {}; run: {}", libraries.join(", "), crate::libraries::install_command(libraries))]
     Libraries {
         /// Path tried.
         program: PathBuf,

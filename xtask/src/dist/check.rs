@@ -74,6 +74,7 @@ pub(super) fn run(workspace: &Workspace, out: &Path) -> Result<()> {
     let debs = [check_contents(workspace, &BENCH, out, &root)?, check_contents(workspace, &MOSIX, out, &root)?];
     check_completions(workspace, &root)?;
     check_unit(workspace, &root)?;
+    report_glibc(workspace, &root)?;
     if has(workspace, "lintian") {
         // The address is the builder's choice, see `package`.
         let mut lintian = workspace.command("lintian");
@@ -121,8 +122,21 @@ fn check_program(workspace: &Workspace, program: &Path, word: &str) -> Result<()
 
 /// Looks for what ties a program to the machine that built it.
 fn check_headers(headers: &str) -> Result<()> {
-    ensure!(headers.contains(&format!("interpreter: {INTERPRETER}]")), "its interpreter is not {INTERPRETER}");
+    let is_static = !headers.contains("interpreter:") && !headers.contains("(NEEDED)");
+    ensure!(is_static || headers.contains(&format!("interpreter: {INTERPRETER}]")), "its interpreter is not {INTERPRETER}");
     ensure!(!headers.contains("(RPATH)") && !headers.contains("(RUNPATH)"), "it has a library path of its own");
+    Ok(())
+}
+
+/// The minor number of the newest glibc version in the output of `readelf --version-info`.
+fn needed_glibc(versions: &str) -> Option<u32> {
+    versions.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()).max()
+}
+
+/// Says which glibc the programs need. That depends on the build machine.
+fn report_glibc(workspace: &Workspace, root: &Path) -> Result<()> {
+    let versions = output_of(workspace.command("readelf").arg("--version-info").args(PROGRAMS.map(|(path, _)| root.join(path))))?;
+    println!("dist: the programs need glibc 2.{} or newer", needed_glibc(&versions).context("readelf lists no version of glibc")?);
     Ok(())
 }
 
@@ -195,6 +209,11 @@ mod tests {
         check_headers(&good).unwrap();
         assert!(check_headers(&good.replace("/lib64", "/nix")).is_err());
         assert!(check_headers(&(good + " 0x1d (RUNPATH) Library runpath: [/opt]\n")).is_err());
+    }
+
+    #[test]
+    fn the_newest_symbol_version_decides() {
+        assert_eq!(needed_glibc("Name: GLIBC_2.2.5  Flags\n Name: GLIBC_2.34  Flags\n Name: GLIBC_2.9 \n Name: GCC_3.0"), Some(34));
     }
 
     #[test]

@@ -42,7 +42,9 @@ impl PatchedCriu {
             "/usr/lib/mosix/criu is CRIU {0} (https://criu.org) with the patches in this folder.\n\
              Its source is Debian's criu_{0}.orig.tar.xz, which is distributed beside this package;\n\
              from Debian: apt-get source --download-only criu={0}-1\n\
-             Apply the patches in order with `patch -p1`, then run: make {1}\n",
+             Apply the patches in order with `patch -p1`, then run: make {1}\n\
+             It is linked statically with the build system's glibc and libnl (LGPL-2.1), and libprotobuf-c,\n\
+             libnet and libuuid (BSD). Their sources: apt-get source glibc libnl3 protobuf-c libnet util-linux\n",
             self.version,
             criu_build::MAKE_ARGS.join(" ")
         )

@@ -57,6 +57,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0037-stop.patch", include_str!("../../../migrate/criu/patches/0037-stop.patch")),
     ("0038-ctty.patch", include_str!("../../../migrate/criu/patches/0038-ctty.patch")),
     ("0039-padding.patch", include_str!("../../../migrate/criu/patches/0039-padding.patch")),
+    ("0040-static.patch", include_str!("../../../migrate/criu/patches/0040-static.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

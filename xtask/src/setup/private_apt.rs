@@ -42,7 +42,10 @@ impl<'a> PrivateApt<'a> {
             let path = apt.dir.join(sub);
             fs::create_dir_all(&path).with_context(|| format!("cannot make the folder {}", path.display()))?;
         }
-        let sources = sources_text(kind, suites, &mirror(workspace)?);
+        let sources = match mirror(workspace) {
+            Ok(mirror) => sources_text(kind, suites, &mirror),
+            Err(error) => ubuntu_sources(&labelled_mirror(workspace, "Ubuntu").filter(|_| kind == Kind::Source).ok_or(error)?),
+        };
         fs::write(apt.sources(), sources).with_context(|| format!("cannot write {}", apt.sources().display()))?;
         // It fails as a whole if one suite is not there; what it got counts.
         if let Err(error) = log.run(apt.command("apt-get").arg("update")) {
@@ -80,11 +83,7 @@ impl<'a> PrivateApt<'a> {
 
 /// The base address of the Debian mirror that this system uses.
 pub(crate) fn mirror(workspace: &Workspace) -> Result<String> {
-    let ask = || {
-        let mut command = workspace.command("apt-get");
-        command.args(["indextargets", "--format", "$(LABEL)|$(REPO_URI)", "Created-By: Packages"]);
-        output_of(&mut command).ok().and_then(|listed| debian_mirror(&listed))
-    };
+    let ask = || labelled_mirror(workspace, "Debian");
     if let Some(found) = ask() {
         return Ok(found);
     }
@@ -93,11 +92,23 @@ pub(crate) fn mirror(workspace: &Workspace) -> Result<String> {
     ask().context("the system's apt sources name no Debian mirror")
 }
 
-fn debian_mirror(listed: &str) -> Option<String> {
+fn labelled_mirror(workspace: &Workspace, label: &str) -> Option<String> {
+    let mut command = workspace.command("apt-get");
+    command.args(["indextargets", "--format", "$(LABEL)|$(REPO_URI)", "Created-By: Packages"]);
+    find_mirror(&output_of(&mut command).ok()?, label)
+}
+
+/// Ubuntu's newer releases take their source packages from Debian, with the same original tarballs.
+fn ubuntu_sources(mirror: &str) -> String {
+    let keyring = "/usr/share/keyrings/ubuntu-archive-keyring.gpg";
+    format!("Types: deb-src\nURIs: {mirror}\nSuites: devel resolute questing\nComponents: universe\nSigned-By: {keyring}\n")
+}
+
+fn find_mirror(listed: &str, wanted: &str) -> Option<String> {
     listed
         .lines()
         .filter_map(|line| line.split_once('|'))
-        .find(|(label, uri)| *label == "Debian" && !uri.is_empty())
+        .find(|(label, uri)| *label == wanted && !uri.is_empty())
         .map(|(_, uri)| uri.trim_end_matches('/').to_owned())
 }
 
@@ -121,9 +132,9 @@ mod tests {
     #[test]
     fn the_mirror_is_debians_own_part() {
         let listed = "Debian-Security|http://mirror.example/security/\nDebian|http://mirror.example/debian/\n";
-        assert_eq!(debian_mirror(listed).as_deref(), Some("http://mirror.example/debian"));
-        assert_eq!(debian_mirror("Ubuntu|http://mirror.example/ubuntu/\n"), None);
-        assert_eq!(debian_mirror(""), None);
+        assert_eq!(find_mirror(listed, "Debian").as_deref(), Some("http://mirror.example/debian"));
+        assert_eq!(find_mirror("Ubuntu|http://mirror.example/ubuntu/\n", "Debian"), None);
+        assert_eq!(find_mirror("", "Debian"), None);
     }
 
     #[test]
