@@ -56,9 +56,16 @@ pub fn count(number: impl Into<u64>, one: &str, several: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { several })
 }
 
-/// Without control characters: a process may call itself anything, even something that clears the screen.
+/// Without control characters: a process may call itself anything, even something that clears the screen or reverses the rest of a line.
 pub fn clean(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
+    let reorders = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().map(|c| if c.is_control() || reorders(c) { '?' } else { c }).collect()
+}
+
+/// The speed of a link.
+pub fn bit_rate(bytes_per_s: f64) -> String {
+    let mbit = bytes_per_s * 8.0 / 1e6;
+    if mbit >= 1000.0 { format!("{:.1} Gbit/s", mbit / 1000.0) } else { format!("{mbit:.*} Mbit/s", usize::from(mbit < 10.0)) }
 }
 
 /// What to sort names by that end with numbers: `node2` comes before `node10`.

@@ -35,7 +35,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "MIB", value_parser = values::mebibytes, requires = "every")]
     max_mib: Option<u64>,
     /// Also copy the checkpoints to this node, at the same path
-    #[arg(long, value_name = "NODE", add = complete::nodes(), requires = "every")]
+    #[arg(long, value_name = "NODE", value_parser = crate::values::node, add = complete::nodes(), requires = "every")]
     copy_to: Option<String>,
     /// Restore the process here if the node it runs on fails, or this node reboots
     #[arg(long, requires = "every")]

@@ -197,6 +197,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
                 [name] => (folder(None)?, name),
                 _ => bail!("give the name of one node"),
             };
+            let name = &name.to_ascii_lowercase();
             if node.len() == 1 && Configured::usual()?.is_some_and(|own| own.name == *name) {
                 bail!("{name} is this node, without which no other can join or leave");
             }

@@ -88,7 +88,7 @@ enum Command {
         #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
         pid: i32,
         /// Name of the destination node, or `home`
-        #[arg(add = complete::targets())]
+        #[arg(value_parser = values::node, add = complete::targets())]
         node: String,
     },
     /// Keep processes and their children where they are; `migrate` still moves them
@@ -152,7 +152,7 @@ enum Command {
     #[command(after_help = "Exit codes: those of the program; 128 + signal if it was killed, 126 or 127 if it cannot start.")]
     Run {
         /// Start it on this node instead (`home`: here)
-        #[arg(long, value_name = "NODE", add = complete::targets())]
+        #[arg(long, value_name = "NODE", value_parser = values::node, add = complete::targets())]
         on: Option<String>,
         /// Set the variables of `env` for it; without `--on` it starts here, and balancing spreads its workers
         #[arg(long)]
@@ -206,7 +206,7 @@ enum Command {
     /// anything but `privileges` or `sockets` is missing.
     Doctor {
         /// Check only the compatibility with this node
-        #[arg(add = complete::nodes())]
+        #[arg(value_parser = values::node, add = complete::nodes())]
         node: Option<String>,
     },
     /// Make this machine a member of a cluster

@@ -30,7 +30,7 @@ pub(crate) struct Options {
     /// New state; it lasts until the machine reboots
     stance: Wanted,
     /// Another node than this one
-    #[arg(add = complete::nodes())]
+    #[arg(value_parser = crate::values::node, add = complete::nodes())]
     node: Option<String>,
     /// With `drain`: evict guests, hand jobs over, and park the rest until the next boot. Exit with 0 only if a reboot loses no job
     #[arg(long)]

@@ -29,7 +29,7 @@ pub(crate) struct WhoAndNodes {
     #[arg(value_name = "PID|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
     who: String,
     /// Names of nodes, or `home`
-    #[arg(required = true, value_name = "NODE", add = complete::targets())]
+    #[arg(required = true, value_name = "NODE", value_parser = values::node, add = complete::targets())]
     nodes: Vec<String>,
 }
 

@@ -1,8 +1,11 @@
 //! Parsers for option values. Each accepts the usual spellings, and refuses those that would be misread.
 
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+
 use jiff::{Span, SpanRelativeTo};
 
-const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+pub(crate) const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 /// An interval in seconds, at least one.
 pub(crate) fn interval_s(text: &str) -> Result<u64, String> {
@@ -24,10 +27,33 @@ pub(crate) fn mebibytes(text: &str) -> Result<u64, String> {
     size.ok_or_else(|| "give a whole number of MiB, or a size like `512M` or `4G`".to_owned())
 }
 
-/// A PID or a program name in a rule.
+/// The name of a node, in any letter case.
+pub(crate) fn node(text: &str) -> Result<String, String> {
+    Some(text.trim().to_ascii_lowercase()).filter(|name| !name.is_empty()).ok_or_else(|| "`mosixctl status` lists the nodes".to_owned())
+}
+
+/// The name that the processes of the program at `path` have.
+fn program_name(path: &str, name: &str) -> Result<String, String> {
+    let is_program = std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.mode() & 0o111 != 0);
+    if !is_program {
+        return Err(format!("there is no program at this path; for all programs of that name, use `{name}`"));
+    }
+    let mut head = [0; 64];
+    let _ = std::fs::File::open(path).and_then(|mut file| file.read(&mut head));
+    let interpreter = head.strip_prefix(b"#!").and_then(|line| line.trim_ascii_start().split(u8::is_ascii_whitespace).next());
+    if interpreter.is_some_and(|interpreter| interpreter.ends_with(b"/env")) {
+        return Err("this script runs under the name of its interpreter: give that name, or a PID".to_owned());
+    }
+    if name.parse::<i32>().is_ok() {
+        return Err("the name of this program would be read as a PID: give its PID".to_owned());
+    }
+    Ok(name.to_owned())
+}
+
+/// A PID, or the name or path of a program, in a rule.
 pub(crate) fn pid_or_program(text: &str) -> Result<String, String> {
     if let Some((_, name)) = text.rsplit_once('/') {
-        return Err(format!("rules match the name of a program, not its path: use `{name}`"));
+        return program_name(text, name);
     }
     if text.contains(',') && text.chars().all(|c| c.is_ascii_digit() || c == ',' || c == ' ') {
         return Err("give each PID as a separate argument, without commas".to_owned());
@@ -76,7 +102,8 @@ mod tests {
 
     #[test]
     fn rules_that_could_match_nothing_are_refused() {
-        assert!(pid_or_program("/usr/bin/ffmpeg").unwrap_err().ends_with("use `ffmpeg`"));
+        assert_eq!(pid_or_program("/bin/sleep").as_deref(), Ok("sleep"));
+        assert!(pid_or_program("/nowhere/ffmpeg").unwrap_err().ends_with("use `ffmpeg`"));
         assert!(pid_or_program("60,61").unwrap_err().contains("without commas"));
         assert!(["60", "ffmpeg*", "a,b"].iter().all(|text| pid_or_program(text).as_deref() == Ok(*text)));
     }

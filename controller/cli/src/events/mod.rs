@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Only events since this time: `1h`, `2 days`, `yesterday`, `10:30` or `2026-12-22T10:00`
+    /// Only events since this time: `1h`, `2 days`, `yesterday`, `Monday`, `10:30` or `2026-12-22T10:00`
     #[arg(long, value_name = "TIME", value_parser = when::parse, allow_hyphen_values = true)]
     since: Option<u64>,
     /// Keep running and print new events
@@ -36,7 +36,7 @@ pub(crate) struct Options {
     #[arg(long, value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
     pid: Option<i32>,
     /// Only events that involve this node
-    #[arg(long, value_name = "NODE", add = complete::nodes())]
+    #[arg(long, value_name = "NODE", value_parser = crate::values::node, add = complete::nodes())]
     node: Option<String>,
     /// Also decisions after which a process stayed where it was, and the load of each minute
     #[arg(long, short)]
@@ -69,8 +69,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     let mut query = Query {
         since_ms: options.since,
         pid: options.pid,
-        // Node names are lowercase.
-        node: options.node.as_deref().map(str::to_ascii_lowercase),
+        node: options.node.clone(),
         details: options.all,
         limit: limit.clamp(1, MOST),
         ..Query::default()

@@ -14,14 +14,21 @@ fn parse_at(text: &str, now: &Zoned) -> Result<u64, String> {
     let zone = || now.time_zone().clone();
     // `2h`, `-2h` and `2 hours ago` all mean the past.
     let ago = || now.checked_sub(text.parse::<Span>().ok()?.abs()).ok();
-    let day = || match text.to_ascii_lowercase().as_str() {
-        "today" => now.start_of_day().ok(),
-        "yesterday" => now.yesterday().ok()?.start_of_day().ok(),
-        _ => None,
+    let time_of_day = |text: &str| format!("{}{text}", if text.find(':') == Some(1) { "0" } else { "" }).parse::<Time>().ok();
+    let day = || {
+        let (name, time) = text.split_once(' ').unwrap_or((text, "0:00"));
+        let days_ago = match name.to_ascii_lowercase().as_str() {
+            "today" => 0,
+            "yesterday" => 1,
+            name => {
+                let (_, weekday) = crate::values::DAYS.iter().zip(0..).find(|(day, _)| name.len() >= 3 && day.starts_with(name))?;
+                (now.weekday().to_monday_zero_offset() + 7 - weekday) % 7
+            }
+        };
+        now.date().checked_sub(Span::new().days(days_ago)).ok()?.to_datetime(time_of_day(time.trim())?).to_zoned(zone()).ok()
     };
     let last_time_of_day = || {
-        let padding = if text.find(':') == Some(1) { "0" } else { "" };
-        let today = now.date().to_datetime(format!("{padding}{text}").parse::<Time>().ok()?).to_zoned(zone()).ok()?;
+        let today = now.date().to_datetime(time_of_day(text)?).to_zoned(zone()).ok()?;
         if today > *now { today.yesterday().ok() } else { Some(today) }
     };
     let date = || text.parse::<DateTime>().ok()?.to_zoned(zone()).ok();
@@ -31,7 +38,9 @@ fn parse_at(text: &str, now: &Zoned) -> Result<u64, String> {
         return Err("this time is in the future".to_owned());
     }
     let ms = time.and_then(|time| u64::try_from(time.timestamp().as_millisecond()).ok());
-    ms.ok_or_else(|| "give a time ago like `1h` or `2 days`, a time of day like `10:30`, `yesterday`, or `2026-12-22T10:00`".to_owned())
+    ms.ok_or_else(|| {
+        "give a time ago like `1h` or `2 days`, a time of day like `10:30`, `yesterday`, `Monday 9:00`, or `2026-12-22T10:00`".to_owned()
+    })
 }
 
 /// Date and time here.
@@ -51,6 +60,16 @@ fn local(time_ms: u64) -> Option<Zoned> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_weekday_is_the_last_one() {
+        let wednesday: Zoned = "2026-12-30T12:00[UTC]".parse().unwrap();
+        for (typed, date) in
+            [("Monday", "2026-12-28"), ("wed", "2026-12-30"), ("THU 3:10", "2026-12-24T03:10"), ("yesterday 23:00", "2026-12-29T23:00")]
+        {
+            assert_eq!(parse_at(typed, &wednesday).unwrap(), parse_at(date, &wednesday).unwrap(), "{typed}");
+        }
+    }
 
     #[test]
     fn times_are_read_as_people_write_them() {

@@ -49,7 +49,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         which: Which,
         /// The new home [default: the least loaded node that accepts the job]
-        #[arg(add = complete::nodes())]
+        #[arg(value_parser = crate::values::node, add = complete::nodes())]
         node: Option<String>,
         /// Copy this directory to the same path there; `fetch` copies it back
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]

@@ -211,17 +211,18 @@ fn processes(frame: &mut Frame, model: &Model, area: Rect) {
     let title = if model.filter.is_empty() { "COMMAND".to_owned() } else { format!("COMMAND /{}", clean(&model.filter)) };
     let columns = [
         column(">PID", 8, 0),
+        column("USER", 8, 3),
         Column { title: &title, width: None, rank: 0 },
         column("HOME", 10, 3),
         column("RUNS ON", 10, 0),
         column("STATE", 8, 2),
-        column(">CPU", 11, 1),
+        column(">%CPU", 4, 1),
+        column(">CPU", 11, 4),
         column(">MEMORY", 10, 4),
         column(">SINCE", 11, 5),
         column(">MOVES", 5, 6),
-        column(">UID", 6, 7),
     ];
-    table(frame, area, &columns, Rest { least: 14, most: 40 }, rows);
+    table(frame, area, &columns, Rest { least: 14, most: 80 }, rows);
 }
 
 fn process_row(model: &Model, process: &Process) -> Vec<Cell<'static>> {
@@ -229,15 +230,16 @@ fn process_row(model: &Model, process: &Process) -> Vec<Cell<'static>> {
     let place = Span::styled(clean(&process.node), if is_away { coloured(model, Color::Cyan) } else { Style::new() });
     vec![
         right(process.id.pid.to_string()),
-        Cell::from(clean(&process.command)),
+        Cell::from(process.details.user.as_deref().map_or_else(|| process.uid.to_string(), clean)),
+        Cell::from(clean(&process.command) + &clean(&process.details.arguments)),
         Cell::from(clean(&process.id.home)),
         Cell::from(place),
         Cell::from(clean(&process.state)),
+        right(process.details.cpu_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent:.0}"))),
         right(process.cpu_s.map_or_else(|| "-".to_owned(), seconds)),
         right(bytes(process.rss_bytes)),
         right(seconds(process.since_s)),
         right(process.moves.map_or_else(|| "-".to_owned(), |moves| moves.to_string())),
-        right(process.uid.to_string()),
     ]
 }
 

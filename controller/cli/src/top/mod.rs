@@ -4,6 +4,7 @@
 //! instead of the daemon [`replay`] can have a record.
 
 mod columns;
+mod details;
 mod draw;
 mod input;
 mod layout;
@@ -68,7 +69,8 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     }
     let player = options.replay.replay.then(|| Player::open(&options.replay, options.once)).transpose()?;
     if options.once {
-        let snapshot = player.map_or_else(|| Ok(look(client, None)?.0), |mut player| anyhow::Ok(player.snapshot()))?;
+        let snapshot = player
+            .map_or_else(|| Ok(look(client, None, &mut details::Tracker::default())?.0), |mut player| anyhow::Ok(player.snapshot()))?;
         return output.print(&(), || once(snapshot));
     }
     if !stdout().is_terminal() {
@@ -171,9 +173,9 @@ fn read_terminal(sender: &Sender<Input>) {
 
 /// Asks again and again, also while the daemon is restarted.
 fn watch(client: &Client, sender: &Sender<Input>) {
-    let mut last = None;
+    let (mut last, mut tracker) = (None, details::Tracker::default());
     loop {
-        let news = match look(client, last) {
+        let news = match look(client, last, &mut tracker) {
             Ok((snapshot, newest)) => {
                 last = newest;
                 News::Snapshot(Box::new(snapshot))
@@ -188,7 +190,7 @@ fn watch(client: &Client, sender: &Sender<Input>) {
 }
 
 /// The present state, the events after number `last`, and the number of the newest one.
-fn look(client: &Client, last: Option<u64>) -> Result<(Snapshot, Option<u64>)> {
+fn look(client: &Client, last: Option<u64>, tracker: &mut details::Tracker) -> Result<(Snapshot, Option<u64>)> {
     let mut snapshot = Snapshot::default();
     for request in [Request::Status, Request::Ps { all: false }, Request::Guests] {
         match client.ask(&request)? {
@@ -198,6 +200,7 @@ fn look(client: &Client, last: Option<u64>) -> Result<(Snapshot, Option<u64>)> {
             other => bail!("{}", unexpected(&other)),
         }
     }
+    tracker.complete(&mut snapshot);
     // A daemon of an older version has none.
     let answer = events::ask(client, &Query { after: last, limit: FIRST_EVENTS, ..Query::default() }).ok();
     let newest = answer.as_ref().map(|answer| answer.last);

@@ -1,13 +1,14 @@
 //! All that `mosixctl top` shows: news in, wishes out. There is no I/O and no clock here.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use mosix_wire::control::{GuestRow, NodeRow, ProcessRow, Status};
 use mosix_wire::events::Event;
 use mosix_wire::format::natural;
 use ratatui::layout::Size;
 
+use super::details::Details;
 use crate::events::{ended, is_superseded};
 
 /// Events in memory.
@@ -32,6 +33,8 @@ pub(crate) struct Snapshot {
     pub(crate) status: Option<Status>,
     pub(crate) processes: Vec<ProcessRow>,
     pub(crate) guests: Vec<GuestRow>,
+    /// By PID on this node.
+    pub(crate) details: BTreeMap<i32, Details>,
     /// New ones, oldest first; all if a record is played.
     pub(crate) events: Vec<Event>,
     /// This is no present state but a recorded one.
@@ -107,6 +110,7 @@ pub(crate) struct Process {
     pub(crate) cpu_s: Option<f64>,
     pub(crate) rss_bytes: u64,
     pub(crate) moves: Option<u32>,
+    pub(crate) details: Details,
 }
 
 /// Order of processes.
@@ -245,7 +249,7 @@ impl Model {
         }
     }
 
-    fn show(&mut self, Snapshot { status, processes, guests, events, playing }: Snapshot) {
+    fn show(&mut self, Snapshot { status, processes, guests, details, events, playing }: Snapshot) {
         let this = status.as_ref().map(|status| status.this_node.clone()).unwrap_or_default();
         let own = processes.into_iter().map(|row| Process {
             id: ProcessId { home: this.clone(), pid: row.pid },
@@ -256,6 +260,7 @@ impl Model {
             since_s: row.since_s,
             cpu_s: Some(row.cpu_s),
             rss_bytes: row.rss_bytes,
+            details: details.get(&row.pid).cloned().unwrap_or_default(),
             moves: Some(row.moves),
         });
         let guests = guests.into_iter().map(|row| Process {
@@ -267,6 +272,7 @@ impl Model {
             since_s: row.since_s,
             cpu_s: None,
             rss_bytes: row.rss_bytes,
+            details: details.get(&row.pid).cloned().unwrap_or_default(),
             moves: None,
         });
         self.processes = own.chain(guests).collect();

@@ -5,6 +5,9 @@ export function write(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+/** Keeps a process name from reordering its line: replaces the controls for that, and isolates words in right-to-left scripts. */
+export const inOrder = (text) => text.replace(/\p{Bidi_Control}/gu, "?").replace(/[\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufefc]+/g, "\u2068$&\u2069");
+
 /** Copy of a template's only element. */
 export const copy = (id) => document.getElementById(id).content.firstElementChild.cloneNode(true);
 

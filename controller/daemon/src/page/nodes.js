@@ -63,7 +63,10 @@ export function showNodes({ nodes, this_node }, processes, selected, select) {
     part(".waiting").style.width = `${(100 * Math.max(0, load - cpus)) / all}%`;
     part(".trace path").setAttribute("d", trace(node));
     showJobs(part(".jobs"), jobs, others, most);
-    const free = `${(node.memory_free_bytes / 2 ** 30).toFixed(1)} of ${(node.memory_total_bytes / 2 ** 30).toFixed(1)} GiB free`;
+    const [freeGib, totalGib] = [node.memory_free_bytes, node.memory_total_bytes].map((bytes) => bytes / 2 ** 30);
+    part(".used").style.width = `${totalGib && 100 * (1 - freeGib / totalGib)}%`;
+    write(part(".amount"), isKnown ? `${(totalGib - freeGib).toFixed(1)} / ${totalGib.toFixed(1)} GiB` : "");
+    const free = `${freeGib.toFixed(1)} of ${totalGib.toFixed(1)} GiB free`;
     const words = isKnown ? `${load.toFixed(1)} runnable processes on ${cpus} CPUs, ${free}` : "no data";
     card.title = `${name}: ${words}`;
     card.setAttribute("aria-label", [name, words, note(node, this_node)].filter(Boolean).join(", "));

@@ -1,7 +1,7 @@
 // Asks mosixd for the state of the cluster every second, and shows it. The page is read-only.
 
 import { drawLoad, remember } from "./charts.js";
-import { copy, sync, write } from "./dom.js";
+import { copy, inOrder, sync, write } from "./dom.js";
 import { fly, showNodes } from "./nodes.js";
 
 const PERIOD_MS = 1000;
@@ -95,7 +95,7 @@ async function ask() {
   const isWhole = Date.now() - answeredMs > FRESH_MS;
   const answer = await fetch(isWhole ? "state" : `state?after=${last}`, { signal: AbortSignal.timeout(5000) });
   if (!answer.ok) throw new Error(await answer.text());
-  const news = await answer.json();
+  const news = JSON.parse(inOrder(await answer.text()));
   // After an upgrade of mosixd.
   if (version && version !== news.version) location.reload();
   // A new event log restarts its numbers at 1.
