@@ -76,6 +76,11 @@ impl BlockingStream {
 }
 
 impl Breaker {
+    /// Bytes that have been read from the connection.
+    pub fn received_bytes(&self) -> u64 {
+        self.0.received_bytes()
+    }
+
     /// Ends the connection; ended ones stay so.
     pub fn cut(&self) {
         self.0.cut();

@@ -195,7 +195,7 @@ impl Event {
             What::Load { .. } | What::Unknown => true,
             What::MoveBegan(of) | What::Moved { of, .. } | What::Arrived(of) => of.why == PLACED,
             What::Decision { rule, .. } => {
-                !["admit", "burst", "checkpoint", "job", "lost", "memory", "owner", "recall", "recall_failed", "restored", "stub"]
+                !["admit", "burst", "checkpoint", "gain", "job", "lost", "memory", "owner", "recall", "recall_failed", "restored", "stub"]
                     .contains(&rule.as_str())
             }
             _ => false,

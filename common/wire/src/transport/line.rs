@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt::set_socket_linger;
 use tokio::sync::Notify;
 
+use super::bulk::Bulk;
 use super::journal::Journal;
 use super::sys;
 
@@ -51,6 +52,7 @@ impl Shared {
             patience: Duration::MAX,
             journal: Journal::default(),
             received: 0,
+            bulk: None,
             rescued: VecDeque::new(),
             is_shut_down: false,
             released: None,
@@ -91,7 +93,9 @@ pub(super) struct Line {
     pub(super) patience: Duration,
     journal: Journal,
     /// Bytes that were taken from all sockets.
-    received: u64,
+    pub(super) received: u64,
+    /// Set for a bulk transfer.
+    bulk: Option<Bulk>,
     /// What earlier sockets had received, and nobody has read.
     rescued: VecDeque<u8>,
     /// Nothing more will be written.
@@ -116,6 +120,11 @@ impl Line {
         (self.state == State::Connected && !has_backlog).then_some(&self.socket)
     }
 
+    /// Without the privilege it stays an ordinary connection.
+    pub(super) fn begin_bulk(&mut self) {
+        self.bulk = Bulk::begin(&self.socket).ok();
+    }
+
     pub(super) fn has_unsent(&self) -> bool {
         self.journal.unsent_bytes() > 0
     }
@@ -125,6 +134,7 @@ impl Line {
             match (&*self.socket).read(buffer) {
                 Ok(count) => {
                     self.received += count as u64;
+                    self.bulk.iter_mut().for_each(|bulk| bulk.adjust(&self.socket));
                     if count == 0 && !buffer.is_empty() {
                         self.stop_resuming();
                     }
@@ -242,6 +252,9 @@ impl Line {
         let _ = set_socket_linger(&self.socket, Some(Duration::ZERO));
         let _ = self.socket.shutdown(Shutdown::Both);
         (self.socket, self.state) = (Arc::new(socket), State::Connected);
+        if self.bulk.is_some() {
+            self.begin_bulk();
+        }
         self.send_unsent();
     }
 

@@ -8,11 +8,13 @@
 //! |---|---|
 //! | `journal.rs` | the bytes that may have to be sent again, without I/O |
 //! | `line.rs` | the state of one end, and its non-blocking reads and writes |
+//! | `bulk.rs` | the receive window of a large transfer |
 //! | `keeper.rs` | the task that notices a break, and replaces the connection |
 //! | `request.rs` | the messages for that, and their way to the process that has the stream |
 //!
 //! A stream ends when the peer closes it, when the peer's node says that no process has it any more, or after [`Patience::open`].
 
+mod bulk;
 mod journal;
 mod keeper;
 mod line;
@@ -56,6 +58,10 @@ pub struct Transport {
 pub(crate) struct Owner(Arc<Shared>);
 
 impl Owner {
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.0.lock().received
+    }
+
     /// Ends the stream at once: reads and writes fail.
     pub(crate) fn cut(&self) {
         self.0.change(|line| line.end("the connection was cut"));
@@ -85,7 +91,13 @@ impl Transport {
         self.owner.0.lock().patience = limit;
     }
 
+    /// Marks the stream as a bulk transfer, which keeps the queues of the network short for others. The receiving end must do this.
+    pub fn yield_to_others(&self) {
+        self.owner.0.lock().begin_bulk();
+    }
+
     pub(crate) fn into_blocking(self, patience: Duration) -> Blocking {
+        self.yield_to_others();
         Blocking { owner: self.owner, patience }
     }
 
