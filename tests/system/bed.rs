@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mosix_criu::Criu;
-use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Node, StopFlag};
+use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Link, Node, StopFlag};
 use mosix_wire::control::{Moved, Reply, Request, Stance};
 use nix::sys::signal::Signal;
 use pvm_bench::cluster::{Cluster, ClusterSpec, find_criu, obstacle};
@@ -30,6 +30,11 @@ pub(crate) fn lab(name: &str, nodes: usize) -> Option<(Lab, TempDir)> {
 
 /// The same with own or shared directories.
 pub(crate) fn lab_with(name: &str, nodes: usize, folders: Folders) -> Option<(Lab, TempDir)> {
+    lab_linked(name, nodes, folders, Link::chosen().unwrap())
+}
+
+/// The same with limited links.
+pub(crate) fn lab_linked(name: &str, nodes: usize, folders: Folders, link: Option<Link>) -> Option<(Lab, TempDir)> {
     if let Some(why) = obstacle(&["burn", "listen"]) {
         println!("skipped: {why}");
         return None;
@@ -37,7 +42,7 @@ pub(crate) fn lab_with(name: &str, nodes: usize, folders: Folders) -> Option<(La
     let dir = tempfile::tempdir().unwrap();
     let id = format!("l-{name}-{}", std::process::id());
     let spec = LabSpec { id, run_dir: dir.path().join("run"), nodes, speed: 0.2, ..LabSpec::default() };
-    Some((Lab::up_with(&spec, folders).unwrap(), dir))
+    Some((Lab::up_linked(&spec, folders, link).unwrap(), dir))
 }
 
 /// A lab, its daemons and a folder; all gone when dropped.

@@ -11,6 +11,7 @@
 
 pub mod agent;
 pub mod attribute;
+pub mod bandwidth;
 pub mod clock;
 pub mod keepalive;
 pub mod local;
@@ -21,5 +22,6 @@ pub mod peer;
 pub mod plan;
 pub mod sender;
 pub mod shared_memory;
+pub mod software;
 pub mod streams;
 pub mod subject;

@@ -48,6 +48,7 @@ impl Subject {
             | Opening::Affinities(_)
             | Opening::Checkpoint
             | Opening::Jobs
+            | Opening::Bandwidth
             | Opening::Relayed { .. } => return None,
         };
         Some(Self::Group(group))

@@ -139,6 +139,10 @@ impl Migrator for Shims {
         self.all.borrow().iter().for_each(|shim| shim.tell(ToShim::Hurry { urgency }));
     }
 
+    fn limit_downtime(&self, pid: i32, limit: std::time::Duration) {
+        self.all.borrow().iter().for_each(|shim| shim.tell(ToShim::LimitDowntime { pid, limit }));
+    }
+
     fn processes(&self) -> Ref<'_, BTreeMap<i32, Process>> {
         Ref::map(self.processes.borrow(), Table::states)
     }

@@ -28,8 +28,27 @@ const TABLE: usize = 2048;
 pub fn measure() -> f64 {
     let mut table = [0u64; TABLE];
     table.iter_mut().zip(1u64..).for_each(|(entry, number)| *entry = number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let best = (0..ROUNDS).map(|_| round(&mut table)).min().unwrap_or_default();
-    rounded(speed(best))
+    rounded(speed(typical((0..ROUNDS).map(|_| round(&mut table)).collect())))
+}
+
+/// The best round, unless all but the slowest one take much longer on average: a short round can fit between two pauses of a hypervisor's quota.
+fn typical(mut rounds: Vec<Duration>) -> Duration {
+    rounds.sort_unstable();
+    rounds.pop();
+    let (best, mean) = (rounds.first().copied().unwrap_or_default(), rounds.iter().sum::<Duration>() / (ROUNDS - 1));
+    if mean > best * 5 / 4 { mean } else { best }
+}
+
+/// How many times longer than on an ordinary server this kernel takes for what a move mostly consists of: reading `/proc`. At least 1.
+#[must_use]
+pub fn kernel_slowness() -> f64 {
+    const REFERENCE: Duration = Duration::from_micros(25);
+    let read = |_| {
+        let before = cpu_time();
+        let _ = fs::read("/proc/self/status");
+        cpu_time().saturating_sub(before)
+    };
+    (0..ROUNDS).map(read).min().unwrap_or_default().div_duration_f64(REFERENCE).max(1.0)
 }
 
 /// How fast the CPUs' clocks may go now, as a share of their highest frequency: less when they are too hot, or save power. 1 where the kernel does not tell.

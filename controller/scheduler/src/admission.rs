@@ -108,6 +108,7 @@ impl Admission for Rc<Scheduler> {
         match feedback {
             Feedback::Process { pid, is_removed } => {
                 bursts::heard(self, pid);
+                crate::gains::heard(self, pid);
                 if is_removed {
                     crate::history::forget_if_ended(self, pid);
                 } else {

@@ -23,6 +23,8 @@ use tokio::task::{JoinError, spawn_blocking};
 
 use super::asking::answered;
 use super::backoff::{failed, is_pinned, pin};
+use super::copies::{self, Verdict};
+use super::gains::Gain;
 use super::habits::ServedFiles;
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
@@ -31,6 +33,8 @@ use super::{Scheduler, bursts, constraints, measure, polling, pools, results, us
 
 /// A process younger than this many periods may leave only once its communication has been measured.
 const IPC_WAIT_PERIODS: f64 = 3.0;
+/// A decision is repeated at most this often without a target whose link is too slow.
+const MAX_SLOW_LINKS: usize = 8;
 /// Runs the balancer: one decision per wake-up, at most eight per period. After a move has begun, the next decision follows at once.
 pub async fn run(scheduler: Rc<Scheduler>) {
     let pause = (scheduler.node.config.period() / 8).max(Duration::from_millis(2));
@@ -48,8 +52,13 @@ pub async fn run(scheduler: Rc<Scheduler>) {
         (before, leaving) = (Some(Instant::now()), scheduler.leaving.borrow().len());
         let wanted = scheduler.balance.get() != Balancing::Off || scheduler.constraints.stance.get() != Stance::Open;
         let is_free = !scheduler.migrator.is_stopping() && !scheduler.pending.borrow_mut().any_pending(Instant::now());
-        if is_free && !usher::decide_once(&scheduler) && wanted {
-            decide_once(&scheduler);
+        if is_free
+            && !usher::decide_once(&scheduler)
+            && wanted
+            && let Some(unmeasured) = decide_once(&scheduler)
+        {
+            crate::bandwidth::measure(&scheduler, unmeasured).await;
+            scheduler.wake();
         }
     }
 }
@@ -61,7 +70,8 @@ pub(crate) fn recent_refusers(scheduler: &Scheduler) -> Vec<NodeId> {
     refused_by.iter().map(|(id, _)| *id).collect()
 }
 
-fn decide_once(scheduler: &Rc<Scheduler>) {
+/// Returns a node whose link must be measured before the decision.
+fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
     let tried = recent_refusers(scheduler);
     let mut local = local_state(scheduler, &scheduler.trees());
     let observes = observes(scheduler);
@@ -82,15 +92,30 @@ fn decide_once(scheduler: &Rc<Scheduler>) {
         observed.apply(&mut local, &mut after.borrow_mut());
         window = after.borrow();
     }
-    let case = Case::decide(&scheduler.params, &local, &window, scheduler.node.now_s(), &mut *scheduler.node.rng.borrow_mut(), &tried);
-    drop(window);
-    let (action, why) = (case.outcome.action, case.outcome.explanation.in_words(&|id| scheduler.node.name_of(id)));
-    scheduler.log.replay.borrow_mut().keep(case);
-    let Some(action) = action else {
-        return scheduler.remember("none", None, why);
-    };
-    scheduler.remember(action.rule.name(), Some(action.key), why);
-    execute(scheduler, &local, &action);
+    for _ in 0..MAX_SLOW_LINKS {
+        let case = Case::decide(&scheduler.params, &local, &window, scheduler.node.now_s(), &mut *scheduler.node.rng.borrow_mut(), &tried);
+        let (action, why) = (case.outcome.action, case.outcome.explanation.in_words(&|id| scheduler.node.name_of(id)));
+        scheduler.log.replay.borrow_mut().keep(case);
+        let Some(action) = action else {
+            scheduler.remember("none", None, why);
+            break;
+        };
+        let candidate = local.candidates.iter_mut().find(|candidate| candidate.key == action.key)?;
+        match copies::judge(scheduler, candidate, &action) {
+            Verdict::MeasureFirst => return Some(action.target),
+            Verdict::Stay(why) => {
+                scheduler.remember("link", Some(action.key), why);
+                candidate.unfit.push(action.target);
+            }
+            Verdict::Go => {
+                drop(window);
+                scheduler.remember(action.rule.name(), Some(action.key), why);
+                execute(scheduler, &local, &action);
+                break;
+            }
+        }
+    }
+    None
 }
 
 /// The decision that the balancer would take now if this were its only candidate, without executing it. `None` if it is not a candidate.
@@ -144,12 +169,18 @@ pub(crate) fn execute(scheduler: &Rc<Scheduler>, local: &Local, action: &Move) {
     let request = Request::automatic(scheduler.node.rng.borrow_mut().next_u64(), local, candidate, action);
     scheduler.recorder.because(request.id, constraints::reason(scheduler, candidate, action).unwrap_or_else(|| reason(action)));
     scheduler.pending.borrow_mut().add(action.key, Instant::now());
+    copies::begin(scheduler, candidate, action);
+    let gain = Gain::predicted(candidate, action);
     // Capture the program now: a finding from before a child's exec must not apply to its new program.
     let who = ProcessRef::of(scheduler, action.key);
     let (scheduler, action) = (scheduler.clone(), *action);
     tokio::task::spawn_local(async move {
         let is_native = action.key <= u64::from(u32::MAX) && measure::guest_containing(&scheduler, action.key).is_none();
-        if is_native { move_native(&scheduler, who, action, request).await } else { move_guest(&scheduler, who, action, request).await }
+        if is_native {
+            move_native(&scheduler, who, action, request, gain).await
+        } else {
+            move_guest(&scheduler, who, action, request).await
+        }
     });
 }
 
@@ -327,7 +358,7 @@ fn work(scheduler: &Scheduler, tree: &Tree) -> f64 {
 }
 
 /// Moves a process of this home that runs here.
-async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, request: Request) {
+async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, request: Request, gain: Option<Gain>) {
     let trial = who.program.and_then(|comm| scheduler.results.borrow().trial(&action, comm));
     match may_leave(scheduler, action.key as i32).await {
         Err(why) => pin(scheduler, who, why),
@@ -335,7 +366,8 @@ async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, r
         Ok(plan) if is_known_to_lack(scheduler, who, plan.root.pid, plan.connected_descriptors(), action.target).await => {}
         Ok(_) if observes(scheduler) => observe(scheduler, &action),
         Ok(plan) => match reserve_and_migrate(scheduler, plan.root.pid, plan.root.comm, action.target, request).await {
-            Ok(_) => {
+            Ok(moved) => {
+                gain.into_iter().for_each(|gain| gain.begin(scheduler, moved.pid, moved.freeze_ms / 1000.0));
                 scheduler.backoff.pinned.borrow_mut().remove(&action.key);
                 scheduler.backoff.node_failures.borrow_mut().clear(action.target);
                 trial.into_iter().for_each(|trial| scheduler.results.borrow_mut().begin(action.key as i32, trial));

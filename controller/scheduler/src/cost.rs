@@ -17,7 +17,7 @@ use super::Scheduler;
 const DECAY: f64 = 0.9;
 /// Weight of each of the two points of the prior.
 const PRIOR_WEIGHT: f64 = 0.25;
-/// Assumed link throughput before the first move.
+/// Throughput before the first move, unless the link is slower.
 const LINK_BYTES_PER_S: f64 = 1e8;
 /// Pre-copy converges (each round is shorter than the previous one) if the dirty rate is below this fraction of the link throughput.
 const CONVERGENCE_RATIO: f64 = 0.85;
@@ -35,7 +35,12 @@ pub(crate) struct Costs {
     downtime: Line,
     work: Line,
     whole: Line,
+    /// Throughput of the moves so far, which includes reading the memory.
     link_bytes_per_s: f64,
+    /// The measured bandwidth of the link.
+    bandwidth: f64,
+    /// Factor of the priors on this node.
+    slowness: f64,
     memory_mode: MemoryMode,
 }
 
@@ -127,7 +132,7 @@ pub(crate) fn note_departure(scheduler: &Scheduler, memory_bytes: u64, took: Too
 /// Sets the memory mode of the shims. A change resets the model.
 pub(crate) fn set_memory_mode(scheduler: &Scheduler, memory_mode: MemoryMode) {
     if scheduler.memory_mode.replace(memory_mode) != memory_mode {
-        *scheduler.costs.borrow_mut() = Costs::new(memory_mode);
+        scheduler.costs.replace_with(|old| Costs::slowed(memory_mode, old.slowness).over_link(old.bandwidth));
     }
 }
 
@@ -139,15 +144,38 @@ impl Scheduler {
 }
 
 impl Costs {
-    /// The prior for a node with this memory mode.
-    pub(crate) fn new(memory_mode: MemoryMode) -> Self {
+    /// The prior for a node with this memory mode, whose kernel is so many times slower than usual.
+    pub(crate) fn slowed(memory_mode: MemoryMode, slowness: f64) -> Self {
+        let line = |small_s: f64, gib_s: f64| Line::new(small_s * slowness, gib_s * slowness);
         // Measured in the lab.
         let downtime = match memory_mode {
-            MemoryMode::Patched => Line::new(0.03, 0.05),
-            MemoryMode::Plain => Line::new(0.04, 0.08),
-            MemoryMode::Images => Line::new(0.06, 5.0),
+            MemoryMode::Patched => line(0.03, 0.05),
+            MemoryMode::Plain => line(0.04, 0.08),
+            MemoryMode::Images => line(0.06, 5.0),
         };
-        Self { downtime, work: Line::new(0.1, 0.1), whole: Line::new(1.0, 12.0), link_bytes_per_s: LINK_BYTES_PER_S, memory_mode }
+        Self {
+            downtime,
+            work: line(0.1, 0.1),
+            whole: Line::new(1.0, 12.0),
+            link_bytes_per_s: LINK_BYTES_PER_S,
+            bandwidth: f64::INFINITY,
+            slowness,
+            memory_mode,
+        }
+    }
+
+    /// Until a target is chosen, predictions are for the best one.
+    pub(crate) fn set_fastest_link(&mut self, bytes_per_s: f64) {
+        self.bandwidth = bytes_per_s;
+    }
+
+    /// The model for one link.
+    pub(crate) fn over_link(&self, bytes_per_s: f64) -> Self {
+        Self { bandwidth: bytes_per_s, ..self.clone() }
+    }
+
+    fn bytes_per_s(&self) -> f64 {
+        self.link_bytes_per_s.min(self.bandwidth)
     }
 
     /// Records the total duration of an incoming move.
@@ -183,19 +211,19 @@ impl Costs {
 
     /// Seconds to send one byte.
     pub(crate) fn byte_s(&self) -> f64 {
-        1.0 / self.link_bytes_per_s
+        1.0 / self.bytes_per_s()
     }
 
     /// Seconds to send this much memory.
     pub(crate) fn copying_s(&self, memory_bytes: u64) -> f64 {
-        memory_bytes as f64 / self.link_bytes_per_s
+        memory_bytes as f64 / self.bytes_per_s()
     }
 
     /// Downtime for memory that pre-copy cannot send in advance.
     fn residual_s(&self, writes: &Dynamics) -> f64 {
-        let converges = writes.dirty_bytes_per_s < CONVERGENCE_RATIO * self.link_bytes_per_s;
+        let converges = writes.dirty_bytes_per_s < CONVERGENCE_RATIO * self.bytes_per_s();
         // With `MemoryMode::Images` all memory is sent during the downtime, and the fitted line already includes that.
-        if converges || self.memory_mode == MemoryMode::Images { 0.0 } else { writes.written_bytes / self.link_bytes_per_s }
+        if converges || self.memory_mode == MemoryMode::Images { 0.0 } else { writes.written_bytes / self.bytes_per_s() }
     }
 }
 
@@ -215,7 +243,7 @@ mod tests {
 
     #[test]
     fn measurements_outweigh_the_prior() {
-        let mut costs = Costs::new(MemoryMode::Images);
+        let mut costs = Costs::slowed(MemoryMode::Images, 1.0);
         assert!(near(costs.of(0, None), 0.06) && near(costs.of(1024 * MIB, None), 5.0));
         // A node that is four times as slow.
         for step in 0..200_u64 {
@@ -227,7 +255,7 @@ mod tests {
 
     #[test]
     fn moves_of_one_size_tell_little_of_others() {
-        let mut costs = Costs::new(MemoryMode::Patched);
+        let mut costs = Costs::slowed(MemoryMode::Patched, 1.0);
         (0..100).for_each(|_| costs.note(8 * MIB, downtime(0.02)));
         assert!(near(costs.of(8 * MIB, None), 0.02), "{}", costs.of(8 * MIB, None));
         assert!((0.02..0.1).contains(&costs.of(1024 * MIB, None)), "{}", costs.of(1024 * MIB, None));
@@ -235,7 +263,7 @@ mod tests {
 
     #[test]
     fn one_slow_move_is_an_outlier_but_repeated_ones_count() {
-        let mut costs = Costs::new(MemoryMode::Patched);
+        let mut costs = Costs::slowed(MemoryMode::Patched, 1.0);
         (0..5).for_each(|_| costs.note(8 * MIB, downtime(0.03)));
         costs.note(8 * MIB, downtime(30.0));
         assert!(costs.of(8 * MIB, None) < 0.12, "{}", costs.of(8 * MIB, None));
@@ -251,17 +279,17 @@ mod tests {
     #[test]
     fn work_counts_where_it_is_unusual() {
         let after_two = |work_s| {
-            let mut costs = Costs::new(MemoryMode::Patched);
+            let mut costs = Costs::slowed(MemoryMode::Patched, 1.0);
             (0..2).for_each(|_| costs.note(8 * MIB, Took { work_s, ..downtime(0.03) }));
             costs.whole(8 * MIB, None)
         };
-        assert!(near(after_two(0.4), Costs::new(MemoryMode::Patched).whole(8 * MIB, None)), "{}", after_two(0.4));
+        assert!(near(after_two(0.4), Costs::slowed(MemoryMode::Patched, 1.0).whole(8 * MIB, None)), "{}", after_two(0.4));
         assert!((5.0..20.0).contains(&after_two(20.0)), "{}", after_two(20.0));
     }
 
     #[test]
     fn a_cost_is_never_negative() {
-        let mut costs = Costs::new(MemoryMode::Images);
+        let mut costs = Costs::slowed(MemoryMode::Images, 1.0);
         (0..50).for_each(|_| costs.note(1024 * MIB, downtime(0.01)));
         (0..50).for_each(|_| costs.note(0, downtime(9.0)));
         for memory_bytes in [0, MIB, 1 << 40] {
@@ -272,7 +300,7 @@ mod tests {
     #[test]
     fn dirty_rate_above_link_throughput_adds_downtime() {
         let writes = |dirty_bytes_per_s| Dynamics { memory_bytes: 1e9, dirty_bytes_per_s, written_bytes: 4e8, window_s: 0.1, sampled: 512 };
-        let mut costs = Costs::new(MemoryMode::Patched);
+        let mut costs = Costs::slowed(MemoryMode::Patched, 1.0);
         let plain = costs.of(1 << 30, None);
         assert_eq!(costs.of(1 << 30, Some(&writes(8e7))), plain);
         assert!(near(costs.of(1 << 30, Some(&writes(9e7))), plain + 4.0));
@@ -284,7 +312,7 @@ mod tests {
         assert!(near(costs.of(1 << 30, Some(&writes(9e8))), plain + 0.4));
         costs.note(1 << 30, took(f64::NAN));
         assert!(costs.of(0, Some(&writes(9e9))).is_finite());
-        let images = Costs::new(MemoryMode::Images);
+        let images = Costs::slowed(MemoryMode::Images, 1.0);
         assert_eq!(images.of(1 << 30, Some(&writes(9e9))), images.of(1 << 30, None));
     }
 }

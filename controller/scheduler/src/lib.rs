@@ -7,8 +7,9 @@
 //! | modules | duty |
 //! |---|---|
 //! | [`measure`] | periodic sample: units of migration ([`process_tree`], `bound`), communication (`ipc`, `polling`, `pools`), write rates ([`writes`]), CPU shares (`fairness`) |
-//! | [`speed`], `offer` | CPU speed of this node, and the record that it publishes |
-//! | [`gossip`], `peers`, [`trips`] | records of other nodes, and round-trip times |
+//! | [`speed`], `delivery`, `offer` | CPU speed of this node, and the record that it publishes |
+//! | [`gossip`], `peers`, [`trips`], [`bandwidth`] | records of other nodes, and the links to them |
+//! | `copies`, `gains` | whether a move pays over its link, and what it has gained |
 //! | [`balance`], [`birth`], [`moves`] | runs the policy (`mosix_policy`) and executes its decisions; places new programs; manual moves |
 //! | [`bursts`] | places the surplus of many jobs that start together |
 //! | [`capacity`] | the CPUs that a new job can expect |
@@ -24,16 +25,20 @@ pub mod advance;
 mod asking;
 mod backoff;
 pub mod balance;
+pub mod bandwidth;
 pub mod birth;
 mod bound;
 pub mod bursts;
 pub mod capacity;
 pub mod constraints;
+mod copies;
 mod cost;
 pub mod datagrams;
 mod decision_log;
+mod delivery;
 pub mod explain;
 mod fairness;
+mod gains;
 pub mod gossip;
 mod habits;
 pub mod history;
@@ -140,6 +145,7 @@ pub struct Scheduler {
     results: RefCell<Results>,
     /// Cost model for moves from and to this node.
     costs: RefCell<Costs>,
+    copies: RefCell<copies::Copies>,
     /// How the shims transfer memory.
     memory_mode: Cell<MemoryMode>,
     /// Identifies this run of the daemon in its gossip records.
@@ -171,6 +177,7 @@ struct Measured {
     writes: RefCell<WriteRates>,
     /// CPU speed: the configured value, or the best measurement.
     speed: Cell<Speed>,
+    delivery: RefCell<delivery::Delivery>,
     /// Lag of each local process behind its fair share; maintained only if rotation is enabled.
     fairness: RefCell<Fairness>,
     /// Mean and minimum of these lags.
@@ -186,6 +193,7 @@ struct Peers {
     explorer: RefCell<Explorer>,
     /// Round-trip times to the members.
     trips: RefCell<RoundTrips>,
+    bandwidths: RefCell<bandwidth::Bandwidths>,
 }
 
 /// Placement rules of users and of this node's owner.
@@ -271,6 +279,7 @@ impl Scheduler {
                 memory: RefCell::default(),
                 writes: RefCell::default(),
                 speed: Cell::new(speed),
+                delivery: RefCell::default(),
                 fairness: RefCell::default(),
                 lags: Cell::default(),
             },
@@ -279,6 +288,7 @@ impl Scheduler {
                 heard: RefCell::default(),
                 explorer: RefCell::default(),
                 trips: RefCell::default(),
+                bandwidths: RefCell::default(),
             },
             datagrams: Datagrams::default(),
             constraints: Constraints {
@@ -304,7 +314,8 @@ impl Scheduler {
             jobs: RefCell::default(),
             pending: RefCell::default(),
             results: RefCell::default(),
-            costs: RefCell::new(Costs::new(MemoryMode::default())),
+            costs: RefCell::new(Costs::slowed(MemoryMode::default(), mosix_probe::speed::kernel_slowness())),
+            copies: RefCell::default(),
             memory_mode: Cell::default(),
             incarnation: u32::try_from(since_epoch.as_secs()).unwrap_or(u32::MAX),
             records: Cell::new(0),

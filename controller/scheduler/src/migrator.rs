@@ -29,6 +29,9 @@ pub trait Migrator {
     /// Tells the moves from this node how short its memory is. Holds for a few seconds.
     fn hurry(&self, _urgency: Urgency) {}
 
+    /// Has the copy of a local process given up if its downtime would exceed `limit`. Holds for a few seconds.
+    fn limit_downtime(&self, _pid: i32, _limit: std::time::Duration) {}
+
     /// Processes of this home that have stubs or are being moved, by pid.
     fn processes(&self) -> Ref<'_, BTreeMap<i32, Process>>;
 

@@ -9,12 +9,13 @@ use super::{Scheduler, constraints};
 const MIN_SHARE: f64 = 0.05;
 
 impl Scheduler {
-    /// Work per second that one CPU of this node delivers: its speed times the available CPU share. A measured speed is corrected for hypervisor steal time and
+    /// Work per second that one CPU of this node delivers: its speed times the available CPU share. A measured speed is corrected for quotas, steal time and
     /// for clock throttling since the measurement. All predictions use this instead of the raw speed: under a 5 % quota a process gets a twentieth.
     pub(crate) fn effective_speed(&self) -> f64 {
         let sample = self.measured.sample.borrow();
         let is_known = self.node.config.node.speed.is_some() || sample.cpus == 0;
-        let left = if is_known { 1.0 } else { (1.0 - sample.steal) * sample.clock / self.measured.speed.get().clock };
+        let delivered = self.measured.delivery.borrow().share(self.node.config.node.cpu_share, self.node.now_s());
+        let left = if is_known { 1.0 } else { delivered.min(1.0 - sample.steal) * sample.clock / self.measured.speed.get().clock };
         // Rounded, because steal time only shows on busy nodes and would make a process hop between equal ones.
         self.measured.speed.get().value * self.node.config.node.cpu_share * rounded(left.max(MIN_SHARE))
     }

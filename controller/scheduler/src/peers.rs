@@ -13,7 +13,7 @@ const SILENT_S: f64 = 3.0;
 
 impl Scheduler {
     /// Round-trip time to a node as a process experiences it, in seconds.
-    pub(crate) fn trip_s(&self, other: NodeId) -> f64 {
+    pub fn trip_s(&self, other: NodeId) -> f64 {
         self.peers.trips.borrow().to(other).unwrap_or(self.node.config.measuring.home_call_us / 1e6)
     }
 

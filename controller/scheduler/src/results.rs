@@ -56,6 +56,7 @@ pub(crate) struct Results {
     trials: BTreeMap<i32, Trial>,
     pub(crate) programs: Programs,
     pub(crate) recalls: Recalls,
+    pub(crate) gains: crate::gains::Gains,
     pub(crate) histories: crate::history::Histories,
 }
 

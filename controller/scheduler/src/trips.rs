@@ -72,19 +72,22 @@ fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     sorted.get(sorted.len() / 2).copied()
 }
 
-/// Measures round-trip times until the daemon exits.
+/// Measures round-trip times and bandwidths until the daemon exits.
 pub async fn run(scheduler: Rc<Scheduler>) {
     loop {
         pace::sleep(POLL_INTERVAL).await;
-        let next = {
+        let (unmeasured, next) = {
             let (window, own) = (scheduler.peers.window.borrow(), scheduler.node.id());
             let homes = scheduler.migrator.guests().values().filter_map(|guest| scheduler.node.id_of(&guest.home)).collect::<Vec<_>>();
             let holders = scheduler.migrator.processes().values().map(|process| process.node).collect::<Vec<_>>();
             let needed: Vec<NodeId> = homes.into_iter().chain(holders).filter(|other| *other != own).collect();
             let others: Vec<NodeId> = window.usable(&scheduler.params, scheduler.node.now_s()).map(|heard| heard.record.node).collect();
-            scheduler.peers.trips.borrow().next(&needed, &others, Instant::now())
+            (crate::bandwidth::due(&scheduler, &others), scheduler.peers.trips.borrow().next(&needed, &others, Instant::now()))
         };
-        if let Some(next) = next
+        if let Some(node) = unmeasured {
+            crate::bandwidth::measure(&scheduler, node).await;
+        }
+        if let Some(next) = unmeasured.or(next)
             && let Err(error) = birth::ask(&scheduler, next).await
         {
             scheduler.peers.trips.borrow_mut().note_failure(next, Instant::now());

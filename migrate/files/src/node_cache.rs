@@ -1,4 +1,4 @@
-//! File contents that several guests of one session read cross the link to their node once.
+//! File contents that several guests of one session read cross the link to their node once; those of `/usr`, once for all sessions of a home.
 //!
 //! Home still makes each open(2) and read(2), with the guest's permissions. If it has sent the same bytes to that node before ([`Sent`]), it answers
 //! with their digest, and the guest's end takes them from the node's [`Store`]. So nothing in the store can be stale. Bytes that it lacks are asked for again.

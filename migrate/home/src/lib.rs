@@ -78,6 +78,8 @@ pub struct Home {
     trees: Comparisons,
     /// File contents that the caches of other nodes have.
     sent: RefCell<mosix_files::node_cache::Sent>,
+    /// The same for `/usr`, from its first use on.
+    sent_system: RefCell<Option<mosix_files::node_cache::Sent>>,
     /// Groups that wait in a call after which they never leave again.
     settling: RefCell<BTreeSet<u64>>,
     /// Checkpoints in progress: request id and image directory, by group.
@@ -96,6 +98,7 @@ impl Home {
             mirrors: Mirrors::default(),
             trees: Comparisons::default(),
             sent: RefCell::default(),
+            sent_system: RefCell::default(),
             settling: RefCell::default(),
             saving: RefCell::default(),
             node: node.clone(),

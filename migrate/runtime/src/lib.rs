@@ -48,6 +48,7 @@ use mosix_protocol::peer::Opening;
 use mosix_protocol::streams::{agrees, open};
 use mosix_stub::Watcher;
 use mosix_transfer::Precopy;
+use mosix_transfer::downtime_limits::DowntimeLimits;
 use mosix_transfer::haste::Haste;
 use mosix_transfer::send::Pages;
 use mosix_wire::cluster::Identity;
@@ -87,6 +88,8 @@ pub struct Node {
     precopy: RefCell<Result<Precopy, String>>,
     /// Whether memory is short.
     pub haste: Haste,
+    /// What the automatic moves from this shim can afford.
+    pub downtime_limits: DowntimeLimits,
     /// Path of `mosix-agent`.
     pub agent_program: PathBuf,
     /// Cgroups below which freezers are created.
@@ -154,6 +157,7 @@ impl Node {
         Ok(Self {
             tls,
             haste: Haste::default(),
+            downtime_limits: DowntimeLimits::default(),
             links: Links::new(&config.moving.trusted, &identity)?,
             agent_program: config.agent()?,
             cgroups: config.cgroup_roots()?,
@@ -185,7 +189,7 @@ impl Node {
     /// Precopy options for a target with the memory mode `takes`; `None` if either node has no precopy.
     pub fn pages_for(&self, takes: MemoryMode) -> Option<Pages> {
         let precopy = self.precopy().ok().filter(|_| takes != MemoryMode::Images)?;
-        Some(Pages::new(&self.config.moving, precopy, takes).with_haste(self.haste.clone()))
+        Some(Pages::new(&self.config.moving, precopy, takes).with_haste(self.haste.clone()).with_limits(self.downtime_limits.clone()))
     }
 
     /// This node's precopy mode.

@@ -18,6 +18,7 @@ use anyhow::{Context, Result, bail};
 use mosix_config::Files;
 use mosix_protocol::agent::Tree;
 use mosix_protocol::peer::{AfterTrees, MAX_MESSAGE_BYTES, Offer, Opening, TreeMark};
+use mosix_protocol::software;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::sync::Mutex;
@@ -109,7 +110,7 @@ pub async fn compare(
         return Ok((stream, None));
     }
     let limit = node.config.connect_timeout();
-    match tokio::time::timeout(limit, ask(known, &mut stream, target, own)).await {
+    match tokio::time::timeout(limit, ask(node, known, &mut stream, target, own)).await {
         Ok(Ok(trees)) => {
             known.answering.borrow_mut().insert(target.to_owned());
             Ok((stream, Some(trees)))
@@ -124,7 +125,7 @@ pub async fn compare(
     }
 }
 
-async fn ask(known: &Comparisons, stream: &mut Stream, target: &str, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
+async fn ask(node: &Node, known: &Comparisons, stream: &mut Stream, target: &str, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
     let (compared, decided): (Vec<OwnTree>, Vec<OwnTree>) = own.into_iter().partition(|tree| tree.decided.is_none());
     frame::write_frame(stream, &Opening::Trees(compared.iter().map(|tree| tree.path.clone()).collect())).await?;
     let marks: Vec<TreeMark> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
@@ -149,13 +150,30 @@ async fn ask(known: &Comparisons, stream: &mut Stream, target: &str, own: Vec<Ow
         let shared = decided.filter(|(_, finding)| *finding == Finding::SameBelow);
         return Ok(select::without_root(&mountable.map(finding).chain(shared).collect()));
     };
-    let findings: BTreeMap<PathBuf, Finding> = pairs.iter().map(finding).chain(decided).collect();
+    let mut findings: BTreeMap<PathBuf, Finding> = pairs.iter().map(finding).chain(decided).collect();
+    if findings.get(Path::new("/usr")) == Some(&Finding::Different) && has_other_software(node, stream).await? {
+        select::serve_system(&mut findings);
+    }
     let trees = select::with_root(findings.clone(), &mounts);
     if mounts.len() <= MAX_TREES && trees.len() <= MAX_TREES {
         return Ok(trees);
     }
-    let essential = findings.into_iter().filter(|(path, finding)| *finding == Finding::SameBelow || path == Path::new("/usr/local"));
+    let essential = findings
+        .into_iter()
+        .filter(|(path, finding)| matches!(finding, Finding::SameBelow | Finding::OtherSoftware) || path == Path::new("/usr/local"));
     Ok(select::with_root(essential.collect(), &[]))
+}
+
+/// With home's digest behind it, the name of a probe file that a node claims to see if its guests need home's `/usr`. An older node, which
+/// could not restore them there, sees no such file.
+const OTHER_SOFTWARE: &str = "software-other-than-";
+
+async fn has_other_software(node: &Node, stream: &mut Stream) -> Result<bool> {
+    let state_dir = node.config.state_dir.clone();
+    let digest = spawn_blocking(move || software::digest(&state_dir)).await?;
+    frame::write_frame(stream, &AfterTrees::Files(vec![format!("{OTHER_SOFTWARE}{digest}")])).await?;
+    let seen: Vec<bool> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
+    Ok(seen == [true])
 }
 
 /// Settles by probe files what the marks leave open.
@@ -238,7 +256,11 @@ pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) ->
         match next.context("no offer after a comparison of directories")?? {
             AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
             AfterTrees::Files(files) => {
-                let is_there = |file: &String| is_probe(file) && fs::symlink_metadata(file).is_ok();
+                let (criu, state_dir) = (node.criu.clone(), node.config.state_dir.clone());
+                let is_there = move |file: &String| match file.strip_prefix(OTHER_SOFTWARE) {
+                    Some(digest) => criu.is_static() && digest != software::digest(&state_dir),
+                    None => is_probe(file) && fs::symlink_metadata(file).is_ok(),
+                };
                 let scan = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
                 frame::write_frame(stream, &scan.await?).await?;
             }

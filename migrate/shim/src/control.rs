@@ -181,6 +181,7 @@ fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender
         ToShim::Admitted { id, record } => scheduler.answered(id, Ok(record)),
         ToShim::Refused { id, why, record } => scheduler.answered(id, Err((why, record))),
         ToShim::Hurry { urgency } => host.node.haste.set(urgency),
+        ToShim::LimitDowntime { pid, limit } => host.node.downtime_limits.set(pid, limit),
         ToShim::Members => host.node.list_changed.notify_one(),
         ToShim::Examine { id } => {
             let host = host.clone();

@@ -254,6 +254,7 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         | Opening::Affinities(_)
         | Opening::Checkpoint
         | Opening::Jobs) => forward_to_daemon(&host.node, stream, peer, opening).await,
+        Opening::Bandwidth => mosix_protocol::bandwidth::answer(stream).await,
         Opening::Relayed { .. } => bail!("the connection was relayed twice"),
     }
 }
@@ -269,6 +270,9 @@ async fn accept_offer(host: &Rc<Host>, stream: Stream, peer: PeerName, offer: Of
 async fn forward_to_daemon(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName, opening: Opening) -> Result<()> {
     if !node.scheduler.is_connected() {
         return Ok(());
+    }
+    if matches!(opening, Opening::Checkpoint | Opening::Jobs) {
+        stream.get_ref().0.yield_to_others();
     }
     let mut other = UnixStream::connect(node.scheduler.socket()).await.context("mosixd does not take a connection")?;
     frame::write_frame(&mut other, &Introduction { name, id, opening }).await?;

@@ -22,6 +22,7 @@ pub mod checkpoint;
 mod clock;
 mod cpu_limit;
 mod descriptors;
+pub mod downtime_limits;
 mod dump_inputs;
 pub mod failure;
 pub mod files;

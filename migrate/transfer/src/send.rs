@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::thread::{Builder, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use crate::downtime_limits::DowntimeLimits;
 use crate::members::with_orphans;
 use anyhow::{Context, Result, anyhow, ensure};
 use mosix_attributes::carried::Group;
@@ -119,6 +120,7 @@ pub struct Pages {
     /// Memory mode of the target.
     pub(crate) takes: MemoryMode,
     haste: Haste,
+    limits: DowntimeLimits,
 }
 
 impl Pages {
@@ -133,6 +135,7 @@ impl Pages {
             precopy,
             takes,
             haste: Haste::default(),
+            limits: DowntimeLimits::default(),
         }
     }
 
@@ -140,6 +143,12 @@ impl Pages {
     #[must_use]
     pub fn with_haste(self, haste: Haste) -> Self {
         Self { haste, ..self }
+    }
+
+    /// The same, giving up a copy that does not pay any more.
+    #[must_use]
+    pub fn with_limits(self, limits: DowntimeLimits) -> Self {
+        Self { limits, ..self }
     }
 }
 
@@ -163,9 +172,13 @@ struct Copying {
 }
 
 impl Copying {
-    fn round(&mut self, record: &mut Downtime) -> Result<(precopy::Round, Rewrites)> {
+    /// `after_batch` is called whenever some pages have been sent.
+    fn round(&mut self, record: &mut Downtime, after_batch: &(dyn Fn() + Sync)) -> Result<(precopy::Round, Rewrites)> {
         let watch = self.haste.watch(self.source.members().map(|(pid, _)| pid).collect());
-        let (figures, rewrites) = self.source.watched_round(&mut self.outlet, &watch)?;
+        let (figures, rewrites) = self.source.watched_round(&mut self.outlet, &|| {
+            after_batch();
+            watch()
+        })?;
         record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
         Ok((figures.as_round(), rewrites))
     }
@@ -195,6 +208,7 @@ fn send_with(
     announce: &mut dyn FnMut(Sent),
 ) -> Result<Option<Source>> {
     let Parcel { link, dir, pid, pages, attributes } = parcel;
+    let breaker = link.breaker()?;
     let mut link = BufWriter::with_capacity(BUFFER_BYTES, link);
     mosix_protocol::agent::send(&mut link, &Form { pages: pages.is_some() }).context("cannot begin the transfer")?;
     let Some(pages) = pages else {
@@ -209,7 +223,7 @@ fn send_with(
         is_futile: false,
     };
     let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
-    precopy_rounds(&mut copying, pid, &pages.goal, &mut record)?;
+    precopy_rounds(&mut copying, pid, &pages, breaker, &mut record)?;
     let kind = copying.source.kinds().get(&pid).copied();
     let inputs = DumpInputs::make(&dir, &pages.precopy, kind)?;
     std::thread::scope(|scope| {
@@ -316,20 +330,30 @@ pub(crate) fn options() -> DumpOptions<'static> {
 }
 
 /// Page rounds while the process runs, until a further round does not pay off.
-fn precopy_rounds(copying: &mut Copying, pid: i32, goal: &Goal, record: &mut Downtime) -> Result<()> {
-    let started = Instant::now();
+fn precopy_rounds(
+    copying: &mut Copying,
+    pid: i32,
+    pages: &Pages,
+    breaker: mosix_wire::blocking::Breaker,
+    record: &mut Downtime,
+) -> Result<()> {
+    let (started, goal) = (Instant::now(), &pages.goal);
+    let afford = |downtime_s| pages.limits.check(pid, started, downtime_s);
     let mut rounds = Vec::new();
     record.frozen_because = loop {
-        let (round, rewrites) = copying.round(record)?;
+        let round = copying.round(record, &|| afford(0.0).unwrap_or_else(|_| breaker.cut()));
+        let (round, rewrites) = afford(0.0).and(round)?;
         rounds.push(round);
         if copying.haste.urgency() == Urgency::Stop {
             break "the memory of its node is about to run out".to_owned();
         }
         if precopy::is_futile(goal, &round, rewrites) {
+            afford(round.duration.as_secs_f64() * rewrites.changed_bytes as f64 / round.bytes as f64)?;
             copying.is_futile = true;
             break Reason::NotShrinking.to_string();
         }
         if let Step::Freeze(reason) = precopy::next(goal, &rounds) {
+            afford(precopy::rest(&rounds).map_or(0.0, |rest| rest.high_bytes / rest.speed_bytes_s))?;
             copying.is_futile = matches!(reason, Reason::NotShrinking | Reason::Bytes) && round.bytes >= MUCH_BYTES;
             break reason.to_string();
         }
@@ -428,7 +452,7 @@ impl<'scope> Stages<'scope, '_> {
         self.live_state = inspect_running(&pids, self.attributes)?;
         copying.source.follow(&pids)?;
         if !copying.is_futile {
-            copying.round(&mut self.record)?;
+            copying.round(&mut self.record, &|| ())?;
         }
         self.trusted = self.inputs.complete(&copying.source)?;
         Ok(copying)

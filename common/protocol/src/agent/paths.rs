@@ -10,7 +10,8 @@ use std::path::Path;
 pub enum Class {
     /// The holder's kernel answers: the file describes the process or the CPUs it runs on, or behaves alike on every machine.
     Local,
-    /// The holder's copy is used, since all nodes have the same system. It is read-only unless it is proved to be home's own file system.
+    /// The holder's copy is used if it has home's [software](crate::software), else home serves it. The copy is read-only unless it is proved to be
+    /// home's own file system.
     Identical,
     /// Home serves it, unless the holder is proved to have the same file system there.
     Served,

@@ -125,6 +125,13 @@ pub enum ToShim {
         /// How much.
         urgency: Urgency,
     },
+    /// The copy of a process is to be given up if its downtime would be longer. Repeated while the copy lasts.
+    LimitDowntime {
+        /// The first process of the group, on this node.
+        pid: i32,
+        /// With zero it is given up at once.
+        limit: Duration,
+    },
     /// A newer shim takes the node's port. Guests go home, and the shim ends with its last process.
     Retire,
     /// Guests go home, processes of this home have `timing.stop_ms` to end, and the shim ends.

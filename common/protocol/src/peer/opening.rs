@@ -142,6 +142,8 @@ pub enum Opening {
     },
     /// For `mosixd`: a call about jobs, or a handover.
     Jobs,
+    /// A [measurement of the link](crate::bandwidth).
+    Bandwidth,
 }
 
 /// Identifies a file and its state on all nodes that have it from the same file system.

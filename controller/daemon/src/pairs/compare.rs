@@ -64,6 +64,8 @@ pub(super) enum Problem {
     Suspended,
     /// What the other node has.
     Release(String),
+    /// The other node's release. Its packages differ, and home serves `/usr`: no problem.
+    OtherSoftware(String),
     /// Packages and files.
     Libraries(Vec<String>),
     /// Users whose number the other node gives to somebody else, or whose name has another number there.
@@ -95,7 +97,7 @@ pub(super) enum Problem {
 impl Problem {
     /// Whether the two nodes do not fit together now.
     pub(super) fn is_between(&self) -> bool {
-        !matches!(self, Self::Unsynchronised | Self::Suspended | Self::Served { .. })
+        !matches!(self, Self::Unsynchronised | Self::Suspended | Self::Served { .. } | Self::OtherSoftware(_))
     }
 }
 
@@ -154,7 +156,9 @@ pub(super) fn compare(found: &Found) -> (Vec<Problem>, Vec<Problem>) {
         other.push(Problem::Clock { ahead_ds: found.ahead_ns / 100_000_000 });
     }
     other.extend(software(&found.question, &found.own, &found.theirs));
-    other.extend(users(&found.question, &found.theirs.users));
+    let users = users(&found.question, &found.theirs.users).into_iter();
+    // A guest finds its user in home's `/etc`.
+    other.extend(users.filter(|problem| !matches!(problem, Problem::UnknownUsers(_)) || !found.own.serves("/etc")));
     for tree in &found.trees {
         let is_served = [&found.own, &found.theirs].iter().all(|facts| facts.serves(&tree.path));
         folder(tree, is_served, &mut own, &mut other);
@@ -176,6 +180,9 @@ fn datagrams(hearing: Hearing, way: Way, port: u16) -> Option<Problem> {
 
 /// Of another release everything differs: that alone is told.
 fn software(question: &Question, own: &Facts, theirs: &Facts) -> Option<Problem> {
+    if own.software.as_ref().zip(theirs.software.as_ref()).is_some_and(|(own, theirs)| own != theirs) {
+        return Some(Problem::OtherSoftware(theirs.release.clone()));
+    }
     if own.release != theirs.release {
         return Some(Problem::Release(theirs.release.clone()));
     }

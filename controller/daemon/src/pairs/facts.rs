@@ -22,22 +22,17 @@ pub(super) const NOBODY: u32 = 65534;
 /// Where an ELF file has its build id: Debian's linker puts it right after the headers.
 const HEAD_BYTES: u64 = 4096;
 /// Files that nearly every process has mapped: CRIU refuses one whose files are others at the target.
-const FILES: [&str; 14] = [
+const FILES: [&str; 7] = [
     "/lib64/ld-linux-x86-64.so.2",
-    "/lib/x86_64-linux-gnu/libc.so.6",
-    "/lib/x86_64-linux-gnu/libm.so.6",
-    "/lib/x86_64-linux-gnu/libgcc_s.so.1",
-    "/lib/x86_64-linux-gnu/libstdc++.so.6",
-    "/lib/x86_64-linux-gnu/libtinfo.so.6",
-    "/lib/x86_64-linux-gnu/libz.so.1",
-    "/lib/x86_64-linux-gnu/libcrypto.so.3",
     "/usr/lib/locale/locale-archive",
     "/usr/lib/locale/C.utf8/LC_CTYPE",
+    "/bin/sh",
     "/usr/bin/bash",
-    "/usr/bin/dash",
     "/usr/bin/perl",
     "/usr/bin/python3",
 ];
+/// The same for the directory of the C library.
+const LIBRARIES: [&str; 7] = ["libc.so.6", "libm.so.6", "libgcc_s.so.1", "libstdc++.so.6", "libtinfo.so.6", "libz.so.1", "libcrypto.so.3"];
 
 /// What both nodes are to say.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -86,7 +81,9 @@ pub(super) struct Version {
 pub(super) struct Facts {
     /// Name of the operating system's release.
     pub(super) release: String,
-    /// Package version of the C library.
+    /// Digest of its packages; `None` if its guests cannot have the `/usr` of their home.
+    pub(super) software: Option<String>,
+    /// Package version of the C library, which older nodes compare. Empty without dpkg.
     pub(super) libc: String,
     /// The kernel is told the right time, e.g. by NTP.
     pub(super) is_synchronised: bool,
@@ -105,7 +102,8 @@ pub(super) struct Facts {
 impl Question {
     /// Of this node. `min_uid`: first of the users whose processes move by themselves.
     pub(super) fn new(key: u64, trees: Vec<String>, min_uid: u32) -> Self {
-        let files = FILES.iter().filter(|file| fs::metadata(file).is_ok()).map(|file| (*file).to_owned()).collect();
+        let libraries = library_directory().into_iter().flat_map(|directory| LIBRARIES.map(|name| format!("{directory}/{name}")));
+        let files = libraries.chain(FILES.map(str::to_owned)).filter(|file| fs::metadata(file).is_ok()).collect();
         Self { key, trees, users: users(min_uid), files }
     }
 
@@ -113,7 +111,7 @@ impl Question {
     pub(super) fn bounded(mut self) -> Self {
         self.trees.truncate(MAX_TREES);
         self.users.truncate(MAX_USERS);
-        self.files.truncate(FILES.len());
+        self.files.truncate(FILES.len() + LIBRARIES.len());
         self
     }
 }
@@ -124,8 +122,8 @@ impl Facts {
         self.home_trees.iter().any(|tree| tree == path || tree == mosix_config::Files::ALL)
     }
 
-    /// Of this node, which serves these folders.
-    pub(super) fn gather(question: &Question, home_trees: Vec<String>) -> Self {
+    /// Of this node.
+    pub(super) fn gather(question: &Question, home_trees: Vec<String>, software: Option<String>) -> Self {
         let known = |user: &Account| Known {
             id: User::from_name(&user.name).ok().flatten().map(|found| found.uid.as_raw()),
             name: User::from_uid(Uid::from_raw(user.id)).ok().flatten().map(|found| found.name),
@@ -138,6 +136,7 @@ impl Facts {
             users: question.users.iter().map(known).collect(),
             files: question.files.iter().map(|file| version(file)).collect(),
             home_trees,
+            software,
             late_mounts: Mount::all().iter().filter(|mount| mount.is_late()).map(|mount| mount.path.clone()).collect(),
         }
     }
@@ -146,6 +145,11 @@ impl Facts {
 /// The wall clock, in ns since 1970.
 pub(super) fn wall_ns() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
+}
+
+/// Where this program has found its C library.
+fn library_directory() -> Option<String> {
+    mosix_sys::procfs::maps(&text("/proc/self/maps")).find_map(|entry| Some(entry.name.split_once("/libc.so.6")?.0.to_owned()))
 }
 
 fn text(path: &str) -> String {
@@ -211,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_library_is_known_by_its_build() {
-        let own = version("/lib/x86_64-linux-gnu/libc.so.6").unwrap();
+        let own = version(&(library_directory().unwrap() + "/libc.so.6")).unwrap();
         assert!(own.bytes > 100_000 && own.build_id.len() == 40, "{own:?}");
         assert_eq!((version("/"), version("/nowhere"), build_id(b"\x7fELF")), (None, None, String::new()));
     }
@@ -220,7 +224,7 @@ mod tests {
     fn users_are_known_by_name_and_by_number() {
         let account = |name: &str, id| Account { name: name.into(), id };
         let question = Question { users: vec![account("root", 0), account("nobody-has-this", 0)], ..Question::default() };
-        let facts = Facts::gather(&question, Vec::new());
+        let facts = Facts::gather(&question, Vec::new(), None);
         let root = Some("root".to_owned());
         assert_eq!(facts.users, [Known { id: Some(0), name: root.clone() }, Known { id: None, name: root }]);
     }

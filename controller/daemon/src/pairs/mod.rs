@@ -90,13 +90,13 @@ pub(crate) async fn examine(pairs: &Rc<Pairs>, only: Option<&str>) -> Result<Vec
     };
     let number = others.len();
     let chosen = choose(pairs, others);
-    let (min_uid, served) = (pairs.node.config.automatic.min_uid, served(pairs));
+    let config = pairs.node.config.clone();
     let gathering = pairs.helper(move || {
         let environment = std::fs::read_to_string("/etc/environment").unwrap_or_default();
         let temporary = trees::temporary(std::env::var("TMPDIR").ok(), &environment);
-        let there = served.iter().filter(|tree| std::path::Path::new(tree).is_dir()).cloned().collect::<Vec<_>>();
-        let question = Question::new(0, trees::shared(&Mount::all(), &temporary, &there), min_uid);
-        let facts = Facts::gather(&question, served);
+        let there = served(&config).iter().filter(|tree| std::path::Path::new(tree).is_dir()).cloned().collect::<Vec<_>>();
+        let question = Question::new(0, trees::shared(&Mount::all(), &temporary, &there), config.automatic.min_uid);
+        let facts = Facts::gather(&question, served(&config), software(&config));
         (question, facts)
     });
     let Some((question, facts)) = gathering.await else {
@@ -113,9 +113,12 @@ pub(crate) async fn examine(pairs: &Rc<Pairs>, only: Option<&str>) -> Result<Vec
             (member.name, ours, theirs)
         });
     }
-    let mut fits = Vec::new();
+    let (mut fits, mut answering) = (Vec::new(), std::collections::BTreeSet::new());
     while let Some(done) = checks.join_next().await {
         let Ok((name, ours, theirs)) = done else { continue };
+        if !theirs.iter().any(|problem| matches!(problem, Problem::Silent { .. } | Problem::Tcp { .. } | Problem::Refused { .. })) {
+            answering.insert(name.clone());
+        }
         if ours.is_empty() && !theirs.iter().any(Problem::is_between) {
             fits.push(name.clone());
         }
@@ -125,8 +128,27 @@ pub(crate) async fn examine(pairs: &Rc<Pairs>, only: Option<&str>) -> Result<Vec
     findings.sort();
     fits.sort();
     let mut rows = words::rows(own, findings);
+    rows.extend(links(pairs, &answering).await);
     rows.extend(summary(&fits, chosen.len(), number));
     Ok(rows)
+}
+
+/// Measures the links to these nodes, one at a time because they share this node's. Stops after [`CONNECT`].
+async fn links(pairs: &Pairs, names: &std::collections::BTreeSet<String>) -> Option<Check> {
+    let (mut links, began) = (Vec::new(), Instant::now());
+    for name in names.iter().take_while(|_| began.elapsed() < CONNECT) {
+        let id = pairs.node.id_of(name)?;
+        if let Some(bytes_per_s) = mosix_scheduler::bandwidth::measure(&pairs.scheduler, id).await
+            && birth::ask(&pairs.scheduler, id).await.is_ok()
+        {
+            links.push(format!(
+                "to {name} {} and {:.1} ms",
+                mosix_wire::format::bit_rate(bytes_per_s),
+                pairs.scheduler.trip_s(id) * 1000.0
+            ));
+        }
+    }
+    (!links.is_empty()).then(|| Check { what: "links".to_owned(), state: Health::Good, detail: links.join(", ") })
 }
 
 /// What can be said of those without a problem, and of those that were not looked at.
@@ -137,7 +159,7 @@ fn summary(fits: &[String], checked: usize, others: usize) -> Option<Check> {
         String::new()
     };
     let good = (!fits.is_empty())
-        .then(|| format!("{}: ports, clocks, release, libraries, users and shared files are as they should be", words::listed(fits)));
+        .then(|| format!("{}: ports, clocks, software, users and shared files are as they should be", words::listed(fits)));
     let detail = good.into_iter().chain((!more.is_empty()).then_some(more)).collect::<Vec<_>>().join(". ");
     (!detail.is_empty()).then(|| Check { what: "other nodes".to_owned(), state: Health::Good, detail })
 }
@@ -288,8 +310,8 @@ async fn reply(pairs: &Rc<Pairs>, asker: NodeId, stream: &mut (impl AsyncRead + 
             Probe::new(tree, question.key, true).miss();
             written
         });
-        let (asked, served) = (question.clone(), served(pairs));
-        let (written, facts) = tokio::join!(written, pairs.helper(move || Facts::gather(&asked, served)));
+        let (asked, config) = (question.clone(), pairs.node.config.clone());
+        let (written, facts) = tokio::join!(written, pairs.helper(move || Facts::gather(&asked, served(&config), software(&config))));
         say(stream, &Answer { facts, came_ns, answered_ns: wall_ns(), written }).await?;
         hear::<bool>(stream).await?;
         let sights = pairs.in_each(&question, |question, tree| {
@@ -306,8 +328,14 @@ async fn reply(pairs: &Rc<Pairs>, asker: NodeId, stream: &mut (impl AsyncRead + 
 }
 
 /// Folders that processes of this home see wherever they run.
-fn served(pairs: &Pairs) -> Vec<String> {
-    pairs.node.config.files.home_trees.iter().filter_map(|tree| tree.to_str().map(str::to_owned)).collect()
+fn served(config: &mosix_config::Config) -> Vec<String> {
+    config.files.home_trees.iter().filter_map(|tree| tree.to_str().map(str::to_owned)).collect()
+}
+
+/// See [`Facts::software`].
+fn software(config: &mosix_config::Config) -> Option<String> {
+    let serves = config.files.serves_all() && !config.files.shared.contains(&"/usr".into());
+    (serves && mosix_criu::Criu::at(config.criu().ok()?).is_static()).then(|| mosix_protocol::software::digest(&config.state_dir))
 }
 
 /// To whom the files of a check belong: to somebody whose files matter.

@@ -75,7 +75,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
                 "clocks",
                 Health::Missing,
                 format!(
-                    "{nodes}: the clock is {by_s:.1} s {side} that of {own}, and programs that move see it jump. Synchronise all nodes by NTP, e.g. `apt install systemd-timesyncd`"
+                    "{nodes}: the clock is {by_s:.1} s {side} that of {own}, and programs that move see it jump. Synchronise all nodes by NTP, e.g. with chrony or systemd-timesyncd"
                 ),
             )
         }
@@ -83,7 +83,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "clocks",
             Health::Slow,
             format!(
-                "{nodes}: the clock is not synchronised, so nodes drift apart. If a time service is installed, `timedatectl` shows its state; else `apt install systemd-timesyncd`"
+                "{nodes}: the clock is not synchronised, so nodes drift apart. If a time service is installed, `timedatectl` shows its state; else install chrony or systemd-timesyncd"
             ),
         ),
         Problem::Suspended => (
@@ -93,24 +93,31 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
                 "{nodes}: was suspended since boot, which kills guests and sets its monotonic clock back. Forbid it: `systemctl mask sleep.target suspend.target`"
             ),
         ),
+        Problem::OtherSoftware(theirs) => (
+            "software",
+            Health::Good,
+            format!("{nodes}: has other packages than {own} ({theirs}), so guests in both directions use the /usr of their home node"),
+        ),
         Problem::Release(theirs) => (
             "release",
             Health::Missing,
-            format!("{nodes}: has {theirs}, unlike {own}. Programs move only between nodes with the same release: upgrade one of them"),
+            format!(
+                "{nodes}: has {theirs}, unlike {own}. Programs move between them only if both have the current package with its CRIU, and the default files.home_trees"
+            ),
         ),
         Problem::Libraries(differ) => (
             "libraries",
             Health::Missing,
             format!(
-                "{nodes}: versions differ from those on {own}: {}. Programs that use them cannot move: run `apt upgrade` on both",
+                "{nodes}: versions differ from those on {own}: {}. Programs that use them cannot move: install the same updates on both",
                 listed(differ)
             ),
         ),
         Problem::Users(wrong) => (
             "users",
-            Health::Missing,
+            Health::Slow,
             format!(
-                "{nodes}: {} (here: {own}). A guest keeps its UID, and so gets another user's permissions: make them equal with `usermod -u`",
+                "{nodes}: {} (here: {own}). Guests see their home's users, but whoever has a guest's UID on its holder can signal it and read its files: `usermod -u` makes them equal",
                 listed(wrong)
             ),
         ),

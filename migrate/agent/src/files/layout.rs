@@ -24,8 +24,10 @@ impl Layout {
     pub(super) fn new(trees: &[Tree], exists: impl Fn(&Path) -> bool) -> Self {
         let holder = |source: &str, read_only| Origin::Holder { source: source.into(), read_only };
         let mut wanted: BTreeMap<PathBuf, Origin> = BTreeMap::new();
-        if trees.iter().any(|tree| tree.is_served && tree.path == "/") {
-            for (prefix, row) in prefixes() {
+        let is_served = |path: &str| trees.iter().any(|tree| tree.is_served && tree.path == path);
+        if is_served("/") {
+            // With home's `/usr` come its links to that, such as `/lib`.
+            for (prefix, row) in prefixes().filter(|(_, row)| row.class != Class::Identical || !is_served("/usr")) {
                 let origin = match row.source {
                     Source::Enclosing => continue,
                     Source::Home => Origin::Home,

@@ -161,7 +161,13 @@ impl GuestTask {
                 self.arrival.is_aborted = true;
                 self.step(On::Abort).await;
             }
-            ArrivalEvent::Timeout(state) if self.arrival.machine.state() == state => self.step(On::Timeout).await,
+            ArrivalEvent::Timeout(state) if self.arrival.machine.state() == state => {
+                if state == DestinationState::Accepted && self.arrival.body.has_progressed() {
+                    self.arm_timeout(state);
+                } else {
+                    self.step(On::Timeout).await;
+                }
+            }
             ArrivalEvent::Timeout(_) => {}
         }
     }

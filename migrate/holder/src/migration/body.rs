@@ -44,6 +44,8 @@ pub(crate) struct Body {
     /// Receivers of the waiting CRIU's answers, in order.
     answers: VecDeque<Answer>,
     thread: Option<ReceivingThread>,
+    /// At the last call of [`Self::has_progressed`]; `None` before and after the transfer.
+    received_bytes: Option<u64>,
 }
 
 /// A thread that receives a body.
@@ -65,7 +67,7 @@ impl Body {
     pub(crate) fn new(images_dir: PathBuf, checkpoint_dir: Option<PathBuf>, precopy: Option<Precopy>) -> Self {
         // The images of a checkpoint must contain all memory.
         let precopy = precopy.filter(|_| checkpoint_dir.is_none());
-        Self { images_dir, checkpoint_dir, precopy, waiting_pid: None, answers: VecDeque::new(), thread: None }
+        Self { images_dir, checkpoint_dir, precopy, waiting_pid: None, answers: VecDeque::new(), thread: None, received_bytes: None }
     }
 
     pub(super) fn images_dir(&self) -> &Path {
@@ -79,6 +81,12 @@ impl Body {
     /// Whether the transfer gets the time for copying memory in addition to that of a move.
     pub(super) fn needs_copy_time(&self) -> bool {
         self.precopy.is_some() || self.is_checkpoint()
+    }
+
+    /// Whether the transfer has received bytes, or has ended, since the last call.
+    pub(super) fn has_progressed(&mut self) -> bool {
+        let now = self.thread.as_ref().map(|thread| thread.breaker.received_bytes());
+        std::mem::replace(&mut self.received_bytes, now) != now
     }
 
     /// How this node receives memory.

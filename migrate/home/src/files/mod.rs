@@ -13,6 +13,7 @@ mod lock_turns;
 pub(crate) mod open_files;
 pub(crate) mod served;
 mod state;
+mod system_files;
 
 pub(crate) use state::FileEvent;
 pub(crate) use state::Files;

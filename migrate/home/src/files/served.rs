@@ -220,14 +220,16 @@ impl Served {
         let writing = tokio::task::spawn_local(write_answers(writer, queue));
         let open = Arc::new(Semaphore::new(MAX_OPEN));
         let (trees, delegations) = (self.trees.connected(), Rc::new(Delegations::default()));
+        let mut system_files = super::system_files::SystemFiles::default();
         let (mut objects, mut fragments) = (Objects::new(self.user), Fragments::default());
         while let Ok(Ok(ask)) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.map(|ask| fragments.join(ask)) {
             let Some(Ask { id, file, what }) = ask else { continue };
             let Ok(permit) = open.clone().acquire_owned().await else { break };
+            let is_of_system = matches!(&what, What::Cached(.., call) | What::Tree(_, call) if system_files.note(call));
             let (what, offer) = match what {
                 // A single guest has nobody to share with.
                 What::Cached(offer, user, call) => {
-                    (What::Tree(user, call), (home.deputies.borrow().len() > 1).then(|| (offer, home.clone())))
+                    (What::Tree(user, call), (is_of_system || home.deputies.borrow().len() > 1).then(|| (offer, home.clone())))
                 }
                 what => (what, None),
             };
@@ -250,6 +252,10 @@ impl Served {
             let (served, answers, trees, delegations) = (self.clone(), answers.clone(), trees.clone(), delegations.clone());
             tokio::task::spawn_local(async move {
                 let result = match (served.answer(&trees, &delegations, file, what).await, offer) {
+                    (Ok(answer), Some((offer, home))) if is_of_system => {
+                        let open = || mosix_files::node_cache::Sent::of_all_sessions(&home.node.config.state_dir);
+                        Ok(home.sent_system.borrow_mut().get_or_insert_with(open).shorten(offer, answer))
+                    }
                     (Ok(answer), Some((offer, home))) => Ok(home.sent.borrow_mut().shorten(offer, answer)),
                     (result, _) => result,
                 };

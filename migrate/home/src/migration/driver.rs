@@ -59,6 +59,10 @@ impl DeputyTask {
             MigrationEvent::Stubbed(migration_id, Err(why)) => self.not_stubbed(migration_id, why).await,
             MigrationEvent::Timeout(migration_id, state) => {
                 if self.machine.state() == state && self.machine.migration_id() == migration_id {
+                    // Both ends of a copy give up by themselves if it stalls, and the lease covers a node that is gone.
+                    if state == State::Accepted && self.rebuild().is_none_or(|rebuild| rebuild.is_receiving()) {
+                        return self.arm_timeout();
+                    }
                     self.step(migration_id, On::Timeout).await;
                 }
             }

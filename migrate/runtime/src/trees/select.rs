@@ -16,6 +16,20 @@ pub(super) enum Finding {
     SameBelow,
     /// Anything else.
     Different,
+    /// A system directory, on a node with other packages.
+    OtherSoftware,
+}
+
+impl Finding {
+    fn is_served(self) -> bool {
+        matches!(self, Self::Different | Self::OtherSoftware)
+    }
+}
+
+/// The destination has other packages, so its copies of the system directories do not count.
+pub(super) fn serve_system(findings: &mut BTreeMap<PathBuf, Finding>) {
+    let copies = findings.iter_mut().filter(|(path, finding)| is_system(path) && finding.is_served());
+    copies.for_each(|(_, finding)| *finding = Finding::OtherSoftware);
 }
 
 /// The listed trees, and the network mounts within them.
@@ -76,10 +90,10 @@ fn needed(findings: &BTreeMap<PathBuf, Finding>, has_root: bool) -> Vec<Tree> {
         }
         let is_outer_served = outer().find_map(|outer| match findings.get(outer) {
             None if has_root && is_system(outer) => Some(false),
-            found => found.map(|finding| *finding == Finding::Different),
+            found => found.map(|finding| finding.is_served()),
         });
-        let is_served = *finding == Finding::Different;
-        if is_served != is_outer_served.unwrap_or(false) {
+        let is_served = finding.is_served();
+        if is_served != is_outer_served.unwrap_or(false) || *finding == Finding::OtherSoftware {
             trees.push(Tree { path: path.to_string_lossy().into_owned(), is_served });
         }
     }

@@ -1,0 +1,62 @@
+//! Bandwidth from this node to each other one. It is measured once while balancing is on, and again before a large process is sent.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mosix_policy::{Balancing, NodeId};
+
+use crate::Scheduler;
+
+/// An older measurement is repeated before it decides about a large process.
+const LIFETIME: Duration = Duration::from_secs(60);
+/// Nodes that are measured in advance. In a larger cluster the others are measured when they are needed.
+const MAX_IN_ADVANCE: usize = 8;
+
+/// At most one entry per member.
+#[derive(Debug, Default)]
+pub(crate) struct Bandwidths(BTreeMap<NodeId, Measurement>);
+
+#[derive(Debug)]
+struct Measurement {
+    /// `None` if the node has never answered.
+    bytes_per_s: Option<f64>,
+    at: Instant,
+}
+
+impl Bandwidths {
+    pub(crate) fn to(&self, node: NodeId) -> Option<f64> {
+        self.0.get(&node)?.bytes_per_s
+    }
+
+    pub(crate) fn is_current(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|known| known.at.elapsed() < LIFETIME)
+    }
+
+    /// The node with the highest bandwidth.
+    fn fastest(&self) -> Option<(NodeId, f64)> {
+        self.0.iter().filter_map(|(node, known)| Some((*node, known.bytes_per_s?))).max_by(|a, b| a.1.total_cmp(&b.1))
+    }
+}
+
+/// Measures the link to a node, and returns its bytes per second. `None`: the node does not answer, or is too old.
+pub async fn measure(scheduler: &Scheduler, node: NodeId) -> Option<f64> {
+    let (name, limit) = (scheduler.node.name_of(node), scheduler.node.config.connect_timeout());
+    let measuring = async { mosix_protocol::bandwidth::measure(scheduler.node.tls.connect(&name, limit).await?).await };
+    let measured = tokio::time::timeout(limit, measuring).await.unwrap_or_else(|late| Err(late.into()));
+    let measured = measured.inspect_err(|error| tracing::debug!("cannot measure the bandwidth to {name}: {error:#}")).ok();
+    let mut all = scheduler.peers.bandwidths.borrow_mut();
+    let bytes_per_s = measured.or(all.to(node));
+    all.0.insert(node, Measurement { bytes_per_s, at: Instant::now() });
+    all.fastest().into_iter().for_each(|(_, bytes_per_s)| scheduler.costs.borrow_mut().set_fastest_link(bytes_per_s));
+    measured
+}
+
+/// One of `others` that should be measured now. A crowded node keeps its best link current, because a low figure prevents the moves that would correct it.
+pub(crate) fn due(scheduler: &Scheduler, others: &[NodeId]) -> Option<NodeId> {
+    if scheduler.balancing() == Balancing::Off || !scheduler.leaving.borrow().is_empty() {
+        return None;
+    }
+    let (all, own) = (scheduler.peers.bandwidths.borrow(), scheduler.figures());
+    let new = others.iter().copied().find(|node| all.0.len() < MAX_IN_ADVANCE && !all.0.contains_key(node));
+    new.or_else(|| Some(all.fastest()?.0).filter(|node| own.committed > own.cpus && !all.is_current(*node)))
+}

@@ -1,0 +1,37 @@
+//! The longest downtime with which an automatic move still pays. `mosixd` says it while a long copy is under way.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+
+/// A limit ends by itself unless `mosixd` repeats it.
+const LIFETIME: Duration = Duration::from_secs(3);
+
+/// The limits by PID, each with its time of arrival. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct DowntimeLimits(Arc<Mutex<BTreeMap<i32, (Duration, Instant)>>>);
+
+impl DowntimeLimits {
+    /// Sets the limit for the copy of `pid` that is under way. With zero the copy is given up at once.
+    pub fn set(&self, pid: i32, limit: Duration) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, (_, at)| at.elapsed() < LIFETIME);
+        all.insert(pid, (limit, Instant::now()));
+    }
+
+    /// Fails if the copy of `pid` that `began` then cannot afford this downtime.
+    pub(crate) fn check(&self, pid: i32, began: Instant, downtime_s: f64) -> Result<()> {
+        let said = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&pid).copied();
+        match said.filter(|(_, at)| *at >= began && at.elapsed() < LIFETIME) {
+            Some((Duration::ZERO, _)) => bail!("the copy was given up, because the process now runs as fast where it is"),
+            Some((limit, _)) if downtime_s > limit.as_secs_f64() => {
+                bail!(
+                    "the copy was given up: the process writes so fast that it would stand still for {downtime_s:.1} s, which does not pay"
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+}

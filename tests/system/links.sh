@@ -1,0 +1,46 @@
+# Starts a job with $2 MiB that runs the statement $3 until SIGUSR1, and then checks its memory.
+large() {
+    piped "$1" python3 -c "import os, signal, time, zlib
+memory = os.urandom($2 << 20)
+signal.signal(signal.SIGUSR1, lambda *_, sum=zlib.crc32(memory): os._exit(7 if zlib.crc32(memory) == sum else 1))
+print('ready', flush=True)
+while True: $3"
+    await test -s "$1.out"
+}
+intact() { kill -USR1 "$1"; exits 7 wait "$1"; }
+recorded() { mosixctl events | grep -E "$1"; }
+
+slow() {
+    { mosixctl doctor NODE2 || true; } | grep -E 'to node2 [0-9.]+ Mbit/s'
+    large job 28 'time.sleep(1)'
+    mosixctl migrate $! Node2
+    intact $!
+}
+
+# Two busy processes, of which only the job may leave.
+crowd() {
+    piped rival perl -e '1 while 1'
+    rival=$!
+    large job "$1" pass
+    job=$!
+    mosixctl stay $rival
+    mosixctl balance on
+}
+
+futile() {
+    crowd 40
+    moving() { mosixctl ps | grep moving; }
+    await moving
+    kill $rival
+    await recorded 'given up|moved'
+    recorded 'given up'
+    mosixctl ps | grep -E "^ *$job .* node1 "
+    intact $job
+}
+
+gain() {
+    crowd 1
+    await recorded 'its move has (gained|lost) .* was predicted'
+    kill $rival
+    intact $job
+}

@@ -1,0 +1,55 @@
+//! Nodes with different software.
+
+use mosix_lab::Exec;
+
+use crate::bed::Bed;
+use crate::scenario::Scenario;
+
+/// Gives a node its own `/usr` and `/etc`, with another build of a library, another program, and another name for the user.
+const DIVERGE: &str = r#"
+mkdir /run/own && cd /run/own
+for tree in usr etc; do
+    mkdir $tree $tree.work
+    mount -t overlay overlay -o lowerdir=/$tree,upperdir=$tree,workdir=$tree.work /$tree
+done
+hostname >>"$(ldd /usr/bin/perl | awk '/libm.so/ { print $3 }')"
+cp /usr/bin/id /usr/bin/only-$(hostname)
+echo "user-of-$(hostname):x:4242:4242::/:/bin/sh" >>/etc/passwd
+"#;
+
+const SCRIPT: &str = r#"
+visit() {
+    { mosixctl doctor node2 || true; } | grep 'use the /usr of their home'
+    piped job perl -e '$| = 1; $SIG{USR1} = sub { require POSIX; print `echo /usr/bin/only-* \$(only-node1 -un)` }; print "\n"; sleep 1 while 1'
+    await test -s job.out
+    for node in node2 node3 node1 node2; do
+        lines=$(wc -l <job.out)
+        mosixctl migrate $! $node
+        kill -USR1 $!
+        await longer job.out $lines
+        [ "$(tail -n 1 job.out)" = "/usr/bin/only-node1 user-of-node1" ]
+        [ $node = node1 ] || mosixctl ps | grep -E "^ *$! .* $node "
+    done
+    kill $!
+}
+"#;
+
+#[test]
+fn lab_a_guest_has_the_programs_libraries_and_users_of_its_home() {
+    let diverge = |lab: &mosix_lab::Lab| {
+        for node in &lab.nodes()[..2] {
+            let (status, said) = node.output(Exec::new(["sh", "-ec", DIVERGE]).throttled(false)).unwrap();
+            assert!(status.success(), "{said}");
+        }
+        Vec::new()
+    };
+    if !std::fs::read_to_string("/proc/filesystems").unwrap().contains("overlay") {
+        return println!("skipped: no overlay file system");
+    }
+    let Some(bed) = Bed::boot_prepared("software", 3, false, diverge) else { return };
+    if !mosix_criu::Criu::at(pvm_bench::cluster::find_criu().unwrap()).is_static() {
+        return println!("skipped: an unpatched CRIU needs the libraries of its node");
+    }
+    Scenario::start(&bed, "visit", SCRIPT, &["visit"]).finish();
+    bed.assert_nothing_left();
+}
