@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use mosix_lab::Link;
 
 use crate::burst::{self, BurstArgs};
 use crate::channels::{self, ChannelsArgs};
@@ -36,6 +37,8 @@ const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed (standard error says why)
 #[derive(Debug, Parser)]
 #[command(name = "pvm-bench", version, after_help = EXIT_CODES)]
 struct Cli {
+    #[arg(long, global = true, help = Link::HELP)]
+    link: Option<Link>,
     #[command(subcommand)]
     command: Command,
 }
@@ -46,6 +49,7 @@ enum Command {
     Report(ReportArgs),
     /// The paper's Table 1: K identical processes of 300 s on 16 workstations
     Table1(Table1Args),
+    Hosts(crate::hosts::command::HostsArgs),
     /// The paper's Figure 2: processes of random lengths
     Fig2(StudyArgs),
     /// The paper's Figure 3: identical processes beside those of other users
@@ -76,6 +80,7 @@ enum Command {
     Burst(BurstArgs),
     /// Round trips and throughput over pipes and Unix sockets between two processes of one home, of which none, one or both are away
     Channels(ChannelsArgs),
+    Echo(crate::echo::EchoArgs),
     Files(FilesArgs),
     Sqlite(SqliteArgs),
     /// Random programs on files, mappings, locks, pipes and sockets: do moves change any result?
@@ -106,7 +111,14 @@ pub fn definition() -> clap::Command {
 
 /// The program.
 pub fn main() -> ExitCode {
-    let result = match Cli::parse().command {
+    let Cli { link, command } = Cli::parse();
+    link.into_iter().for_each(Link::choose);
+    if let Ok(Some(link)) = Link::chosen() {
+        eprintln!("links of the lab: {link}");
+    }
+    let result = match command {
+        Command::Hosts(_) | Command::Sim(_) if link.is_some() => Err(anyhow::anyhow!("--link is for labs, and this command starts none")),
+        Command::Hosts(args) => crate::hosts::command::command(&args),
         Command::Report(args) => report::command(&args).map_err(anyhow::Error::from),
         Command::Table1(args) => table1::command::command(args),
         Command::Fig2(args) => study::command("fig2", &args).map_err(anyhow::Error::from),
@@ -131,6 +143,7 @@ pub fn main() -> ExitCode {
         Command::Zdtm(args) => zdtm::command::command(&args).map_err(anyhow::Error::from),
         Command::Suites(args) => suites::command::command(&args).map_err(anyhow::Error::from),
         Command::Services(args) => services::command::command(&args).map_err(anyhow::Error::from),
+        Command::Echo(args) => crate::echo::command(&args),
         Command::Sim(args) => sim::command(&args),
         Command::CopyEnd(args) => return copy_end::run(&args),
         Command::ServiceClient(args) => return client::run(&args),

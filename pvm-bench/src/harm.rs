@@ -91,7 +91,11 @@ pub struct HarmArgs {
 }
 
 fn names() -> Vec<&'static str> {
-    [BASIC, EVERYDAY].into_iter().chain(KINDS.map(|kind| kind.name)).chain(SCRIPTS.iter().map(|script| script.name)).collect()
+    [BASIC, EVERYDAY]
+        .into_iter()
+        .chain(KINDS.iter().chain(&kinds::LARGE_KINDS).map(|kind| kind.name))
+        .chain(SCRIPTS.iter().map(|script| script.name))
+        .collect()
 }
 
 /// How one kind of job got on. Times are until the last of the three had ended.
@@ -187,7 +191,8 @@ pub fn command(args: &HarmArgs) -> Result<()> {
     let bench = Bench { lab: &lab, cluster: &cluster, work: top.path().join("work"), amount, python: find_python(&lab)?, stop: &stop };
     let is_wanted = |table: &str, name: &str| args.only.is_empty() || args.only.iter().any(|only| only == name || only == table);
     let files = if folders == Folders::Own { ", in a folder that only it has" } else { "" };
-    let mut report = bench.run(KINDS.iter().filter(|kind| is_wanted(BASIC, kind.name)), args.repeat)?;
+    let large = kinds::LARGE_KINDS.iter().filter(|kind| is_wanted(kind.name, kind.name));
+    let mut report = bench.run(KINDS.iter().filter(|kind| is_wanted(BASIC, kind.name)).chain(large), args.repeat)?;
     if report.rows.len() + report.skipped.len() > 0 {
         print!("{JOBS} jobs at a time on one of {} workstations{files}:\n{}", args.nodes, report.text());
     }

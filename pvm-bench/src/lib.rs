@@ -31,6 +31,7 @@ pub mod cli;
 pub mod cluster;
 pub mod compile;
 pub mod differential;
+mod echo;
 pub mod files;
 mod folders;
 pub mod free;

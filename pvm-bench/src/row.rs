@@ -36,7 +36,7 @@ pub struct HostRow {
     pub name: String,
     /// Its CPUs.
     pub cpus: u32,
-    /// Speed of one of them, as its `mosixd` measured it.
+    /// Speed of one of them, relative to the fastest host.
     pub speed: f64,
     /// Its kernel.
     pub kernel: String,

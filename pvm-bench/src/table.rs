@@ -64,8 +64,9 @@ impl Table {
         let then = if rows.iter().any(|row| row.start != "none") { "; then with moves" } else { "" };
         say(progress, &format!("{} rows as PVM places them, {about}{then}", rows.len()));
         for (row, placement) in rows.iter_mut().zip(placements) {
-            progress.set_message(format!("PVM, {} processes", row.processes));
-            let (run, again) = checked(|| run(row.processes))?;
+            let expected_s = scale.to_real_s(static_s(row.processes, computers)) + OVERHEAD_S;
+            let (run, again) =
+                progress::during(progress, format!("PVM, {} processes", row.processes), expected_s, || checked(|| run(row.processes)))?;
             row.pvm_s = Some(scale.to_paper_s(run.elapsed_s));
             *placement = run.placement;
             finish(row, run.entitlement, again, conditions, progress);
@@ -82,8 +83,9 @@ impl Table {
         progress.reset();
         let (mut rest, mut placements) = (rows.as_mut_slice(), placements.iter());
         while let (Some((row, left)), Some(placement)) = (rest.split_first_mut(), placements.next()) {
-            progress.set_message(format!("live, {} processes", row.processes));
-            let (run, again) = checked(|| run(placement))?;
+            let expected_s = scale.to_real_s(row.greedy_s) + OVERHEAD_S;
+            let (run, again) =
+                progress::during(progress, format!("live, {} processes", row.processes), expected_s, || checked(|| run(placement)))?;
             row.live_s = Some(scale.to_paper_s(run.elapsed_s));
             row.migrations = Some(run.migrations);
             row.freeze_p50_ms = upper_median(&run.freezes_ms);

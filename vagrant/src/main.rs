@@ -57,6 +57,12 @@ struct Cli {
 enum Command {
     /// Make the machines, or take those that were kept, and a cluster of them; see what everyday events do to jobs
     Cluster(ClusterArgs),
+    /// Compare static PVM with live balancing on the machines; writes a table and a figure to .lab/results/machines
+    Compare {
+        /// Options of `pvm-bench hosts`: --rows, --runs, --time-scale
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<String>,
+    },
     /// Log in on a machine that was kept, or run a command there
     Ssh {
         /// Its name
@@ -110,6 +116,7 @@ fn execute(cli: &Cli) -> Result<ExitCode> {
     match &cli.command {
         Command::Cluster(args) => make_cluster(cli, &spec, &system, args, &dir),
         Command::Ssh { machine, command } => log_in(&spec, &system, machine, command),
+        Command::Compare { options } => compare(cli, &spec, &system, options, &dir),
         Command::Box => make_box(spec.debian, &system, &dir),
     }
 }
@@ -152,9 +159,31 @@ fn make_cluster(cli: &Cli, spec: &Spec, system: &System, args: &ClusterArgs, dir
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+fn compare(cli: &Cli, spec: &Spec, system: &System, options: &[String], dir: &Path) -> Result<ExitCode> {
+    let packages = Cluster::packages(&cli.packages)?;
+    println!("machines: waiting for {} machines; new ones take minutes each", spec.machines.len());
+    let cluster = Cluster::attach(spec, system).or_else(|_| Cluster::start(spec, system, false))?;
+    cluster.provision(&packages, &dir.join("provision.log"))?;
+    print!("{}", cluster.home().run("mosixctl status")?);
+    let code = run_on(cluster.home(), &[&["pvm-bench hosts --out comparison".to_owned()], options].concat())?;
+    if code == ExitCode::SUCCESS {
+        let out = mosix_lab::default_run_dir().join("results/machines");
+        for name in ["table.txt", "figure.svg", "result.json"] {
+            let text = cluster.home().run(&format!("cat comparison/{name}"))?;
+            let written = std::fs::create_dir_all(&out).and_then(|()| std::fs::write(out.join(name), text));
+            written.with_context(|| format!("cannot write {name} in {}", out.display()))?;
+        }
+        println!("machines: copied them to {}", out.display());
+    }
+    Ok(code)
+}
+
 fn log_in(spec: &Spec, system: &System, machine: &str, command: &[String]) -> Result<ExitCode> {
-    let cluster = Cluster::attach(spec, system)?;
-    let machine = cluster.machine(machine)?;
+    run_on(Cluster::attach(spec, system)?.machine(machine)?, command)
+}
+
+/// Runs a command, or else a shell, with this program's streams.
+fn run_on(machine: &Machine, command: &[String]) -> Result<ExitCode> {
     let mut argv = machine.ssh();
     if command.is_empty() {
         argv.insert(1, "-t".into());

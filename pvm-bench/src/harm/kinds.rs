@@ -19,7 +19,21 @@ const fn kind(name: &'static str, needs: &'static [&'static str], prepare: &'sta
     Kind { name, needs, prepare, run, server: "" }
 }
 
-/// All of them.
+/// Jobs of 200 MiB, for slow links; they take three times as long. The first reads its memory, the second keeps rewriting it.
+pub(super) const LARGE_KINDS: [Kind; 2] = [
+    kind("large", &["python3"], LARGE_JOB, "exec $PYTHON job.py read"),
+    kind("large-writes", &["python3"], LARGE_JOB, "exec $PYTHON job.py write"),
+];
+
+const LARGE_JOB: &str = "cat >job.py <<'END'
+import os, sys
+memory, writes = bytearray(os.urandom(1 << 20)) * 200, sys.argv[1] == 'write'
+for round in range(int(os.environ['N']) * 3):
+    for at in range(0, len(memory), 4096):
+        memory[at if writes else 0] = (memory[at] + 1) % 256
+END";
+
+/// The basic ones.
 pub const KINDS: [Kind; 14] = [
     kind("loop", &["awk"], "", "exec awk -v n=$((N * 170000)) 'BEGIN { for (i = 0; i < n; i++) s += i % 7 }'"),
     kind(

@@ -7,6 +7,7 @@
 //!
 //! Work is counted in steps, not in CPU time: a slower CPU takes longer. A process of the paper is what the fastest host does in the table's time scale.
 
+pub(crate) mod command;
 mod facts;
 mod shell;
 mod site;
@@ -45,7 +46,7 @@ struct Control {
 }
 
 impl Hosts {
-    /// Connects to these nodes of the cluster, of which this machine must be one. Tells what may spoil the result on standard error.
+    /// Connects to these nodes of the cluster, of which this machine must be one; without names, to all that are up. Tells what may spoil the result on standard error.
     ///
     /// # Errors
     /// All that is missing on them, with what to do about it.
@@ -54,6 +55,13 @@ impl Hosts {
         let mut here = Shell::here()?;
         let seen = here.run("mosixctl --json status").and_then(|text| facts::answer::<Status>(&text));
         let seen = seen.map_err(|why| here.bad(&format!("`mosixctl --json status` fails: {why}")))?;
+        let all_up = seen.nodes.iter().filter(|node| node.state == "up" || node.name == seen.this_node).map(|node| node.name.clone());
+        let named: Vec<String> =
+            if names.is_empty() { all_up.collect() } else { names.iter().map(|name| name.to_ascii_lowercase()).collect() };
+        if names.is_empty() && named.len() < 2 {
+            return Err(here.bad("no other node is up: see `mosixctl status`"));
+        }
+        let names = named;
         let is_twice = |at: usize| names.iter().skip(at + 1).any(|other| names.get(at) == Some(other));
         if names.len() < 2 || !names.contains(&seen.this_node) || (0..names.len()).any(is_twice) {
             let text = format!(
@@ -84,15 +92,32 @@ impl Hosts {
             return Err(BenchError::Run { what: "the hosts are not ready".into(), why: problems.join("\n  ") });
         }
         facts::warnings(&all, &seen).iter().for_each(|warning| eprintln!("pvm-bench: {warning}"));
-        let hosts: Vec<HostRow> = all.iter().filter_map(|facts| row(facts, &seen)).collect();
+        let mut hosts: Vec<HostRow> = all.iter().filter_map(|facts| row(facts, &seen)).collect();
         let mut controls = all.iter().zip(shells).map(|(facts, shell)| Control::take(facts, shell)).collect::<Result<Vec<_>>>()?;
-        let steps_per_s = measure(&hosts, &mut controls, &worker)?;
+        let steps_per_s = measure(&mut hosts, &mut controls, &worker)?;
         Ok(Self { site: Site::new(hosts, steps_per_s)?, controls })
     }
 
     /// Numbers of processes that show what balancing does: one for each CPU, half as many more, and one too many for two on each.
     pub fn rows(&self) -> Vec<u32> {
         rows(self.site.cpus())
+    }
+
+    /// Moves a small process from here to each other host, and returns the longest time. A host that refuses is left out.
+    fn longest_move_s(&mut self) -> Result<f64> {
+        let (mut here, mut longest_s) = (Shell::here()?, 0.0_f64);
+        for name in crate::machines::Machines::names(&self.site).into_iter().skip(1) {
+            let script =
+                format!("cd /; sleep 300 >/dev/null 2>&1 & sleep 1; mosixctl --json migrate $! {name}; moved=$?; kill $!; [ $moved = 0 ]");
+            match here.run(&script).and_then(|text| facts::answer::<mosix_wire::control::Moved>(&text)) {
+                Ok(moved) => {
+                    eprintln!("a move to {name} takes {:.1} s", moved.total_ms / 1000.0);
+                    longest_s = longest_s.max(moved.total_ms / 1000.0);
+                }
+                Err(why) => eprintln!("no move to {name}: {why}"),
+            }
+        }
+        Ok(longest_s)
     }
 
     /// Runs all rows; without `with_live` PVM's column alone.
@@ -175,13 +200,16 @@ fn row(facts: &Facts, seen: &Status) -> Option<HostRow> {
     Some(HostRow { name: node.name.clone(), cpus: node.cpus, speed: node.speed, kernel: facts.kernel.clone() })
 }
 
-/// What a CPU of the fastest host does.
-fn measure(hosts: &[HostRow], controls: &mut [Control], worker: &Path) -> Result<f64> {
-    let (_, fastest) =
-        hosts.iter().zip(controls).max_by(|a, b| a.0.speed.total_cmp(&b.0.speed)).ok_or_else(|| BenchError::Pvm("no hosts".into()))?;
-    let said = fastest.shell.run(&format!("{} --speed", quoted(worker)));
-    let speed = said.and_then(|text| text.parse().map_err(|_| format!("its speed is `{text}`")));
-    speed.map_err(|why| fastest.shell.bad(&why))
+/// Replaces the hosts' speeds by those of the tasks themselves, so that the ideal does not depend on `mosixd`. Returns the steps per second of the fastest.
+fn measure(hosts: &mut [HostRow], controls: &mut [Control], worker: &Path) -> Result<f64> {
+    for (host, control) in hosts.iter_mut().zip(controls) {
+        let said = control.shell.run(&format!("{} --speed", quoted(worker)));
+        host.speed =
+            said.and_then(|text| text.parse().map_err(|_| format!("its speed is `{text}`"))).map_err(|why| control.shell.bad(&why))?;
+    }
+    let fastest = hosts.iter().map(|host| host.speed).fold(f64::MIN_POSITIVE, f64::max);
+    hosts.iter_mut().for_each(|host| host.speed /= fastest);
+    Ok(fastest)
 }
 
 fn rows(cpus: u32) -> Vec<u32> {

@@ -185,7 +185,10 @@ impl Conditions {
             profile: if cfg!(debug_assertions) { "dev" } else { "release" }.into(),
             nodes: lab.nodes().len(),
             quota: "off; everything of a node is pinned to its CPU".into(),
-            link: "veth pairs on one bridge of the same machine, no limit, no delay".into(),
+            link: mosix_lab::Link::chosen()
+                .ok()
+                .flatten()
+                .map_or_else(|| "veth pairs on one bridge of the same machine, no limit, no delay".into(), |link| link.to_string()),
             config: options.config.iter().map(ToString::to_string).collect(),
             moves: options.moves,
             pause_ms: PAUSE.as_millis() as u64,

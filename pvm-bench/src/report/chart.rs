@@ -85,6 +85,16 @@ impl Chart {
         Ok(svg)
     }
 
+    /// The same on white and with a legend, for a file of its own.
+    pub(crate) fn svg_with_legend(&self) -> Result<String> {
+        let entry = |(series, at): (&Series, u32)| {
+            format!(r#"<text x="{}" y="20" font-family="sans-serif" fill="rgb{:?}">■ {}</text>"#, 64 + 160 * at, series.colour, series.name)
+        };
+        let (legend, (width, height)) = (self.series.iter().zip(0..).map(entry).collect::<String>(), (WIDE.0, WIDE.1 + 28));
+        let head = format!(r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" style="background:white">"#);
+        Ok(format!(r#"{head}{legend}<g transform="translate(0 28)">{}</g></svg>"#, self.svg()?))
+    }
+
     fn top(&self) -> f64 {
         let highest = self.series.iter().flat_map(|series| &series.points).map(|(_, spread)| spread.most).fold(0.0, f64::max);
         if highest > 0.0 { highest * HEADROOM } else { 1.0 }

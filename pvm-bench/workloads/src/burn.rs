@@ -21,6 +21,8 @@ const STEPS_MAX: u32 = 100_000_000;
 /// Measurements of the speed, and the least length of each: many periods of a quota that a hypervisor may have set.
 const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_millis(300);
+/// Steps between two readings of the clock, which take microseconds on an emulated machine.
+const STEPS_PER_READING: u64 = 1 << 20;
 
 /// What a burn was like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,8 +82,8 @@ pub fn steps_per_s() -> f64 {
     let round = || {
         let (started, mut steps) = (Instant::now(), 0_u64);
         while started.elapsed() < ROUND {
-            burn_steps(STEPS_MIN.into());
-            steps += u64::from(STEPS_MIN);
+            burn_steps(STEPS_PER_READING);
+            steps += STEPS_PER_READING;
         }
         steps as f64 / started.elapsed().as_secs_f64()
     };

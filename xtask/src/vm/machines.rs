@@ -1,4 +1,4 @@
-//! `cargo xtask vm cluster|ssh|box`: builds the package, and becomes `mosix-machines`, which does the rest.
+//! `cargo xtask vm cluster|compare|ssh|box`: builds the package, and becomes `mosix-machines`, which does the rest.
 //!
 //! In the scenario `wear`, eight jobs on three emulated machines survive 62 kills or restarts of `mosixd` in 5 minutes. No move completes meanwhile, since a restart
 //! there takes at least 8 s.
@@ -20,19 +20,26 @@ use crate::workspace::Workspace;
 pub(crate) enum Task {
     /// Make the machines of vagrant/cluster.yaml and a cluster of them; see what everyday events do to jobs
     #[command(disable_help_flag = true)]
-    Cluster {
-        /// Cargo profile of the programs in the package
-        #[arg(long, default_value = "dist")]
-        profile: String,
-        #[command(flatten)]
-        rest: Rest,
-    },
+    Cluster(WithPackage),
+    /// Compare static PVM with live balancing on these machines; writes a table and a figure
+    #[command(disable_help_flag = true)]
+    Compare(WithPackage),
     /// Log in on a machine that was kept, or run a command there
     #[command(disable_help_flag = true)]
     Ssh(Rest),
     /// Make a box for Vagrant with libvirt
     #[command(disable_help_flag = true)]
     Box(Rest),
+}
+
+/// A task that installs the package.
+#[derive(Debug, Args)]
+pub(crate) struct WithPackage {
+    /// Cargo profile of the programs in the package
+    #[arg(long, default_value = "dist")]
+    profile: String,
+    #[command(flatten)]
+    rest: Rest,
 }
 
 /// Arguments of `mosix-machines`; `--help` shows them.
@@ -46,11 +53,11 @@ pub(super) fn run(workspace: &Workspace, task: &Task) -> Result<ExitCode> {
     setup::ensure(workspace, setup::Scope::Machines)?;
     fetch::qemu(workspace)?;
     let (name, rest) = match task {
-        Task::Cluster { profile, rest } => {
+        Task::Cluster(WithPackage { profile, rest }) | Task::Compare(WithPackage { profile, rest }) => {
             if !rest.arguments.iter().any(|argument| argument == "--help" || argument == "-h") {
                 dist::run(workspace, &Dist::with_profile(profile))?;
             }
-            ("cluster", rest)
+            (if matches!(task, Task::Cluster(_)) { "cluster" } else { "compare" }, rest)
         }
         Task::Ssh(rest) => ("ssh", rest),
         Task::Box(rest) => ("box", rest),
