@@ -17,7 +17,7 @@ use crate::{complete, unexpected, values};
 /// For whom a rule is.
 #[derive(Debug, Args)]
 pub(crate) struct Who {
-    /// PIDs on this node, or program names; `*` at the end of a name is a wildcard
+    /// PIDs on this node, or names or paths of programs; `*` at the end of a name is a wildcard
     #[arg(required = true, value_name = "PID|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
     who: Vec<String>,
 }
@@ -25,7 +25,7 @@ pub(crate) struct Who {
 /// The same with nodes.
 #[derive(Debug, Args)]
 pub(crate) struct WhoAndNodes {
-    /// PID on this node, or program name; `*` at the end of a name is a wildcard
+    /// PID on this node, or name or path of a program; `*` at the end of a name is a wildcard
     #[arg(value_name = "PID|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
     who: String,
     /// Names of nodes, or `home`
@@ -35,13 +35,13 @@ pub(crate) struct WhoAndNodes {
 
 impl Who {
     pub(crate) fn order(self, kind: RuleKind) -> Request {
-        Request::SetRule(RuleOrder { kind, who: self.who, nodes: Vec::new() })
+        Request::SetRule(RuleOrder { kind, who: self.who.into_iter().flat_map(values::names_of).collect(), nodes: Vec::new() })
     }
 }
 
 impl WhoAndNodes {
     pub(crate) fn order(self, kind: RuleKind) -> Request {
-        Request::SetRule(RuleOrder { kind, who: vec![self.who], nodes: self.nodes })
+        Request::SetRule(RuleOrder { kind, who: values::names_of(self.who).into_iter().collect(), nodes: self.nodes })
     }
 }
 

@@ -1,14 +1,27 @@
 //! Parsers for option values. Each accepts the usual spellings, and refuses those that would be misread.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use jiff::{Span, SpanRelativeTo};
 
 pub(crate) const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
+/// `1,000s` may be one second or a thousand.
+pub(crate) fn refuse_grouped_digits(text: &str) -> Result<(), String> {
+    let is_group = |part: &[u8]| part[1] == b',' && [0, 2, 3, 4].iter().all(|at| part[*at].is_ascii_digit());
+    if text.as_bytes().windows(5).any(is_group) {
+        Err("the comma is ambiguous: leave it out, or use a decimal point".to_owned())
+    } else {
+        Ok(())
+    }
+}
+
 /// An interval in seconds, at least one.
 pub(crate) fn interval_s(text: &str) -> Result<u64, String> {
+    refuse_grouped_digits(text)?;
     let duration = text.parse::<Span>().ok().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok());
     let seconds = duration.and_then(|duration| u64::try_from(duration.as_secs()).ok()).filter(|seconds| *seconds > 0);
     seconds.ok_or_else(|| "give a time like `10min`, `1h 30m` or `1d`, at least a second".to_owned())
@@ -32,8 +45,11 @@ pub(crate) fn node(text: &str) -> Result<String, String> {
     Some(text.trim().to_ascii_lowercase()).filter(|name| !name.is_empty()).ok_or_else(|| "`mosixctl status` lists the nodes".to_owned())
 }
 
-/// The name that the processes of the program at `path` have.
-fn program_name(path: &str, name: &str) -> Result<String, String> {
+/// Checks that the processes of the program at `path` are called `name`.
+fn check_program(path: &str, name: &str) -> Result<(), String> {
+    if Path::new(path).is_dir() {
+        return Err("this is a directory: give the path of a program".to_owned());
+    }
     let is_program = std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.mode() & 0o111 != 0);
     if !is_program {
         return Err(format!("there is no program at this path; for all programs of that name, use `{name}`"));
@@ -47,13 +63,27 @@ fn program_name(path: &str, name: &str) -> Result<String, String> {
     if name.parse::<i32>().is_ok() {
         return Err("the name of this program would be read as a PID: give its PID".to_owned());
     }
-    Ok(name.to_owned())
+    Ok(())
+}
+
+/// The names for a rule. A program that is given by its path also runs under those of its links, beside it and on `PATH`.
+pub(crate) fn names_of(who: String) -> BTreeSet<String> {
+    let Some(program) = std::fs::canonicalize(&who).ok().filter(|_| who.contains('/')) else { return [who].into() };
+    let search = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&search).chain(program.parent().map(Path::to_owned));
+    let entries = directories.flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    let links = entries.filter(|path| path.canonicalize().is_ok_and(|target| target == program));
+    links
+        .chain([who.into()])
+        .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
+        .filter(|name| name.parse::<i32>().is_err())
+        .collect()
 }
 
 /// A PID, or the name or path of a program, in a rule.
 pub(crate) fn pid_or_program(text: &str) -> Result<String, String> {
     if let Some((_, name)) = text.rsplit_once('/') {
-        return program_name(text, name);
+        check_program(text, name)?;
     }
     if text.contains(',') && text.chars().all(|c| c.is_ascii_digit() || c == ',' || c == ' ') {
         return Err("give each PID as a separate argument, without commas".to_owned());
@@ -102,7 +132,9 @@ mod tests {
 
     #[test]
     fn rules_that_could_match_nothing_are_refused() {
-        assert_eq!(pid_or_program("/bin/sleep").as_deref(), Ok("sleep"));
+        let shell = std::fs::canonicalize("/bin/sh").unwrap().display().to_string();
+        assert!(names_of(pid_or_program(&shell).unwrap()).contains("sh"));
+        assert!(interval_s("1,000s").unwrap_err().contains("ambiguous"));
         assert!(pid_or_program("/nowhere/ffmpeg").unwrap_err().ends_with("use `ffmpeg`"));
         assert!(pid_or_program("60,61").unwrap_err().contains("without commas"));
         assert!(["60", "ffmpeg*", "a,b"].iter().all(|text| pid_or_program(text).as_deref() == Ok(*text)));

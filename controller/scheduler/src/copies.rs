@@ -11,6 +11,8 @@ use crate::Scheduler;
 const LARGE_BYTES: u64 = 16 << 20;
 /// Shorter copies run side by side, and are never given up.
 const LONG: Duration = Duration::from_secs(2);
+/// A process that is here for longer does not wait for the measurement of its writes.
+const WRITES_WAIT_S: f64 = 30.0;
 /// A target is better by more than the rounding of its record.
 const BETTER: f64 = 1.001;
 
@@ -52,7 +54,11 @@ pub(crate) fn judge(scheduler: &Scheduler, candidate: &Candidate, action: &Move)
     }
     let Some(bytes_per_s) = bandwidths.to(action.target) else { return Verdict::Go };
     let (sample, writes, pid) = (scheduler.sample(), scheduler.measured.writes.borrow(), pid_of(scheduler, action.key));
-    let writes = sample.processes.iter().find(|process| Some(process.pid.cast_signed()) == pid).and_then(|process| writes.of(process));
+    let process = sample.processes.iter().find(|process| Some(process.pid.cast_signed()) == pid);
+    if candidate.resident_s < WRITES_WAIT_S && is_long(scheduler, candidate, action.target) && process.is_some_and(|it| writes.awaits(it)) {
+        return Verdict::Stay("its copy would take long, so its write rate is measured first".to_owned());
+    }
+    let writes = process.and_then(|process| writes.of(process));
     let cost_s = scheduler.costs.borrow().over_link(bytes_per_s).whole(candidate.memory_bytes, writes);
     if cost_s <= scheduler.params.cost_free_s || action.predicted_gain_s > scheduler.params.cost_factor * cost_s {
         return Verdict::Go;

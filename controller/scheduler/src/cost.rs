@@ -21,6 +21,8 @@ const PRIOR_WEIGHT: f64 = 0.25;
 const LINK_BYTES_PER_S: f64 = 1e8;
 /// Pre-copy converges (each round is shorter than the previous one) if the dirty rate is below this fraction of the link throughput.
 const CONVERGENCE_RATIO: f64 = 0.85;
+/// A measurement has seen the whole working set if it has seen each page written this often. Its two looks can show five times at most.
+const REWRITES: f64 = 3.0;
 /// Cost of one second of copying, in seconds of downtime.
 const COPY_WEIGHT: f64 = 0.1;
 /// Seconds of node work that are not charged: agents and CRIU need this much on a busy machine, and a process should not have to amortise it.
@@ -222,8 +224,11 @@ impl Costs {
     /// Downtime for memory that pre-copy cannot send in advance.
     fn residual_s(&self, writes: &Dynamics) -> f64 {
         let converges = writes.dirty_bytes_per_s < CONVERGENCE_RATIO * self.bytes_per_s();
+        // The measurement is brief. If the pages in it were mostly written once, the process is sweeping through more than these.
+        let is_sweeping = writes.dirty_bytes_per_s * writes.window_s < REWRITES * writes.written_bytes;
+        let written_bytes = if is_sweeping { writes.memory_bytes } else { writes.written_bytes };
         // With `MemoryMode::Images` all memory is sent during the downtime, and the fitted line already includes that.
-        if converges || self.memory_mode == MemoryMode::Images { 0.0 } else { writes.written_bytes / self.bytes_per_s() }
+        if converges || self.memory_mode == MemoryMode::Images { 0.0 } else { written_bytes / self.bytes_per_s() }
     }
 }
 
@@ -299,11 +304,14 @@ mod tests {
 
     #[test]
     fn dirty_rate_above_link_throughput_adds_downtime() {
-        let writes = |dirty_bytes_per_s| Dynamics { memory_bytes: 1e9, dirty_bytes_per_s, written_bytes: 4e8, window_s: 0.1, sampled: 512 };
+        let writes =
+            |dirty_bytes_per_s| Dynamics { memory_bytes: 1e9, dirty_bytes_per_s, written_bytes: 4e8, window_s: 20.0, sampled: 512 };
         let mut costs = Costs::slowed(MemoryMode::Patched, 1.0);
         let plain = costs.of(1 << 30, None);
         assert_eq!(costs.of(1 << 30, Some(&writes(8e7))), plain);
         assert!(near(costs.of(1 << 30, Some(&writes(9e7))), plain + 4.0));
+        let sweep = Dynamics { written_bytes: 8e6, window_s: 0.1, ..writes(8e7) };
+        assert!(near(costs.over_link(1e7).of(1 << 30, Some(&sweep)), plain + 100.0));
         // A faster link.
         let took = |link| Took { link_bytes_per_s: Some(link), ..downtime(plain) };
         (0..100).for_each(|_| costs.note(1 << 30, took(1e9)));

@@ -70,7 +70,10 @@ impl Gain {
             return format!("its move was to gain {predicted_s:.1} s, but it was away too briefly for a measurement");
         }
         let verb = if at_home_s < took_s { "lost" } else { "gained" };
-        format!("its move has {verb} {:.1} s in {took_s:.1} s away; a gain of {predicted_s:.1} s was predicted", (at_home_s - took_s).abs())
+        format!(
+            "its move has {verb} {:.1} s ({took_s:.1} s away for {at_home_s:.1} s at home); a gain of {predicted_s:.1} s was predicted",
+            (at_home_s - took_s).abs()
+        )
     }
 }
 
@@ -101,6 +104,6 @@ mod tests {
         for (work_s, at_home, s) in [(4.0, 3.0, 0), (4.0, 3.0, 1), (6.0, 3.0, 2), (8.0, 1.0, 4)] {
             gain.note(work_s, at_home, now + Duration::from_secs(s));
         }
-        assert_eq!(gain.in_words(), "its move has gained 3.5 s in 4.5 s away; a gain of 8.0 s was predicted");
+        assert_eq!(gain.in_words(), "its move has gained 3.5 s (4.5 s away for 8.0 s at home); a gain of 8.0 s was predicted");
     }
 }

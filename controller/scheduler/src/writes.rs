@@ -45,6 +45,11 @@ impl WriteRates {
         self.known(process)?.found.as_ref()
     }
 
+    /// Whether the first measurement of a process is still to come.
+    pub(crate) fn awaits(&self, process: &ProcessSample) -> bool {
+        self.known(process).is_none() && process.rss_bytes >= MIN_BYTES && measure::wants_a_cpu(process)
+    }
+
     fn known(&self, process: &ProcessSample) -> Option<&Measurement> {
         self.by_pid.get(&process.pid).filter(|known| known.start_time_ns == process.start_time_ns)
     }

@@ -11,6 +11,9 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
 
 fn parse_at(text: &str, now: &Zoned) -> Result<u64, String> {
     let text = text.trim();
+    if !text.contains(':') {
+        crate::values::refuse_grouped_digits(text)?;
+    }
     let zone = || now.time_zone().clone();
     // `2h`, `-2h` and `2 hours ago` all mean the past.
     let ago = || now.checked_sub(text.parse::<Span>().ok()?.abs()).ok();

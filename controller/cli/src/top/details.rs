@@ -29,9 +29,9 @@ pub(super) struct Tracker {
 
 impl Tracker {
     pub(super) fn complete(&mut self, snapshot: &mut Snapshot) {
-        // Like ps(1), the first snapshot shows the mean since the start, where that is known.
-        let own = snapshot.processes.iter().map(|row| (row.pid, Some(row.uid), row.cpu_s, (row.moves == 0).then_some(row.since_s)));
-        let guests = snapshot.guests.iter().filter_map(|row| Some((row.pid, None, cpu_s(row.pid)?, None)));
+        // Like ps(1), the first snapshot shows the mean since the start, or since a guest's arrival.
+        let own = snapshot.processes.iter().map(|row| (row.pid, Some(row.uid), row.cpu_s, age_s(row.pid)));
+        let guests = snapshot.guests.iter().filter_map(|row| Some((row.pid, None, cpu_s(row.pid)?, Some(row.since_s))));
         let (mut times, now) = (BTreeMap::new(), Instant::now());
         for (pid, uid, cpu_s, age_s) in own.chain(guests) {
             let since = |(at, times): &(Instant, BTreeMap<i32, f64>)| Some((cpu_s - times.get(&pid)?) / (now - *at).as_secs_f64());
@@ -50,6 +50,11 @@ impl Tracker {
 fn cpu_s(pid: i32) -> Option<f64> {
     let stat = Stat::read(pid).ok()?;
     Some((stat.user_ticks()? + stat.system_ticks()?) as f64 / TICKS_PER_S as f64)
+}
+
+fn age_s(pid: i32) -> Option<f64> {
+    let uptime = std::time::Duration::from(nix::time::ClockId::CLOCK_BOOTTIME.now().ok()?);
+    Some(uptime.as_secs_f64() - Stat::read(pid).ok()?.start_ticks()? as f64 / TICKS_PER_S as f64)
 }
 
 /// Each behind a space.

@@ -43,7 +43,7 @@ const HISTORY: usize = 500;
 const ONCE_EVENTS: usize = 10;
 const ONCE_LINES: usize = 5000;
 /// Width of `--once` in a file or pipe.
-const ONCE_WIDTH: u16 = 110;
+const ONCE_WIDTH: u16 = 140;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

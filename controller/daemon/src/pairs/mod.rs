@@ -148,7 +148,7 @@ async fn links(pairs: &Pairs, names: &std::collections::BTreeSet<String>) -> Opt
             ));
         }
     }
-    (!links.is_empty()).then(|| Check { what: "links".to_owned(), state: Health::Good, detail: links.join(", ") })
+    (!links.is_empty()).then(|| Check { what: "bandwidth".to_owned(), state: Health::Good, detail: links.join(", ") })
 }
 
 /// What can be said of those without a problem, and of those that were not looked at.
