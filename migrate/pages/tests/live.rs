@@ -115,6 +115,24 @@ fn scripted(kind: TrackKind, steps: &[&str]) {
     assert!(delivered.compare(victim.pid(), &arrived[0]) > 10_000, "{steps:?}");
 }
 
+/// CRIU makes such pages readable for a moment, while the freeze round runs.
+#[test]
+fn pages_that_lose_prot_read_during_the_dump_are_left_to_criu() {
+    let mut victim = Victim::start(&["script", "8"]);
+    assert_eq!(victim.line(), "ok");
+    let mut source = Source::start(&[victim.pid()], Options { track: Some(TrackKind::Content), ..Options::default() }).unwrap();
+    let mut way = Move::new(1, &OutletOptions::default(), 0);
+    let listed = |list: Final| list.processes[0].pages.iter().map(|run| run.range).collect::<RangeSet>();
+    let before = listed(source.freeze_round(&mut way.out).unwrap());
+    victim.say("close 90 200");
+    assert_eq!(victim.line(), "ok");
+    victim.stop();
+    let after = listed(source.after_dump(&mut way.out).unwrap());
+    let vmas = read_smaps(victim.pid()).unwrap();
+    let closed = vmas.iter().find(|vma| !vma.read && vma.range.pages() == 200).unwrap().range;
+    assert_eq!((before.outside(closed).count(), after.inside(closed).count()), (0, 0));
+}
+
 /// What was difficult.
 const SCRIPTS: [&[&str]; 9] = [
     // Whole page tables are freed.

@@ -275,18 +275,21 @@ impl Member {
         lost.iter().map(|range| range.pages()).sum()
     }
 
-    /// Pages of the stopped process that could not be read have no contents (guard pages, which older kernels do not tell from swapped ones), or this is an error.
+    /// Drops the pages of the stopped process that could not be read. That is an error unless they have no contents (guard pages, which older
+    /// kernels do not tell from swapped ones), or lack `PROT_READ`: CRIU dumps those itself, and a scan can see them while CRIU has made them readable.
     pub(super) fn drop_unreadable(&mut self, unreadable: &[Range]) -> Result<(), SourceError> {
         if unreadable.is_empty() {
             return Ok(());
         }
         let pagemap = Pagemap::open(self.pid).map_err(failed(self.pid, "opening its page map"))?;
+        let vmas = vma::read_maps(self.pid).map_err(failed(self.pid, "reading its mappings"))?;
+        let protected: RangeSet = vmas.iter().filter(|vma| vma.class() == Class::Unreadable).map(|vma| vma.range).collect();
         let mut present: RangeMap<Dest> = RangeMap::default();
         self.present.iter().for_each(|run| present.insert(run.range, run.dest));
         for range in unreadable {
             let mut there = false;
             pagemap.entries(*range, &mut |_, entry| there |= entry.present()).map_err(failed(self.pid, "reading its page map"))?;
-            if there {
+            if there && protected.outside(*range).next().is_some() {
                 return Err(failed(self.pid, "reading its memory")(io::ErrorKind::UnexpectedEof.into()));
             }
             present.remove(*range);
