@@ -7,6 +7,7 @@ use crate::job::{End, Job};
 use crate::processes;
 use crate::scenario::Scenario;
 use crate::steps::{self, Route};
+use crate::way_home::Program;
 
 const SCRIPT: &str = include_str!("homecoming.sh");
 
@@ -35,6 +36,32 @@ fn lab_a_process_that_cannot_be_rebuilt_is_a_guest_until_it_can() {
 #[test]
 fn lab_an_own_seccomp_filter_survives_a_hop_and_a_rebuild() {
     run("seccomp");
+}
+
+/// Python runs a handler only when the system call has failed with `EINTR`.
+const WAITER: &str = r#"
+import select, signal, threading
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(0))
+reader, _ = os.pipe()
+lock = threading.Lock()
+lock.acquire()
+print("waiting", flush=True)
+"#;
+
+#[test]
+fn lab_a_signal_during_a_rebuild_interrupts_a_wait() {
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot("r-signal", 2, false)).flatten() else { return };
+    crate::home_trees::separate(&bed);
+    let waits = ["signal.pause()", "time.sleep(999)", "os.read(reader, 1)", "select.select([reader], [], [])", "lock.acquire()"];
+    for (index, wait) in waits.into_iter().enumerate() {
+        let program = Program::start(&bed, &format!("waiter{index}"), &format!("{WAITER}{wait}\nsys.exit(1)"));
+        let pid = program.child.pid();
+        program.reaches("waiting");
+        bed.must_move(pid, "node2");
+        Route { source: 1, target: 0 }.move_with(&bed, pid, FailPoint::Received, || bed.signal(pid, "USR1")).0.unwrap();
+        program.succeeds();
+    }
+    bed.assert_nothing_left();
 }
 
 /// Runs `fault` at each point of a rebuild, and then `repair`. The process must survive from the point `safe` on, and never run twice.

@@ -1,6 +1,6 @@
 # Processes that come home. `scenario.sh` has the helpers.
 
-home() { mosixctl --json migrate "$1" home | grep '"rebuilt": true' >/dev/null; }
+home() { move "$1" home | grep '"rebuilt": true' >/dev/null; }
 
 # All that the kernel shows of a process, except for addresses and counters.
 portrait() {
@@ -21,7 +21,7 @@ ordinary() {
     await exits 1 grep -q 'State:.R' /proc/$pid/task/*/status
     portrait $pid >before
     for _ in $(seq "${1:-3}"); do
-        mosixctl migrate $pid node2
+        move $pid node2
         home $pid
         portrait $pid | diff -a before -
     done
@@ -68,7 +68,7 @@ seccomp() {
         $SIG{USR1} = sub { syscall 124, 0; exit $! }; print "set\n"; sleep 999'
     local pid=$!
     await test -s job.out
-    for node in node2 node3; do mosixctl migrate $pid $node; done
+    for node in node2 node3; do move $pid $node; done
     home $pid
     kill -USR1 $pid
     exits 33 wait $pid

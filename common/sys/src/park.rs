@@ -65,10 +65,13 @@ pub fn park(
 /// # Errors
 /// As [`park`].
 pub fn park_open(tid: i32, limit: Duration, record: impl FnOnce(Parked) -> io::Result<()> + Send) -> Result<(), VisitError> {
-    const ERESTARTSYS: u64 = -512_i64 as u64;
     let is_open = |call: u64| [libc::SYS_open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_creat].contains(&call.cast_signed());
     let work = |now: user_regs_struct| {
-        if now.rax == ERESTARTSYS && is_open(now.orig_rax) { send_to_pause(tid, now, record) } else { crate::waits::repeat(tid) }
+        if now.rax == crate::waits::ERESTARTSYS && is_open(now.orig_rax) {
+            send_to_pause(tid, now, record)
+        } else {
+            crate::waits::repeat(tid)
+        }
     };
     with_stopped(tid, limit, || (), work)
 }

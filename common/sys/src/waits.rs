@@ -16,6 +16,8 @@ use crate::visit::{CS_64, VisitError, as_tracer, failed, os, seize_others};
 const EINTR: u64 = -(libc::EINTR as i64) as u64;
 /// The kernel makes the call again, unless a handler is to run: then the program gets EINTR, as without us.
 pub(crate) const ERESTARTNOHAND: u64 = -514_i64 as u64;
+/// The same, but also after a handler with `SA_RESTART`.
+pub(crate) const ERESTARTSYS: u64 = -512_i64 as u64;
 const ERESTART_RESTARTBLOCK: u64 = -516_i64 as u64;
 
 /// Calls that have done nothing when they fail with EINTR, and that the kernel makes again after a signal whose function was set up with `SA_RESTART` (signal(7)).
@@ -78,6 +80,36 @@ pub fn can_be_repeated(call: i64, arguments: [u64; 4]) -> bool {
         libc::SYS_clock_nanosleep => goes_on(third, fourth),
         _ => RESTARTED.contains(&call) || ENDED.contains(&call),
     }
+}
+
+/// For a thread under ptrace that is about to enter a wait again: the registers with which the kernel repeats that call, unless a signal
+/// handler runs first. Otherwise the handler would run before the call, which would then wait as if no signal had come.
+#[must_use]
+pub fn interruptible(tid: i32, rewound: user_regs_struct) -> user_regs_struct {
+    const SYSCALL: [u8; 2] = [0x0f, 0x05];
+    // A read of a regular file waits only if the file is served, and never fails with EINTR at home.
+    let is_stream = || std::fs::metadata(format!("/proc/{tid}/fd/{}", rewound.rdi as i32)).is_ok_and(|it| !it.is_file() && !it.is_dir());
+    let result = match rewound.rax as i64 {
+        libc::SYS_read | libc::SYS_readv if is_stream() => ERESTARTSYS,
+        libc::SYS_futex if [libc::FUTEX_WAIT, libc::FUTEX_WAIT_BITSET].contains(&(rewound.rsi as i32 & libc::FUTEX_CMD_MASK)) => {
+            ERESTARTSYS
+        }
+        libc::SYS_wait4 | libc::SYS_waitid | libc::SYS_accept | libc::SYS_accept4 | libc::SYS_recvfrom | libc::SYS_recvmsg => ERESTARTSYS,
+        libc::SYS_pause | libc::SYS_select | libc::SYS_nanosleep | libc::SYS_clock_nanosleep | libc::SYS_poll | libc::SYS_epoll_wait => {
+            ERESTARTNOHAND
+        }
+        // Without a mask of their own. glibc's select(3) is the first.
+        libc::SYS_pselect6 if rewound.r9 == 0 => ERESTARTNOHAND,
+        libc::SYS_ppoll if rewound.r10 == 0 => ERESTARTNOHAND,
+        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 if rewound.r8 == 0 => ERESTARTNOHAND,
+        _ => return rewound,
+    };
+    // A call that has returned can have left such a number, too.
+    let mut next = [0; SYSCALL.len()];
+    if rewound.cs != CS_64 || sys::read_memory(tid, rewound.rip, &mut next).is_err() || next != SYSCALL {
+        return rewound;
+    }
+    user_regs_struct { orig_rax: rewound.rax, rax: result, rip: rewound.rip + SYSCALL.len() as u64, ..rewound }
 }
 
 /// Has the threads of a process that stands still make such calls again when it goes on, and complete those that are [partly done](crate::partial).

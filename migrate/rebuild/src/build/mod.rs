@@ -25,6 +25,8 @@ use crate::{Prepared, check};
 
 /// For each phase. The stubs need CPU time for their calls.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// After the point of no return, giving up on a starved or frozen stub could only lose the process.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Why a group was not rebuilt.
 #[derive(Debug)]
@@ -91,7 +93,7 @@ impl Prepared {
 
     fn commit(&self, lender: &mut Lender<'_>, sites: &mut Vec<Site<'_>>, zombies: &[(i32, End)]) -> Result<()> {
         for_living(sites, |site| {
-            site.threads().for_each(|thread| thread.reset(Instant::now() + TIMEOUT));
+            site.threads().for_each(|thread| thread.reset(Instant::now() + COMMIT_TIMEOUT));
             // From here on its children stay zombies.
             signals::reset_action(&mut site.leader, libc::SIGCHLD)?;
             site.table.install(&mut site.leader, &self.tree, site.process)
@@ -213,7 +215,7 @@ impl Site<'_> {
         signals::arm_timers(&mut self.leader, process)?;
         self.leader.call(syscall!(SYS_munmap, RESERVED.start, RESERVED.end - RESERVED.start))?;
         for (thread, core) in self.threads().zip(process.cores()) {
-            sys::set_registers(thread.tid(), registers::general(&core.cpu.registers)?)?;
+            registers::set_general(thread.tid(), &core.cpu.registers)?;
             sys::set_blocked(thread.tid(), if thread.tid() == pid { core.task.blocked } else { core.thread.blocked })?;
         }
         // SIGSTOP is the only signal that a held stub takes.

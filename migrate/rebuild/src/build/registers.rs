@@ -22,7 +22,7 @@ const PROTECTION_KEYS: u64 = 1 << 9;
 /// AVX, and the three of AVX-512.
 const COMPONENTS: [u32; 4] = [2, 5, 6, 7];
 
-/// `user_x86_regs_entry` has the fields in the kernel's order. CRIU has already rewound an interrupted system call.
+/// `user_x86_regs_entry` has the fields in the kernel's order.
 pub(super) fn general(mut message: &[u8]) -> Result<user_regs_struct> {
     let mut all = [0; 27];
     while !message.is_empty() {
@@ -31,13 +31,20 @@ pub(super) fn general(mut message: &[u8]) -> Result<user_regs_struct> {
             *register = value;
         }
     }
-    let [r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, _, rest @ ..] = all;
-    let ([rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs], orig_rax) = (rest, u64::MAX);
+    let [r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, orig_rax, rest @ ..] = all;
+    let [rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs] = rest;
     #[rustfmt::skip]
     let registers = user_regs_struct {
         r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, orig_rax, rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs,
     };
     Ok(registers)
+}
+
+/// Sets the general registers of a thread whose memory and descriptors are complete. CRIU has rewound the system call in which it was stopped.
+pub(super) fn set_general(tid: i32, message: &[u8]) -> Result<()> {
+    let saved = general(message)?;
+    let rewound = user_regs_struct { orig_rax: u64::MAX, ..saved };
+    Ok(sys::set_registers(tid, if saved.orig_rax == u64::MAX { rewound } else { mosix_sys::waits::interruptible(tid, rewound) })?)
 }
 
 /// Sets the floating-point and vector registers, which injected calls do not change.
