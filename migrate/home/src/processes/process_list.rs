@@ -28,6 +28,7 @@ use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
+use nix::time::ClockId;
 use nix::unistd::Pid;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -40,7 +41,7 @@ use crate::migration::MigrationEvent;
 
 /// Interval between scans of all processes.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// A scan of very many processes is slow: all shims of the node together spend at most 1/N of the time on scans.
+/// A scan of very many processes is slow: all shims of the node together spend at most 1/N of a CPU on scans.
 const SCAN_TIME_DIVISOR: u32 = 50;
 /// A process below this age may still call exec, so each scan reads it again.
 const YOUNG_AGE: Duration = Duration::from_secs(1);
@@ -93,10 +94,16 @@ impl Processes {
             return scan.found.clone();
         }
         let before = last.take().map(|scan| scan.found).unwrap_or_default();
-        let (begun, known) = (Instant::now(), before.clone());
-        let found = spawn_blocking(move || known.now()).await.ok().flatten().map_or(before, Arc::new);
+        let known = before.clone();
+        // CPU time, because one wait for a busy CPU would stop the reports for minutes.
+        let scanning = move || {
+            let begun = clock(ClockId::CLOCK_THREAD_CPUTIME_ID);
+            (known.now(), clock(ClockId::CLOCK_THREAD_CPUTIME_ID).saturating_sub(begun))
+        };
+        let (found, cost) = spawn_blocking(scanning).await.unwrap_or_default();
+        let found = found.map_or(before, Arc::new);
         let shims = u32::try_from(routes::shims(&sessions_dir(state_dir)).len()).unwrap_or(u32::MAX).max(1);
-        let pause = INTERVAL.max(begun.elapsed().saturating_mul(SCAN_TIME_DIVISOR.saturating_mul(shims)));
+        let pause = INTERVAL.max(cost.saturating_mul(SCAN_TIME_DIVISOR.saturating_mul(shims)));
         *last = Some(Scan { next: Instant::now() + pause, found: found.clone() });
         found
     }
@@ -193,7 +200,11 @@ pub(crate) fn is_cpu_bound(pid: i32) -> bool {
 }
 
 fn uptime() -> Duration {
-    nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
+    clock(ClockId::CLOCK_BOOTTIME)
+}
+
+fn clock(id: ClockId) -> Duration {
+    id.now().map_or(Duration::ZERO, Duration::from)
 }
 
 /// A group that is about to be held by a node.
