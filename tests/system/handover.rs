@@ -48,6 +48,16 @@ fn lab_a_job_keeps_a_temporary_directory_that_it_does_not_have_open() {
 }
 
 #[test]
+fn lab_a_job_that_shares_a_file_offset_is_not_parked() {
+    run("offset");
+}
+
+#[test]
+fn lab_a_parked_job_does_not_resume_in_the_directory_of_another_user() {
+    run("substituted");
+}
+
+#[test]
 fn lab_the_child_of_a_session_leader_keeps_its_terminal() {
     let Some(bed) = Bed::boot("leader", 2, false) else { return };
     for how in ["move", "handover"] {

@@ -115,6 +115,53 @@ temporary() {
     exits 7 wait $!
 }
 
+# The shell would write at its old offset, over the job's later output.
+offset() {
+    exec 7>out
+    "${user[@]}" perl -e "$counter" >&7 2>&1 7>&- &
+    grows out
+    refused 'shares its offset in .*out with bash' mosixctl park $!
+    exec 7>&-
+    mosixctl park $!
+    mosixctl resume $!
+    grows out
+    kill -USR1 $!
+    exits 7 wait $!
+    counted out
+}
+
+# While the job is parked, another user takes the name of its directory, and its own user links that to a hidden one.
+substituted() {
+    piped job bash -c 'cd $(mktemp -d); pwd; until [ -e end ]; do sleep 0.1; done; rm -r $PWD; exit 7'
+    await test -s job.out
+    local dir=$(cat job.out) first=$!
+    mosixctl park $first
+    rm -r "$dir"
+    "${stranger[@]}" mkdir -m 777 "$dir"
+    refused 'user 4243 has taken its name' mosixctl resume $first
+    rmdir "$dir"
+    mosixctl resume $first
+    touch "$dir/end"
+    exits 7 wait $first
+
+    local top=$(mktemp -d -p /var/tmp)
+    chmod 755 "$top"
+    mkdir -p "$top/work" "$top/hidden/open"
+    chmod 700 "$top/hidden"
+    piped linked env -C "$top/work" perl -e "$counter"
+    grows linked.out
+    mosixctl park $!
+    rmdir "$top/work"
+    ln -s hidden/open "$top/work"
+    refused 'hidden/open is not accessible' mosixctl resume $!
+    rm "$top/work"
+    mkdir "$top/work"
+    mosixctl resume $!
+    kill -USR1 $!
+    exits 7 wait $!
+    rm -r "$top"
+}
+
 terminal() {
     shown() { await grep -a -- "$1" screen; }
     mkfifo keys
@@ -143,7 +190,7 @@ terminal() {
 
 # As in tmux, the job leads the session of its terminal. Its child must keep that as /dev/tty.
 leader() {
-    local child='$SIG{USR1} = sub { open T, q(>/dev/tty) or die; print T qq(mine\n) }; print qq(ready\n); sleep'
+    local child='$SIG{USR1} = sub { open T, q(>/dev/tty) or die; print T qq(mine\n); exit }; print qq(ready\n); sleep 1 while 1'
     mkfifo keys
     exec 7<>keys
     env -C / script -qefc "exec ${user[*]} perl -e 'fork and wait and exit 7; $child'" /dev/null <keys >screen 7>&- &

@@ -187,6 +187,12 @@ pub fn innermost_pid(pid: i32) -> Option<i32> {
     list(field(&text(pid, "status").ok()?, "NSpid")?).next_back()
 }
 
+/// The cgroup v2 of a process, relative to the root of the hierarchy.
+#[must_use]
+pub fn cgroup(pid: impl Display) -> Option<String> {
+    text(pid, "cgroup").ok()?.lines().find_map(|line| line.strip_prefix("0::/")).map(str::to_owned)
+}
+
 /// The inode of an open file. Unlike stat(2) this asks no file system, which may have to ask others.
 #[must_use]
 pub fn inode_of(pid: i32, fd: i32) -> Option<u64> {

@@ -59,12 +59,21 @@ impl Archive {
         packed.map(|()| written).with_context(|| format!("cannot pack {}", self.path.display()))
     }
 
-    /// Adds the files that are missing.
-    pub(crate) fn unpack(&self, owner: Owner, from: &Path) -> Result<()> {
+    /// Whether it holds a directory, not a single file.
+    pub fn is_directory(&self) -> bool {
+        self.is_directory
+    }
+
+    /// Adds the files that are missing. If the machine `has_rebooted`, older files are replaced, too: they come from the archive of a job that
+    /// was saved earlier.
+    pub(crate) fn unpack(&self, owner: Owner, from: &Path, has_rebooted: bool) -> Result<()> {
         let unpack = || {
+            let found = fs::symlink_metadata(&self.path).ok().filter(|_| has_rebooted && !self.is_directory);
+            found.map_or(Ok(()), |found| expect_owner(found.uid(), owner.0))?;
+            let existing = if has_rebooted { "--keep-newer-files" } else { "--skip-old-files" };
             let dir = self.make_directories()?;
             let mut command = tar(owner, format!("/proc/self/fd/{}", dir.as_raw_fd()).as_ref());
-            command.args(["--extract", "--preserve-permissions", "--skip-old-files"]).stdin(File::open(from)?);
+            command.args(["--extract", "--preserve-permissions", "--warning=no-ignore-newer", existing]).stdin(File::open(from)?);
             finish(command)?;
             anyhow::Ok(rustix::fs::syncfs(dir)?)
         };
@@ -78,7 +87,11 @@ impl Archive {
             let is_new = mkdirat(&dir, name, Mode::empty())
                 .map(|()| true)
                 .or_else(|errno| if errno == Errno::EXIST { Ok(false) } else { Err(errno) })?;
+            let is_public = rustix::fs::fstat(&dir)?.st_mode & libc::S_IWOTH != 0;
             dir = openat(&dir, name, flags, Mode::empty())?;
+            if is_public {
+                expect_owner(rustix::fs::fstat(&dir)?.st_uid, *uid)?;
+            }
             // The owner of its parent may have put another directory in its place.
             if is_new && rustix::fs::fstat(&dir)?.st_mode & 0o777 == 0 {
                 std::os::unix::fs::fchown(&dir, Some(*uid), Some(*gid))?;
@@ -92,6 +105,12 @@ impl Archive {
     pub fn undo(&self, owner: Owner) {
         let _ = as_user("find", owner).arg(&self.path).args(["-xdev", "-mindepth", "1", "-delete"]).stderr(Stdio::null()).status();
     }
+}
+
+/// In a directory such as `/tmp`, any user can take a name that is free.
+fn expect_owner(found: u32, saved: u32) -> Result<()> {
+    ensure!([0, saved].contains(&found), "user {found} has taken its name: remove or rename that file or directory");
+    Ok(())
 }
 
 /// Fails unless a directory can be unpacked here without replacing anything.
@@ -123,4 +142,31 @@ pub fn finish(mut tar: Command) -> Result<()> {
     let output = tar.output().context("cannot run tar there")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("tar has failed"));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn after_a_reboot_the_newest_archive_of_a_shared_directory_wins() {
+        let (top, owner) = (tempfile::tempdir().unwrap(), (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw()));
+        let (dir, file) = (top.path().join("run"), top.path().join("run/log"));
+        fs::create_dir(&dir).unwrap();
+        let archive = Archive::of(&dir).unwrap();
+        for (text, time_s) in [("early", 1000), ("late", 2000)] {
+            fs::write(&file, text).unwrap();
+            File::open(&file).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)).unwrap();
+            archive.pack(owner, &top.path().join(text), 1 << 20).unwrap();
+        }
+        for (order, has_rebooted, kept) in
+            [(["early", "late"], true, "late"), (["late", "early"], true, "late"), (["early", "late"], false, "early")]
+        {
+            fs::remove_dir_all(&dir).unwrap();
+            order.iter().for_each(|name| archive.unpack(owner, &top.path().join(name), has_rebooted).unwrap());
+            assert_eq!(fs::read_to_string(&file).unwrap(), kept);
+        }
+    }
 }

@@ -14,6 +14,13 @@ use mosix_wire::format::clean;
 
 const READ: u32 = 4;
 const WRITE: u32 = 2;
+const SEARCH: u32 = 1;
+
+/// The links in `/proc` to these descriptors of a process, and to its mapped files.
+fn links(pid: i32, descriptors: &[u32]) -> impl Iterator<Item = PathBuf> {
+    let opened = descriptors.iter().map(move |number| PathBuf::from(format!("/proc/{pid}/fd/{number}")));
+    opened.chain(fs::read_dir(format!("/proc/{pid}/map_files")).into_iter().flatten().flatten().map(|link| link.path()))
+}
 
 /// What a user may do with files.
 #[derive(Debug)]
@@ -32,9 +39,21 @@ impl Rights {
 
     /// Fails if a process has a file that its user could not have opened. `descriptors` are those that it is to have: CRIU has others there until it runs.
     pub fn expect(&self, pid: i32, descriptors: &[u32]) -> Result<()> {
-        let opened = descriptors.iter().map(|number| PathBuf::from(format!("/proc/{pid}/fd/{number}")));
-        let mapped = fs::read_dir(format!("/proc/{pid}/map_files")).into_iter().flatten().flatten().map(|link| link.path());
-        if let Some(link) = opened.chain(mapped).find(|link| !self.allow_link(link)) {
+        self.refuse(links(pid, descriptors).find(|link| !self.allow_link(link)))
+    }
+
+    /// Fails if a symbolic link has led a process behind a directory that its user cannot search. It may keep the paths that it `had`.
+    pub(crate) fn expect_reachable(&self, pid: i32, descriptors: &[u32], had: impl Fn(&Path) -> bool) -> Result<()> {
+        let is_hidden = |link: &PathBuf| {
+            let (Ok(path), Ok(file)) = (fs::read_link(link), fs::metadata(link)) else { return false };
+            let dirs = path.ancestors().skip(usize::from(!file.is_dir())).filter_map(|dir| fs::metadata(dir).ok());
+            file.uid() != self.uid && path.is_absolute() && !had(&path) && dirs.into_iter().any(|dir| !self.allow(&dir, SEARCH))
+        };
+        self.refuse(links(pid, descriptors).chain([format!("/proc/{pid}/cwd").into()]).find(is_hidden))
+    }
+
+    fn refuse(&self, link: Option<PathBuf>) -> Result<()> {
+        if let Some(link) = link {
             let path = fs::read_link(&link).unwrap_or(link);
             bail!(
                 "{} is not accessible to user {}, who may have substituted it for another file",

@@ -53,15 +53,17 @@ impl Process {
         // Job control needs that. A command substitution has it, too, but leads no process group.
         let is_interactive =
             procfs::hex(&status, "SigIgn")? >> (libc::SIGTTOU - 1) & 1 == 1 && stat.pgid() == Some(pid) && !runs_command(pid);
-        let (name, cgroups) = (stat.name().to_owned(), procfs::text(pid, "cgroup").unwrap_or_default());
+        let (name, cgroup) = (stat.name().to_owned(), procfs::cgroup(pid).unwrap_or_default());
+        let is_server =
+            (is_ours(&name) || is_among(LAUNCHERS, &name)) && !is_script(&name, &procfs::text(pid, "cmdline").unwrap_or_default());
         Some(Self {
             ppid: stat.ppid()?,
             pgid: stat.pgid()?,
             sid: stat.session()?,
             uid: procfs::list(procfs::field(&status, "Uid")?).next()?,
             started: stat.start_ticks()?,
-            is_launcher: pid == 1 || is_ours(&name) || is_among(LAUNCHERS, &name) || is_interactive && is_among(SHELLS, &name),
-            unit: cgroups.lines().find_map(|line| line.strip_prefix("0::")?.rsplit('/').next()).unwrap_or_default().to_owned(),
+            is_launcher: pid == 1 || is_server || is_interactive && is_among(SHELLS, &name),
+            unit: cgroup.rsplit('/').next().unwrap_or_default().to_owned(),
             name,
             pipes,
         })
@@ -70,6 +72,12 @@ impl Process {
     fn feeds(&self, other: &Self) -> bool {
         !self.pipes[1].is_disjoint(&other.pipes[0])
     }
+}
+
+/// Whether a process has its `name` from a script, whose path follows the interpreter and one optional argument.
+fn is_script(name: &str, command_line: &str) -> bool {
+    let mut is_named = command_line.split_terminator('\0').map(|word| word.rsplit('/').next().is_some_and(|last| last.starts_with(name)));
+    is_named.next() == Some(false) && is_named.take(2).any(|it| it)
 }
 
 /// Whether a shell has a script or `-c COMMAND` as its last argument. tmux starts such shells with SIGTTOU ignored.
@@ -214,6 +222,12 @@ mod tests {
     fn a_job_is_a_whole_pipeline_with_its_scripts() {
         assert_eq!([20, 21, 22].map(|pid| table().job_of(pid).unwrap()), [[20, 21]; 3]);
         assert!(table().job_of(10).is_err() && table().job_of(41).is_err());
+    }
+
+    #[test]
+    fn a_script_with_the_name_of_a_launcher_is_none() {
+        assert!(is_script("mosix-test.sh", "/bin/sh\0./mosix-test.sh\0") && is_script("screen", "/usr/bin/perl\0-w\0/srv/screen\0"));
+        assert!(!is_script("screen", "screen\0-S\0screen\0") && !is_script("tmux: server", "tmux\0new\0"));
     }
 
     #[test]

@@ -15,11 +15,10 @@ pub fn with_orphans(pid: i32) -> Result<Vec<i32>, FactsError> {
     let parent = |pid: &i32| procfs::status(*pid).ok().map(|status| status.ppid);
     let is_init = |ancestor: &i32| *ancestor != 1 && procfs::innermost_pid(*ancestor) == Some(1);
     let Some(init) = std::iter::successors(parent(&pid), parent).take(MAX_DEPTH).find(is_init) else { return Ok(pids) };
-    let cgroup = |pid: i32| procfs::text(pid, "cgroup").ok()?.lines().find(|line| line.starts_with("0::")).map(str::to_owned);
-    let own = cgroup(pid);
+    let own = procfs::cgroup(pid);
     // Init has one thread.
     let children = procfs::children(init, init).unwrap_or_default();
-    for orphan in children.into_iter().filter(|child| *child != pid && own.is_some() && cgroup(*child) == own) {
+    for orphan in children.into_iter().filter(|child| *child != pid && own.is_some() && procfs::cgroup(*child) == own) {
         pids.extend(descendants(orphan).unwrap_or_default());
     }
     Ok(pids)

@@ -13,6 +13,7 @@ use mosix_sys::fail_point::FailPoint;
 use mosix_wire::format::bytes;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
+use tokio::sync::MutexGuard;
 
 use super::disk::Job;
 use super::peers::{self, Offer};
@@ -56,7 +57,8 @@ pub(crate) async fn receive(jobs: &Jobs, peer: &str, Offer { record, files }: Of
     let receiving = async {
         let _claim = jobs.claim(&record.name)?;
         let mut job = admit(jobs, record, &files).await?;
-        match take(jobs, &mut job, &files, stream).await {
+        let mut turn = None;
+        match take(jobs, &mut job, &files, stream, &mut turn).await {
             Ok(()) => jobs.note(&job.record.name, &format!("was handed over by {peer}")),
             Err(error) if *job.state() == State::Arriving => return drop_offer(&mut job).await.and(Err(error)),
             Err(error) => return Err(error),
@@ -90,7 +92,14 @@ async fn admit(jobs: &Jobs, record: Record, files: &[(String, u64)]) -> Result<J
     .await
 }
 
-async fn take(jobs: &Jobs, job: &mut Job, files: &[(String, u64)], stream: &mut UnixStream) -> Result<()> {
+/// `turn` gets the right to unpack directories, which the caller keeps until a failure is undone.
+async fn take<'a>(
+    jobs: &'a Jobs,
+    job: &mut Job,
+    files: &[(String, u64)],
+    stream: &mut UnixStream,
+    turn: &mut Option<MutexGuard<'a, ()>>,
+) -> Result<()> {
     peers::reply(stream, async { Ok(()) }).await?;
     for (name, size) in files {
         let mut file = tokio::fs::File::create(job.folder.0.join(name)).await?;
@@ -104,6 +113,9 @@ async fn take(jobs: &Jobs, job: &mut Job, files: &[(String, u64)], stream: &mut 
             Layout::load(&folder)
         })
         .await?;
+        if !layout.archives.is_empty() {
+            *turn = Some(jobs.unpacking.lock().await);
+        }
         check(jobs, layout.clone(), layout.archived()).await?;
         tokio::fs::write(job.folder.0.join(UNPACKED), "").await?;
         restore(jobs, job, false).await

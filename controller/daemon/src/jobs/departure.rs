@@ -93,10 +93,13 @@ impl Departure<'_> {
         let Job { folder, record } = self.job()?.clone();
         let Goal::Handover { to, take } = &self.goal else { bail!("job {} is parked already", record.name) };
         ensure!(take.is_empty() && record.taken.is_empty(), "a parked job cannot take directories along: resume it first");
-        let layout = blocking(&folder, |folder| Layout::load(&folder)).await?;
+        let (layout, time_ms) = blocking(&folder, |folder| Ok((Layout::load(&folder)?, Layout::time_ms(&folder)?))).await?;
+        if let Some(file) = layout.archives.iter().find(|archive| !archive.is_directory()) {
+            bail!("job {} uses {}, and only whole directories can be taken along", record.name, file.path.display());
+        }
         let target = handover::choose(self.jobs, to.as_deref(), &layout, &layout.archived()).await?;
         if !dry_run {
-            self.job()?.record.taken = layout.archived().into_iter().map(|dir| Taken { dir, time_ms: now_ms() }).collect();
+            self.job()?.record.taken = layout.archived().into_iter().map(|dir| Taken { dir, time_ms }).collect();
             self.commit(Some(&target), &[]).await?;
         }
         Ok(self.outcome(JobRow { uid: record.uid, command: record.command, ..JobRow::default() }, Some(target)))

@@ -7,7 +7,7 @@ use mosix_keeper::Place;
 use mosix_keeper::scope::{Table, command};
 use mosix_protocol::local::MoveError;
 use mosix_scheduler::{Migrator as _, moves};
-use mosix_sys::procfs::innermost_pid;
+use mosix_sys::procfs::{Stat, innermost_pid};
 
 use super::{Caller, Jobs, blocking};
 
@@ -74,6 +74,8 @@ impl Processes {
         loop {
             *self = Self::find(caller, self.anchor).await?;
             let Some(pid) = self.moved(jobs) else { return Ok(()) };
+            forget_ended(jobs);
+            jobs.gathered.borrow_mut().extend(start_of(pid).map(|start| (pid, start)));
             if jobs.shims.processes().get(&pid).is_none_or(|process| !process.moving) {
                 let why = match moves::migrate(&jobs.scheduler, pid, jobs.node.id(), moves::request(&jobs.scheduler, pid), None).await {
                     Ok(moved) if moved.rebuilt => continue,
@@ -86,6 +88,21 @@ impl Processes {
             tokio::time::sleep(PAUSE).await;
         }
     }
+}
+
+/// The processes that have stubs, or had them until they were to be saved.
+pub(super) fn have_moved(jobs: &Jobs) -> Vec<i32> {
+    forget_ended(jobs);
+    jobs.shims.processes().keys().copied().chain(jobs.gathered.borrow().iter().map(|(pid, _)| *pid)).collect()
+}
+
+fn forget_ended(jobs: &Jobs) {
+    jobs.gathered.borrow_mut().retain(|(pid, start)| start_of(*pid) == Some(*start));
+}
+
+/// From the kernel, not from the overlay of a stub.
+fn start_of(pid: i32) -> Option<u64> {
+    Stat::of_thread(pid, pid).ok()?.start_ticks()
 }
 
 /// Keeps balancing, and a second command, from a job.

@@ -66,9 +66,9 @@ pub(super) fn located(jobs: &Jobs, row: JobRow) -> JobRow {
     JobRow { home: jobs.node.config.name.clone(), node: jobs.node.name_of(node), ..row }
 }
 
-async fn named(jobs: &Jobs, caller: Caller) -> Result<Vec<JobRow>> {
+async fn named(jobs: &Jobs, caller: Caller, is_listed: impl Fn(&Job) -> bool) -> Result<Vec<JobRow>> {
     let mut rows = Vec::new();
-    for job in blocking(&jobs.disk, |disk| Ok(disk.all())).await?.iter().filter(|job| job.is_here() && caller.may_use(job.record.uid)) {
+    for job in blocking(&jobs.disk, |disk| Ok(disk.all())).await?.iter().filter(|job| is_listed(job) && caller.may_use(job.record.uid)) {
         rows.push(row(jobs, job).await?);
     }
     Ok(rows)
@@ -76,7 +76,7 @@ async fn named(jobs: &Jobs, caller: Caller) -> Result<Vec<JobRow>> {
 
 /// Jobs with a record, and groups that run on other nodes.
 pub(crate) async fn list(jobs: &Jobs, caller: Caller) -> Result<Answer> {
-    let mut rows = named(jobs, caller).await?;
+    let mut rows = named(jobs, caller, Job::is_here).await?;
     for (pid, process) in jobs.shims.processes().iter().filter(|(pid, it)| it.root == **pid && it.node != jobs.node.id()) {
         if caller.may_use(process.uid) && rows.iter().all(|row| row.pid != Some(*pid)) {
             rows.push(located(jobs, JobRow { uid: process.uid, command: process.comm.clone(), pid: Some(*pid), ..JobRow::default() }));
@@ -97,11 +97,11 @@ pub(crate) async fn survey(jobs: &Jobs, caller: Caller) -> Result<Answer> {
         };
         Ok(table.jobs(min_uid, &moved).iter().filter_map(row).collect::<Vec<_>>())
     };
-    let moved = jobs.shims.processes().keys().copied().collect();
+    let moved = super::gather::have_moved(jobs);
     let mut own: Vec<JobRow> = blocking(&moved, unnamed).await?.into_iter().map(|row| located(jobs, row)).collect();
-    own.extend(
-        named(jobs, caller).await?.into_iter().filter(|row| row.pid.is_some() || row.state == JobState::Moving && row.note.is_none()),
-    );
+    // An arriving job may have been accepted just before the node was closed.
+    let recorded = named(jobs, caller, |job| job.is_here() || *job.state() == State::Arriving).await?;
+    own.extend(recorded.into_iter().filter(|row| row.pid.is_some() || row.state == JobState::Moving && row.note.is_none()));
     let guests = jobs.shims.guests();
     let guests = guests.values().filter(|guest| guest.home != *home).map(|guest| JobRow {
         uid: guest.outer_pid.and_then(|pid| jobs.shims.owner(pid)).unwrap_or(0),

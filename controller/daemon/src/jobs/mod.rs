@@ -28,7 +28,7 @@ use anyhow::{Result, ensure};
 use disk::Disk;
 use mosix_protocol::local::MoveError;
 use mosix_scheduler::{Node, Scheduler};
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 
 use crate::checkpoints::Checkpoints;
 use crate::rules::Rules;
@@ -44,6 +44,10 @@ pub(crate) struct Jobs {
     disk: Disk,
     /// Only the holder of a job's [`Claim`] changes its record.
     busy: RefCell<BTreeSet<String>>,
+    /// PID and start time of the living processes that were brought home to be saved. They stay jobs for a drain, whoever owns them.
+    gathered: RefCell<BTreeSet<(i32, u64)>>,
+    /// Held by an offer that brings directories, because a failed one empties them.
+    unpacking: Mutex<()>,
     /// A claim has ended.
     changed: Notify,
     /// There may be work for [`upkeep`].
@@ -81,6 +85,8 @@ impl Jobs {
             checkpoints: checkpoints.clone(),
             disk: Disk::new(&scheduler.node.config),
             busy: RefCell::default(),
+            gathered: RefCell::default(),
+            unpacking: Mutex::default(),
             changed: Notify::new(),
             due: Notify::new(),
             has_opened: Cell::new(false),

@@ -28,8 +28,9 @@ pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layo
         "this CPU lacks features that the job may use: {}",
         site.features.lacks(layout.features)
     );
+    let has_rebooted = layout.boot != crate::store::kernel_boot();
     for (index, archive) in layout.archives.iter().enumerate() {
-        archive.unpack((layout.uid, layout.gid), &archive::file_in(&dir, index))?;
+        archive.unpack((layout.uid, layout.gid), &archive::file_in(&dir, index), has_rebooted)?;
     }
     layout.expect_as_saved(order.force)?;
     let (mut images, saved) = (Images::prepare(&dir, &manifest)?, &manifest.checkpoint);
@@ -41,7 +42,9 @@ pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layo
             tcsetpgrp(terminal, getpgid(Some(Pid::from_raw(saved.pid)))?)?;
         }
         for pid in &saved.processes {
-            rights.expect(*pid, &descriptors_of(&dir, *pid)?)?;
+            let descriptors = descriptors_of(&dir, *pid)?;
+            rights.expect(*pid, &descriptors)?;
+            rights.expect_reachable(*pid, &descriptors, |path| layout.uses(path))?;
             site.limits.iter().try_for_each(|cgroup| enter_or_gone(cgroup, *pid))?;
         }
         let restored = Group::at_home(Cpus::of(0)?).restore(&saved.processes, &dir)?;

@@ -126,7 +126,8 @@ impl Layout {
             let (found, _) = look(&file.path).with_context(|| format!("{name} is missing: put it back, or mount its file system"))?;
             // Taking a lock file often truncates it.
             let is_empty = found.len() == 0 && file.version.0 == 0;
-            if file.how >= Use::Contents && version(&found) != file.version && !is_empty && !may_differ {
+            let has_changed = if file.how >= Use::Contents { version(&found) != file.version } else { found.len() < file.version.0 };
+            if has_changed && found.is_file() && !is_empty && !may_differ {
                 bail!("{name} has changed since the job was saved. With `resume --force` the job continues at its old offset");
             }
             ensure!(file.how < Use::ReadLock || can_lock(&file.path, file.how == Use::WriteLock)?, "another process has locked {name}");
@@ -134,12 +135,17 @@ impl Layout {
         Ok(())
     }
 
-    /// What a reboot would delete: the user's directories in `/tmp` and the like that the job uses, and its other files there.
+    /// Whether the job had a file or directory at this path.
+    pub(crate) fn uses(&self, path: &Path) -> bool {
+        is_copy(path) || self.files.iter().any(|file| file.path == path && file.how != Use::Argument)
+    }
+
+    /// What a reboot would delete: the user's directories in `/tmp` or on a tmpfs that the job uses, and its other files there.
     pub(crate) fn volatile(&self) -> Vec<PathBuf> {
         let is_users = |path: &&Path| fs::metadata(path).is_ok_and(|found| found.uid() == self.uid);
         let highest = |file: &UsedFile| {
-            let base = VOLATILE.iter().find(|dir| file.path.starts_with(dir))?;
-            let below = file.path.ancestors().take_while(|path| *path != Path::new(base));
+            let base = VOLATILE.iter().map(Path::new).find(|dir| file.path.starts_with(dir)).or_else(|| memory_mount(file))?;
+            let below = file.path.ancestors().take_while(|path| *path != base);
             Some(below.filter(is_users).last().or(file.path.is_file().then_some(&file.path))?.to_owned())
         };
         let mut all: Vec<PathBuf> = self.files.iter().filter_map(highest).collect();
@@ -147,6 +153,13 @@ impl Layout {
         all.dedup_by(|inner, outer| inner.starts_with(outer));
         all
     }
+}
+
+/// The mount point of the tmpfs that has this file, unless that is the root of a diskless node.
+fn memory_mount(file: &UsedFile) -> Option<&Path> {
+    let is_tmpfs = rustix::fs::statfs(&file.path).is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC);
+    let is_inside = |dir: &&Path| is_tmpfs && fs::metadata(dir).is_ok_and(|found| found.dev() == file.id.0);
+    file.path.ancestors().take_while(is_inside).last().filter(|mount| mount.parent().is_some())
 }
 
 /// CRIU would wait for the lock.

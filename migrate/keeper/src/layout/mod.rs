@@ -23,6 +23,8 @@ use crate::store::{Folder, load};
 
 /// In the image directory.
 pub(crate) const FILE: &str = "layout.json";
+/// These have the descriptors of their command, and only wait for it.
+const WRAPPERS: [&str; 3] = ["sudo", "su", "runuser"];
 
 /// A job as it runs, or as it was saved.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -76,6 +78,12 @@ impl Layout {
     /// Of a saved job.
     pub fn load(folder: &Folder) -> Result<Self> {
         load(&folder.images().join(FILE))?.with_context(|| format!("{} is missing or incomplete", folder.images().display()))
+    }
+
+    /// When the archives of a saved job were complete.
+    pub fn time_ms(folder: &Folder) -> Result<u64> {
+        let written = std::fs::metadata(folder.images().join(FILE))?.modified()?;
+        Ok(written.duration_since(std::time::UNIX_EPOCH)?.as_millis().try_into()?)
     }
 
     /// Examines the job with these roots, which CRIU may hold.
@@ -149,7 +157,15 @@ fn stream_of(channel: &Channel, (pid, fd): (i32, &Fd), members: &BTreeSet<i32>, 
             ensure!(is_kept || rustix::io::ioctl_fionread(fd_of(pid, fd.fd)?)? == 0, "a process outside the job is sending it input");
             &[Stream::Stdin]
         }
-        ChannelKind::Served { stream: false, .. } if fd.links > 0 => return Ok(None),
+        ChannelKind::Served { stream: false, .. } if fd.links > 0 => {
+            // The job gets a description of its own, so the other process would continue at the old offset.
+            let names = others.iter().filter(|holder| holder.same_description).filter_map(|holder| Stat::read(holder.pid).ok());
+            let user = names.map(|stat| stat.name().to_owned()).find(|name| !WRAPPERS.contains(&name.as_str()));
+            if let Some(user) = user.filter(|_| fd.flags & libc::O_APPEND == 0) {
+                bail!("it shares its offset in {} with {user}, which is not part of the job", fd.link);
+            }
+            return Ok(None);
+        }
         ChannelKind::Served { stream: false, .. } if ![1, 2].contains(&fd.fd) => bail!("it shares the deleted file {}", fd.link),
         ChannelKind::Served { stream: true, .. } if !is_pipe => bail!("{} is a FIFO, whose other end cannot come along", fd.link),
         ChannelKind::PipeOut { .. } | ChannelKind::Served { .. } if fd.fd == 2 => &[Stream::Stderr, Stream::Stdout],

@@ -104,8 +104,7 @@ impl Order {
 /// The cgroup-v2 directory of a process.
 fn cgroup_of(site: &Site, pid: i32) -> Result<PathBuf> {
     let is_cgroup = |dir: &&Path| dir.join("cgroup.controllers").exists();
-    let (mount, all) = (site.cgroups[0].ancestors().filter(is_cgroup).last(), procfs::text(pid, "cgroup")?);
-    let path = mount.zip(all.lines().find_map(|line| line.strip_prefix("0::/")));
+    let path = site.cgroups[0].ancestors().filter(is_cgroup).last().zip(procfs::cgroup(pid));
     path.map(|(mount, path)| mount.join(path)).with_context(|| format!("process {pid} is in no cgroup v2"))
 }
 
@@ -179,6 +178,10 @@ fn save_streams(folder: &Folder, dir: &Path, layout: &Layout) -> Result<()> {
             }
             drop(writer);
             std::io::copy(&mut reader, &mut File::create(dir.join(INPUT))?)?;
+        } else if let Some(at) = end.fds.first().filter(|_| end.stream == Stream::Terminal && has_keeper) {
+            // The keeper's terminal ends with the keeper.
+            let unread = rustix::io::ioctl_fionread(mosix_sys::sys::fd_of(at.pid, at.fd)?)?;
+            ensure!(unread == 0, MoveError::transient("it has not read the input that was typed on its terminal"));
         } else if end.is_file() {
             // Its reader looks at it only when the job has ended, and may be gone by then.
             let (mut file, mut log, mut bytes) = (open()?, Log::open(folder)?, vec![0; output::RECORD_BYTES]);
