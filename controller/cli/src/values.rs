@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use jiff::{Span, SpanRelativeTo};
 
@@ -66,18 +66,17 @@ fn check_program(path: &str, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The names for a rule. A program that is given by its path also runs under those of its links, beside it and on `PATH`.
+/// The names for a rule. A program that is given by its path also runs under those of its links, beside it and on `PATH`. A link stands only for
+/// the names through which it leads: other links to busybox, ccache or snap are other programs.
 pub(crate) fn names_of(who: String) -> BTreeSet<String> {
     let Some(program) = std::fs::canonicalize(&who).ok().filter(|_| who.contains('/')) else { return [who].into() };
     let search = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&search).chain(program.parent().map(Path::to_owned));
     let entries = directories.flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
-    let links = entries.filter(|path| path.canonicalize().is_ok_and(|target| target == program));
-    links
-        .chain([who.into()])
-        .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
-        .filter(|name| name.parse::<i32>().is_err())
-        .collect()
+    let is_link = Path::new(&who).is_symlink();
+    let links = entries.filter(|path| !is_link && path.canonicalize().is_ok_and(|target| target == program));
+    let chain = std::iter::successors(Some(PathBuf::from(&who)), |path| Some(path.parent()?.join(path.read_link().ok()?)));
+    links.chain(chain).filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).filter(|name| name.parse::<i32>().is_err()).collect()
 }
 
 /// A PID, or the name or path of a program, in a rule.
@@ -138,6 +137,16 @@ mod tests {
         assert!(pid_or_program("/nowhere/ffmpeg").unwrap_err().ends_with("use `ffmpeg`"));
         assert!(pid_or_program("60,61").unwrap_err().contains("without commas"));
         assert!(["60", "ffmpeg*", "a,b"].iter().all(|text| pid_or_program(text).as_deref() == Ok(*text)));
+    }
+
+    #[test]
+    fn a_link_does_not_stand_for_other_links_to_its_program() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("box"), "").unwrap();
+        ["one", "other"].iter().for_each(|name| std::os::unix::fs::symlink("box", dir.path().join(name)).unwrap());
+        let names = |name| Vec::from_iter(names_of(dir.path().join(name).display().to_string()));
+        assert_eq!(names("one"), ["box", "one"]);
+        assert_eq!(names("box"), ["box", "one", "other"]);
     }
 
     #[test]

@@ -30,6 +30,8 @@ pub(crate) fn failed(scheduler: &Scheduler, key: u64, target: NodeId, error: &Mo
     } else if error.cause == Cause::Gone && scheduler.log.last_loss.get().is_none_or(|at| at.elapsed() >= RECENT_LOSS) {
         // The last sample still lists it. Its end says nothing about the target.
         pin(scheduler, ProcessRef::of(scheduler, key), error.why.clone());
+    } else if error.cause == Cause::Unprofitable {
+        pin(scheduler, ProcessRef::of(scheduler, key), error.why.clone());
     } else if !note_if_unfit(scheduler, key, target, error) {
         pin(scheduler, ProcessRef::of(scheduler, key), error.why.clone());
         scheduler.backoff.node_failures.borrow_mut().add(target, key, Instant::now());

@@ -57,8 +57,7 @@ pub async fn run(scheduler: Rc<Scheduler>) {
             && wanted
             && let Some(unmeasured) = decide_once(&scheduler)
         {
-            crate::bandwidth::measure(&scheduler, unmeasured).await;
-            scheduler.wake();
+            crate::bandwidth::measure_for_decision(&scheduler, unmeasured);
         }
     }
 }
@@ -347,9 +346,9 @@ fn awaits_ipc_measurement(scheduler: &Scheduler, tree: &Tree, age_s: f64) -> boo
         && !scheduler.measured.ipc.borrow().is_known(tree.busiest)
 }
 
-/// Whether copying the tree's memory would exceed the copy timeout.
+/// Whether copying the tree's memory would take too long for a move that is optional.
 fn is_too_large(scheduler: &Scheduler, tree: &Tree) -> bool {
-    scheduler.costs.borrow().copying_s(tree.rss_bytes) > scheduler.node.config.copy_timeout().as_secs_f64()
+    !scheduler.must_shed() && scheduler.costs.borrow().copying_s(tree.rss_bytes) > scheduler.node.config.copy_timeout().as_secs_f64()
 }
 
 /// Work that a tree has done on this node, per CPU that it can use.

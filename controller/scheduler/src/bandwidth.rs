@@ -1,6 +1,7 @@
 //! Bandwidth from this node to each other one. It is measured once while balancing is on, and again before a large process is sent.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use mosix_policy::{Balancing, NodeId};
@@ -49,6 +50,19 @@ pub async fn measure(scheduler: &Scheduler, node: NodeId) -> Option<f64> {
     all.0.insert(node, Measurement { bytes_per_s, at: Instant::now() });
     all.fastest().into_iter().for_each(|(_, bytes_per_s)| scheduler.costs.borrow_mut().set_fastest_link(bytes_per_s));
     measured
+}
+
+/// Measures the link to a node in the background, one at a time, and then wakes the balancer. Ushering must not wait for a silent node.
+pub(crate) fn measure_for_decision(scheduler: &Rc<Scheduler>, node: NodeId) {
+    if scheduler.peers.is_measuring.replace(true) {
+        return;
+    }
+    let scheduler = scheduler.clone();
+    tokio::task::spawn_local(async move {
+        measure(&scheduler, node).await;
+        scheduler.peers.is_measuring.set(false);
+        scheduler.wake();
+    });
 }
 
 /// One of `others` that should be measured now. A crowded node keeps its best link current, because a low figure prevents the moves that would correct it.

@@ -55,7 +55,8 @@ pub(crate) fn judge(scheduler: &Scheduler, candidate: &Candidate, action: &Move)
     let Some(bytes_per_s) = bandwidths.to(action.target) else { return Verdict::Go };
     let (sample, writes, pid) = (scheduler.sample(), scheduler.measured.writes.borrow(), pid_of(scheduler, action.key));
     let process = sample.processes.iter().find(|process| Some(process.pid.cast_signed()) == pid);
-    if candidate.resident_s < WRITES_WAIT_S && is_long(scheduler, candidate, action.target) && process.is_some_and(|it| writes.awaits(it)) {
+    let awaits_writes = |process| crate::writes::is_measured(scheduler, process) && writes.awaits(process);
+    if candidate.resident_s < WRITES_WAIT_S && is_long(scheduler, candidate, action.target) && process.is_some_and(awaits_writes) {
         return Verdict::Stay("its copy would take long, so its write rate is measured first".to_owned());
     }
     let writes = process.and_then(|process| writes.of(process));
@@ -101,10 +102,9 @@ impl Underway {
 /// Tells each long copy how much downtime it can afford by now.
 pub(crate) fn review(scheduler: &Scheduler) {
     let (mut copies, now) = (scheduler.copies.borrow_mut(), Instant::now());
-    // A process also has to leave a node that is being emptied, or is short of memory.
     copies.retain(|key, _| {
         let is_under_way = scheduler.is_leaving(*key) || scheduler.pending.borrow().contains(*key);
-        is_under_way && scheduler.stance() == mosix_policy::Stance::Open && scheduler.memory_trouble().is_none()
+        is_under_way && !scheduler.must_shed()
     });
     for (key, copy) in copies.iter_mut().filter(|(key, _)| scheduler.is_leaving(**key)) {
         let gain_s = copy.gain_s(time_per_work(&scheduler.figures().with_more(copy.cpus, 0), 0.0), now);

@@ -1,6 +1,7 @@
 //! The share of their CPUs that busy processes really get on this node. Quotas, stolen time and interrupts lower it.
 
 use std::collections::VecDeque;
+use std::path::Path;
 
 use mosix_probe::Sample;
 
@@ -23,7 +24,7 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// `cpus` is the node's number of CPUs. `is_confined` tells whether a process is limited to some of them, and so says nothing about the node.
+    /// `cpus` is the node's number of CPUs. `is_confined` tells whether a process has limits of its own, and so says nothing about the node.
     pub(crate) fn note(&mut self, sample: &Sample, cpus: u16, now_s: f64, is_confined: impl Fn(u32) -> bool) {
         let (wanted, got) = sample.processes.iter().fold((0.0, 0.0), |(wanted, got), it| (wanted + it.demand, got + it.cpu_rate));
         // The load includes processes that have ended, whose CPU time is unknown.
@@ -50,6 +51,19 @@ impl Delivery {
     }
 }
 
+/// Whether the affinity of a process, or a quota that guests do not have, keeps it from using all `cpus`.
+pub(crate) fn is_confined(config: &mosix_config::Config, pid: u32, cpus: u16) -> bool {
+    let has_quota = || Some(has_own_quota(&mosix_sys::procfs::cgroup(pid)?, &config.freezer_root().ok()?));
+    mosix_eligibility::facts::usable_cpus(pid.cast_signed()) < cpus.into() || has_quota() == Some(true)
+}
+
+/// `cgroup` is relative to the root of the hierarchy that contains the directory `guests`.
+fn has_own_quota(cgroup: &str, guests: &Path) -> bool {
+    let Some(root) = guests.ancestors().filter(|dir| dir.join("cgroup.controllers").exists()).last() else { return false };
+    let is_limited = |dir: &Path| std::fs::read_to_string(dir.join("cpu.max")).is_ok_and(|text| !text.starts_with("max"));
+    root.join(cgroup).ancestors().take_while(|dir| !guests.starts_with(dir)).any(is_limited)
+}
+
 #[cfg(test)]
 mod tests {
     use mosix_probe::ProcessSample;
@@ -64,6 +78,18 @@ mod tests {
             delivery.note(&Sample { processes, load: 4.0, ..Sample::default() }, 2, 0.0, |_| is_confined);
         }
         delivery
+    }
+
+    #[test]
+    fn the_quota_of_a_service_is_not_that_of_the_node() {
+        let root = tempfile::tempdir().unwrap();
+        for (dir, quota) in [("", "max"), ("node", "50000"), ("node/free", "max"), ("node/service", "20000"), ("node/service/a", "max")] {
+            std::fs::create_dir_all(root.path().join(dir)).unwrap();
+            std::fs::write(root.path().join(dir).join("cgroup.controllers"), "cpu").unwrap();
+            std::fs::write(root.path().join(dir).join("cpu.max"), format!("{quota} 100000\n")).unwrap();
+        }
+        let found = ["", "node/free", "node/service/a"].map(|cgroup| has_own_quota(cgroup, &root.path().join("node/mosix")));
+        assert_eq!(found, [false, false, true]);
     }
 
     #[test]

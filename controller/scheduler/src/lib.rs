@@ -194,6 +194,8 @@ struct Peers {
     /// Round-trip times to the members.
     trips: RefCell<RoundTrips>,
     bandwidths: RefCell<bandwidth::Bandwidths>,
+    /// A decision waits for the measurement of a bandwidth.
+    is_measuring: Cell<bool>,
 }
 
 /// Placement rules of users and of this node's owner.
@@ -289,6 +291,7 @@ impl Scheduler {
                 explorer: RefCell::default(),
                 trips: RefCell::default(),
                 bandwidths: RefCell::default(),
+                is_measuring: Cell::default(),
             },
             datagrams: Datagrams::default(),
             constraints: Constraints {

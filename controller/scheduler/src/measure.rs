@@ -112,7 +112,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     tracing::trace!(committed = ledger.committed(), incoming = ledger.incoming(), outgoing = ledger.outgoing(), "ledger");
     // A move takes CPU time that the sample does not list.
     if config.node.speed.is_none() && ledger.incoming() == 0 && ledger.outgoing() == 0 {
-        let is_confined = |pid: u32| mosix_eligibility::facts::usable_cpus(pid.cast_signed()) < scheduler.cpus().into();
+        let is_confined = |pid| crate::delivery::is_confined(config, pid, scheduler.cpus());
         scheduler.measured.delivery.borrow_mut().note(&sample, scheduler.cpus(), taken_at_s, is_confined);
     }
     drop(ledger);

@@ -55,6 +55,11 @@ impl Scheduler {
         self.usher.borrow().trouble.clone()
     }
 
+    /// Whether processes have to leave whatever that costs: the node is being emptied, or is short of memory.
+    pub(crate) fn must_shed(&self) -> bool {
+        self.stance() != mosix_policy::Stance::Open || self.usher.borrow().trouble.is_some()
+    }
+
     /// What all guests together may use: the owner's limit, or that of their cgroup.
     pub(crate) fn guest_limit_bytes(&self) -> u64 {
         self.constraints.guest_limits.get().memory_bytes.min(self.measured.memory.borrow().guest_limit_bytes())

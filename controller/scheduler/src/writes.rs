@@ -45,9 +45,9 @@ impl WriteRates {
         self.known(process)?.found.as_ref()
     }
 
-    /// Whether the first measurement of a process is still to come.
+    /// Whether a process has had no measurement yet.
     pub(crate) fn awaits(&self, process: &ProcessSample) -> bool {
-        self.known(process).is_none() && process.rss_bytes >= MIN_BYTES && measure::wants_a_cpu(process)
+        self.known(process).is_none()
     }
 
     fn known(&self, process: &ProcessSample) -> Option<&Measurement> {
@@ -71,9 +71,7 @@ impl WriteRates {
 pub async fn run(scheduler: Rc<Scheduler>) {
     loop {
         pace::sleep(INTERVAL).await;
-        // Without pre-copy the write rate is irrelevant: the process is frozen for the whole transfer.
-        let next = next(&scheduler).filter(|_| scheduler.memory_mode.get() != MemoryMode::Images);
-        if let Some((pid, start_time_ns)) = next {
+        if let Some((pid, start_time_ns)) = next(&scheduler) {
             measure_process(&scheduler, pid, start_time_ns).await;
         }
     }
@@ -84,13 +82,18 @@ fn next(scheduler: &Scheduler) -> Option<(u32, u64)> {
         return None;
     }
     let sample = scheduler.measured.sample.borrow();
-    let guests: Vec<u32> = scheduler.migrator.guests().values().filter_map(|guest| u32::try_from(guest.outer_pid?).ok()).collect();
-    let may_move = |process: &&ProcessSample| {
-        guests.contains(&process.pid) || !process.nested && !process.kernel_thread && process.uid >= scheduler.node.config.automatic.min_uid
-    };
-    let eligible = sample.processes.iter().filter(may_move);
-    let eligible = eligible.filter(|process| process.rss_bytes >= MIN_BYTES && measure::wants_a_cpu(process));
+    let eligible = sample.processes.iter().filter(|process| is_measured(scheduler, process));
     scheduler.measured.writes.borrow_mut().next(&sample.processes, eligible, Instant::now())
+}
+
+/// Whether the write rate of a process is measured in advance. Without pre-copy it is irrelevant: the process is frozen for the whole transfer.
+pub(crate) fn is_measured(scheduler: &Scheduler, process: &ProcessSample) -> bool {
+    let is_guest = || scheduler.migrator.guests().values().any(|guest| guest.outer_pid == Some(process.pid.cast_signed()));
+    let is_native = !process.nested && !process.kernel_thread && process.uid >= scheduler.node.config.automatic.min_uid;
+    scheduler.memory_mode.get() != MemoryMode::Images
+        && process.rss_bytes >= MIN_BYTES
+        && measure::wants_a_cpu(process)
+        && (is_native || is_guest())
 }
 
 async fn measure_process(scheduler: &Rc<Scheduler>, pid: u32, start_time_ns: u64) {

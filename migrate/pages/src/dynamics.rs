@@ -143,7 +143,9 @@ struct Changed {
 
 fn estimate(memory_bytes: f64, sampled: usize, changed: Changed, short_s: f64, window_s: f64) -> Dynamics {
     let bytes = |pages: usize| memory_bytes * pages as f64 / sampled.max(1) as f64;
-    let (pages, time_s) = if changed.soon >= LEAST_CHANGED { (changed.soon, short_s) } else { (changed.ever, window_s) };
+    // If most changes show at the second look already, the same few pages are written again and again.
+    let is_hot_set = 5 * changed.soon >= 3 * changed.ever;
+    let (pages, time_s) = if changed.soon >= LEAST_CHANGED || is_hot_set { (changed.soon, short_s) } else { (changed.ever, window_s) };
     Dynamics { memory_bytes, dirty_bytes_per_s: bytes(pages) / time_s.max(1e-3), written_bytes: bytes(changed.ever), window_s, sampled }
 }
 
@@ -228,6 +230,8 @@ mod tests {
         assert_eq!((found.dirty_bytes_per_s, found.written_bytes), (10_000.0, 400.0));
         let few = estimate(1000.0, 50, Changed { soon: 7, ever: 20 }, 0.02, 0.1);
         assert_eq!((few.dirty_bytes_per_s, few.written_bytes), (4000.0, 400.0));
+        let hot = estimate(1000.0, 50, Changed { soon: 2, ever: 2 }, 0.02, 0.1);
+        assert_eq!((hot.dirty_bytes_per_s, hot.written_bytes), (2000.0, 40.0));
         let nothing = estimate(0.0, 0, Changed { soon: 0, ever: 0 }, 0.0, 0.0);
         assert_eq!((nothing.dirty_bytes_per_s, nothing.written_bytes), (0.0, 0.0));
     }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
+use mosix_protocol::local::{Cause, MoveError};
 
 /// A limit ends by itself unless `mosixd` repeats it.
 const LIFETIME: Duration = Duration::from_secs(3);
@@ -24,14 +25,26 @@ impl DowntimeLimits {
     /// Fails if the copy of `pid` that `began` then cannot afford this downtime.
     pub(crate) fn check(&self, pid: i32, began: Instant, downtime_s: f64) -> Result<()> {
         let said = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&pid).copied();
-        match said.filter(|(_, at)| *at >= began && at.elapsed() < LIFETIME) {
-            Some((Duration::ZERO, _)) => bail!("the copy was given up, because the process now runs as fast where it is"),
+        let why = match said.filter(|(_, at)| *at >= began && at.elapsed() < LIFETIME) {
+            Some((Duration::ZERO, _)) => "the process now runs as fast where it is".to_owned(),
             Some((limit, _)) if downtime_s > limit.as_secs_f64() => {
-                bail!(
-                    "the copy was given up: the process writes so fast that it would stand still for {downtime_s:.1} s, which does not pay"
-                )
+                format!("the process writes so fast that it would stand still for {downtime_s:.1} s, which does not pay")
             }
-            _ => Ok(()),
-        }
+            _ => return Ok(()),
+        };
+        Err(MoveError::new(Cause::Unprofitable, format!("the copy was given up: {why}")).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_that_exceeds_its_limit_is_no_failure_of_the_target() {
+        let (limits, began) = (DowntimeLimits::default(), Instant::now());
+        limits.set(7, Duration::from_secs(1));
+        assert!(limits.check(7, began, 0.5).is_ok() && limits.check(8, began, 2.0).is_ok());
+        assert_eq!(crate::failure::classify(&limits.check(7, began, 2.0).unwrap_err()).cause, Cause::Unprofitable);
     }
 }

@@ -20,7 +20,7 @@ use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
 use mosix_files::trees::{nameless, reopened};
 use mosix_model::Urgency;
 use mosix_pages::precopy::{self, Goal, Reason, Step};
-use mosix_pages::source::Rewrites;
+use mosix_pages::source::{Rewrites, RoundFigures};
 use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
 use mosix_protocol::agent::{Carried, Placed};
 use mosix_protocol::local::MoveError;
@@ -173,14 +173,14 @@ struct Copying {
 
 impl Copying {
     /// `after_batch` is called whenever some pages have been sent.
-    fn round(&mut self, record: &mut Downtime, after_batch: &(dyn Fn() + Sync)) -> Result<(precopy::Round, Rewrites)> {
+    fn round(&mut self, record: &mut Downtime, after_batch: &(dyn Fn() + Sync)) -> Result<(RoundFigures, Rewrites)> {
         let watch = self.haste.watch(self.source.members().map(|(pid, _)| pid).collect());
         let (figures, rewrites) = self.source.watched_round(&mut self.outlet, &|| {
             after_batch();
             watch()
         })?;
         record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
-        Ok((figures.as_round(), rewrites))
+        Ok((figures, rewrites))
     }
 }
 
@@ -342,13 +342,14 @@ fn precopy_rounds(
     let mut rounds = Vec::new();
     record.frozen_because = loop {
         let round = copying.round(record, &|| afford(0.0).unwrap_or_else(|_| breaker.cut()));
-        let (round, rewrites) = afford(0.0).and(round)?;
+        let (figures, rewrites) = afford(0.0).and(round)?;
+        let round = figures.as_round();
         rounds.push(round);
         if copying.haste.urgency() == Urgency::Stop {
             break "the memory of its node is about to run out".to_owned();
         }
         if precopy::is_futile(goal, &round, rewrites) {
-            afford(round.duration.as_secs_f64() * rewrites.changed_bytes as f64 / round.bytes as f64)?;
+            afford(figures.send.as_secs_f64() * rewrites.changed_bytes as f64 / round.bytes as f64)?;
             copying.is_futile = true;
             break Reason::NotShrinking.to_string();
         }

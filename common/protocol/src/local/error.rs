@@ -66,6 +66,8 @@ pub enum Cause {
     Gone,
     /// The target cannot restore this process, and another try would fail in the same way.
     Unfit,
+    /// The copy was given up because it does not pay. The target is not at fault.
+    Unprofitable,
     /// Anything else.
     #[serde(other)]
     Failed,
@@ -80,6 +82,7 @@ impl Cause {
             Self::NoRoom => "no_room",
             Self::Gone => "gone",
             Self::Unfit => "unfit",
+            Self::Unprofitable => "unprofitable",
             Self::Failed => "failed",
         }
     }
@@ -152,7 +155,8 @@ mod tests {
     use super::*;
     use crate::peer::FromHolder;
 
-    const CAUSES: [Cause; 6] = [Cause::Refused, Cause::MissesFile, Cause::NoRoom, Cause::Gone, Cause::Unfit, Cause::Failed];
+    const CAUSES: [Cause; 7] =
+        [Cause::Refused, Cause::MissesFile, Cause::NoRoom, Cause::Gone, Cause::Unfit, Cause::Unprofitable, Cause::Failed];
 
     fn parts(error: MoveError) -> (String, Cause, bool) {
         (error.why, error.cause, error.is_transient)

@@ -77,6 +77,11 @@ impl Courtesy {
         Courtesy { pid, share, until, state: Mutex::new(state) }
     }
 
+    /// How long the sender has slept.
+    pub(super) fn rested(&self) -> Duration {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).rested
+    }
+
     /// To be called after some work; sleeps if the process is in want.
     pub(super) fn after(&self, work: Duration) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

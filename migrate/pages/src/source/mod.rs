@@ -131,7 +131,7 @@ pub struct RoundFigures {
     pub sent: Counters,
     /// Reading mappings and finding changes.
     pub scan: Duration,
-    /// Reading pages and sending them.
+    /// Reading pages and sending them, without the pauses in which the sender gave way.
     pub send: Duration,
     /// All of it.
     pub total: Duration,
@@ -335,7 +335,7 @@ impl Source {
         let sample = Mutex::new(if is_first { Sample::of(&work) } else { Sample::default() });
         let advance = |bytes| sample.lock().unwrap_or_else(PoisonError::into_inner).advance(bytes, &readers);
         advance(0);
-        let mut lost = Vec::new();
+        let (mut lost, mut rested) = (Vec::new(), Duration::ZERO);
         for (reader, jobs) in readers.iter().zip(&work) {
             let courtesy = gives_way.then(|| Courtesy::new(reader.pid, self.options.share, started + LONGEST));
             lost.push(out.send_and(reader, jobs, &|bytes, took| {
@@ -343,11 +343,14 @@ impl Source {
                 let is_urgent = is_urgent();
                 courtesy.iter().filter(|_| !is_urgent).for_each(|courtesy| courtesy.after(took));
             })?);
+            rested += courtesy.map(|courtesy| courtesy.rested()).unwrap_or_default();
         }
         figures.lost_pages += self.members.iter_mut().zip(lost).map(|(member, lost)| member.forget(&lost)).sum::<u64>();
         figures.changed_bytes += self.segments.send(out)?;
         self.mark(out)?;
-        Ok((self.close(figures, out, before, started)?, sample.into_inner().unwrap_or_else(PoisonError::into_inner).rewrites()))
+        let mut figures = self.close(figures, out, before, started)?;
+        figures.send = figures.send.saturating_sub(rested);
+        Ok((figures, sample.into_inner().unwrap_or_else(PoisonError::into_inner).rewrites()))
     }
 
     /// Does something to each process, given its parent if that moves along and it may inherit, and whether it is the first.
