@@ -258,6 +258,14 @@ impl Bed {
         migrate(self.cluster.socket(0).unwrap(), pid, target)
     }
 
+    /// As [`Self::migrate`], but asks again after each refusal that contains `passing`: the test's program races with the move.
+    pub(crate) fn migrate_despite(&self, pid: i32, target: &str, passing: &str) -> Result<Moved, String> {
+        eventually("the move is not refused for the same reason", || match self.migrate(pid, target) {
+            Err(why) if why.contains(passing) => Err(why),
+            result => Ok(result),
+        })
+    }
+
     /// As [`Self::migrate`]; a process that stays fails the test.
     pub(crate) fn must_move(&self, pid: i32, target: &str) -> Moved {
         self.migrate(pid, target).unwrap_or_else(|why| panic!("process {pid} did not move to {target}: {why}"))

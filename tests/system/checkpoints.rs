@@ -47,7 +47,7 @@ fn lab_a_saved_process_goes_on_from_where_it_was() {
         let (status, said) = bed.node(0).output(mosixctl(&["checkpoint", &pid], &last)).unwrap();
         assert!(status.success(), "at {target}: {said}");
         goes_on();
-        assert_eq!(bed.places("job").len(), 1, "one body, at {target}");
+        crate::trees::assert_all_on(&bed, "job", if target == "home" { "node1" } else { target }, 1);
     }
     let (_, said) = bed.node(0).output(mosixctl(&["inspect", "--json"], &last)).unwrap();
     let saved: Checkpoint = serde_json::from_str(&said).unwrap();

@@ -235,7 +235,7 @@ fn lab_what_a_guest_closes_is_closed_at_home() {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         other => Err(format!("a write gave {other:?}")),
     });
-    assert_eq!(bed.places("close"), ["node3"]);
+    crate::trees::assert_all_on(&bed, "close", "node3", 1);
     bed.must_move(child.pid(), "node2");
     bed.signal(child.pid(), "KILL");
     bed.assert_nothing_left();

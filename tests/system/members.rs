@@ -25,7 +25,11 @@ fn folder(bed: &Bed, node: usize) -> PathBuf {
 
 /// A cluster of three whose authority is moved to `node1`, as for one that was made by `cluster init`.
 fn boot(name: &str) -> Option<Bed> {
-    let bed = Bed::boot(name, 3, false)?;
+    boot_with(name, &[])
+}
+
+fn boot_with(name: &str, settings: &[&str]) -> Option<Bed> {
+    let bed = Bed::boot_with(name, 3, false, settings)?;
     let authority = folder(&bed, 0).with_file_name("authority");
     fs::copy(authority.join("ca.key"), folder(&bed, 0).join("ca.key")).unwrap();
     Some(bed)
@@ -68,7 +72,16 @@ fn wait_for_end(daemon: i32) {
 
 #[test]
 fn lab_a_node_leaves_and_no_job_ends() {
-    let Some(bed) = boot("leave") else { return };
+    leave_with_jobs("leave", true);
+}
+
+#[test]
+fn lab_a_node_that_has_left_keeps_the_shim_of_a_guest_at_home() {
+    leave_with_jobs("leave-guest", false);
+}
+
+fn leave_with_jobs(name: &str, rebuilds: bool) {
+    let Some(bed) = boot_with(name, if rebuilds { &[] } else { &[bed::NO_REBUILD] }) else { return };
     let (guest, other) = (Job::start(&bed, "guest"), Job::start(&bed, "other"));
     bed.must_move(guest.pid(), "node3");
     bed.must_move(other.pid(), "node2");
@@ -83,11 +96,15 @@ fn lab_a_node_leaves_and_no_job_ends() {
     for node in [0, 1] {
         wait_for_members(&bed, node, &["node1", "node2"]);
     }
-    // The guest went home or elsewhere; the process that was away is back, and runs on below the old daemon.
+    // The guest went home or elsewhere; the process that was away is back.
     assert_ne!(guest.settled(&bed).as_deref(), Some("node3"));
     assert_eq!(other.settled(&bed).as_deref(), Some("node2"));
-    assert_eq!(bed.places("own"), ["node3"]);
-    assert!(processes::state(daemon).is_some_and(|state| state != 'Z'));
+    if rebuilds {
+        wait_for_end(daemon);
+    } else {
+        assert!(processes::state(daemon).is_some_and(|state| state != 'Z'));
+    }
+    crate::trees::assert_all_on(&bed, "own", "node3", 1);
     fs::write(&stop, "").unwrap();
     assert_eq!(bed::status(&mut child).code(), Some(crate::counter::STATUS));
     crate::counter::assert_no_gap("own", &fs::read_to_string(&own).unwrap());

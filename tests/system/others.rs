@@ -85,7 +85,10 @@ const WATCHDOG: &str = "while :; do sleep 1234 & echo $! >\"$1.new\"; mv \"$1.ne
 #[test]
 fn lab_everyday_tools_deal_with_who_is_away() {
     let Some(bed) = Bed::boot("tools", 3, false) else { return };
-    let mut limited = bed.start(bed.program("limited", ["timeout", "4", "sleep", "1234"].map(Into::into).into()));
+    let mut limited = bed.start(bed.program("limited", ["timeout", "10", "sleep", "1234"].map(Into::into).into()));
+    for target in ["node2", "node3"] {
+        bed.must_move(limited.pid(), target);
+    }
     let file = bed.file("worker");
     let mut watchdog = bed.start(bed.script("watchdog", WATCHDOG, &[&file]));
     let worker = |but: i32| {
@@ -96,7 +99,6 @@ fn lab_everyday_tools_deal_with_who_is_away() {
     };
     let mut last = worker(0);
     for target in ["node2", "node3"] {
-        bed.must_move(limited.pid(), target);
         bed.must_move(watchdog.pid(), target);
         bed.signal(last, "TERM");
         last = worker(last);
@@ -112,7 +114,7 @@ fn lab_everyday_tools_deal_with_who_is_away() {
 
 #[test]
 fn lab_a_proxy_does_not_keep_a_program_busy() {
-    let Some(bed) = Bed::boot("txtbsy", 2, false) else { return };
+    let Some(bed) = Bed::boot_with("txtbsy", 2, false, &[bed::NO_REBUILD]) else { return };
     let user = ["setpriv", "--reuid", "1000", "--regid", "1000", "--clear-groups"];
     let [mut guest, mut other] = ["guest", "other"].map(|mark| Shell::start_by(&bed, mark, &user, "sh"));
     let pid = guest.ask_number("echo $$");

@@ -32,7 +32,7 @@ fn assert_it_counts(dir: &Path) {
 
 #[test]
 fn lab_a_job_started_away_goes_on_by_itself() {
-    let Some(bed) = Bed::boot("part", 3, false) else { return };
+    let Some(bed) = Bed::boot_with("part", 3, false, &[crate::bed::NO_REBUILD]) else { return };
     let dir = bed.file("part");
     fs::create_dir(&dir).unwrap();
     let mut shell = Shell::start(&bed, "part", "dash");

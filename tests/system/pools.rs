@@ -46,9 +46,7 @@ impl Program {
             for (worker, node) in self.workers.iter().zip(nodes.iter().cycle().skip(round)) {
                 if bed.place_of(*worker) != *node {
                     // A worker that is in the middle of sem_open(3) stays where it is.
-                    let moved = bed
-                        .migrate(*worker, node)
-                        .or_else(|why| if why.contains("cannot map") { bed.migrate(*worker, node) } else { Err(why) });
+                    let moved = bed.migrate_despite(*worker, node, "cannot map");
                     moved.unwrap_or_else(|why| panic!("{worker} to {node}: {why}\n{}", self.output()));
                 }
             }

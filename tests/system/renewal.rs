@@ -126,7 +126,7 @@ fn lab_a_daemon_is_replaced_and_no_process_notices() {
 /// One that has been away and come back is still the old shim's.
 #[test]
 fn lab_a_new_daemon_balances_what_an_old_shim_has() {
-    let Some(bed) = Bed::boot("heir", 2, false) else { return };
+    let Some(bed) = Bed::boot_with("heir", 2, false, &[crate::bed::NO_REBUILD]) else { return };
     let job = Job::start(&bed, "job");
     bed.must_move(job.pid(), "node2");
     bed.must_move(job.pid(), "home");

@@ -69,10 +69,7 @@ fn lab_a_redirection_during_a_hop_confuses_no_files() {
     user.reaches("ready");
     for node in ["node2", "node3"].repeat(4) {
         // A move may be refused if a descriptor changes while it is examined.
-        if let Err(why) = bed.migrate(user.child.pid(), node) {
-            assert!(why.contains("Stale file handle"), "{why}");
-            bed.must_move(user.child.pid(), node);
-        }
+        bed.migrate_despite(user.child.pid(), node, "Stale file handle").unwrap();
     }
     fs::write(job.join("moved"), "").unwrap();
     user.succeeds();

@@ -144,7 +144,10 @@ fn lab_children_outlive_the_root_of_their_tree() {
     eventually("the one that was started away goes on", || {
         if fs::read_to_string(&file).unwrap().contains("born away") { Ok(()) } else { Err("it wrote nothing".into()) }
     });
-    assert_eq!(bed.places("outlive").iter().filter(|place| *place == "node2").count(), 1);
+    eventually("only the busy child is left there", || match bed.places("outlive").iter().filter(|place| *place == "node2").count() {
+        1 => Ok(()),
+        count => Err(format!("there are {count}")),
+    });
     fs::write(go.with_extension("late"), "").unwrap();
     eventually("the last one ends", || match fs::read_to_string(&file).unwrap() {
         text if text == "root\nborn away\nlate\n" => Ok(()),

@@ -127,8 +127,8 @@ fn lab_a_limit_on_cpu_time_comes_to_its_end_however_often_one_moves() {
 #[test]
 fn lab_a_time_limit_comes_to_its_end_however_often_one_moves() {
     let Some(bed) = Bed::boot("limit", 3, false) else { return };
-    // poll(2) of nothing, for 2 s: longer than between two moves.
-    let argv = ["perl", "-e", "exit 3 if syscall(7, 0, 0, 2000) != 0"].map(Into::into).to_vec();
+    // poll(2) of nothing, for 6 s: longer than between two moves.
+    let argv = ["perl", "-e", "exit 3 if syscall(7, 0, 0, 6000) != 0"].map(Into::into).to_vec();
     let mut child = bed.start(bed.program("limit", argv));
     let begun = Instant::now();
     let mut moves = 0;
