@@ -32,8 +32,8 @@ futile() {
     moving() { mosixctl ps | grep moving; }
     await moving
     kill $rival
-    await recorded 'given up|moved'
-    recorded 'given up'
+    # Polling would be the next rival on a busy machine.
+    grep -m 1 -E 'given up|moved' <(mosixctl events --follow) | grep 'given up'
     mosixctl ps | grep -E "^ *$job .* node1 "
     intact $job
 }

@@ -80,16 +80,19 @@ pub fn failure(target: &str, why: String, refused: bool) -> MoveError {
 pub struct FirstError(Option<MoveError>);
 
 impl FirstError {
-    /// Keeps `error` if it is the first, and returns its text.
+    /// Keeps `error` if it is the first, and returns its text. A source that gives a copy up breaks its stream, which the destination may
+    /// report first, so that cause always counts.
     pub fn keep(&mut self, error: MoveError) -> String {
         let why = error.why.clone();
-        self.0.get_or_insert(error);
+        if self.0.is_none() || error.cause == Cause::Unprofitable {
+            self.0 = Some(error);
+        }
         why
     }
 
     /// Returns `reported`, with the cause of the kept error if it is that error. The failure may have had another reason, such as a timeout.
     pub fn take(&mut self, reported: MoveError) -> MoveError {
-        self.0.take().filter(|kept| kept.why == reported.why).unwrap_or(reported)
+        self.0.take().filter(|kept| kept.why == reported.why || kept.cause == Cause::Unprofitable).unwrap_or(reported)
     }
 }
 
@@ -101,6 +104,14 @@ mod tests {
     const XSAVE: &str = "FPU xsave area present, but host cpu doesn't support it";
     const SHORTAGE: &str = "Unable to map: Cannot allocate memory";
     const DANGLING: &str = "(criu/sk-unix.c:479): unix: Dangling connection 6278639";
+
+    #[test]
+    fn a_copy_that_was_given_up_explains_its_broken_stream() {
+        let mut first = FirstError::default();
+        let why = first.keep(MoveError::failed("the page stream broke"));
+        first.keep(MoveError::new(Cause::Unprofitable, "the copy was given up"));
+        assert_eq!(first.take(MoveError::failed(why)).cause, Cause::Unprofitable);
+    }
 
     fn decision(error: MoveError) -> (Cause, bool) {
         (error.cause, error.is_transient)

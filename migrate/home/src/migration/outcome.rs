@@ -89,7 +89,7 @@ impl DeputyTask {
             let events = self.events.clone();
             tokio::task::spawn_local(async move { events.send(Event::Migration(MigrationEvent::Ordered(order))).await });
         } else if !self.order().is_some_and(MoveOrder::is_checkpoint) {
-            self.record_failure(&why, is_refused);
+            self.record_failure(&error.why, is_refused);
         }
         if let Some(migration) = &mut self.migration {
             migration.stayed(error);
