@@ -50,8 +50,9 @@ pub(crate) struct SplitRequest {
 
 /// Moves a process out of a remote group, together with its descendants. The others stay where they are. `old` is the group's deputy.
 pub(crate) async fn split_and_move(home: &Rc<Home>, old: mpsc::Sender<Event>, wish: SplitRequest) -> Result<Moved, MoveError> {
-    let ended = || MoveError::gone("the process has just ended");
-    let asked = Instant::now();
+    let (pid, asked) = (wish.pid, Instant::now());
+    // A deputy also ends when its group has been rebuilt.
+    let ended = || crate::deputy_has_ended(pid);
     let (reply, answer) = oneshot::channel();
     old.send(Event::Split(SplitEvent::Prepare(wish.pid, reply))).await.map_err(|_| ended())?;
     let old_group = answer.await.map_err(|_| ended())??;

@@ -64,7 +64,7 @@ impl DeputyTask {
     /// Describes the group for the deputy of a process that is to be split off.
     fn describe_for_split(&self, pid: i32) -> Result<OldGroup, MoveError> {
         if !self.members.contains(pid) {
-            return Err(MoveError::failed("the process has just ended"));
+            return Err(if self.over { crate::deputy_has_ended(pid) } else { MoveError::failed("the process has just ended") });
         }
         if self.is_unsettled() {
             return Err(MoveError::transient("the process is being moved already; try again in a moment"));
