@@ -22,6 +22,8 @@ fn lab_who_becomes_another_program_while_moving_is_neither_lost_nor_doubled() {
     for target in ["node2", "node3", "home"].iter().cycle().take(60) {
         match bed.migrate(child.pid(), target) {
             Ok(_) => moves += 1,
+            // It has stayed twice since it was rebuilt there.
+            Err(why) if *target == "home" && why.ends_with("is at home") => assert_eq!(bed.place_of(child.pid()), "node1"),
             Err(why) => {
                 println!("{why}");
                 assert!(why.contains("runs on"), "{why}; its status: {:?}", child.wait_for(Some(bed::PATIENCE)));

@@ -118,6 +118,7 @@ temporary() {
 # The shell would write at its old offset, over the job's later output.
 offset() {
     exec 7>out
+    chown 4242 out
     "${user[@]}" perl -e "$counter" >&7 2>&1 7>&- &
     grows out
     refused 'shares its offset in .*out with bash' mosixctl park $!

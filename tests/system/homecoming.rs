@@ -50,7 +50,7 @@ print("waiting", flush=True)
 
 #[test]
 fn lab_a_signal_during_a_rebuild_interrupts_a_wait() {
-    let Some(bed) = steps::are_enabled().then(|| Bed::boot("r-signal", 2, false)).flatten() else { return };
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot("r-signal", 3, false)).flatten() else { return };
     crate::home_trees::separate(&bed);
     let waits = ["signal.pause()", "time.sleep(999)", "os.read(reader, 1)", "select.select([reader], [], [])", "lock.acquire()"];
     for (index, wait) in waits.into_iter().enumerate() {

@@ -425,7 +425,8 @@ fn lab_a_pipeline_of_parts_outlives_its_shell() {
     assert!(!bed::status(&mut shell.child).success());
     // Longer than what a killed process has for its last words.
     thread::sleep(Duration::from_secs(6));
-    assert_eq!(pids().len(), 2, "they live on");
+    // The writer has two bodies for a moment when it is rebuilt.
+    eventually("they live on", || if pids().len() == 2 { Ok(()) } else { Err(format!("{:?}", pids())) });
     fs::write(dir.join("stop"), "").unwrap();
     assert!(file_of(&dir, "done").parse::<u64>().unwrap() > 1000);
     bed.assert_nothing_left();

@@ -12,8 +12,9 @@ use mosix_wire::control::{MemoryMode, Reply, Request};
 use nix::sys::signal::Signal;
 use pvm_bench::cluster::find_criu;
 
-use crate::bed::{Bed, eventually};
+use crate::bed::{Bed, NO_REBUILD, eventually};
 use crate::processes;
+use crate::steps::{self, FailPoint, Route};
 use crate::victim::Victim;
 
 fn criu(name: &str) -> Option<PathBuf> {
@@ -44,13 +45,13 @@ const FAST: [&str; 2] = ["moving.track=write-protect", "moving.share=1.0"];
 
 #[test]
 fn lab_with_a_plain_criu_a_guest_hops_on_while_pages_are_missing() {
-    let Some(bed) = boot("plain", &[PLAIN; 3], &FAST) else { return };
+    let Some(bed) = boot("plain", &[PLAIN; 3], &[FAST[0], FAST[1], NO_REBUILD]) else { return };
     let victim = Victim::start(&bed, "hops", 256);
     let mut early = 0;
     // The next move is asked for at once: it has to wait for the rest of the memory.
     for target in ["node2", "node3", "node1", "node2", "node1"] {
         let moved = bed.must_move(victim.pid(), target);
-        early += u32::from(victim.resident(&bed).is_some_and(|part| part < 0.9));
+        early += u32::from(victim.least_resident(&bed).is_some_and(|part| part < 0.9));
         assert_eq!((moved.record.dumped, moved.record.restored, moved.patched), (MemoryMode::Plain, MemoryMode::Plain, false), "{moved:?}");
         victim.assert_right();
     }
@@ -117,19 +118,14 @@ impl Holder {
 
 #[test]
 fn lab_with_a_plain_criu_a_killed_holder_costs_no_process_before_the_commit() {
-    let Some(mut bed) = boot("plain-kill", &[PLAIN; 2], &FAST) else { return };
+    let Some(mut bed) = steps::are_enabled().then(|| boot("plain-kill", &[PLAIN; 2], &FAST)).flatten() else { return };
     for holder in [Holder::Init, Holder::Agent, Holder::Daemon] {
         let mut stayed = 0;
-        for delay_ms in (0..=240).step_by(30) {
+        for point in [FailPoint::Accepted, FailPoint::Copied, FailPoint::Dumped, FailPoint::Received, FailPoint::Restored] {
             let known = bed.commit_records().len();
-            let victim = Victim::start(&bed, &format!("{holder:?}-{delay_ms}"), 64);
-            let result = thread::scope(|scope| {
-                let moving = scope.spawn(|| bed.migrate(victim.pid(), "node2"));
-                thread::sleep(Duration::from_millis(delay_ms));
-                holder.kill(&bed, 1);
-                moving.join().unwrap()
-            });
-            println!("{holder:?} after {delay_ms} ms: {:?}", result.as_ref().map(|moved| moved.total_ms));
+            let victim = Victim::start(&bed, &format!("{holder:?}-{point:?}"), 64);
+            let (result, ()) = Route::AWAY.move_with(&bed, victim.pid(), point, || holder.kill(&bed, 1));
+            println!("{holder:?} at {point:?}: {result:?}");
             holder.mend(&mut bed, 1);
             match result {
                 Err(why) if why.contains("runs on") => {

@@ -177,9 +177,11 @@ fn lab_a_server_is_still_found_by_its_names() {
         let before = rounds();
         eventually(what, || if rounds() > before + 20 { Ok(()) } else { Err(format!("{} rounds", rounds())) });
     };
-    // What is judged before the first move must not change until the process stands still.
-    fs::write(dir.join("calm"), "").unwrap();
     for target in ["node2", "node3", "home", "node2", "node3", "node2"] {
+        // What is judged before a move from home must not change until the process stands still.
+        if bed.place_of(server.pid()) == "node1" {
+            fs::write(dir.join("calm"), "").unwrap();
+        }
         talk("they talk while it goes");
         eventually("it moves", || bed.migrate(server.pid(), target));
         // From now on those who come meanwhile wait, as for a busy server.

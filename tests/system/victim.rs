@@ -87,6 +87,15 @@ impl Victim {
     /// The part of its memory that is resident where it runs now.
     pub(crate) fn resident(&self, bed: &Bed) -> Option<f64> {
         let [pid] = bed.bodies(&self.mark)[..] else { return None };
+        self.resident_in(pid)
+    }
+
+    /// The same for a copy whose frozen original may still exist.
+    pub(crate) fn least_resident(&self, bed: &Bed) -> Option<f64> {
+        bed.bodies(&self.mark).into_iter().filter_map(|pid| self.resident_in(pid)).reduce(f64::min)
+    }
+
+    fn resident_in(&self, pid: i32) -> Option<f64> {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let kib: f64 = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix(" kB")?.parse().ok()?;
         Some(kib / 1024.0 / self.mib as f64)
