@@ -12,6 +12,8 @@ use crate::home_trees::separate;
 const PRELUDE: &str = r#"
 import fcntl, mmap, os, struct, sys, time
 os.chdir("/srv/job")
+# With PYTHONUNBUFFERED a line takes two writes, between which another process can write.
+sys.stdout.reconfigure(line_buffering=True, write_through=False)
 def step(name):
     print(name, flush=True)
     while not os.path.exists(name): time.sleep(0.01)
