@@ -121,9 +121,11 @@ pub struct Moving {
     pub precopy: bool,
     /// Target time for the last pages in the blackout.
     pub rest_ms: u64,
+    /// A process that would be frozen for longer resumes before all its memory has arrived (post-copy). 0: never.
+    pub max_freeze_ms: u64,
     /// Maximum number of rounds.
     pub rounds: usize,
-    /// Maximum amount of data sent, as a multiple of the memory size. It is 2 for a process that writes faster than it is copied.
+    /// Maximum amount of data sent, as a multiple of the memory size.
     pub factor: f64,
     /// Bandwidth limit for the pages of one move, in MiB/s; absent: unlimited.
     pub limit_mib_per_s: Option<u64>,
@@ -181,6 +183,7 @@ impl Default for Moving {
         Self {
             precopy: true,
             rest_ms: u64::try_from(goal.rest.as_millis()).unwrap_or(5),
+            max_freeze_ms: 200,
             rounds: goal.max_rounds,
             factor: goal.max_factor,
             limit_mib_per_s: None,

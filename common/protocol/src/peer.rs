@@ -17,6 +17,9 @@
 //!   the move is aborted. If it is lost later, the holder kills the guest, since a guest must not do anything that its home does not see.
 //! * *Body stream* (`Opening::Body`): the node that holds the body connects to the target. Only the source named in the offer may do so.
 //!   `mosix-transfer` describes the format. If the stream is lost, the move is aborted.
+//! * *Page streams* (`Opening::PostCopy`): before it freezes a fast writer, the source opens two more streams to the target, which answers each with a
+//!   `Result<(), String>`. Older nodes close them, and get all memory in the body stream. The target first asks home (`Opening::KnowsPostCopy`).
+//!   It then sends [`PageRequest`]s, gets one frame of `mosix_pages::wire` for each, and closes the streams when it needs no more.
 //! * *Tunnel* (`Opening::Tunnel`): if the group has sockets, home connects to the node that is to hold it. Network frames follow
 //!   ([`mosix_network`]). Home reconnects after a loss. The tunnel carries nothing while the group is frozen.
 //! * *Direct connection* (`Opening::Direct`): the holder of a guest connects to a third node, so that packets need not go through home. The
@@ -86,7 +89,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use advance::{AdvanceAnswer, AdvanceRequest};
-pub use beside::{ImageFrame, OnBridge, ProcessReply, Settings, SettingsNews, Trusted};
+pub use beside::{ImageFrame, OnBridge, PageRequest, ProcessReply, Settings, SettingsNews, Trusted};
 pub use group::{Crossing, FromHolder, Offer, Part, PartSignal, Process, Share, ToHolder};
 pub use opening::{AfterTrees, FileVersion, Inlet, Notice, Opening, PartOrder, TreeMark, Whom};
 
@@ -166,6 +169,7 @@ mod tests {
                 consume::<AdvanceRequest>(&body).await;
                 consume::<OnBridge>(&body).await;
                 consume::<ImageFrame>(&body).await;
+                consume::<PageRequest>(&body).await;
                 consume::<SettingsNews>(&body).await;
             });
         }

@@ -24,6 +24,7 @@ impl Subject {
         let group = match opening {
             Opening::Offer(_) | Opening::Trees(_) => return Some(Self::Offer),
             Opening::Body { stamp }
+            | Opening::PostCopy { stamp, .. }
             | Opening::Tunnel { stamp }
             | Opening::NeverRan { stamp }
             | Opening::Processes { stamp }
@@ -38,6 +39,7 @@ impl Subject {
             Opening::Settings { group }
             | Opening::OpenFiles { group, .. }
             | Opening::Kills { group }
+            | Opening::KnowsPostCopy { group }
             | Opening::OverdueRecall { group } => *group,
             Opening::Direct { to: Whom::Node { .. }, .. }
             | Opening::Record

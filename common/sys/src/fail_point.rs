@@ -32,10 +32,12 @@ pub enum FailPoint {
     Running,
     /// Home knows that the copy runs. The original still exists.
     Done,
+    /// The source of a post-copy has answered no request for the background yet.
+    Supplying,
 }
 
 impl FailPoint {
-    /// All points, in the order in which a move reaches them.
+    /// The points that every move reaches, in their order.
     pub const ALL: [Self; 10] = [
         Self::Offered,
         Self::Accepted,

@@ -44,7 +44,14 @@ pub enum Event {
         /// Length.
         length_bytes: u64,
     },
-    /// The contents are, or are going to be, dropped.
+    /// The range has been unmapped.
+    Unmapped {
+        /// First address.
+        start: u64,
+        /// First address behind it.
+        end: u64,
+    },
+    /// madvise(2): the contents are going to be dropped.
     Dropped {
         /// First address.
         start: u64,
@@ -109,10 +116,24 @@ pub fn trap_shared(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::R
 /// Whether the process has ended, or runs another program.
 #[must_use]
 pub fn has_ended(uffd: BorrowedFd<'_>) -> bool {
-    // `UFFDIO_CONTINUE` at an address that the kernel never chooses for a mapping: a living process makes it fail with another error.
-    let mut order = ZeroRequest { start: 0x10_0000, length_bytes: 4096, mode: 0, done: 0 };
+    // The kernel never chooses this address for a mapping.
+    probe(uffd, 0x10_0000) == Err(Errno::ESRCH)
+}
+
+/// Whether a page of anonymous memory is registered. `None`: the mappings have changed, and the event has not been read.
+#[must_use]
+pub fn is_registered(uffd: BorrowedFd<'_>, page: u64) -> Option<bool> {
+    match probe(uffd, page) {
+        Err(Errno::EAGAIN) => None,
+        result => Some(result == Err(Errno::EINVAL)),
+    }
+}
+
+/// `UFFDIO_CONTINUE` does nothing to anonymous memory, and its error tells the state.
+fn probe(uffd: BorrowedFd<'_>, page: u64) -> nix::Result<i32> {
+    let mut order = ZeroRequest { start: page, length_bytes: 4096, mode: 0, done: 0 };
     // SAFETY: the structure is the kernel's uffdio_continue; no memory of ours besides it is used.
-    (unsafe { request::map(uffd.as_raw_fd(), &raw mut order) }) == Err(Errno::ESRCH)
+    unsafe { request::map(uffd.as_raw_fd(), &raw mut order) }
 }
 
 /// Puts copies of `bytes` (whole pages) at `to`.
@@ -180,7 +201,8 @@ pub fn next_event(uffd: BorrowedFd<'_>) -> io::Result<Option<Event>> {
             Ok(Some(Event::Fork(unsafe { OwnedFd::from_raw_fd(number) })))
         }
         Some(0x14) => Ok(Some(Event::Moved { from: first, to: second, length_bytes: third })),
-        Some(0x15 | 0x16) => Ok(Some(Event::Dropped { start: first, end: second })),
+        Some(0x15) => Ok(Some(Event::Dropped { start: first, end: second })),
+        Some(0x16) => Ok(Some(Event::Unmapped { start: first, end: second })),
         kind => Err(io::Error::other(format!("an event of the unknown kind {kind:x?}"))),
     }
 }

@@ -36,7 +36,13 @@ impl BlockingStream {
     /// # Errors
     /// None at present.
     pub fn new(stream: Stream, patience: Duration) -> io::Result<Self> {
-        Ok(match stream {
+        stream.get_ref().0.yield_to_others();
+        Ok(Self::urgent(stream, patience))
+    }
+
+    /// The same for short messages that must not wait: its receive window is not limited.
+    pub fn urgent(stream: Stream, patience: Duration) -> Self {
+        match stream {
             Stream::Client(stream) => {
                 let (transport, connection) = stream.into_inner();
                 let stream = StreamOwned::new(connection, transport.into_blocking(patience));
@@ -47,7 +53,7 @@ impl BlockingStream {
                 let stream = StreamOwned::new(connection, transport.into_blocking(patience));
                 Self { owner: stream.sock.owner.clone(), tls: Side::Server(Box::new(stream)) }
             }
-        })
+        }
     }
 
     /// The means to end it from elsewhere.

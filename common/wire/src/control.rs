@@ -373,7 +373,7 @@ pub struct Moved {
     pub from: String,
     /// Node it runs on now.
     pub to: String,
-    /// From the request until it ran at the target, ms.
+    /// From the request until it ran at the target with all its memory, ms.
     pub total_ms: f64,
     /// Time in which it ran nowhere, ms.
     pub freeze_ms: f64,
@@ -389,6 +389,22 @@ pub struct Moved {
     /// Why it is a guest of its own home, and not an ordinary process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_rebuilt: Option<String>,
+    /// Set if it resumed before all its memory had arrived. `total_ms` and `sent_bytes` include this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub postcopy: Option<PostCopy>,
+}
+
+/// The part of a move in which the process runs at the destination, and fetches the rest of its memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct PostCopy {
+    /// Bytes of pages on the wire.
+    pub bytes: u64,
+    /// Duration, ms.
+    pub ms: f64,
+    /// Page faults that the pager has served.
+    pub faults: u64,
+    /// The longest time that one of them took, ms.
+    pub longest_fault_ms: f64,
 }
 
 /// Where the time of a move went. Times in ms; those of the blackout count from the moment when the process was stopped.

@@ -108,7 +108,18 @@ pub(crate) fn moved(moved: &Moved) -> String {
         milliseconds(moved.freeze_ms),
         bytes(moved.sent_bytes),
         downtime(&moved.record)
+            + &moved.postcopy.as_ref().map(postcopy).unwrap_or_default()
             + &moved.not_rebuilt.as_ref().map(|why| format!("  it is a guest at home: {}\n", clean(why))).unwrap_or_default()
+    )
+}
+
+fn postcopy(postcopy: &mosix_wire::control::PostCopy) -> String {
+    format!(
+        "  post-copy: {} fetched in {} while it ran; {} page faults, the longest took {}\n",
+        bytes(postcopy.bytes),
+        milliseconds(postcopy.ms),
+        postcopy.faults,
+        milliseconds(postcopy.longest_fault_ms)
     )
 }
 
@@ -287,6 +298,7 @@ ws3   unknown      -     -     -        -          -       -     -      -
                 patched: false,
                 rebuilt: false,
                 not_rebuilt: None,
+                postcopy: None,
                 record,
             })
         };

@@ -92,6 +92,7 @@ fn status() -> Status {
 fn moved() -> Moved {
     Moved {
         rebuilt: false,
+        postcopy: None,
         not_rebuilt: None,
         pid: 77,
         from: "ws1".into(),

@@ -8,7 +8,7 @@ use mosix_config::{Measuring, Watch};
 use mosix_eligibility::judging::is_ours;
 use mosix_policy::{Balancing, NodeId, Stance};
 use mosix_probe::{Comm, Ended, IpcMode, Probe, ProcessSample, Sample, State};
-use mosix_protocol::local::Guest;
+use mosix_protocol::local::{Guest, PostCopyEnd};
 
 use super::Scheduler;
 use super::fairness::InitialAccount;
@@ -92,8 +92,11 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     let ended = sample.ended.iter().filter(|process| !is_ours(&process.comm)).fold(0.0, |load, process| load + process.demand);
     sample.load = sample.processes.iter().fold(ended, |load, process| load + process.demand);
     let running = running(scheduler, &sample);
-    let used_bytes = sample.memory_total_bytes.saturating_sub(sample.memory_available_bytes).saturating_sub(arriving_bytes);
-    scheduler.measured.memory.borrow_mut().update(&sample.processes, used_bytes, taken_at_s);
+    let fetching = fetching(scheduler, &sample);
+    let used_bytes = sample.memory_total_bytes.saturating_sub(sample.memory_available_bytes);
+    let used_bytes = used_bytes.saturating_sub(arriving_bytes + fetching.values().sum::<u64>());
+    let complete = sample.processes.iter().filter(|process| !fetching.contains_key(&process.pid));
+    scheduler.measured.memory.borrow_mut().update(complete, used_bytes, taken_at_s);
     let mut ledger = scheduler.ledger.borrow_mut();
     tracing::trace!(running, load = sample.load, processes = ?sample.processes.iter().filter(|p| p.demand > 0.01).map(|p| (p.pid, p.state, p.demand)).collect::<Vec<_>>(), "sample");
     let long_s = LONG_LIVED_PERIODS * scheduler.params.period_s;
@@ -256,6 +259,20 @@ fn initial_account(guest: &Guest, now_s: f64) -> Option<(u32, InitialAccount)> {
 fn arriving_bytes(sample: &Sample, uncommitted_copies: &BTreeSet<u32>) -> u64 {
     let arriving = |process: &&ProcessSample| &*process.comm == "criu" || uncommitted_copies.contains(&process.pid);
     sample.processes.iter().filter(arriving).map(|process| process.rss_bytes).sum()
+}
+
+/// The resident memory of guests' processes that are in a post-copy, by PID. Their reservations cover it, and its increase is no growth.
+fn fetching(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<u32, u64> {
+    let guests = scheduler.migrator.guests();
+    let firsts: Vec<i32> =
+        guests.values().filter(|guest| guest.postcopy == Some(PostCopyEnd::Fetching)).filter_map(|guest| guest.outer_pid).collect();
+    if firsts.is_empty() {
+        return BTreeMap::new();
+    }
+    let family = Family::new(&sample.processes);
+    let agents: Vec<u32> = firsts.iter().filter_map(|pid| Some(family.get(pid.unsigned_abs())?.ppid)).collect();
+    let is_fetching = |process: &&ProcessSample| family.agent(process).is_some_and(|agent| agents.contains(&agent));
+    sample.processes.iter().filter(is_fetching).map(|process| (process.pid, process.rss_bytes)).collect()
 }
 
 /// Restored copies that wait for home's commit. Their reservations already count them, and they may never run. Counting them twice would make the node look

@@ -67,12 +67,12 @@ impl Memory {
     }
 
     /// Takes a sample. `used_bytes` is without what arrives for guests that do not run yet.
-    pub(crate) fn update(&mut self, processes: &[ProcessSample], used_bytes: u64, now_s: f64) {
+    pub(crate) fn update<'a>(&mut self, processes: impl IntoIterator<Item = &'a ProcessSample>, used_bytes: u64, now_s: f64) {
         let (before_s, used_before) = self.last.replace((now_s, used_bytes)).unwrap_or((now_s, used_bytes));
         let grown = |growth: Growth, before: u64, now: u64| growth.after(now as f64 - before as f64, now_s - before_s);
         self.growth = grown(self.growth, used_before, used_bytes);
         // The waiting CRIU of a guest holds its pages.
-        let entries = processes.iter().filter(|process| &*process.comm != "criu").map(|process| {
+        let entries = processes.into_iter().filter(|process| &*process.comm != "criu").map(|process| {
             let before = self.processes.get(&process.pid).filter(|(started_ns, ..)| *started_ns == process.start_time_ns);
             let growth = before.map(|(_, bytes, growth)| grown(*growth, *bytes, size_of(process))).unwrap_or_default();
             (process.pid, (process.start_time_ns, size_of(process), growth))

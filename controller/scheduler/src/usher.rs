@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use mosix_policy::{Balancing, Growth, Pool, Shortage, Urgency, relieve};
 use mosix_probe::{ProcessSample, Sample};
+use mosix_protocol::local::PostCopyEnd;
 use mosix_sys::pause::Pause;
 use mosix_wire::format::bytes;
 
@@ -115,6 +116,11 @@ fn is_foreign(scheduler: &Scheduler, group: u64) -> bool {
     scheduler.migrator.guests().get(&group).is_some_and(|guest| guest.home != scheduler.node.identity.name())
 }
 
+/// A guest has left by post-copy, and its memory is not free yet.
+fn is_supplying(scheduler: &Scheduler) -> bool {
+    scheduler.migrator.guests().values().any(|guest| matches!(guest.postcopy, Some(PostCopyEnd::Supplying { .. })))
+}
+
 fn is_moving(scheduler: &Scheduler, key: u64) -> bool {
     scheduler.is_leaving(key) || scheduler.pending.borrow().contains(key)
 }
@@ -197,6 +203,7 @@ pub(crate) fn decide_once(scheduler: &Rc<Scheduler>) -> bool {
     let Usher { urgencies, departed, .. } = *scheduler.usher.borrow();
     if urgencies == [Urgency::None; 2]
         || departed.is_some()
+        || is_supplying(scheduler)
         || !scheduler.node.config.policy.usher
         || scheduler.balancing() == Balancing::Observe
     {

@@ -5,6 +5,8 @@ use super::{MigrationId, ProtocolError, Record, unexpected};
 /// Number of aborts sent before the link is closed instead: the process should not stay frozen because a node does not answer.
 const ABORT_TRIES: u32 = 3;
 
+const DESTINATION_DIED: &str = "the destination died after the commit";
+
 /// Input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
@@ -41,7 +43,7 @@ pub enum Event {
         /// Reason.
         why: String,
     },
-    /// Destination: the copy runs. The first frame on any channel means the same.
+    /// Destination: the copy runs, and has all its pages.
     Done,
     /// Destination: it could not make the copy, and holds nothing.
     Failed {
@@ -69,6 +71,13 @@ pub enum Event {
     Released,
     /// Source: the process has ended (killed while frozen, or its node died).
     ProcessGone,
+    /// Destination: the copy runs, and still fetches pages from the source.
+    Resumed,
+    /// Destination: the copy may have run, could not get its pages, and is killed.
+    Lost {
+        /// Reason.
+        why: String,
+    },
 }
 
 /// Action for the driver, to be executed in the order given.
@@ -96,7 +105,8 @@ pub enum Action {
     CloseLink,
     /// Have the source cancel the dump and thaw the body; report [`Event::Thawed`].
     Thaw,
-    /// Have the source release the frozen body (it becomes the deputy, or is killed); report [`Event::Released`].
+    /// Have the source release the frozen body (it becomes the deputy, or is killed); report [`Event::Released`]. It keeps the pages if
+    /// [`Coordinator::lacks_pages`].
     ReleaseSource,
     /// The group is lost: have the source kill the frozen body; report [`Event::ProcessGone`].
     DiscardSource,
@@ -104,6 +114,8 @@ pub enum Action {
     KillGuest,
     /// Report the outcome to the requester.
     Report(Report),
+    /// Have the source free the pages that it has kept beyond its release.
+    FreePages,
 }
 
 /// Outcome of a move.
@@ -125,6 +137,8 @@ pub enum Report {
     },
     /// The process ended during the move.
     Ended,
+    /// Follows [`Self::Moved`] at a post-copy: the group does not depend on the source any more.
+    Filled,
 }
 
 /// State of a move, see the module documentation.
@@ -145,6 +159,18 @@ pub enum State {
     Discarding,
     Lost,
     Ended,
+    Filling,
+}
+
+/// Where the pages of a running copy are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pages {
+    /// They all arrived before home knew that it runs.
+    Sent,
+    /// Some are only at the source.
+    Lacking,
+    /// The last one has arrived since.
+    Fetched,
 }
 
 /// State machine at home, one for each group that has ever moved.
@@ -162,13 +188,24 @@ pub struct Coordinator {
     /// The process at the source is gone.
     gone: bool,
     tries: u32,
+    pages: Pages,
 }
 
 impl Coordinator {
     /// For a group that is not moving. `epoch` is the latest one used, 0 for none.
     #[must_use]
     pub fn new(group: u64, epoch: u32) -> Self {
-        Self { group, epoch, state: State::Running, why: String::new(), acked: false, must_log: false, gone: false, tries: 0 }
+        Self {
+            group,
+            epoch,
+            state: State::Running,
+            why: String::new(),
+            acked: false,
+            must_log: false,
+            gone: false,
+            tries: 0,
+            pages: Pages::Sent,
+        }
     }
 
     /// State after a restart of home's shim, when all links are gone. `epoch` is the latest one begun, and `last` its last record. The
@@ -214,6 +251,12 @@ impl Coordinator {
         matches!(self.state, State::Running | State::Done | State::Lost | State::Ended)
     }
 
+    /// Whether the copy runs, and has pages that are only at the source.
+    #[must_use]
+    pub fn lacks_pages(&self) -> bool {
+        self.pages == Pages::Lacking
+    }
+
     /// Processes one event. After an error the state is unchanged.
     pub fn on(&mut self, stamp: MigrationId, event: Event) -> Result<Vec<Action>, ProtocolError> {
         if stamp.group != self.group {
@@ -232,7 +275,8 @@ impl Coordinator {
             State::Offered | State::Accepted | State::Frozen | State::Prepared => self.before_commit(event),
             State::Committed | State::InDoubt => self.after_commit(event),
             State::Aborting => self.aborting(event),
-            State::Thawing | State::Releasing | State::Discarding => self.finishing(event),
+            State::Releasing | State::Filling if self.lacks_pages() => self.filling(event),
+            State::Thawing | State::Releasing | State::Filling | State::Discarding => self.finishing(event),
             // A destination that still holds an unwanted copy is told to drop it.
             State::Lost | State::Ended if matches!(event, Event::Accepted | Event::Prepared) => Ok(vec![self.send_abort()]),
             State::Running | State::Done | State::Lost | State::Ended => Ok(Vec::new()),
@@ -309,16 +353,14 @@ impl Coordinator {
 
     fn after_commit(&mut self, event: Event) -> Result<Vec<Action>, ProtocolError> {
         match event {
-            Event::Done => {
+            Event::Done | Event::Resumed => {
                 self.state = State::Releasing;
+                self.pages = if event == Event::Resumed { Pages::Lacking } else { Pages::Sent };
                 Ok(vec![Action::ReleaseSource, Action::Report(Report::Moved)])
             }
             Event::NeverRan { why } => Ok(self.roll_back(why)),
-            Event::Unknown | Event::Fenced => {
-                let why = "the destination died after the commit";
-                self.state = State::Discarding;
-                Ok(vec![Action::DiscardSource, Action::Report(Report::Lost { why: why.to_owned() })])
-            }
+            Event::Unknown | Event::Fenced => Ok(self.lose(DESTINATION_DIED.to_owned())),
+            Event::Lost { why } => Ok(self.lose(why)),
             Event::LinkLost if self.state == State::Committed => {
                 self.state = State::InDoubt;
                 Ok(vec![Action::Report(Report::InDoubt)])
@@ -334,6 +376,43 @@ impl Coordinator {
             }
             event => Err(unexpected(self.state, event)),
         }
+    }
+
+    /// The copy may have run, and is gone.
+    fn lose(&mut self, why: String) -> Vec<Action> {
+        self.state = State::Discarding;
+        vec![Action::DiscardSource, Action::Report(Report::Lost { why })]
+    }
+
+    /// The copy runs and lacks pages. The release of the source and the last page come in either order.
+    fn filling(&mut self, event: Event) -> Result<Vec<Action>, ProtocolError> {
+        match (self.state, event) {
+            (State::Releasing, Event::Done) => self.pages = Pages::Fetched,
+            (_, Event::Done) => {
+                self.pages = Pages::Fetched;
+                return Ok(self.complete());
+            }
+            (_, Event::Released | Event::ProcessGone) => self.state = State::Filling,
+            (State::Releasing, Event::Lost { why }) => self.why = why,
+            (State::Releasing, event) => return self.finishing(event),
+            (_, Event::Lost { why }) => self.why = why,
+            (_, Event::Unknown | Event::Fenced) => self.why = DESTINATION_DIED.to_owned(),
+            // The answer to a repeated commit is the destination's state.
+            (_, Event::Timeout) => return Ok(vec![Action::SendCommit]),
+            _ => {}
+        }
+        if self.state != State::Filling || self.why.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.state = State::Lost;
+        Ok(vec![Action::Report(Report::Lost { why: std::mem::take(&mut self.why) }), Action::FreePages])
+    }
+
+    /// The source is released, and the copy has all its pages.
+    fn complete(&mut self) -> Vec<Action> {
+        self.state = State::Done;
+        let after_post_copy = (self.pages == Pages::Fetched).then_some([Action::FreePages, Action::Report(Report::Filled)]);
+        [Action::WriteLog(Record::Done)].into_iter().chain(after_post_copy.into_iter().flatten()).collect()
     }
 
     /// Aborts before Commit was sent: a copy at the destination can never run.
@@ -390,7 +469,7 @@ impl Coordinator {
                 self.tries += u32::from(event == Event::Timeout);
                 return Ok(vec![self.send_abort()]);
             }
-            Event::Done => return Err(unexpected(self.state, event)),
+            Event::Done | Event::Resumed => return Err(unexpected(self.state, event)),
             _ => return Ok(Vec::new()),
         }
         Ok(self.after_abort())
@@ -418,10 +497,7 @@ impl Coordinator {
                 self.state = State::Ended;
                 Ok(vec![Action::Report(Report::Ended)])
             }
-            (State::Releasing, Event::Released | Event::ProcessGone) => {
-                self.state = State::Done;
-                Ok(vec![Action::WriteLog(Record::Done)])
-            }
+            (State::Releasing, Event::Released | Event::ProcessGone) => Ok(self.complete()),
             (State::Releasing, Event::Timeout) => Ok(vec![Action::ReleaseSource]),
             (State::Discarding, Event::ProcessGone) => {
                 self.state = State::Lost;

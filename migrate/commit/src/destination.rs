@@ -41,6 +41,15 @@ pub enum DestinationEvent {
     LeaseExpired,
     /// Local: the time limit of this state has expired.
     Timeout,
+    /// Local: the images leave pages at the source, from where the copy is to fetch them.
+    PagesDeferred,
+    /// Local: the copy needs no more pages from the source.
+    Filled,
+    /// Local: the source cannot deliver them.
+    PagesLost {
+        /// Reason.
+        why: String,
+    },
 }
 
 /// Action for the driver, to be executed in the order given.
@@ -78,6 +87,13 @@ pub enum DestinationAction {
     SendUnknown,
     /// Send `AbortAcked` to home.
     SendAbortAcked,
+    /// Send `Resumed` to home.
+    SendResumed,
+    /// Send `Lost` to home.
+    SendLost {
+        /// Reason.
+        why: String,
+    },
 }
 
 /// State of the copy.
@@ -109,6 +125,8 @@ pub struct Destination {
     group: u64,
     epoch: u32,
     state: DestinationState,
+    /// Some pages of the copy are only at the source.
+    lacks_pages: bool,
 }
 
 use DestinationAction as Do;
@@ -119,19 +137,25 @@ impl Destination {
     /// `epoch` is the latest one that is over here, 0 for none.
     #[must_use]
     pub fn new(group: u64, epoch: u32) -> Self {
-        Self { group, epoch, state: Is::Idle }
+        Self { group, epoch, state: Is::Idle, lacks_pages: false }
     }
 
     /// For a node that holds the group from the start, without an offer.
     #[must_use]
     pub fn of_holder(group: u64) -> Self {
-        Self { group, epoch: 0, state: Is::Running }
+        Self { group, epoch: 0, state: Is::Running, lacks_pages: false }
     }
 
     /// State of the copy.
     #[must_use]
     pub fn state(&self) -> DestinationState {
         self.state
+    }
+
+    /// Whether some pages of the copy are only at the source.
+    #[must_use]
+    pub fn lacks_pages(&self) -> bool {
+        self.lacks_pages
     }
 
     /// ID with the latest known epoch, which answers carry.
@@ -156,7 +180,33 @@ impl Destination {
             On::Commit => self.commit(),
             On::Abort => self.abort(),
             On::LinkLost | On::LeaseExpired => Ok(self.cut_off(event == On::LeaseExpired)),
+            On::PagesDeferred => {
+                self.lacks_pages |= self.state == Is::Accepted;
+                Ok(Vec::new())
+            }
+            On::Filled => {
+                let is_news = std::mem::take(&mut self.lacks_pages) && self.state == Is::Running;
+                Ok(is_news.then_some(Do::SendDone).into_iter().collect())
+            }
+            On::PagesLost { why } => self.pages_lost(why),
             event => self.step(event),
+        }
+    }
+
+    /// The message that the copy runs.
+    fn runs(&self) -> DestinationAction {
+        if self.lacks_pages { Do::SendResumed } else { Do::SendDone }
+    }
+
+    /// Only a copy that has not been told to run can be replaced by the original.
+    fn pages_lost(&mut self, why: String) -> Result<Vec<DestinationAction>, ProtocolError> {
+        match self.state {
+            _ if !self.lacks_pages => Ok(Vec::new()),
+            Is::Starting | Is::Running => {
+                self.state = Is::Fenced;
+                Ok(vec![Do::SendLost { why }, Do::Kill])
+            }
+            _ => self.step(On::RestoreFailed { why }),
         }
     }
 
@@ -176,8 +226,7 @@ impl Destination {
             On::Commit => (Is::Fenced, Do::SendUnknown),
             _ => return Err(ProtocolError::FutureEpoch { own: self.epoch, got: epoch }),
         };
-        self.epoch = epoch;
-        self.state = state;
+        (self.epoch, self.state, self.lacks_pages) = (epoch, state, false);
         Ok(vec![action])
     }
 
@@ -188,7 +237,8 @@ impl Destination {
                 vec![Do::Run]
             }
             Is::Starting => Vec::new(),
-            Is::Running | Is::Ended => vec![Do::SendDone],
+            Is::Running => vec![self.runs()],
+            Is::Ended => vec![Do::SendDone],
             Is::Dropped => vec![Do::SendNeverRan { why: "the copy was dropped when the link was lost".to_owned() }],
             // Home commits only what was prepared. So the copy was prepared before this node's shim restarted, and may even have run.
             Is::Admitting | Is::Accepted => {
@@ -256,7 +306,7 @@ impl Destination {
             }
             // Asks home again for its decision.
             (Is::Prepared, On::Timeout | On::Offer) => (Is::Prepared, vec![Do::SendPrepared]),
-            (Is::Starting, On::Started) => (Is::Running, vec![Do::SendDone]),
+            (Is::Starting, On::Started) => (Is::Running, vec![self.runs()]),
             (Is::Starting, On::StartFailed { why }) => (Is::Dropped, vec![Do::Kill, Do::SendNeverRan { why }]),
             // The exit status is reported on the group's own channel; what matters here is that the guest has run.
             (Is::Starting | Is::Running, On::GuestEnded) => (Is::Ended, vec![Do::SendDone]),

@@ -3,8 +3,8 @@
 //!
 //! # Guarantee
 //!
-//! At most one body of a group runs at any time. There is always one, unless the node that held it has died or was cut off for longer than
-//! its lease. If a move fails before the commit, the original continues as if nothing had happened.
+//! At most one body of a group runs at any time. There is always one, unless a node that held it, or some of its pages, has died or was cut
+//! off for longer than its lease. If a move fails before the commit, the original continues as if nothing had happened.
 //!
 //! # Roles
 //!
@@ -23,7 +23,7 @@
 //! Messages may be lost, duplicated and reordered: they are sent again after a timeout, and answered again.
 //!
 //! ```text
-//! home -> destination   Offer Commit Abort          destination -> home   Accepted Refused Prepared Done Failed NeverRan Unknown AbortAcked
+//! home -> destination   Offer Commit Abort          destination -> home   Accepted Refused Prepared Resumed Done Failed NeverRan Lost Unknown AbortAcked
 //! home -> source        Dump Thaw Release Discard   source -> home        Dumped DumpFailed Thawed Released Gone
 //! source -> destination the image, once for each epoch: it is never sent again
 //! ```
@@ -36,6 +36,9 @@
 //!                     +---- any failure, or a timeout -------+                             +- NeverRan -> roll back, like an abort
 //!                                     v                                                    +- LinkLost -> IN DOUBT
 //!           ABORTING -AbortAcked or link closed-> THAWING -Thawed-> RUNNING (next epoch)   +- Unknown, Fenced -> DISCARDING -Gone-> LOST
+//!
+//! post-copy:   COMMITTED -Resumed-> RELEASING -Released-> FILLING -Done-> DONE
+//!                                                            +- Lost, Unknown, Fenced -> LOST
 //! ```
 //!
 //! 1. *Presumed abort.* Commit is sent only after the commit record has been written. The record survives a crash of home's shim (not one
@@ -52,6 +55,8 @@
 //!    copy may have run.
 //! 6. *Abort is never sent after Commit* of the same epoch, and a destination that runs the copy rejects it.
 //! 7. *Leases.* A guest that has not heard from home for the length of its lease is killed (`LeaseExpired`).
+//! 8. *Post-copy.* A copy that starts without some of its pages reports `Resumed`, and `Done` when it has fetched them. The source is
+//!    released in between, but keeps these pages. If it cannot deliver them, a copy that was told to run is killed and reported as `Lost`.
 //!
 //! # Order at home
 //!

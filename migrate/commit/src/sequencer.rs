@@ -90,11 +90,23 @@ impl Sequencer {
         self.coordinator.at_rest()
     }
 
+    /// Whether no move is in progress, or the guest only has to fetch the rest of its pages.
+    #[must_use]
+    pub fn has_settled(&self) -> bool {
+        self.at_rest() || self.state() == State::Filling
+    }
+
+    /// See [`Coordinator::lacks_pages`].
+    #[must_use]
+    pub fn lacks_pages(&self) -> bool {
+        self.coordinator.lacks_pages()
+    }
+
     /// Whether the guest may be frozen, so that a message to it would arrive too late.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         match self.state() {
-            State::Running | State::Done | State::Offered | State::Releasing => false,
+            State::Running | State::Done | State::Offered | State::Releasing | State::Filling => false,
             State::Accepted => self.flags.holder_freezes,
             _ => true,
         }
@@ -103,7 +115,8 @@ impl Sequencer {
     /// Whether a copy of the body runs at the destination, or may run there.
     #[must_use]
     pub fn may_have_left(&self) -> bool {
-        matches!(self.state(), State::Committed | State::InDoubt | State::Releasing | State::Discarding | State::Lost | State::Done)
+        use State::{Committed, Discarding, Done, Filling, InDoubt, Lost, Releasing};
+        matches!(self.state(), Committed | InDoubt | Releasing | Filling | Discarding | Lost | Done)
     }
 
     /// Processes one input.

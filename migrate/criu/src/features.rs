@@ -70,6 +70,11 @@ impl Features {
         self.has("mosix-uring")
     }
 
+    /// Restores into supplied memory of which some pages come later.
+    pub fn lazy(&self) -> bool {
+        self.has("mosix-lazy")
+    }
+
     /// All that a move whose blackout does not depend on the size of private memory needs.
     pub fn complete(&self) -> bool {
         self.skeleton() && self.trust() && self.smaps() && self.premem() && self.kerndat()

@@ -27,6 +27,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 pub use files::open_files;
+pub use migration::filling::receive_page_stream;
 pub use migration::recall::serve_overdue_recall;
 use mosix_attributes::carried::Group;
 use mosix_commit::MigrationId;
@@ -144,6 +145,7 @@ pub struct Info {
     pub(crate) running: bool,
     /// It has started here; its first process may have exited since.
     pub(crate) has_arrived: bool,
+    pub(crate) postcopy: Option<local::PostCopyEnd>,
 }
 
 /// Handle of a guest task.
@@ -172,6 +174,7 @@ impl Guest {
             lag_before_s: info.share_before.lag_s,
             restless: info.share_before.restless,
             memory_bytes: info.memory_bytes,
+            postcopy: info.postcopy.clone(),
             needs: info.features,
             running: info.running,
         }
@@ -257,7 +260,7 @@ pub fn is_coming(host: &Host) -> bool {
 
 /// Asks the homes of all guests to take them back.
 pub fn evict_all(host: &Host, why: &str) {
-    for guest in host.guests.borrow().values().filter(|guest| guest.is_foreign(host)) {
+    for guest in host.guests.borrow().values().filter(|guest| guest.is_foreign(host) && !guest.events.is_closed()) {
         if guest.events.try_send(Event::Evict { why: why.to_owned() }).is_err() {
             tracing::warn!("cannot order a guest to return home");
         }

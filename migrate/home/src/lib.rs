@@ -25,7 +25,7 @@ use migration::MigrationEvent;
 pub use migration::checkpoint;
 use migration::order::Goal;
 pub use migration::order::{MoveOrder, Spent};
-pub use migration::rebuild::receive_body;
+pub use migration::rebuild::{receive_body, receive_page_stream};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{self, Facts};
@@ -356,6 +356,11 @@ pub async fn homecoming(home: &Home, stamp: MigrationId, agent: i32) -> Option<m
 /// Whether this shim has the deputy of a group.
 pub fn has(home: &Home, stamp: MigrationId) -> bool {
     deputy_of(home, stamp).is_ok()
+}
+
+/// Whether this shim has the deputy of a group. That of a shim of an older release does not know post-copy.
+pub fn has_group(home: &Home, group: u64) -> bool {
+    has(home, MigrationId { group, epoch: 0 })
 }
 
 fn deputy_of(home: &Home, stamp: MigrationId) -> Result<mpsc::Sender<Event>> {

@@ -20,6 +20,8 @@
 //! | [`window`] | where pages go: windows or the store | none |
 //! | [`ledger`] | what was delivered where, and what must be sent again | none |
 //! | [`precopy`] | when to freeze | none |
+//! | [`postcopy`] | when to leave pages for after the freeze | none |
+//! | [`address_space`] | the memory of a process, kept beyond its end | the process |
 //! | [`wire`] | frames, packing, rate limit | any `Read`/`Write` |
 //! | [`source`], [`sink`] | both ends | all of it |
 //!
@@ -30,9 +32,11 @@
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
 compile_error!("mosix-pages knows the page tables of x86_64 Linux only");
 
+pub mod address_space;
 pub mod dynamics;
 pub mod ledger;
 mod pagemap;
+pub mod postcopy;
 pub mod precopy;
 pub mod range;
 pub mod sink;

@@ -22,6 +22,7 @@ const FEATURE_WP: u64 = 1 << 0;
 const FEATURE_WP_SHARED: u64 = 1 << 12;
 const FEATURE_WP_UNPOPULATED: u64 = 1 << 13;
 const FEATURE_WP_ASYNC: u64 = 1 << 15;
+const REGISTER_MODE_MISSING: u64 = 1 << 0;
 const REGISTER_MODE_WP: u64 = 1 << 1;
 
 /// Page categories of PAGEMAP_SCAN (`linux/fs.h`).
@@ -147,15 +148,28 @@ fn check(result: c_long) -> io::Result<c_long> {
 
 /// A userfaultfd of this process: to see what the kernel can do.
 pub(crate) fn own_userfaultfd() -> io::Result<OwnedFd> {
+    userfaultfd(UFFD_FLAGS)
+}
+
+/// A userfaultfd of this process that also gets the faults of system calls. Needs `CAP_SYS_PTRACE`.
+pub(crate) fn userfaultfd_for_all_faults() -> io::Result<OwnedFd> {
+    let uffd = userfaultfd(libc::O_CLOEXEC | libc::O_NONBLOCK)?;
+    enable(&uffd, 0).map(|()| uffd)
+}
+
+fn userfaultfd(flags: c_int) -> io::Result<OwnedFd> {
     // SAFETY: no memory is involved.
-    let fd = check(unsafe { libc::syscall(libc::SYS_userfaultfd, UFFD_FLAGS) })? as c_int;
+    let fd = check(unsafe { libc::syscall(libc::SYS_userfaultfd, flags) })? as c_int;
     // SAFETY: the kernel just made this descriptor for us; nobody else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// Sets a new userfaultfd up for write protection without events. EINVAL: the kernel cannot (before 6.7).
 pub(crate) fn uffd_set_up(uffd: &OwnedFd) -> io::Result<()> {
-    let features = FEATURE_WP | FEATURE_WP_SHARED | FEATURE_WP_UNPOPULATED | FEATURE_WP_ASYNC;
+    enable(uffd, FEATURE_WP | FEATURE_WP_SHARED | FEATURE_WP_UNPOPULATED | FEATURE_WP_ASYNC)
+}
+
+fn enable(uffd: &OwnedFd, features: u64) -> io::Result<()> {
     let mut api = UffdApi { api: UFFD_API, features, ioctls: 0 };
     // SAFETY: the kernel reads and writes one uffdio_api, which `api` is laid out as.
     check(unsafe { libc::ioctl(uffd.as_raw_fd(), iowr(0xaa, 0x3f, size_of::<UffdApi>()), &raw mut api) }.into()).map(drop)
@@ -163,9 +177,53 @@ pub(crate) fn uffd_set_up(uffd: &OwnedFd) -> io::Result<()> {
 
 /// Registers mappings for write protection. Nothing changes where they are registered already.
 pub(crate) fn uffd_register(uffd: &OwnedFd, range: Range) -> io::Result<()> {
-    let mut register = UffdRegister { start: range.start, len: range.bytes(), mode: REGISTER_MODE_WP, ioctls: 0 };
+    register(uffd, range, REGISTER_MODE_WP)
+}
+
+fn register(uffd: &OwnedFd, range: Range, mode: u64) -> io::Result<()> {
+    let mut register = UffdRegister { start: range.start, len: range.bytes(), mode, ioctls: 0 };
     // SAFETY: the kernel reads and writes one uffdio_register, which `register` is laid out as.
     check(unsafe { libc::ioctl(uffd.as_raw_fd(), iowr(0xaa, 0x00, size_of::<UffdRegister>()), &raw mut register) }.into()).map(drop)
+}
+
+/// A page of this process, by its address, whose first access waits for a userfaultfd.
+pub(crate) struct UntouchedPage(usize);
+
+impl UntouchedPage {
+    const BYTES: usize = 4096;
+
+    pub(crate) fn trapped_by(uffd: &OwnedFd) -> io::Result<Self> {
+        let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        // SAFETY: a new mapping at an address the kernel chooses.
+        let address = unsafe { libc::mmap(std::ptr::null_mut(), Self::BYTES, access, flags, -1, 0) };
+        if address == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let (page, start) = (Self(address.expose_provenance()), address.addr() as u64);
+        register(uffd, Range::new(start, start + Self::BYTES as u64), REGISTER_MODE_MISSING).map(|()| page)
+    }
+
+    pub(crate) fn first_byte(&mut self) -> &mut [u8] {
+        // SAFETY: the page is mapped and ours until `self` is dropped, and reads as zeros.
+        unsafe { std::slice::from_raw_parts_mut(std::ptr::with_exposed_provenance_mut(self.0), 1) }
+    }
+}
+
+impl Drop for UntouchedPage {
+    fn drop(&mut self) {
+        // SAFETY: the page is ours, and no borrow of it is left.
+        unsafe { libc::munmap(std::ptr::with_exposed_provenance_mut(self.0), Self::BYTES) };
+    }
+}
+
+/// Blocks all signals in the calling thread.
+pub(crate) fn block_signals() {
+    let mut all = std::mem::MaybeUninit::uninit();
+    // SAFETY: sigfillset(3) initializes the set, which pthread_sigmask(3) only reads.
+    unsafe {
+        libc::sigfillset(all.as_mut_ptr());
+        libc::pthread_sigmask(libc::SIG_BLOCK, all.as_ptr(), std::ptr::null_mut());
+    }
 }
 
 /// One PAGEMAP_SCAN: fills `regions`, tells how many, and where the walk ended.

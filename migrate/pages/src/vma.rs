@@ -35,6 +35,8 @@ pub struct Flags {
     pub device: bool,
     /// `dp`: the kernel may drop it (MAP_DROPPABLE), or `ss`: shadow stack.
     pub special: bool,
+    /// `wf`: a child gets zeros.
+    pub wipe_on_fork: bool,
 }
 
 impl Flags {
@@ -48,6 +50,7 @@ impl Flags {
                 "ht" => flags.huge_tlb = true,
                 "io" | "pf" | "mm" => flags.device = true,
                 "dp" | "ss" => flags.special = true,
+                "wf" => flags.wipe_on_fork = true,
                 _ => {}
             }
         }

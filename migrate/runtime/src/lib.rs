@@ -192,6 +192,14 @@ impl Node {
         Some(Pages::new(&self.config.moving, precopy, takes).with_haste(self.haste.clone()).with_limits(self.downtime_limits.clone()))
     }
 
+    /// Whether this node can be the destination of a post-copy.
+    ///
+    /// # Errors
+    /// Why not, for users.
+    pub fn check_post_copy(&self) -> Result<()> {
+        mosix_transfer::postcopy::check_destination(&self.config.moving, self.precopy().ok().as_ref(), &self.criu)
+    }
+
     /// This node's precopy mode.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use mosix_criu::freezer::Freezer;
 use mosix_criu::images::signals::Signals;
 use mosix_stub::stub_image::is_stub;
-use mosix_stub::{End, Member, StubError, Watcher};
+use mosix_stub::{End, Member, StubError, StubEvent, Watcher};
 use mosix_sys::procfs::Stat;
 
 use crate::cgroups::{Membership, Mounts, Occupant};
@@ -99,4 +99,15 @@ pub fn is_forsaken(pid: i32) -> bool {
     };
     let is_watched = || mosix_sys::procfs::status(pid).is_ok_and(|status| status.tracer != 0);
     is_stub(pid) && is_here("net") && is_here("pid") && !is_watched()
+}
+
+/// Has stubs unmap the memory that they have kept for a post-copy. One that is killed meanwhile is reported to `signal_queue`.
+pub async fn free_memory(watcher: &Arc<Watcher>, pids: Vec<i32>, signal_queue: Arc<SignalQueue>) {
+    let watcher = watcher.clone();
+    let free = move |pid| match watcher.free_memory(pid) {
+        Ok(()) | Err(StubError::Unknown { .. }) => {}
+        Err(StubError::Gone { end, .. }) => signal_queue.put(pid, StubEvent::Gone { status: end }),
+        Err(error) => tracing::debug!(pid, "a stub keeps its memory: {error}"),
+    };
+    let _ = tokio::task::spawn_blocking(move || pids.into_iter().for_each(free)).await;
 }

@@ -30,4 +30,7 @@ pub(crate) struct Arguments {
     /// Internal: run as the userfaultfd helper, see `mosix_transfer::follow`.
     #[arg(long, hide = true, value_name = "PID")]
     pub(crate) take_userfaultfd: Option<i32>,
+    /// Internal: run as the keeper of a guest's userfaultfds, see `mosix_transfer::postcopy::keeper`.
+    #[arg(long, hide = true, value_name = "CGROUP")]
+    pub(crate) keep_userfaultfds: Option<PathBuf>,
 }

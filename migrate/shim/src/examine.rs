@@ -10,7 +10,7 @@ use crate::network_shim;
 
 /// Runs all checks.
 pub(crate) async fn examine(node: &Node) -> Vec<Check> {
-    vec![criu(node), precopy(node), state_dir(node), sockets(node).await, links(node).await]
+    vec![criu(node), precopy(node), postcopy(node), state_dir(node), sockets(node).await, links(node).await]
 }
 
 fn check(what: &str, state: Health, detail: impl Into<String>) -> Check {
@@ -45,6 +45,18 @@ fn precopy(node: &Node) -> Check {
             "pre-copy",
             Health::Slow,
             format!("{why}. Processes are frozen while their memory is dumped, sent and restored: about 60 ms plus 5 s per GiB"),
+        ),
+    }
+}
+
+fn postcopy(node: &Node) -> Check {
+    match (node.config.moving.max_freeze_ms, node.check_post_copy()) {
+        (0, _) => check("post-copy", Health::Good, "off, because moving.max_freeze_ms is 0"),
+        (ms, Ok(())) => check("post-copy", Health::Good, format!("used if a move would freeze a process for more than {ms} ms")),
+        (_, Err(why)) => check(
+            "post-copy",
+            Health::Slow,
+            format!("{why:#}. A process that writes faster than the link carries is frozen while its memory is sent"),
         ),
     }
 }

@@ -71,6 +71,9 @@ fn main() -> ExitCode {
     if let Some(pid) = args.take_userfaultfd {
         return mosix_transfer::follow::helper(pid);
     }
+    if let Some(cgroup) = &args.keep_userfaultfds {
+        return mosix_transfer::postcopy::keeper::run(cgroup);
+    }
     match start(&args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

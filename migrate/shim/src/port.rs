@@ -247,6 +247,12 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             Some(stream) => mosix_holder::receive_body(host, stamp, &peer, stream).await,
             None => Ok(()),
         },
+        Opening::PostCopy { stamp, is_urgent } => match mosix_home::receive_page_stream(&host.home, stamp, &peer.name, stream).await {
+            Some(stream) => mosix_holder::receive_page_stream(host, stamp, &peer, stream, is_urgent).await,
+            None => Ok(()),
+        },
+        Opening::KnowsPostCopy { group } if mosix_home::has_group(&host.home, group) => Ok(frame::write_frame(&mut stream, &true).await?),
+        Opening::KnowsPostCopy { .. } => Ok(stream.shutdown().await?),
         Opening::Tunnel { stamp } => mosix_holder::connect_tunnel(host, stamp, &peer, stream).await,
         opening @ (Opening::Record
         | Opening::Membership(_)

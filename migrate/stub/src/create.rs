@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use crate::error::{AdoptError, AdoptReason};
+use crate::memory::KeptMemory;
 use crate::strip::strip;
 use mosix_sys::cgroup::Cgroup;
 use mosix_sys::sys::{self, SigInfo, Stop};
@@ -41,6 +42,7 @@ pub(crate) struct Made {
 pub(crate) fn make_stubs(
     pids: &[i32],
     freezer: &Cgroup,
+    kept: &KeptMemory,
     known: &dyn Fn(i32) -> bool,
     deadline: Instant,
     made: &mut Vec<Made>,
@@ -62,7 +64,7 @@ pub(crate) fn make_stubs(
             body.prepare(deadline).map_err(at(body.pid))?;
         }
         while let Some(body) = bodies.first_mut() {
-            made.push(body.become_stub().map_err(at(body.pid))?);
+            made.push(body.become_stub(kept).map_err(at(body.pid))?);
             bodies.remove(0);
         }
         Ok(())
@@ -206,10 +208,10 @@ impl Body {
     }
 
     /// The point of no return.
-    fn become_stub(&mut self) -> Result<Made, AdoptReason> {
+    fn become_stub(&mut self, memory: &KeptMemory) -> Result<Made, AdoptReason> {
         let pid = self.pid;
         let Some(work) = &mut self.work else { return Err(AdoptReason::Timeout { doing: "preparing it" }) };
-        let result = strip(&mut work.injector);
+        let result = strip(&mut work.injector, memory.get(&pid).map_or(&[], Vec::as_slice));
         self.threads = std::iter::once(pid).chain(work.injector.others.iter().copied()).collect();
         result?;
         let (kept, pending) = (std::mem::take(&mut work.injector.kept), work.pending);

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use crate::create::{self, Made, is_stop_signal};
 use crate::error::{AdoptError, StubError};
 use crate::killed::Killed;
+use crate::memory::KeptMemory;
 use crate::procfs;
 use crate::strip::reset_action;
 use crate::stub_image;
@@ -153,12 +154,12 @@ impl Keeper {
         self.stubs.keys().copied().collect()
     }
 
-    pub(crate) fn adopt(&mut self, members: Vec<Member>, freezer_dir: &Path) -> Result<(), AdoptError> {
+    pub(crate) fn adopt(&mut self, members: Vec<Member>, freezer_dir: &Path, kept: &KeptMemory) -> Result<(), AdoptError> {
         let pids: Vec<i32> = members.iter().map(|member| member.pid).collect();
         let mut made = Vec::new();
         let deadline = Instant::now() + ADOPT_LIMIT;
         let known = |pid: i32| self.stubs.contains_key(&pid);
-        let result = create::make_stubs(&pids, &Cgroup::new(freezer_dir), &known, deadline, &mut made);
+        let result = create::make_stubs(&pids, &Cgroup::new(freezer_dir), kept, &known, deadline, &mut made);
         let mut members: HashMap<i32, Member> = members.into_iter().map(|member| (member.pid, member)).collect();
         for new in made {
             if let Some(member) = members.remove(&new.pid) {

@@ -48,9 +48,18 @@ impl Lender<'_> {
         let mut scratch = vec![0; (SCRATCH.end - SCRATCH.start) as usize];
         let _ = sys::read_memory(stub.pid, SCRATCH.start, &mut scratch);
         stub.deadline = Instant::now() + ADOPT_LIMIT;
-        if let Err(error) = strip(stub).map(|()| sys::write_memory(stub.pid, SCRATCH.start, &scratch)) {
+        if let Err(error) = strip(stub, &[]).map(|()| sys::write_memory(stub.pid, SCRATCH.start, &scratch)) {
             tracing::warn!(pid = stub.pid, "a stub keeps parts of a failed rebuild: {error}");
         }
+    }
+
+    /// See [`Watcher::free_memory`](crate::Watcher::free_memory).
+    pub(crate) fn free_memory(&mut self, pid: i32) -> Result<(), StubError> {
+        let mut stub = self.take(pid, Instant::now() + ADOPT_LIMIT)?;
+        self.strip(&mut stub);
+        self.give_back(stub);
+        let end = End::Signaled { signal: libc::SIGKILL, core: false };
+        if self.0.stubs.contains_key(&pid) { Ok(()) } else { Err(StubError::Gone { pid, end }) }
     }
 
     /// Makes a held stub wait for signals again.

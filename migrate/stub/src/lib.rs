@@ -63,5 +63,6 @@ pub use error::{AdoptError, AdoptReason, StubError};
 pub use keeper::{Member, StubEvent};
 pub use lender::{Lender, clone_thread, with_user_namespace};
 pub use locks::RecordLock;
+pub use memory::KeptMemory;
 pub use mosix_sys::sys::End;
 pub use watcher::Watcher;

@@ -3,6 +3,7 @@
 //! Arguments and environment stay where they are: `ps`, `pgrep -f` and others read them there, through `/proc/PID`. So does what the
 //! kernel maps into each process. Everything else goes, and with it the bulk of `munmap` calls: neighbours go in one.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
@@ -14,6 +15,9 @@ const PAGE: u64 = 4096;
 
 /// Most bytes that stay of the arguments, and of the environment: they count as the stub's memory.
 const TEXT_BYTES: u64 = 64 << 10;
+
+/// Memory that stays when processes become stubs, by pid.
+pub type KeptMemory = BTreeMap<i32, Vec<Range<u64>>>;
 
 /// What is to be done with the memory of a process.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -27,14 +31,14 @@ pub(crate) struct Clearance {
 }
 
 impl Clearance {
-    /// Plans it for a process that makes its calls through the instruction at `gate`.
+    /// Plans it for a process that makes its calls through the instruction at `gate`, and keeps the memory `kept`.
     ///
     /// # Errors
     /// From reading `/proc/PID`.
-    pub(crate) fn of(pid: i32, gate: u64) -> io::Result<Self> {
+    pub(crate) fn of(pid: i32, gate: u64, kept: &[Range<u64>]) -> io::Result<Self> {
         let stat = Stat::of_thread(pid, pid)?;
         let maps = procfs::text(pid, "maps")?;
-        Ok(Self::plan(&maps, &texts(&stat), gate))
+        Ok(Self::plan(&maps, &[&texts(&stat), kept].concat(), gate))
     }
 
     fn plan(maps: &str, texts: &[Range<u64>], gate: u64) -> Self {

@@ -6,6 +6,8 @@
 //!
 //! Each step can be repeated. So if one fails (no memory for a page), the process must never run again, but another attempt can finish it.
 
+use std::ops::Range;
+
 use mosix_sys::sys::{self, SyscallDispatch};
 use mosix_sys::tracee::{self, Failure, Injector};
 
@@ -19,7 +21,8 @@ const UNREGISTER: u64 = 1;
 const MASK_BYTES: u64 = 8;
 
 /// Turns the process into a stub that is about to pause. All its threads must be in their ptrace stop, with all signals blocked in the leader.
-pub(crate) fn strip(leader: &mut Injector) -> Result<(), AdoptReason> {
+/// The memory `kept` stays as it is, except for the words that the kernel writes when a thread exits.
+pub(crate) fn strip(leader: &mut Injector, kept: &[Range<u64>]) -> Result<(), AdoptReason> {
     // The calls of a program that dispatches them itself (Wine) would end in a handler that is gone.
     let _ = sys::set_syscall_dispatch(leader.pid, SyscallDispatch::default());
     while let Some(tid) = leader.others.last().copied() {
@@ -27,7 +30,7 @@ pub(crate) fn strip(leader: &mut Injector) -> Result<(), AdoptReason> {
         leader.others.pop();
     }
     leave_rseq(leader)?;
-    clear_memory(leader)?;
+    clear_memory(leader, kept)?;
     settle_in(leader)?;
     leader.base.rip = ENTRY;
     leader.base.rsp = SCRATCH.end;
@@ -67,9 +70,13 @@ fn leave_rseq(leader: &mut Injector) -> Result<(), AdoptReason> {
     must(leader, "rseq", libc::SYS_rseq, &[area.address, area.bytes.into(), UNREGISTER, area.signature.into()]).map(drop)
 }
 
-fn clear_memory(leader: &mut Injector) -> Result<(), AdoptReason> {
+fn clear_memory(leader: &mut Injector, kept: &[Range<u64>]) -> Result<(), AdoptReason> {
     let pid = leader.pid;
-    let clearance = Clearance::of(pid, leader.at).map_err(AdoptReason::os("reading its memory"))?;
+    let clearance = Clearance::of(pid, leader.at, kept).map_err(AdoptReason::os("reading its memory"))?;
+    // The stubs of its children are forked from it. Without this they would only use more memory.
+    for range in kept {
+        let _ = leader.call(libc::SYS_madvise, &[range.start, range.end - range.start, libc::MADV_DONTFORK as u64])?;
+    }
     for ring in clearance.aio {
         let _ = leader.call(libc::SYS_io_destroy, &[ring])?;
     }
@@ -85,7 +92,7 @@ fn clear_memory(leader: &mut Injector) -> Result<(), AdoptReason> {
             }
         }
     }
-    let map = |leader: &mut Injector, place: &std::ops::Range<u64>, protection: i32| {
+    let map = |leader: &mut Injector, place: &Range<u64>, protection: i32| {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
         let args = [place.start, place.end - place.start, protection as u64, flags as u64, u64::MAX, 0];
         must(leader, "mmap", libc::SYS_mmap, &args).map(drop)

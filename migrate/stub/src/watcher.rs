@@ -18,6 +18,7 @@ use crate::keeper::{ADOPT_LIMIT, Keeper, Member, ORDER_LIMIT, StubEvent};
 use crate::killed::Killed;
 use crate::lender::Lender;
 use crate::locks::RecordLock;
+use crate::memory::KeptMemory;
 use crate::sys;
 use mosix_sys::sys::{End, wait};
 
@@ -84,10 +85,20 @@ impl Watcher {
     /// Makes stubs of all processes in the frozen cgroup `freezer_dir`, thaws it and watches them. Stubs made
     /// earlier may be in it too. On errors see [`AdoptError`].
     pub fn adopt_group(&self, members: Vec<Member>, freezer_dir: &Path) -> Result<(), AdoptError> {
+        self.adopt_with_memory(members, freezer_dir, KeptMemory::new())
+    }
+
+    /// As [`Self::adopt_group`], but the stubs keep the memory `kept` until [`Self::free_memory`].
+    pub fn adopt_with_memory(&self, members: Vec<Member>, freezer_dir: &Path, kept: KeptMemory) -> Result<(), AdoptError> {
         let first = members.first().map_or(0, |member| member.pid);
         let dir = freezer_dir.to_path_buf();
-        let done = self.order(ADOPT_LIMIT * 2, first, move |keeper| keeper.adopt(members, &dir));
+        let done = self.order(ADOPT_LIMIT * 2, first, move |keeper| keeper.adopt(members, &dir, &kept));
         done.unwrap_or_else(|error| Err(AdoptError { pid: first, reason: AdoptReason::Watcher(Box::new(error)) }))
+    }
+
+    /// Has a stub, running or stopped, unmap the memory that it has kept. If it has died ([`StubError::Gone`]), no event follows.
+    pub fn free_memory(&self, pid: i32) -> Result<(), StubError> {
+        self.lend(move |lender| lender.free_memory(pid))?
     }
 
     /// Ends a stub as the guest ended, so that the wait status its parent gets is the same.

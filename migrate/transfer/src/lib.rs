@@ -14,6 +14,8 @@
 //! The memory of all processes of a tree is tracked, and shared memory is sent once, as segments. Pages that a child still shares with its
 //! parent since fork(2) are not sent at all if the target can let the child inherit them.
 //!
+//! A process that writes faster than the link carries leaves its changed pages at the source, and fetches them when it runs: [`postcopy`].
+//!
 //! [`send`] also triggers the dump. CRIU is run by a [`send::Dumper`]: by home's shim itself, or at a hop by the agent. How each end
 //! handles memory is its [`Precopy`]. If one of the two does not support page transfer, the images contain the memory, and all of it is
 //! sent in the blackout.
@@ -31,10 +33,12 @@ pub mod haste;
 mod live_state;
 pub mod members;
 pub mod page_target;
+pub mod postcopy;
 mod precopy;
 pub mod receive;
 mod remote_flush;
 pub mod room;
+mod rounds;
 pub mod send;
 pub mod spill;
 

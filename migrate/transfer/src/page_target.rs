@@ -91,6 +91,11 @@ impl PageTarget {
         matches!(*self.windows, Windows::Refused { lazy: true })
     }
 
+    /// The restore can do without some pages, which a post-copy delivers.
+    pub(super) fn can_defer(&self) -> bool {
+        matches!(*self.windows, Windows::Made { .. })
+    }
+
     pub(super) fn made(&self) -> MutexGuard<'_, Made> {
         self.made.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -10,17 +10,19 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use mosix_criu::images::file::{Builder, Image, Kind};
 use mosix_criu::images::messages::{Mm, PstreeItem};
-use mosix_criu::images::pagemap::{INHERIT, PARENT, PREMEM, PageMap, Place as PagePlace, Run};
+use mosix_criu::images::pagemap::{INHERIT, LAZY, PARENT, PREMEM, PageMap, Place as PagePlace, Run};
 use mosix_criu::images::parent::{self, Owner};
 use mosix_criu::images::{processes_in, reserve, verify};
 use mosix_criu::lazy;
 use mosix_pages::window::Dest;
 use mosix_pages::{Arrived, Limits, Sink};
 use mosix_protocol::agent::Carried;
+use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Trusted;
 use mosix_wire::blocking::BlockingStream;
 
 use super::page_target::PageTarget;
+use super::postcopy::deferred;
 use super::{Form, files};
 
 /// Receives a complete body. `page_target` is `None` if images with memory were agreed on.
@@ -62,6 +64,7 @@ fn complete_images(dir: &Path, arrived: &[Arrived], page_target: &PageTarget, tr
         let arrived =
             arrived.iter().find(|arrived| arrived.pid == pid).with_context(|| format!("the memory of process {pid} did not arrive"))?;
         let trusted: Vec<(u64, u64)> = trusted.iter().filter(|range| range.pid == pid).map(|range| (range.start, range.end)).collect();
+        ensure!(page_target.can_defer() || !deferred::exists(dir, pid), "the source has deferred pages, which was not negotiated");
         all.insert(pid, Memory::read(dir, arrived, &trusted)?);
     }
     ensure!(all.len() == arrived.len(), "received the memory of {} processes, but the images of {}", arrived.len(), all.len());
@@ -70,12 +73,16 @@ fn complete_images(dir: &Path, arrived: &[Arrived], page_target: &PageTarget, tr
         let plan = verify::plan(*pid, &memory.mm, parent.map(|parent| &parent.mm), &memory.map, &page_target.made().regions);
         let plan = plan.map_err(anyhow::Error::msg)?;
         let theirs = parent.map(|parent| parent.map.runs.as_slice()).unwrap_or_default();
-        if let Some(page) = first_without(&memory.map.runs, |run| run.flags & INHERIT != 0, theirs.iter()) {
+        if let Some(page) = first_without(&memory.map.runs, |run| run.flags & INHERIT != 0, theirs.iter().filter(|run| run.flags != LAZY)) {
             bail!("the page at {page:#x} of process {pid} should be its parent's, which has none");
         }
         tracing::debug!(pid, moved = plan.moved_pages, copied = plan.copied_pages, inherited = plan.inherited_pages, "pages are in place");
     }
+    let is_post_copy = all.keys().any(|pid| deferred::exists(dir, *pid));
     for (pid, mut memory) in all {
+        if is_post_copy && let Err(page) = lazy::check_deferred(&mut memory.map, &memory.mm) {
+            bail!(MoveError::transient(format!("the mapping at {page:#x} of process {pid} has changed during the move; try again")));
+        }
         let later = if page_target.is_lazy() { lazy::mark(&mut memory.map, &memory.mm, lazy::BIG_PAGES) } else { Vec::new() };
         tracing::trace!(pid, later = later.iter().map(|run| run.pages).sum::<u64>(), "pages come after the start");
         memory.map.write(&dir.join(Owner::Process(pid).pagemap()))?;
@@ -93,7 +100,9 @@ impl Memory {
     fn read(dir: &Path, arrived: &Arrived, trusted: &[(u64, u64)]) -> Result<Self> {
         let pid = arrived.pid;
         let mut map = PageMap::read(&dir.join(Owner::Process(pid).pagemap()))?;
-        let ours: Vec<Run> = arrived.pages.iter().map(placed).collect::<Result<_>>()?;
+        let mut ours: Vec<Run> = arrived.pages.iter().map(placed).collect::<Result<_>>()?;
+        ours.extend(deferred::read(dir, pid)?);
+        ours.sort_by_key(|run| run.start);
         map.merge(&ours, trusted).map_err(anyhow::Error::msg)?;
         if let Some(page) = first_without(&map.runs, is_stored, ours.iter().filter(|run| is_stored(run))) {
             bail!("the page at {page:#x} of process {pid} was not supplied");

@@ -18,9 +18,7 @@ use mosix_config::Moving;
 use mosix_criu::images::processes_in;
 use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
 use mosix_files::trees::{nameless, reopened};
-use mosix_model::Urgency;
-use mosix_pages::precopy::{self, Goal, Reason, Step};
-use mosix_pages::source::{Rewrites, RoundFigures};
+use mosix_pages::precopy::Goal;
 use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
 use mosix_protocol::agent::{Carried, Placed};
 use mosix_protocol::local::MoveError;
@@ -28,19 +26,18 @@ use mosix_protocol::peer::Trusted;
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::hold::Hold;
 use mosix_wire::blocking::BlockingStream;
-use mosix_wire::control::{Downtime, MemoryMode, Round};
+use mosix_wire::control::{Downtime, MemoryMode};
 
 use super::descriptors::RaisedLimits;
 use super::dump_inputs::{DumpInputs, check_mappings_of};
 use super::haste::Haste;
 use super::live_state::{LiveState, inspect_running, prepare_partial_calls};
+use super::postcopy::{Supplier, deferred};
+use super::rounds::Copying;
 use super::{Form, Precopy, files, follow, remote_flush};
 
 /// Size of the send buffer: one TLS record and one system call carry many small frames.
 const BUFFER_BYTES: usize = 256 << 10;
-
-/// A round of less than this is cheap enough to be repeated just before the freeze in any case.
-const MUCH_BYTES: u64 = 4 << 20;
 
 /// Runs CRIU on the process.
 pub trait Dumper {
@@ -119,8 +116,10 @@ pub struct Pages {
     pub(crate) precopy: Precopy,
     /// Memory mode of the target.
     pub(crate) takes: MemoryMode,
-    haste: Haste,
-    limits: DowntimeLimits,
+    pub(crate) haste: Haste,
+    pub(crate) limits: DowntimeLimits,
+    /// Set if the move may end with a post-copy.
+    pub(crate) supplier: Option<Supplier>,
 }
 
 impl Pages {
@@ -136,6 +135,7 @@ impl Pages {
             takes,
             haste: Haste::default(),
             limits: DowntimeLimits::default(),
+            supplier: None,
         }
     }
 
@@ -150,6 +150,12 @@ impl Pages {
     pub fn with_limits(self, limits: DowntimeLimits) -> Self {
         Self { limits, ..self }
     }
+
+    /// The same, ending with a post-copy if the freeze would be long.
+    #[must_use]
+    pub fn with_supplier(self, supplier: Option<Supplier>) -> Self {
+        Self { supplier, ..self }
+    }
 }
 
 /// A body that has been sent; the original is frozen.
@@ -160,29 +166,7 @@ pub struct Sent {
     pub record: Downtime,
 }
 
-type Link = BufWriter<BlockingStream>;
-
-/// State of the page transfer.
-struct Copying {
-    source: Source,
-    outlet: Outlet<Link>,
-    haste: Haste,
-    /// Another round before the freeze would send much, and leave as much.
-    is_futile: bool,
-}
-
-impl Copying {
-    /// `after_batch` is called whenever some pages have been sent.
-    fn round(&mut self, record: &mut Downtime, after_batch: &(dyn Fn() + Sync)) -> Result<(RoundFigures, Rewrites)> {
-        let watch = self.haste.watch(self.source.members().map(|(pid, _)| pid).collect());
-        let (figures, rewrites) = self.source.watched_round(&mut self.outlet, &|| {
-            after_batch();
-            watch()
-        })?;
-        record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
-        Ok((figures, rewrites))
-    }
-}
+pub(crate) type Link = BufWriter<BlockingStream>;
 
 /// Sends a body. `check` can cancel the transfer until the process is frozen. `announce` is called when the body has been sent, some
 /// milliseconds before CRIU has detached and this function returns. The returned [`Source`] still tracks the memory of the frozen process.
@@ -216,14 +200,11 @@ fn send_with(
         return Ok(None);
     };
     let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
-    let mut copying = Copying {
-        source: Source::start(&with_orphans(pid)?, tracking_options(&pages))?,
-        outlet: Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?,
-        haste: pages.haste.clone(),
-        is_futile: false,
-    };
+    let source = Source::start(&with_orphans(pid)?, tracking_options(&pages))?;
+    let mut copying = Copying::new(source, Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?, &pages);
     let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
-    precopy_rounds(&mut copying, pid, &pages, breaker, &mut record)?;
+    copying.precopy(pid, &pages, &breaker, &mut record)?;
+    drop(breaker);
     let kind = copying.source.kinds().get(&pid).copied();
     let inputs = DumpInputs::make(&dir, &pages.precopy, kind)?;
     std::thread::scope(|scope| {
@@ -329,41 +310,6 @@ pub(crate) fn options() -> DumpOptions<'static> {
     DumpOptions { ghost_limit_bytes: Some(GHOST_LIMIT_BYTES), tcp_established: true, ..DumpOptions::default() }
 }
 
-/// Page rounds while the process runs, until a further round does not pay off.
-fn precopy_rounds(
-    copying: &mut Copying,
-    pid: i32,
-    pages: &Pages,
-    breaker: mosix_wire::blocking::Breaker,
-    record: &mut Downtime,
-) -> Result<()> {
-    let (started, goal) = (Instant::now(), &pages.goal);
-    let afford = |downtime_s| pages.limits.check(pid, started, downtime_s);
-    let mut rounds = Vec::new();
-    record.frozen_because = loop {
-        let round = copying.round(record, &|| afford(0.0).unwrap_or_else(|_| breaker.cut()));
-        let (figures, rewrites) = afford(0.0).and(round)?;
-        let round = figures.as_round();
-        rounds.push(round);
-        if copying.haste.urgency() == Urgency::Stop {
-            break "the memory of its node is about to run out".to_owned();
-        }
-        if precopy::is_futile(goal, &round, rewrites) {
-            afford(figures.send.as_secs_f64() * rewrites.changed_bytes as f64 / round.bytes as f64)?;
-            copying.is_futile = true;
-            break Reason::NotShrinking.to_string();
-        }
-        if let Step::Freeze(reason) = precopy::next(goal, &rounds) {
-            afford(precopy::rest(&rounds).map_or(0.0, |rest| rest.high_bytes / rest.speed_bytes_s))?;
-            copying.is_futile = matches!(reason, Reason::NotShrinking | Reason::Bytes) && round.bytes >= MUCH_BYTES;
-            break reason.to_string();
-        }
-        copying.source.follow(&with_orphans(pid)?)?;
-    };
-    record.precopy_ms = ms(started);
-    Ok(())
-}
-
 /// Work done in parallel with CRIU.
 struct Stages<'scope, 'a> {
     state: State<'scope>,
@@ -452,9 +398,7 @@ impl<'scope> Stages<'scope, '_> {
         let pids = with_orphans(self.pid)?;
         self.live_state = inspect_running(&pids, self.attributes)?;
         copying.source.follow(&pids)?;
-        if !copying.is_futile {
-            copying.round(&mut self.record, &|| ())?;
-        }
+        copying.last_round(&mut self.record)?;
         self.trusted = self.inputs.complete(&copying.source)?;
         Ok(copying)
     }
@@ -468,8 +412,20 @@ impl<'scope> Stages<'scope, '_> {
             followed == dumped,
             MoveError::transient(format!("the process tree changed during the dump, from PIDs {followed:?} to {dumped:?}; try again"))
         );
+        for process in copying.source.deferred() {
+            copying.source.undefer(
+                process.pid,
+                &deferred::urgent_addresses(self.dir, process.pid, process.own_pid)?,
+                &mut copying.outlet,
+            )?;
+        }
         copying.source.after_dump(&mut copying.outlet)?;
         copying.source.end(&mut copying.outlet)?;
+        let later = copying.source.deferred();
+        if let Some(supplier) = copying.supplier.filter(|_| !later.is_empty()) {
+            later.iter().try_for_each(|process| deferred::write(self.dir, process.own_pid, &process.pages))?;
+            supplier.start(later)?;
+        }
         self.record.page_bytes = copying.outlet.counters().wire_bytes;
         self.live_state.update_images(self.dir)?;
         self.raised_limits.update_images(self.dir)?;

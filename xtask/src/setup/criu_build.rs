@@ -58,6 +58,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0038-ctty.patch", include_str!("../../../migrate/criu/patches/0038-ctty.patch")),
     ("0039-padding.patch", include_str!("../../../migrate/criu/patches/0039-padding.patch")),
     ("0040-static.patch", include_str!("../../../migrate/criu/patches/0040-static.patch")),
+    ("0041-lazy.patch", include_str!("../../../migrate/criu/patches/0041-lazy.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

@@ -33,7 +33,7 @@ pub use libraries::is_library;
 pub use lines::{MAX_LINE_BYTES, Receiver, parse, send};
 pub use messages::{Edition, FromShim, Hello, Introduction, ToShim, Took};
 pub use places::{guests_dir, pid_of_socket, sessions_dir, shim_dir};
-pub use state::{Guest, Moment, Process};
+pub use state::{Guest, Moment, PostCopyEnd, Process};
 
 #[cfg(test)]
 mod tests {

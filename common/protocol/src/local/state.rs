@@ -100,4 +100,25 @@ pub struct Guest {
     pub needs: Features,
     /// Its first process runs.
     pub running: bool,
+    /// Set while this node is one end of its post-copy.
+    #[serde(default)]
+    pub postcopy: Option<PostCopyEnd>,
+}
+
+/// The part that a node has in the post-copy of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PostCopyEnd {
+    /// The guest's memory fills with pages from the source.
+    Fetching,
+    /// The guest runs elsewhere, and needs pages from here.
+    Supplying {
+        /// The shim that has them.
+        shim_pid: i32,
+        /// The guest's PID at home.
+        home_pid: i32,
+        /// Its program.
+        command: String,
+        /// Its user.
+        uid: u32,
+    },
 }

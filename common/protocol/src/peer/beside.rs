@@ -66,3 +66,14 @@ pub struct Trusted {
     /// End address.
     pub end: u64,
 }
+
+/// From the destination on a page stream of a post-copy: asks for memory of a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageRequest {
+    /// PID in the guest's namespace.
+    pub pid: i32,
+    /// Start address at the time of the dump.
+    pub start: u64,
+    /// End address.
+    pub end: u64,
+}

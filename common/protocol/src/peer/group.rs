@@ -5,7 +5,7 @@ use crate::network::IdentitySpec;
 use crate::plan::{ChannelKind, Member};
 use mosix_model::MigrationId;
 use mosix_model::{Features, NodeId, Record, Request};
-use mosix_wire::control::{Downtime, MemoryMode};
+use mosix_wire::control::{Downtime, MemoryMode, PostCopy};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -328,6 +328,15 @@ pub enum FromHolder {
     Beat,
     /// Message from the guest's agent.
     Agent(FromAgent),
+    /// The copy runs, and lacks pages. `Filled` or `Lost` follows.
+    Resumed,
+    /// As `Done`, after a post-copy.
+    Filled(PostCopy),
+    /// The copy has run, but cannot get its pages. It is killed.
+    Lost {
+        /// Reason, for users.
+        why: String,
+    },
 }
 
 /// A part of a group that can be split off, with home's PIDs.

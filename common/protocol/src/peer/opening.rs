@@ -144,6 +144,18 @@ pub enum Opening {
     Jobs,
     /// A [measurement of the link](crate::bandwidth).
     Bandwidth,
+    /// A page stream of a post-copy.
+    PostCopy {
+        /// ID from the offer.
+        stamp: MigrationId,
+        /// It is the stream for page faults, and not the one for the rest.
+        is_urgent: bool,
+    },
+    /// To home, which answers `true` if it can coordinate a post-copy. Older homes close the stream.
+    KnowsPostCopy {
+        /// The guest's group.
+        group: u64,
+    },
 }
 
 /// Identifies a file and its state on all nodes that have it from the same file system.

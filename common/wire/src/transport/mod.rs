@@ -97,7 +97,6 @@ impl Transport {
     }
 
     pub(crate) fn into_blocking(self, patience: Duration) -> Blocking {
-        self.yield_to_others();
         Blocking { owner: self.owner, patience }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mosix_policy::{Balancing, Stance};
-use mosix_protocol::local::{Guest, Process};
+use mosix_protocol::local::{Guest, PostCopyEnd, Process};
 use mosix_scheduler::{Migrator as _, measure, process};
 use mosix_wire::control::{GuestRow, NodeRow, ObservedRow, ProcessRow, Stats, Status};
 use mosix_wire::format::count;
@@ -75,18 +75,22 @@ pub(crate) fn processes(daemon: &Daemon, all: bool) -> Vec<ProcessRow> {
     rows
 }
 
-/// The processes of other homes that run here, as of the last sample.
+/// The processes of other homes that run here, as of the last sample, or still need pages from here.
 pub(crate) fn guests(daemon: &Daemon) -> Vec<GuestRow> {
     let (sample, guests) = (daemon.scheduler.sample(), daemon.shims.guests());
     let row = |guest: &Guest| {
+        let (home, since_s) = (guest.home.clone(), guest.since.elapsed().as_secs_f64());
+        if let Some(PostCopyEnd::Supplying { shim_pid, home_pid, command, uid }) = guest.postcopy.clone() {
+            return Some(GuestRow { pid: shim_pid, home, home_pid, command, uid, since_s, rss_bytes: guest.memory_bytes });
+        }
         let process = sample.processes.iter().find(|process| Some(process.pid as i32) == guest.outer_pid)?;
         Some(GuestRow {
             pid: process.pid as i32,
-            home: guest.home.clone(),
+            home,
             home_pid: process.inner_pid as i32,
             command: process.comm.to_string(),
             uid: process.uid,
-            since_s: guest.since.elapsed().as_secs_f64(),
+            since_s,
             rss_bytes: process.rss_bytes,
         })
     };

@@ -62,6 +62,13 @@ impl Home {
         }
     }
 
+    pub(crate) fn lacks_pages(&self) -> bool {
+        match self {
+            Self::Bare(machine) => machine.lacks_pages(),
+            Self::Sequenced(driver) => driver.machine.lacks_pages(),
+        }
+    }
+
     /// An event that the machine rejects is dropped, as a driver would drop it.
     pub(crate) fn on(&mut self, id: MigrationId, event: Event) -> Vec<Action> {
         match (self, event) {

@@ -8,6 +8,7 @@ use super::home::{Home, Kind};
 use super::source::{Source, SourceAction, SourceEvent, SourceState};
 
 const GROUP: u64 = 7;
+const PAGES_LOST: &str = "the source does not deliver";
 
 #[derive(Debug, Clone)]
 pub(crate) enum Message {
@@ -40,6 +41,8 @@ pub(crate) struct Tally {
     pub(crate) in_doubt: u32,
     pub(crate) lost: u32,
     pub(crate) ended: u32,
+    pub(crate) filled: u32,
+    pub(crate) lost_pages: u32,
 }
 
 pub(crate) struct World {
@@ -52,6 +55,11 @@ pub(crate) struct World {
     pub(crate) sent: Vec<Message>,
     pub(crate) source_body: Body,
     pub(crate) copy: Body,
+    /// Dumps leave pages at the source.
+    pub(crate) is_post_copy: bool,
+    /// The move for which the source has the pages as they were at the dump.
+    source_pages: Option<MigrationId>,
+    copy_lacks_pages: bool,
     begun: u32,
     records: Vec<(u32, Record)>,
     unwritten: Vec<(u32, Record)>,
@@ -80,6 +88,9 @@ impl World {
             sent: Vec::new(),
             source_body: Body::Running,
             copy: Body::None,
+            is_post_copy: false,
+            source_pages: None,
+            copy_lacks_pages: false,
             begun: 0,
             records: Vec::new(),
             unwritten: Vec::new(),
@@ -118,7 +129,11 @@ impl World {
                     assert!(self.ran < stamp.epoch, "thawed although the copy had run");
                     self.send(Message::Source(stamp, SourceEvent::Thaw));
                 }
-                Action::ReleaseSource => self.send(Message::Source(stamp, SourceEvent::Release)),
+                Action::ReleaseSource => {
+                    self.source_pages = self.source_pages.filter(|_| self.home.lacks_pages());
+                    self.send(Message::Source(stamp, SourceEvent::Release));
+                }
+                Action::FreePages => self.source_pages = None,
                 Action::DiscardSource => self.send(Message::Source(stamp, SourceEvent::Discard)),
                 Action::WriteLog(record) => self.unwritten.push((stamp.epoch, record)),
                 Action::CloseLink => {
@@ -133,7 +148,12 @@ impl World {
                     Report::Moved => self.tally.moved += 1,
                     Report::Stayed { .. } => self.tally.stayed += 1,
                     Report::InDoubt => self.tally.in_doubt += 1,
+                    Report::Lost { why } if why == PAGES_LOST => self.tally.lost_pages += 1,
                     Report::Lost { .. } => self.tally.lost += 1,
+                    Report::Filled => {
+                        assert!(!self.copy_waits_for_pages(), "reported as complete without its pages");
+                        self.tally.filled += 1;
+                    }
                     Report::Ended => self.tally.ended += 1,
                 },
             }
@@ -152,7 +172,7 @@ impl World {
                 }
                 SourceAction::Thaw => {
                     self.source_body = Body::Running;
-                    self.dumping = None;
+                    (self.dumping, self.source_pages) = (None, None);
                     continue;
                 }
                 SourceAction::Release | SourceAction::Kill => {
@@ -192,6 +212,8 @@ impl World {
                 DestinationAction::SendAccepted => Event::Accepted,
                 DestinationAction::SendRefused { why } => Event::Refused { why },
                 DestinationAction::SendPrepared => Event::Prepared,
+                DestinationAction::SendResumed => Event::Resumed,
+                DestinationAction::SendLost { why } => Event::Lost { why },
                 DestinationAction::SendDone => Event::Done,
                 DestinationAction::SendFailed { why } => Event::Failed { why },
                 DestinationAction::SendNeverRan { why } => Event::NeverRan { why },
@@ -248,6 +270,7 @@ impl World {
     pub(crate) fn finish_dump(&mut self, well: bool) {
         let Some(stamp) = self.dumping.take() else { return };
         if well {
+            self.source_pages = Some(stamp);
             self.send(Message::Image(stamp));
             self.source_event(stamp, SourceEvent::DumpComplete);
         } else {
@@ -274,7 +297,10 @@ impl World {
             DestinationState::Accepted if self.image == Some(self.destination.stamp()) => {
                 self.image = None;
                 if well {
-                    self.copy = Body::Frozen;
+                    (self.copy, self.copy_lacks_pages) = (Body::Frozen, self.is_post_copy);
+                    if self.is_post_copy {
+                        self.destination_event(DestinationEvent::PagesDeferred);
+                    }
                     self.destination_event(DestinationEvent::Restored);
                 } else {
                     self.destination_event(DestinationEvent::RestoreFailed { why });
@@ -288,6 +314,21 @@ impl World {
             DestinationState::Starting => self.destination_event(DestinationEvent::StartFailed { why }),
             _ => {}
         }
+    }
+
+    fn copy_waits_for_pages(&self) -> bool {
+        self.copy != Body::None && self.copy_lacks_pages
+    }
+
+    /// The copy gets its last page, or finds that it cannot.
+    pub(crate) fn fetch_pages(&mut self) {
+        if !self.copy_waits_for_pages() {
+            return;
+        }
+        self.copy_lacks_pages = self.source_pages != Some(self.destination.stamp());
+        let why = PAGES_LOST.to_owned();
+        self.destination_event(if self.copy_lacks_pages { DestinationEvent::PagesLost { why } } else { DestinationEvent::Filled });
+        assert!(!self.copy_waits_for_pages(), "a copy lives on without its pages");
     }
 
     /// One step of a world without an adversary.
@@ -375,6 +416,11 @@ impl World {
         }
     }
 
+    /// The source dies or is cut off for good, also after its release.
+    pub(crate) fn lose_source_pages(&mut self) {
+        self.excused |= self.source_pages.take().is_some() && self.is_post_copy;
+    }
+
     pub(crate) fn restart_home(&mut self, durable: bool) {
         let unwritten = std::mem::take(&mut self.unwritten);
         if durable {
@@ -393,6 +439,8 @@ impl World {
     pub(crate) fn check(&self) {
         assert!(!(self.source_body.may_run() && self.copy.may_run()), "two bodies run");
         assert!(self.excused || self.source_body != Body::None || self.copy != Body::None, "no body, and nobody died");
+        let has_its_source = self.source_pages == Some(self.destination.stamp());
+        assert!(self.excused || has_its_source || !(self.copy.may_run() && self.copy_lacks_pages), "pages were freed or changed too early");
         if self.source.state == SourceState::Released {
             assert!(self.source_body == Body::None, "a body that was given up");
         }
@@ -401,7 +449,9 @@ impl World {
     /// The adversary leaves: everything that was sent arrives, and time passes.
     pub(crate) fn settle(&mut self) {
         self.join();
-        for _ in 0..40 {
+        /// An undisturbed move has released its source by then.
+        const FETCH_FROM_ROUND: u32 = 15;
+        for round in 0..40 {
             while !self.net.is_empty() {
                 let message = self.net.remove(0);
                 self.deliver(message);
@@ -412,6 +462,9 @@ impl World {
             self.destination_works(true);
             self.finish_introduction();
             self.advance_home_dump();
+            if round >= FETCH_FROM_ROUND {
+                self.fetch_pages();
+            }
             self.join();
             self.check();
             if self.net.is_empty() {
@@ -419,6 +472,7 @@ impl World {
             }
         }
         assert!(self.home.at_rest(), "home never comes to rest: {:?}", self.home);
+        assert!(!self.copy_waits_for_pages(), "a copy lacks pages for ever");
         assert!(!matches!(self.copy, Body::Frozen | Body::Starting), "a copy is held for ever: {:?}", self.destination);
         assert_ne!(self.source_body, Body::Frozen, "the source is frozen for ever: {:?} {:?}", self.home, self.source);
         match self.home.state() {

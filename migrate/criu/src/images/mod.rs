@@ -37,6 +37,7 @@ pub mod stubs;
 pub mod supervised;
 pub mod tcp;
 pub mod terminals;
+pub mod thread_words;
 pub mod unnamed;
 pub mod verify;
 pub mod written;

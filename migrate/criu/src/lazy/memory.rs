@@ -1,19 +1,22 @@
 //! The memory of one process that runs while pages of it are missing.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use nix::fcntl::{FallocateFlags, fallocate};
 
 use mosix_sys::userfaultfd::{self, Event, Placed};
 
 use super::Report;
+use super::changes::{Change, Changes};
 use super::missing::{Missing, Piece};
+use super::remote::Remote;
 use crate::images::PAGE_BYTES;
 
 /// Copied at once in the background. A fault that comes meanwhile waits for it, about 60 us.
@@ -40,6 +43,14 @@ impl Store {
     }
 }
 
+/// Where the missing pages of a process are.
+#[derive(Debug, Clone)]
+pub(super) enum Origin {
+    Store(Arc<Store>),
+    /// On another node, which knows the process, or the ancestor that was restored, by this pid.
+    Remote(i32),
+}
+
 /// What all processes share.
 #[derive(Debug)]
 pub(super) struct Work {
@@ -47,11 +58,13 @@ pub(super) struct Work {
     pub(super) report: Report,
     /// CRIU has said that all is restored: what has no mapping now has gone, and is not just yet to come.
     pub(super) restored: bool,
+    /// The kernel has refused a page for now, and will not tell when that ends.
+    pub(super) must_retry: bool,
 }
 
 impl Work {
     pub(super) fn new() -> Self {
-        Self { buffer: vec![0; FILL_BYTES], report: Report::default(), restored: false }
+        Self { buffer: Vec::new(), report: Report::default(), restored: false, must_retry: false }
     }
 }
 
@@ -59,7 +72,7 @@ impl Work {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Done,
-    /// Events must be read first.
+    /// Events must be read first, or the page must arrive.
     Later,
 }
 
@@ -67,18 +80,19 @@ enum Step {
 #[derive(Debug)]
 pub(super) struct Memory {
     uffd: OwnedFd,
-    store: Arc<Store>,
+    origin: Origin,
     missing: Missing,
-    /// Addresses of pages that threads wait for; at most one for each thread.
-    faults: VecDeque<u64>,
+    changes: Changes,
+    /// Addresses of pages that threads wait for, and since when.
+    faults: BTreeMap<u64, Instant>,
     /// Where the background copy goes on.
     cursor: u64,
     ended: bool,
 }
 
 impl Memory {
-    pub(super) fn new(uffd: OwnedFd, store: Arc<Store>, missing: Missing) -> Self {
-        Self { uffd, store, missing, faults: VecDeque::new(), cursor: 0, ended: false }
+    pub(super) fn new(uffd: OwnedFd, origin: Origin, missing: Missing) -> Self {
+        Self { uffd, origin, changes: Changes::new(missing.clone()), missing, faults: BTreeMap::new(), cursor: 0, ended: false }
     }
 
     pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
@@ -99,6 +113,20 @@ impl Memory {
         self.ended
     }
 
+    /// See [`Origin::Remote`].
+    pub(super) fn remote_pid(&self) -> Option<i32> {
+        if let Origin::Remote(pid) = self.origin { Some(pid) } else { None }
+    }
+
+    /// What the background copy is to do next.
+    pub(super) fn next_missing(&self) -> Option<Piece> {
+        self.missing.next(self.cursor)
+    }
+
+    pub(super) fn continue_at(&mut self, address: u64) {
+        self.cursor = address;
+    }
+
     /// Reads all events. Adds children that were forked; they miss what this process missed at that moment.
     ///
     /// The kernel hands out faults before changes of the mappings that happened earlier. So faults are only noted here, and as long as changes are unread
@@ -108,82 +136,141 @@ impl Memory {
             match event {
                 Event::Fault { address, .. } => {
                     work.report.faults += 1;
-                    self.faults.push_back(address - address % PAGE_BYTES);
+                    self.faults.entry(address - address % PAGE_BYTES).or_insert_with(Instant::now);
                 }
                 Event::Fork(uffd) => {
                     work.report.forks += 1;
-                    children.push(Self::new(uffd, Arc::clone(&self.store), self.missing.clone()));
+                    let (mut changes, mut missing) = (self.changes.clone(), self.missing.clone());
+                    changes.apply_now(&mut missing);
+                    children.push(Self { changes, cursor: self.cursor, ..Self::new(uffd, self.origin.clone(), missing) });
                 }
-                Event::Moved { from, to, length_bytes } => self.missing.moved(from, to, length_bytes),
+                Event::Moved { from, to, length_bytes } => {
+                    self.changes.note(Change::Moved { from: from..from + length_bytes, to }, &mut self.missing);
+                }
+                Event::Unmapped { start, end } => self.changes.note(Change::Unmapped(start..end), &mut self.missing),
                 // What is read there later is zeros.
-                Event::Dropped { start, end } => drop(self.missing.take(start, end)),
+                Event::Dropped { start, end } => self.changes.note(Change::Emptied(start..end), &mut self.missing),
             }
         }
+        self.changes.apply_if_complete(&mut self.missing, &|page| userfaultfd::is_registered(self.uffd.as_fd(), page));
+        work.must_retry |= !self.changes.are_applied();
         Ok(())
     }
 
-    /// Supplies the pages that threads wait for.
-    pub(super) fn serve_faults(&mut self, work: &mut Work) -> io::Result<()> {
-        while let Some(page) = self.faults.front().copied() {
-            let step = match self.missing.at(page) {
-                Some(piece) => {
-                    let block_end = (page - page % FAULT_BYTES).saturating_add(FAULT_BYTES);
-                    let length_bytes = piece.length_bytes.min(block_end - page);
-                    self.cursor = page;
-                    self.place(Piece { length_bytes, ..piece }, work)?
+    /// Supplies the pages that threads wait for, or asks `remote` for them.
+    pub(super) fn serve_faults(&mut self, work: &mut Work, mut remote: Option<&mut Remote>) -> io::Result<()> {
+        if !self.changes.are_applied() {
+            return Ok(());
+        }
+        for (page, since) in std::mem::take(&mut self.faults) {
+            let step = match (self.missing.at(page), self.remote_pid().zip(remote.as_deref_mut())) {
+                (Some(piece), Some((pid, remote))) => {
+                    if remote.fault(pid, piece) {
+                        self.cursor = page;
+                    }
+                    Step::Later
                 }
-                None => self.place_zeros(page, work)?,
+                (Some(piece), None) => {
+                    let block_end = (page - page % FAULT_BYTES).saturating_add(FAULT_BYTES);
+                    self.cursor = page;
+                    self.copy_from_store(Piece { length_bytes: piece.length_bytes.min(block_end - page), ..piece }, work)?
+                }
+                (None, _) => self.place_zeros(page, work)?,
             };
             match step {
-                Step::Done => drop(self.faults.pop_front()),
-                Step::Later => break,
+                Step::Done => work.report.longest_fault = work.report.longest_fault.max(since.elapsed()),
+                Step::Later => drop(self.faults.insert(page, since)),
             }
         }
         Ok(())
     }
 
-    /// Copies some of what is missing. Returns whether it could place anything.
+    /// Copies some of what is missing from the store. Returns whether it could place anything.
     pub(super) fn fill(&mut self, work: &mut Work) -> io::Result<bool> {
-        let Some(piece) = self.missing.next(self.cursor) else { return Ok(false) };
+        let Some(piece) = self.next_missing() else { return Ok(false) };
         let before = work.report.copied_pages;
-        self.place(piece, work)?;
+        self.copy_from_store(piece, work)?;
         let length_bytes = (work.report.copied_pages - before) * PAGE_BYTES;
         self.cursor = piece.start + length_bytes;
         // No other process needs these, nor will one that is forked later. A restore that is given up may be tried again.
-        if length_bytes > 0 && work.restored && Arc::strong_count(&self.store) == 1 {
-            self.store.release(piece.source, length_bytes);
+        if let Origin::Store(store) = &self.origin
+            && length_bytes > 0
+            && work.restored
+            && Arc::strong_count(store) == 1
+        {
+            store.release(piece.source, length_bytes);
         }
         Ok(length_bytes > 0)
     }
 
+    /// Places those of the pages `fetched`, whose contents are `bytes`, that the process still misses at the same addresses. Returns false if
+    /// that must be repeated.
+    pub(super) fn accept(&mut self, fetched: Piece, bytes: &[u8], work: &mut Work) -> io::Result<bool> {
+        let mut next = fetched.start;
+        while let Some(piece) = self.missing.first_within(next, fetched.end()) {
+            let offset = piece.start - fetched.start;
+            if piece.source != fetched.source + offset {
+                next = piece.end();
+                continue;
+            }
+            let part = bytes.get(offset as usize..(offset + piece.length_bytes) as usize).ok_or(io::ErrorKind::UnexpectedEof)?;
+            self.place(piece.start, part, work)?;
+            if self.missing.at(piece.start).is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Copies a piece, or as much of its start as fits the buffer and can be placed at once.
-    fn place(&mut self, piece: Piece, work: &mut Work) -> io::Result<Step> {
-        let mut length = usize::try_from(piece.length_bytes).unwrap_or(usize::MAX).min(work.buffer.len());
-        let bytes = work.buffer.get_mut(..length).unwrap_or_default();
-        self.store.file.read_exact_at(bytes, piece.source)?;
+    fn copy_from_store(&mut self, piece: Piece, work: &mut Work) -> io::Result<Step> {
+        let Origin::Store(store) = &self.origin else { return Err(io::Error::other("a process has no source of its pages")) };
+        let mut buffer = std::mem::take(&mut work.buffer);
+        buffer.resize(FILL_BYTES, 0);
+        let bytes = &mut buffer[..piece.length_bytes.min(FILL_BYTES as u64) as usize];
+        store.file.read_exact_at(bytes, piece.source)?;
+        let step = self.place(piece.start, bytes, work);
+        work.buffer = buffer;
+        step
+    }
+
+    /// Places as much of the start of `bytes` as can be placed at once.
+    fn place(&mut self, start: u64, mut bytes: &[u8], work: &mut Work) -> io::Result<Step> {
+        const PAGE: usize = PAGE_BYTES as usize;
+        if !self.changes.are_applied() {
+            return Ok(Step::Later);
+        }
+        let mut was_nowhere = false;
         loop {
-            match userfaultfd::copy(self.uffd.as_fd(), piece.start, bytes.get(..length).unwrap_or_default())? {
+            match userfaultfd::copy(self.uffd.as_fd(), start, bytes)? {
                 Placed::Bytes(done) => {
                     work.report.copied_pages += done / PAGE_BYTES;
-                    drop(self.missing.take(piece.start, piece.start + done));
+                    drop(self.missing.take(start, start + done));
                 }
-                Placed::There => self.settle(piece.start)?,
-                Placed::Changing => return Ok(Step::Later),
+                Placed::There => self.settle(start)?,
+                Placed::Changing => return Ok(Self::retry(work)),
                 // A range must be inside one mapping, and mprotect(2) splits them without an event.
-                Placed::Nowhere if length as u64 > PAGE_BYTES => {
-                    length = length / 2 / PAGE_BYTES as usize * PAGE_BYTES as usize;
+                Placed::Nowhere if bytes.len() > PAGE => {
+                    bytes = &bytes[..bytes.len() / 2 / PAGE * PAGE];
                     continue;
                 }
+                // An mremap(2) that began during the call shows as a change only in the next one.
+                Placed::Nowhere if !std::mem::replace(&mut was_nowhere, true) => continue,
                 Placed::Nowhere if work.restored => {
                     work.report.vanished_pages += 1;
-                    self.settle(piece.start)?;
+                    self.settle(start)?;
                 }
                 // CRIU is still moving things: who waits for it will ask again.
-                Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), piece.start, PAGE_BYTES)?,
+                Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), start, PAGE_BYTES)?,
                 Placed::Ended => self.end(),
             }
             return Ok(Step::Done);
         }
+    }
+
+    fn retry(work: &mut Work) -> Step {
+        work.must_retry = true;
+        Step::Later
     }
 
     /// A page that never was: a hole.
@@ -192,7 +279,7 @@ impl Memory {
             Placed::Bytes(_) => work.report.zero_pages += 1,
             // Another thread asked for it, too; or it is not ours any more.
             Placed::There | Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), page, PAGE_BYTES)?,
-            Placed::Changing => return Ok(Step::Later),
+            Placed::Changing => return Ok(Self::retry(work)),
             Placed::Ended => self.end(),
         }
         Ok(Step::Done)

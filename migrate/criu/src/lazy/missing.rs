@@ -54,6 +54,11 @@ impl Missing {
         self.at(address).or_else(|| self.0.range(address..).next().or_else(|| self.0.first_key_value()).map(|(_, piece)| *piece))
     }
 
+    /// The first missing memory within a range.
+    pub(super) fn first_within(&self, start: u64, end: u64) -> Option<Piece> {
+        self.next(start).filter(|piece| (start..end).contains(&piece.start)).map(|piece| piece.cut(start, end))
+    }
+
     /// Takes a range out: it is there now, or will never be asked for.
     pub(super) fn take(&mut self, start: u64, end: u64) -> Vec<Piece> {
         let mut taken = Vec::new();

@@ -1,13 +1,16 @@
-//! A restore with an unpatched CRIU whose blackout does not depend on the size: pages that are here already come after the start.
+//! The pager: supplies pages to restored processes that already run.
 //!
 //! CRIU restores a process without the pages that the page map marks as lazy, and hands its userfaultfd to a server that listens at `lazy-pages.socket`.
-//! This is that server. All pages lie in a local file (the store of [`crate::images::parent`]), so a page that is touched early is there after about
-//! 20 us, and the rest follows as fast as memory can be copied. Pages never come over the network: a process that has started can always go on.
+//! This is that server. The pages come from one of two places:
 //!
-//! `plan` decides which pages come later ([`mark`]), `missing` keeps the account of them, `memory` serves one process, `socket` speaks with CRIU, `server`
-//! is the loop.
+//! - A local file ([`serve`]; the store of [`crate::images::parent`]), so that the blackout with an unpatched CRIU does not depend on the size. A page
+//!   that is touched early is there after about 20 us, and the rest follows as fast as memory can be copied.
+//! - Another node ([`serve_remote`]), for a post-copy.
 //!
-//! # Use
+//! `plan` decides which pages come later ([`mark`]), `missing` keeps the account of them, `memory` serves one process, `remote` fetches pages, `socket`
+//! speaks with CRIU, `server` is the loop.
+//!
+//! # Use with a store
 //!
 //! At the source: [`crate::kerndat::prepare_plain`] once, [`crate::images::parent::write`] with `Contents::None`, and a dump with
 //! [`crate::Skeleton::Plain`]. The pages travel as for a patched CRIU, but every one of them into the store.
@@ -45,16 +48,19 @@
 //!
 //! The mappings of a process that runs may change at any time. The kernel tells of munmap, mremap, madvise and fork, lets the caller wait until that was read, and
 //! refuses to place pages meanwhile. One thread reads everything before it places anything, so the account is right whenever a page is placed.
-//! The kernel's interface has two gaps, which CRIU's own server has as well: MADV_GUARD_INSTALL is not told of (when the guard is removed again while the fill goes
-//! on, the old contents may come back instead of zeros), and of two threads, one of which unmaps a range while the other moves memory to the same place, the events may come in the wrong order.
+//! The events of different threads can overtake each other, which `changes` corrects. Two gaps remain, as in CRIU's own server. MADV_GUARD_INSTALL
+//! has no event: if the guard is removed during the fill, the old contents can come back instead of zeros. And a child can miss the pages that
+//! another thread of its parent unmaps during the fork.
 //!
 //! Pages that processes of a tree shared are not shared afterwards.
 //!
 //! Sources: `criu/uffd.c` of CRIU 4.2.1; Documentation/admin-guide/mm/userfaultfd.rst and fs/userfaultfd.c of Linux.
 
+mod changes;
 mod memory;
 mod missing;
 mod plan;
+mod remote;
 mod server;
 mod socket;
 
@@ -64,11 +70,15 @@ use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use memory::{Origin, Store};
 use missing::{Missing, Piece};
-pub use plan::{BIG_PAGES, mark};
+pub use plan::{BIG_PAGES, check_deferred, mark};
+use remote::Remote;
+pub use remote::{MAX_REQUEST_BYTES, PageSource, Request};
 use server::{Expected, Loop};
 
 use crate::images::PAGE_BYTES;
@@ -104,6 +114,8 @@ pub struct Report {
     pub vanished_pages: u64,
     /// From CRIU's word that all is restored until everything was in.
     pub filled_in: Duration,
+    /// The longest time from reading a fault until its page was placed.
+    pub longest_fault: Duration,
 }
 
 /// Why pages cannot be supplied.
@@ -144,9 +156,15 @@ pub struct Unfinished {
     pub error: LazyError,
     /// Of the processes that may run and miss pages.
     descriptors: ManuallyDrop<Vec<OwnedFd>>,
+    may_have_run: bool,
 }
 
 impl Unfinished {
+    /// False if CRIU has not come to the end of the restore, and now cannot.
+    pub fn may_have_run(&self) -> bool {
+        self.may_have_run
+    }
+
     /// How many processes may run that miss pages; none if the restore had not come to its end.
     pub fn processes(&self) -> usize {
         self.descriptors.len()
@@ -182,18 +200,43 @@ pub struct Filling {
 pub fn serve(images_dir: &Path, processes: Vec<LazyProcess>, limit: Duration, keep: Option<Keep>) -> Result<Filling, LazyError> {
     let mut expected = Expected::new();
     for process in processes {
-        let mut missing = Missing::default();
-        for run in &process.runs {
-            missing.insert(Piece { start: run.start, length_bytes: run.pages * PAGE_BYTES, source: run.start });
-        }
-        expected.insert(process.pid, (memory::Store::open(&process.store)?, missing));
+        expected.insert(process.pid, (Origin::Store(Arc::new(Store::open(&process.store)?)), missing_of(&process.runs)));
     }
+    start(images_dir, expected, limit, keep, None)
+}
+
+/// As [`serve`], with pages from `source`. `processes` are all those of the images, each with its lazy runs.
+///
+/// # Errors
+/// The socket cannot be opened.
+pub fn serve_remote(
+    images_dir: &Path,
+    processes: &[(i32, Vec<Run>)],
+    source: Box<dyn PageSource>,
+    limit: Duration,
+    keep: Keep,
+) -> Result<Filling, LazyError> {
+    let expected = processes.iter().map(|(pid, runs)| (*pid, (Origin::Remote(*pid), missing_of(runs)))).collect();
+    start(images_dir, expected, limit, Some(keep), Some(Remote::new(source)))
+}
+
+fn missing_of(runs: &[Run]) -> Missing {
+    let mut missing = Missing::default();
+    runs.iter().for_each(|run| missing.insert(Piece { start: run.start, length_bytes: run.pages * PAGE_BYTES, source: run.start }));
+    missing
+}
+
+fn start(images_dir: &Path, expected: Expected, limit: Duration, keep: Option<Keep>, remote: Option<Remote>) -> Result<Filling, LazyError> {
     let listener = socket::listen(images_dir)?;
     let (ours, theirs) = UnixStream::pair()?;
-    let mut work = Loop::new(listener, theirs, expected, limit, keep);
+    let mut work = Loop::new(listener, theirs, expected, limit, keep, remote);
     let run = move || match work.run() {
         Ok(report) => Ok(report),
-        Err(error) => Err(Box::new(Unfinished { error, descriptors: ManuallyDrop::new(work.give_up()) })),
+        Err(error) => {
+            let descriptors = work.give_up();
+            let may_have_run = descriptors.is_some();
+            Err(Box::new(Unfinished { error, descriptors: ManuallyDrop::new(descriptors.unwrap_or_default()), may_have_run }))
+        }
     };
     Ok(Filling { thread: std::thread::Builder::new().name("lazy-pages".into()).spawn(run)?, order: ours })
 }
@@ -226,7 +269,11 @@ impl Filling {
     /// Processes may be left that miss pages; see [`Unfinished`].
     pub fn join(self) -> Result<Report, Box<Unfinished>> {
         let lost = |_| {
-            Err(Box::new(Unfinished { error: io::Error::other("the page server failed").into(), descriptors: ManuallyDrop::default() }))
+            Err(Box::new(Unfinished {
+                error: io::Error::other("the page server failed").into(),
+                descriptors: ManuallyDrop::default(),
+                may_have_run: true,
+            }))
         };
         self.thread.join().unwrap_or_else(lost)
     }

@@ -4,19 +4,22 @@ use std::collections::HashMap;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::memory::{Memory, Store, Work};
+use super::memory::{Memory, Origin, Work};
 use super::missing::Missing;
+use super::remote::Remote;
 use super::socket::{self, Word};
 use super::{Keep, LazyError, Report};
 
 /// What is known of a process before its task appears.
-pub(super) type Expected = HashMap<i32, (Store, Missing)>;
+pub(super) type Expected = HashMap<i32, (Origin, Missing)>;
+
+/// Pause before pages are placed again that the kernel has refused.
+const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
 pub(super) struct Loop {
     listener: UnixListener,
@@ -34,6 +37,8 @@ pub(super) struct Loop {
     /// The caller has said that all mappings exist.
     begun: bool,
     keep: Option<Keep>,
+    /// Set if the pages are on another node.
+    remote: Option<Remote>,
 }
 
 /// Who has something to say.
@@ -44,7 +49,14 @@ struct Ready {
 }
 
 impl Loop {
-    pub(super) fn new(listener: UnixListener, caller: UnixStream, expected: Expected, limit: Duration, keep: Option<Keep>) -> Self {
+    pub(super) fn new(
+        listener: UnixListener,
+        caller: UnixStream,
+        expected: Expected,
+        limit: Duration,
+        keep: Option<Keep>,
+        remote: Option<Remote>,
+    ) -> Self {
         Self {
             listener,
             criu: None,
@@ -58,6 +70,7 @@ impl Loop {
             work: Work::new(),
             begun: false,
             keep,
+            remote,
         }
     }
 
@@ -65,7 +78,7 @@ impl Loop {
     pub(super) fn run(&mut self) -> Result<Report, LazyError> {
         loop {
             let ready = self.wait()?;
-            if ready.caller && self.finished.is_none() {
+            if ready.caller {
                 self.begun = match (&self.caller).read(&mut [0])? {
                     0 => return Err(LazyError::Cancelled),
                     _ => true,
@@ -93,8 +106,8 @@ impl Loop {
 
     /// After an error. Returns the descriptors of processes that may run although they miss pages.
     ///
-    /// If CRIU has not said its last word it cannot any more, and lets nothing run.
-    pub(super) fn give_up(mut self) -> Vec<OwnedFd> {
+    /// `None`: CRIU has not said its last word. It cannot any more, and lets nothing run.
+    pub(super) fn give_up(mut self) -> Option<Vec<OwnedFd>> {
         if let Some(criu) = &self.criu {
             // No word can arrive after this, so what is read is all there will be. If it fails CRIU has gone.
             let _ = criu.shutdown(std::net::Shutdown::Read);
@@ -104,10 +117,7 @@ impl Loop {
                 }
             }
         }
-        if self.finished.is_none() {
-            return Vec::new();
-        }
-        self.memories.into_iter().map(Memory::into_descriptor).collect()
+        self.finished.map(|_| self.memories.into_iter().map(Memory::into_descriptor).collect())
     }
 
     fn wait(&self) -> Result<Ready, LazyError> {
@@ -115,18 +125,25 @@ impl Loop {
         if left.is_zero() && self.finished.is_none() {
             return Err(LazyError::Deadline(self.limit));
         }
-        // There is always something to do in the background once the restore is finished.
-        let timeout =
-            if self.finished.is_some() || self.begun { PollTimeout::ZERO } else { PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX) };
+        let timeout = match self.remote {
+            // A store always has something to do in the background.
+            None if self.finished.is_some() || self.begun => Duration::ZERO,
+            _ if self.work.must_retry => RETRY_PAUSE,
+            _ if self.finished.is_some() => Duration::MAX,
+            _ => left,
+        };
+        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
         let criu = self.criu.as_ref().map_or(self.listener.as_fd(), AsFd::as_fd);
-        let mut fds = vec![PollFd::new(criu, PollFlags::POLLIN), PollFd::new(self.caller.as_fd(), PollFlags::POLLIN)];
-        fds.extend(self.memories.iter().map(|memory| PollFd::new(memory.descriptor(), PollFlags::POLLIN)));
+        let caller = self.finished.is_none().then(|| self.caller.as_fd());
+        let others = self.remote.iter().map(AsFd::as_fd).chain(self.memories.iter().map(Memory::descriptor));
+        let mut fds: Vec<PollFd<'_>> =
+            [criu].into_iter().chain(caller).chain(others).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         match poll(&mut fds, timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(io::Error::from(errno).into()),
         }
         let ready = |at: usize| fds.get(at).and_then(PollFd::any) == Some(true);
-        Ok(Ready { listener: self.criu.is_none() && ready(0), criu: self.criu.is_some() && ready(0), caller: ready(1) })
+        Ok(Ready { listener: self.criu.is_none() && ready(0), criu: self.criu.is_some() && ready(0), caller: caller.is_some() && ready(1) })
     }
 
     fn obey(&mut self) -> Result<(), LazyError> {
@@ -134,8 +151,8 @@ impl Loop {
         match socket::read(criu)? {
             Word::Task(pid, uffd) => {
                 keep(&mut self.keep, &uffd)?;
-                let (store, missing) = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
-                self.memories.push(Memory::new(uffd, Arc::new(store), missing));
+                let (origin, missing) = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
+                self.memories.push(Memory::new(uffd, origin, missing));
             }
             Word::Zombie => {}
             Word::Finished => {
@@ -154,14 +171,22 @@ impl Loop {
     }
 
     fn serve(&mut self) -> Result<(), LazyError> {
+        self.work.must_retry = false;
         let mut children = Vec::new();
-        let served = self.serve_all(&mut children);
+        let read = self.read_events(&mut children);
         // After an error, too: their descriptors must not be closed.
         self.memories.append(&mut children);
-        served
+        read?;
+        if let Some(remote) = &mut self.remote {
+            remote.place_answers(&mut self.memories, &mut self.work)?;
+        }
+        for memory in &mut self.memories {
+            memory.serve_faults(&mut self.work, self.remote.as_mut())?;
+        }
+        Ok(())
     }
 
-    fn serve_all(&mut self, children: &mut Vec<Memory>) -> Result<(), LazyError> {
+    fn read_events(&mut self, children: &mut Vec<Memory>) -> Result<(), LazyError> {
         for memory in &mut self.memories {
             let known = children.len();
             memory.read_events(&mut self.work, children)?;
@@ -169,13 +194,16 @@ impl Loop {
                 // Who cannot take it has no copy of the parent's any more either.
                 let _ = keep(&mut self.keep, &child.descriptor());
             }
-            memory.serve_faults(&mut self.work)?;
         }
         Ok(())
     }
 
     /// Copies some pages of the next process that can take them. Returns whether any could be placed.
     fn fill(&mut self) -> Result<bool, LazyError> {
+        if let Some(remote) = &mut self.remote {
+            remote.prefetch(&mut self.memories);
+            return Ok(true);
+        }
         let mut placed = false;
         for _ in 0..self.memories.len() {
             self.turn = self.turn.wrapping_add(1) % self.memories.len();

@@ -1,6 +1,6 @@
-//! Asks this node's policy whether it takes a guest, and holds the reservation until the guest runs.
+//! Asks this node's policy whether it takes a guest, and holds the reservation until the guest runs with all its memory.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mosix_model::Record;
 use mosix_protocol::local::{Cause, MoveError};
@@ -17,7 +17,8 @@ const LEASE_SLACK: Duration = Duration::from_secs(5);
 /// The policy's answer to one offer.
 #[derive(Default)]
 pub(super) struct Admission {
-    reservation: Option<Reservation>,
+    /// With the time of the offer.
+    reservation: Option<(Reservation, Instant)>,
     /// This node's load record at the admission or refusal.
     record: Option<Record>,
 }
@@ -26,7 +27,7 @@ impl Admission {
     /// Reserves room for the group, or returns the reason for the refusal.
     pub(super) async fn reserve(&mut self, group: &GuestGroup, takes: MemoryMode) -> Result<(), MoveError> {
         let node = group.node();
-        let name = node.identity.name();
+        let (name, offered) = (node.identity.name(), Instant::now());
         if node.closing.get() && !group.is_at_home() {
             return Err(MoveError::new(Cause::Refused, "the node takes no guests at present").context(name));
         }
@@ -36,7 +37,7 @@ impl Admission {
         let what = format!("{} (process {} of {})", group.process.comm, group.process.pid, group.home);
         match node.scheduler.admit(&group.request, what, lease).await {
             Ok((reservation, record)) => {
-                self.reservation = Some(reservation);
+                self.reservation = Some((reservation, offered));
                 self.record = Some(record);
                 Ok(())
             }
@@ -52,10 +53,10 @@ impl Admission {
         self.record.clone().unwrap_or_else(|| closed_record(node.id(), node.features))
     }
 
-    /// The guest runs: its reservation becomes load. `whole_s` is the duration of the move.
-    pub(super) fn confirm(&mut self, memory_bytes: u64, whole_s: f64) {
-        if let Some(reservation) = self.reservation.take() {
-            reservation.arrived(memory_bytes, whole_s);
+    /// The guest runs: its reservation becomes load.
+    pub(super) fn confirm(&mut self, memory_bytes: u64) {
+        if let Some((reservation, offered)) = self.reservation.take() {
+            reservation.arrived(memory_bytes, offered.elapsed().as_secs_f64());
         }
     }
 

@@ -5,16 +5,19 @@ use std::path::PathBuf;
 use anyhow::Result;
 use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On, DestinationState, MigrationId};
 use mosix_protocol::agent::{Carried, Setup, Site, Supply, ToAgent, Tree, Trees};
-use mosix_protocol::local::MoveError;
+use mosix_protocol::local::{MoveError, PostCopyEnd};
 use mosix_protocol::peer::FromHolder;
 use mosix_runtime::agent::{Agent, OwnFiles};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
+use mosix_transfer::postcopy::{PageStream, Stage, Starved};
+use mosix_wire::control::PostCopy;
 use mosix_wire::tls::Stream;
 
 use super::admission::Admission;
 use super::body::{Body, BodyEvent, ReceivingThread};
+use super::filling::Filling;
 use super::hop_state::{HopState, Input};
 use super::setup::setup;
 use crate::channels::data_path::from_agent;
@@ -37,14 +40,18 @@ pub enum ArrivalEvent {
     Body(BodyEvent),
     /// Answer of the CRIU that waits for the pages.
     MemoryAnswer(Result<u64, String>),
+    /// Connection from that node for a post-copy.
+    PageStream(Box<PageStream>),
     /// The copy is complete, and is held before its first instruction.
     Restored,
     /// Home orders to run the copy.
     Commit,
     /// The copy runs. `inputs` are the agent's ends of its input channels.
     Running { inputs: Vec<(u16, i32, u64)> },
-    /// All memory has arrived.
+    /// The agent has no more pages to supply.
     Filled,
+    /// The post-copy has ended.
+    Fetched(Box<Result<PostCopy, Starved>>),
     /// The agent cannot restore or start the copy.
     Failed { error: MoveError, never_ran: bool },
     /// Home cancels the move.
@@ -58,6 +65,7 @@ pub(crate) struct Arrival {
     machine: Destination,
     admission: Admission,
     body: Body,
+    filling: Filling,
     /// Directories of its home that the guest is to see.
     trees: Vec<Tree>,
     /// Files of a process that has returned home; kept open until the agent has taken them.
@@ -77,6 +85,7 @@ impl Arrival {
             machine: Destination::new(stamp.group, stamp.epoch.saturating_sub(1)),
             admission: Admission::default(),
             body,
+            filling: Filling::default(),
             trees,
             own_files: OwnFiles::new(),
             returning: None,
@@ -105,7 +114,9 @@ impl Arrival {
         self.returning = None;
     }
 
-    pub(super) fn cancel_reservation(&mut self) {
+    /// Gives up the reserved room, and the pages that are still missing.
+    pub(super) fn cancel(&mut self) {
+        self.filling = Filling::default();
         self.admission.cancel();
     }
 
@@ -121,8 +132,8 @@ impl GuestTask {
     /// 1. **Admission.** The policy reserves room, and an agent creates the namespaces and channels. Home gets `Accepted`.
     /// 2. **Transfer.** A thread receives the pages while the original runs, then the images.
     /// 3. **Restore.** CRIU builds the copy and holds it. Home gets `Prepared`.
-    /// 4. **Commit.** Home decides for the copy, which starts to run. Home gets `Done`.
-    /// 5. **Fill.** The last pages of a lazy restore arrive. From now on the guest can hop.
+    /// 4. **Commit.** Home decides for the copy, which starts to run. Home gets `Done`, or `Resumed` at a post-copy.
+    /// 5. **Fill.** The last pages of a lazy restore or a post-copy arrive. From now on the guest can hop.
     ///
     /// A failure before the copy runs removes it, and the original continues.
     pub(crate) async fn on_arrival(&mut self, event: ArrivalEvent) {
@@ -141,6 +152,7 @@ impl GuestTask {
                 self.links.tell_agent(ToAgent::Memory(order)).await;
             }
             ArrivalEvent::MemoryAnswer(answer) => self.arrival.body.forward_answer(answer),
+            ArrivalEvent::PageStream(stream) => self.arrival.filling.add(*stream),
             // 3. Restore
             ArrivalEvent::Body(BodyEvent::Received(result)) => self.restore(result).await,
             ArrivalEvent::Restored => self.prepare().await,
@@ -149,11 +161,10 @@ impl GuestTask {
             ArrivalEvent::Running { inputs } => self.finish_start(&inputs).await,
             // 5. Fill
             ArrivalEvent::Filled => {
-                self.step_hop(Input::Filled).await;
-                let since_ms = self.group.info.borrow().since.elapsed().as_millis() as u64;
-                tracing::debug!(group = self.group.id(), since_ms, "all its memory is in");
-                self.hop_if_complete().await;
+                self.arrival.filling.agent_is_done();
+                self.finish_filling().await;
             }
+            ArrivalEvent::Fetched(result) => self.fetched(*result).await,
             // Failures
             ArrivalEvent::Failed { error, never_ran } => self.fail(error, never_ran).await,
             ArrivalEvent::Abort { why } => {
@@ -220,7 +231,9 @@ impl GuestTask {
                 self.links.tell_home(FromHolder::Refused { why, record }).await;
             }
             Do::SendPrepared => self.links.tell_home(FromHolder::Prepared).await,
-            Do::SendDone => self.links.tell_home(FromHolder::Done).await,
+            Do::SendResumed => self.links.tell_home(FromHolder::Resumed).await,
+            Do::SendDone => self.links.tell_home(self.arrival.filling.figures().map_or(FromHolder::Done, FromHolder::Filled)).await,
+            Do::SendLost { why } => self.links.tell_home(FromHolder::Lost { why }).await,
             Do::SendFailed { why } => self.links.tell_home(FromHolder::Failed { why: self.arrival.encode(why) }).await,
             Do::SendNeverRan { why } => self.links.tell_home(FromHolder::NeverRan { why: self.arrival.encode(why) }).await,
             Do::SendUnknown => self.links.tell_home(FromHolder::Unknown).await,
@@ -292,9 +305,13 @@ impl GuestTask {
 
     async fn restore(&mut self, received: Result<Carried, MoveError>) {
         drop(self.arrival.body.take_thread());
-        match received {
-            Ok(carried) => {
+        match received.and_then(|carried| self.start_pager().map(|is_post_copy| (carried, is_post_copy))) {
+            Ok((carried, is_post_copy)) => {
                 FailPoint::Received.reach();
+                if is_post_copy {
+                    self.group.info.borrow_mut().postcopy = Some(PostCopyEnd::Fetching);
+                    self.step(On::PagesDeferred).await;
+                }
                 self.placeholders.register_detached(&carried.placeholders);
                 self.links.tell_agent(ToAgent::ServesKill).await;
                 if let Some(init) = self.links.init().filter(|_| self.group.is_at_home()) {
@@ -304,6 +321,13 @@ impl GuestTask {
             }
             Err(error) => self.restore_failed(error.context("cannot receive the process")).await,
         }
+    }
+
+    /// Returns whether the images have deferred pages.
+    fn start_pager(&mut self) -> Result<bool, MoveError> {
+        let Arrival { filling, body, .. } = &mut self.arrival;
+        let result = filling.start(body.images_dir(), self.group.node(), self.links.lease()).map_err(|error| classify(&error))?;
+        Ok(result.map(|result| self.report_later(async { ArrivalEvent::Fetched(Box::new(result.await)) })).is_some())
     }
 
     /// Adds to the held copy what CRIU does not restore.
@@ -332,13 +356,46 @@ impl GuestTask {
         }
         self.enable_direct_paths();
         self.group.log_arrival();
-        let (memory_bytes, since) = (self.group.info.borrow().memory_bytes, self.group.info.borrow().since);
-        self.arrival.admission.confirm(memory_bytes, since.elapsed().as_secs_f64());
+        if !self.arrival.machine.lacks_pages() {
+            self.arrival.admission.confirm(self.group.info.borrow().memory_bytes);
+        }
         self.group.set_running();
         files::discard(self.arrival.body.images_dir());
         std::mem::take(&mut self.arrival.own_attributes).set(self.group.id());
         self.placeholders.reattach();
         self.step(On::Started).await;
+    }
+
+    /// The pager has ended. A guest that it leaves without pages is killed only when home has been told why.
+    async fn fetched(&mut self, result: Result<PostCopy, Starved>) {
+        match result {
+            Ok(figures) => {
+                self.arrival.filling.fetched(figures);
+                self.group.info.borrow_mut().postcopy = None;
+                self.arrival.admission.confirm(self.group.info.borrow().memory_bytes);
+                self.step(On::Filled).await;
+                self.finish_filling().await;
+            }
+            Err(starved) => {
+                let (node, source) = (self.group.node().identity.name(), self.group.source().unwrap_or_default());
+                let why = format!("{node} cannot get the rest of its memory from {source}: {}", starved.why);
+                match starved.stage {
+                    // The agent reports why CRIU has failed.
+                    Stage::Aborted => {}
+                    Stage::Held if self.arrival.machine.state() == DestinationState::Starting => self.step(On::StartFailed { why }).await,
+                    Stage::Held | Stage::Released => self.step(On::PagesLost { why }).await,
+                }
+            }
+        }
+    }
+
+    async fn finish_filling(&mut self) {
+        if self.arrival.filling.is_complete() {
+            self.step_hop(Input::Filled).await;
+            let since_ms = self.group.info.borrow().since.elapsed().as_millis() as u64;
+            tracing::debug!(group = self.group.id(), since_ms, "all its memory is in");
+            self.hop_if_complete().await;
+        }
     }
 
     /// The guest runs here: allows peer channels and network traffic.
@@ -401,6 +458,10 @@ impl GuestTask {
         self.dismiss_agent();
         match self.arrival.machine.state() {
             DestinationState::Running => {
+                // Otherwise home would take a post-copy for complete.
+                if self.group.info.borrow().running {
+                    self.step(On::PagesLost { why: format!("its agent on {} was killed", self.group.node().identity.name()) }).await;
+                }
                 self.step(On::GuestEnded).await;
                 self.is_over = true;
             }

@@ -1,6 +1,7 @@
 //! End of a guest on this node: it has exited, has moved on, or never arrived.
 
 use mosix_criu::freezer::{Freezer, WAITING_ROOM};
+use mosix_protocol::local::PostCopyEnd;
 use mosix_runtime::agent::Ending;
 use mosix_runtime::cgroups::remove_when_empty;
 use mosix_transfer::files;
@@ -40,9 +41,19 @@ impl GuestTask {
         for key in self.requests.take_process_keys() {
             self.group.node().scheduler.wish_is_answered(key);
         }
+        let supplying = self.hop.take_if(|hop| hop.is_supplying());
         self.end_hop(true);
-        self.arrival.cancel_reservation();
-        self.group.host.unregister(self.group.stamp);
+        self.arrival.cancel();
+        if supplying.is_some() {
+            // It stays registered, so that a drain and a shutdown wait for it.
+            let mut info = self.group.info.borrow_mut();
+            (info.running, info.outer_pid, info.agent_pid) = (false, None, None);
+            let (shim_pid, process) = (std::process::id().cast_signed(), &self.group.process);
+            info.postcopy =
+                Some(PostCopyEnd::Supplying { shim_pid, home_pid: process.pid, command: process.comm.clone(), uid: process.uid });
+        } else {
+            self.group.host.unregister(self.group.stamp);
+        }
         let freezer = self.group.freezer.clone();
         let (images_dir, receiving) = self.arrival.take_transfer();
         // The agent takes a moment to exit, and after a hop the frozen body here is a duplicate that must not run even for that long. So
@@ -79,6 +90,10 @@ impl GuestTask {
             drop(needed);
         });
         drop(self.links);
+        if let Some(hop) = supplying {
+            hop.finish_supply(&self.group).await;
+            self.group.host.unregister(self.group.stamp);
+        }
         let _ = writer_task.await;
     }
 }

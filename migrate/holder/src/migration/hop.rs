@@ -68,6 +68,8 @@ impl GuestTask {
     /// 3. **Stop.** CRIU stops the guest. Closed connections finish, and packets in flight arrive.
     /// 4. **Dump.** The thread sends the images. Home gets the queued orders back, then `Dumped`.
     /// 5. **Decision.** Home releases the frozen body, or thaws it. A thaw can come in any phase.
+    ///
+    /// At a post-copy this node then delivers pages until the destination has all, even if the guest task has ended for another reason.
     pub(crate) async fn on_hop(&mut self, event: HopEvent) {
         match event {
             // 1. Copy
@@ -88,7 +90,10 @@ impl GuestTask {
             HopEvent::Drained(go, failed) => drop(go.try_send(failed)),
             HopEvent::PacketsHeld { mark } => self.drain_packets(mark),
             // 4. Dump
-            HopEvent::Sent(sent) => self.step_hop(Input::Sent(Dump { frozen_at: sent.since, downtime: sent.record })).await,
+            HopEvent::Sent(sent) => {
+                self.hop.iter_mut().for_each(Hop::sent);
+                self.step_hop(Input::Sent(Dump { frozen_at: sent.since, downtime: sent.record })).await;
+            }
             HopEvent::ThreadExited(result) => self.thread_exited(*result).await,
             // 5. Decision
             HopEvent::Release => self.step_hop(Input::Release).await,
@@ -226,14 +231,19 @@ impl GuestTask {
     }
 
     async fn release(&mut self, dump: Option<Dump>) {
-        if let (Some(hop), Some(dump)) = (&self.hop, &dump) {
+        if let (Some(hop), Some(dump)) = (self.hop.as_ref().filter(|hop| !hop.is_supplying()), &dump) {
             hop.record_success(&self.group, dump);
         }
-        if let Some(origin) = self.origin.take() {
-            origin.leave_placeholders(&self.group).await;
-        }
+        let kept = self.hop.as_ref().map(Hop::kept_memory).unwrap_or_default();
+        let placeholders = match self.origin.take() {
+            Some(origin) => origin.leave_placeholders(&self.group, &kept).await,
+            None => None,
+        };
         self.links.tell_home(FromHolder::Released).await;
-        self.end_hop(true);
+        match self.hop.as_mut().filter(|hop| hop.is_supplying()) {
+            Some(hop) => hop.supply_after_release(dump, placeholders),
+            None => self.end_hop(true),
+        }
         self.is_over = true;
     }
 

@@ -19,7 +19,9 @@ use mosix_runtime::deferred_drop::drop_later;
 use mosix_runtime::same_files::{expect, files_of};
 use mosix_runtime::scheduler::Departure;
 use mosix_runtime::sys::resident_bytes;
+use mosix_stub::KeptMemory;
 use mosix_transfer::failure::classify;
+use mosix_transfer::postcopy::{Route, Supplier, Supply};
 use mosix_transfer::send::{Check, Parcel, send};
 use mosix_transfer::{files, in_thread, open, span, spill};
 use mosix_wire::blocking::{BlockingStream, Breaker};
@@ -34,7 +36,7 @@ use super::hop_state::{Dump, HopOrder};
 use super::requests::Requests;
 use crate::channels::links::Links;
 use crate::processes::group::GuestGroup;
-use crate::processes::origin::{MembershipCheck, Origin};
+use crate::processes::origin::{FullPlaceholders, MembershipCheck, Origin};
 
 /// A hop under way.
 pub(crate) struct Hop {
@@ -53,6 +55,13 @@ pub(crate) struct Hop {
     tracker: Option<mosix_pages::Source>,
     /// Makes the guest count towards the destination's load.
     departure: Departure,
+    /// Set if the hop may end with a post-copy.
+    supplier: Option<Supplier>,
+    /// Set if it does, from the end of the dump on.
+    supply: Option<Supply>,
+    /// These two are set while the supply outlasts the release.
+    dump: Option<Dump>,
+    placeholders: Option<FullPlaceholders>,
 }
 
 impl Hop {
@@ -76,7 +85,9 @@ impl Hop {
         let breaker = link.breaker().context("cannot duplicate the connection to the destination")?;
         let pid = group.info.borrow().outer_pid.context("the guest has just ended")?;
         let agent = links.agent_sender().context("the guest has just ended")?;
-        let pages = node.pages_for(takes);
+        let route = Route { tls: node.tls.clone(), target: target.clone(), stamp, lease: links.lease(), goes_home: leaves.is_none() };
+        let supplier = Supplier::new(&node.config, route);
+        let pages = node.pages_for(takes).map(|pages| pages.with_supplier(supplier.clone()));
         let in_images = if pages.is_none() { group.freezer.members().into_iter().filter_map(resident_bytes).sum() } else { 0 };
         let usual = node.images_dir("hop", stamp.group, stamp.epoch);
         let dir =
@@ -102,8 +113,21 @@ impl Hop {
             node.scheduler.wish_is_answered(key);
         }
         let key = split_key.unwrap_or(group.id());
-        let hop =
-            Self { begun, stamp, target: target.clone(), dir: dir.clone(), progress, breaker, paused: None, tracker: None, departure };
+        let hop = Self {
+            begun,
+            stamp,
+            target: target.clone(),
+            dir: dir.clone(),
+            progress,
+            breaker,
+            paused: None,
+            tracker: None,
+            departure,
+            supplier,
+            supply: None,
+            dump: None,
+            placeholders: None,
+        };
         let (events, sent, target) = (events.clone(), events.clone(), target.clone());
         let sending = async move {
             let mut announce = move |body| drop(sent.blocking_send(HopEvent::Sent(Box::new(body)).into()));
@@ -149,6 +173,39 @@ impl Hop {
     /// Keeps the tracker until the hop ends, because dropping it is slow.
     pub(super) fn keep_tracker(&mut self, tracker: Option<mosix_pages::Source>) {
         self.tracker = tracker;
+    }
+
+    /// The body has been sent, perhaps without some pages.
+    pub(super) fn sent(&mut self) {
+        self.supply = self.supplier.take().and_then(|supplier| supplier.take());
+    }
+
+    /// Whether the destination fetches pages from here.
+    pub(super) fn is_supplying(&self) -> bool {
+        self.supply.is_some()
+    }
+
+    /// The memory that placeholders must keep.
+    pub(super) fn kept_memory(&self) -> KeptMemory {
+        self.supply.as_ref().map(|supply| supply.kept().clone()).unwrap_or_default()
+    }
+
+    /// Home has released the body. The hop is complete when the supply is.
+    pub(super) fn supply_after_release(&mut self, dump: Option<Dump>, placeholders: Option<FullPlaceholders>) {
+        (self.dump, self.placeholders) = (dump, placeholders);
+    }
+
+    /// Waits until the destination needs no more pages, and frees the memory. For the policy, the process has stood still until now.
+    pub(super) async fn finish_supply(mut self, group: &GuestGroup) {
+        if let Some(mut supply) = self.supply.take() {
+            let bytes = supply.finish().await;
+            tracing::debug!(parent: &span(self.stamp), bytes, "the post-copy has ended");
+        }
+        self.dump.iter().for_each(|dump| self.record_success(group, dump));
+        if let Some(placeholders) = self.placeholders.take() {
+            placeholders.free(&group.node().watcher).await;
+        }
+        self.end(true);
     }
 
     /// Reports the cost of the hop to the policy, and the hop to the event log.

@@ -50,6 +50,7 @@ impl GuestGroup {
             features: request.needs,
             running: false,
             has_arrived: false,
+            postcopy: None,
         };
         let info = Rc::new(Watched::new(info, &node.changed));
         let attributes = mosix_runtime::attributes::of_guest(node, &home);
@@ -70,6 +71,11 @@ impl GuestGroup {
         self.home == self.node().identity.name()
     }
 
+    /// The node from which it comes.
+    pub(crate) fn source(&self) -> Option<String> {
+        self.host.guests.borrow().get(&self.id()).map(|guest| guest.source.clone())
+    }
+
     /// A move of this guest, for the event log.
     pub(crate) fn movement(&self, id: MigrationId, from: String, to: String) -> Move {
         let Process { pid, uid, .. } = self.process;
@@ -78,8 +84,7 @@ impl GuestGroup {
 
     /// Adds the arrival to the event log, unless this node is home, which records its own event.
     pub(crate) fn log_arrival(&self) {
-        let from = self.host.guests.borrow().get(&self.id()).map(|guest| guest.source.clone());
-        if let Some(from) = from.filter(|_| !self.is_at_home()) {
+        if let Some(from) = self.source().filter(|_| !self.is_at_home()) {
             tracing::info!(comm = self.process.comm, home = self.home, from, "guest has arrived");
             let is_placed = from == self.home && self.process.work_s == 0.0 && !self.request.manual;
             let why = if is_placed { mosix_wire::events::PLACED.to_owned() } else { String::new() };

@@ -15,7 +15,7 @@ use mosix_protocol::peer::Process;
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
 use mosix_runtime::sys::has_ended;
-use mosix_stub::{AdoptError, AdoptReason, StubError, Watcher};
+use mosix_stub::{AdoptError, AdoptReason, KeptMemory, StubError, Watcher};
 use mosix_sys::procfs::innermost_pid;
 use tokio::sync::mpsc;
 
@@ -137,17 +137,18 @@ impl Origin {
     }
 
     /// The group has left: turns its frozen body into placeholders, which represent it to its parent. Returns when they exist, or when the
-    /// old guest has ended.
-    pub(crate) async fn leave_placeholders(self, group: &GuestGroup) {
+    /// old guest has ended. They keep the memory `kept` until it is freed through the result.
+    pub(crate) async fn leave_placeholders(self, group: &GuestGroup, kept: &KeptMemory) -> Option<FullPlaceholders> {
         let signals = std::mem::take(&mut *self.signals.lock().unwrap_or_else(PoisonError::into_inner));
         let signal_queue = Arc::new(SignalQueue::default());
         let pids = loop {
             let (watcher, freezer, back) = (group.node().watcher.clone(), group.freezer.clone(), self.whole.freezer.clone());
             let (pids, signals, signal_queue) = (self.pids.clone(), signals.clone(), signal_queue.clone());
-            let work = move || make_placeholders(&watcher, &pids, &signals, &signal_queue, &freezer, &back);
+            let kept = kept.clone();
+            let work = move || make_placeholders(&watcher, (&pids, kept), &signals, &signal_queue, &freezer, &back);
             match tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(PlaceholderError::Other(error.into()))) {
                 Ok(pids) => break pids,
-                Err(_) if self.whole.events.is_closed() => return,
+                Err(_) if self.whole.events.is_closed() => return None,
                 // The other processes still need a placeholder.
                 Err(error) if error.is_process_death() => {
                     tokio::time::sleep(SHORT_PAUSE).await;
@@ -164,8 +165,10 @@ impl Origin {
         let members = std::iter::once(group.process.pid).chain(self.others);
         let killed = members.filter(|member| pids.iter().all(|(pid, _)| pid != member)).collect();
         let Self { ends, outputs, whole: Whole { hold, events, .. }, .. } = self;
+        let full = FullPlaceholders { pids: kept.keys().copied().collect(), signal_queue: signal_queue.clone(), _hold: hold.clone() };
         let left = Left { pid: group.process.pid, pids, killed, signal_queue, ends, outputs, _hold: hold };
         let _ = events.send(PlaceholderEvent::Created(left).into()).await;
+        Some(full).filter(|full| !full.pids.is_empty())
     }
 
     /// The group has not left: returns its processes to the old guest's cgroups. Returns false if some may be left, for example for want of a descriptor.
@@ -187,6 +190,19 @@ impl Origin {
             }
         }
         false
+    }
+}
+
+/// Placeholders that have kept memory for a post-copy. Their guest makes no hop meanwhile.
+pub(crate) struct FullPlaceholders {
+    pids: Vec<i32>,
+    signal_queue: Arc<SignalQueue>,
+    _hold: Arc<()>,
+}
+
+impl FullPlaceholders {
+    pub(crate) async fn free(self, watcher: &Arc<Watcher>) {
+        mosix_runtime::stubs::free_memory(watcher, self.pids, self.signal_queue).await;
     }
 }
 
@@ -217,7 +233,7 @@ impl PlaceholderError {
 /// error.
 fn make_placeholders(
     watcher: &Watcher,
-    pids: &[i32],
+    (pids, kept): (&[i32], KeptMemory),
     signals: &BTreeMap<i32, Signals>,
     signal_queue: &Arc<SignalQueue>,
     freezer: &Freezer,
@@ -230,7 +246,7 @@ fn make_placeholders(
     };
     let left: Vec<_> = freezer.read_members()?.into_iter().filter(|pid| !known.contains(pid)).map(body).collect();
     if !left.is_empty() {
-        watcher.adopt_group(left, freezer.dir())?;
+        watcher.adopt_with_memory(left, freezer.dir(), kept)?;
     }
     for pid in freezer.read_members()? {
         back.enter(pid)

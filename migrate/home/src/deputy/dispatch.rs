@@ -60,6 +60,12 @@ impl DeputyTask {
             }
             FromHolder::Prepared => self.destination_prepared(migration_id).await,
             FromHolder::Done => self.step(migration_id, On::Done).await,
+            FromHolder::Resumed => self.step(migration_id, On::Resumed).await,
+            FromHolder::Filled(figures) => {
+                self.filling().into_iter().for_each(|filling| filling.set_figures(figures));
+                self.step(migration_id, On::Done).await;
+            }
+            FromHolder::Lost { why } => self.step(migration_id, On::Lost { why }).await,
             FromHolder::Failed { why } => self.destination_failed(migration_id, why).await,
             FromHolder::NeverRan { why } => {
                 let why = self.note_failure(migration_id, why, false);

@@ -138,6 +138,7 @@ impl DeputyTask {
 
     async fn end(&mut self) {
         let group = self.machine.migration_id().group;
+        self.filled();
         self.close_network().await;
         self.splits.report_all_killed().await;
         self.close_channels();
@@ -153,7 +154,7 @@ impl DeputyTask {
     /// Returns the data path if data may bypass this task, which requires the group to be at rest with its holder. Data may not bypass it while
     /// the bodies become stubs.
     fn direct(&self) -> Option<Direct> {
-        let is_steady = self.machine.at_rest() && self.body.is_none() && !self.members.has_deferred_reports();
+        let is_steady = self.machine.has_settled() && self.body.is_none() && !self.members.has_deferred_reports();
         let holder = self.holder.link().filter(|_| is_steady)?.sender();
         self.channels.direct(holder, (self.plan.root.pid, self.members.signal_queue().clone()))
     }

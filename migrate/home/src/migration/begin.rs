@@ -54,6 +54,8 @@ impl DeputyTask {
             MoveError::transient("a process of the group is being moved separately; try again in a moment")
         } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {
             MoveError::failed(format!("the original process at home cannot become a stub yet (retrying every second): {why}"))
+        } else if self.machine.lacks_pages() {
+            MoveError::transient("the process is being moved already, and fetches the rest of its memory; try again later")
         } else if self.order().is_some() || !self.machine.at_rest() {
             MoveError::transient("the process is being moved already; try again in a moment")
         } else if self.members.root_ended() {

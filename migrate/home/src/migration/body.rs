@@ -23,7 +23,7 @@ use mosix_protocol::agent::Carried;
 use mosix_runtime::attributes;
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
-use mosix_stub::Watcher;
+use mosix_stub::{KeptMemory, Watcher};
 use mosix_sys::procfs::highest_thread;
 use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
@@ -174,13 +174,14 @@ impl Body {
         lock(&self.signals).get(&self.pid).is_some_and(|signals| signals.is_stopped)
     }
 
-    /// Turns the frozen processes into stubs. Blocks during the injection. Returns the processes that were killed while frozen; their
+    /// Turns the frozen processes into stubs that have the memory `kept`. Blocks during the injection. Returns the processes that were killed while frozen; their
     /// copies must be killed, too. On an error the processes that are not yet stubs stay frozen, and the call can be repeated.
     pub(crate) fn become_stubs(
         &self,
         watcher: &Arc<Watcher>,
         signal_queue: &Arc<SignalQueue>,
         events: &mpsc::Sender<Event>,
+        kept: KeptMemory,
     ) -> Result<Vec<i32>> {
         let (held, borrowed) = (self.freezer.held_pids(), self.borrowed());
         held.iter().copied().for_each(silence);
@@ -192,7 +193,7 @@ impl Body {
             member(pid, &signals, owner.unwrap_or(signal_queue).clone())
         };
         let stubs = watcher.stubs()?;
-        watcher.adopt_group(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer.dir)?;
+        watcher.adopt_with_memory(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer.dir, kept)?;
         self.stubs.confirm(events);
         self.put_back();
         Ok(self.found().members().map(|member| member.pid).filter(|pid| !held.contains(pid)).collect())

@@ -19,7 +19,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 impl DeputyTask {
     /// Passes an input to the state machine and executes its steps, including those of follow-up inputs.
     pub(crate) async fn step(&mut self, migration_id: MigrationId, input: impl Into<Input>) {
-        let was_at_rest = self.machine.at_rest();
+        let (had_settled, was_at_rest) = (self.machine.has_settled(), self.machine.at_rest());
         let mut inputs = VecDeque::from([input.into()]);
         while let Some(input) = inputs.pop_front() {
             let before = self.machine.state();
@@ -37,10 +37,12 @@ impl DeputyTask {
                 self.arm_timeout();
             }
         }
-        if !was_at_rest && self.machine.at_rest() {
+        if !had_settled && self.machine.has_settled() {
             // Handles clients that connected, and reports about children, from the time when the bodies became stubs.
             self.report_split_off();
             self.accept_waiting_clients();
+        }
+        if !was_at_rest && self.machine.at_rest() {
             self.announce_ends();
             // A deputy that ends drops the move last, after it has unregistered the group.
             if !self.over {
@@ -164,8 +166,8 @@ impl DeputyTask {
             State::Accepted => config.move_timeout() + config.copy_timeout(),
             State::Frozen | State::Prepared => config.move_timeout(),
             State::Committed | State::InDoubt | State::Aborting | State::Thawing | State::Discarding => config.connect_timeout(),
-            // Releasing is done by this shim, which reports its end without a timeout.
-            State::Running | State::Releasing | State::Done | State::Lost | State::Ended => return,
+            // Releasing is done by this shim, which reports its end without a timeout. The destination limits a post-copy.
+            State::Running | State::Releasing | State::Filling | State::Done | State::Lost | State::Ended => return,
         };
         let events = self.events.clone();
         tokio::task::spawn_local(async move {

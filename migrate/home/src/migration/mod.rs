@@ -3,6 +3,7 @@
 //! - [`Migration`] is the state of one move, and [`Holder`] the node that has the guest, with the messages that wait for it;
 //! - [`begin`] checks an [`order`], [`driver`] feeds the commit state machine, [`phases`] executes its steps, and [`outcome`] answers the order;
 //! - [`offer`] describes the group for the destination, [`link`] carries the messages, and [`body`] dumps the original processes;
+//! - [`filling`] is the end of a post-copy;
 //! - [`rebuild`] is the destination of a move home;
 //! - [`requests`], [`recall`] and [`checkpoint`] order moves for the holder, for a system call, and for a user who saves a process.
 
@@ -10,6 +11,7 @@ mod begin;
 pub(crate) mod body;
 pub mod checkpoint;
 mod driver;
+mod filling;
 mod holder;
 pub(crate) mod link;
 mod offer;

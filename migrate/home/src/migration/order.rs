@@ -20,6 +20,8 @@ pub struct MoveOrder {
     pub(crate) goal: Goal,
     /// Why this move home makes a guest.
     pub(crate) not_rebuilt: Option<MoveError>,
+    /// Nobody has asked for this rebuild of a guest at home.
+    pub(crate) is_retry: bool,
 }
 
 /// Purpose of an order, with the sender for its result.
@@ -40,7 +42,7 @@ pub struct Spent {
 
 impl MoveOrder {
     pub(crate) fn new(target: NodeId, request: Request, goal: Goal) -> Self {
-        Self { target, request, spent: Spent::default(), progress: None, asked: Instant::now(), goal, not_rebuilt: None }
+        Self { target, request, spent: Spent::default(), progress: None, asked: Instant::now(), goal, not_rebuilt: None, is_retry: false }
     }
 
     /// Directory for the images of a checkpoint; `None` for a move.
@@ -53,6 +55,13 @@ impl MoveOrder {
 
     pub(super) fn is_checkpoint(&self) -> bool {
         self.checkpoint_dir().is_some()
+    }
+
+    /// Shows a stage of the move to the user who waits for it.
+    pub(super) fn tell(&self, stage: String) {
+        if let Some(progress) = &self.progress {
+            let _ = progress.send(stage);
+        }
     }
 
     pub(super) fn moved(self, moved: Moved) {

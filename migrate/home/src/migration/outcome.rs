@@ -13,10 +13,19 @@ use super::{Migration, MigrationEvent};
 use crate::deputy::DeputyTask;
 use crate::{Event, MoveOrder};
 
+/// A move whose copy runs, and whose order is not answered yet.
+pub(super) struct Arrived {
+    pub(super) order: MoveOrder,
+    /// Without the total time, and without a post-copy.
+    moved: Moved,
+    from: NodeId,
+}
+
 impl DeputyTask {
     pub(super) async fn report(&mut self, report: Report) {
         match report {
             Report::Moved => self.moved(),
+            Report::Filled => self.filled(),
             Report::Stayed { why } => self.stayed(why).await,
             Report::InDoubt => self.wait_for_fence(),
             Report::Lost { why } => self.lost(&why).await,
@@ -29,48 +38,59 @@ impl DeputyTask {
 
     fn moved(&mut self) {
         let Some(Arrival { order, keys, downtime }) = self.migration.as_mut().and_then(Migration::arrived) else { return };
-        let freeze_ms = downtime.freeze_ms;
+        let lacks_pages = self.machine.lacks_pages();
         let from = {
             let share = self.share_after(&order, &self.info.borrow());
             let mut info = self.info.borrow_mut();
             info.share = share;
             info.moves += 1;
-            info.moving = false;
+            info.moving = lacks_pages;
             info.since = Moment::now();
             std::mem::replace(&mut info.node, order.target)
         };
-        let took = Took::new(order.asked.elapsed(), freeze_ms / 1000.0, &downtime);
-        self.node.scheduler.sent(order.request.memory_bytes, order.target, took);
         let moved = Moved {
             pid: self.plan.root.pid,
             from: self.node.name_of(from),
             to: self.node.name_of(order.target),
-            total_ms: order.asked.elapsed().as_secs_f64() * 1000.0,
-            freeze_ms,
+            total_ms: 0.0,
+            freeze_ms: downtime.freeze_ms,
             patched: (downtime.dumped, downtime.restored) == (MemoryMode::Patched, MemoryMode::Patched),
             sent_bytes: downtime.page_bytes + downtime.image_bytes,
             record: downtime,
             rebuilt: self.rebuild().is_some(),
             not_rebuilt: order.not_rebuilt.as_ref().map(|error| error.why.clone()),
+            postcopy: None,
         };
         self.info.borrow_mut().homecoming.refusal = None;
         order.not_rebuilt.clone().into_iter().for_each(|why| self.stay_guest(why));
-        tracing::info!(
-            pid = moved.pid,
-            comm = self.plan.root.comm,
-            from = moved.from,
-            to = moved.to,
-            freeze_ms = moved.freeze_ms,
-            total_ms = moved.total_ms,
-            "moved"
-        );
-        self.node.scheduler.tell(FromShim::Completed { key: self.plan.root.pid as u64, moved: Box::new(moved.clone()) });
-        let Moved { total_ms, freeze_ms, sent_bytes, .. } = moved;
-        self.node.scheduler.record(order.request.id, What::Moved { of: self.movement(&order, from), total_ms, freeze_ms, sent_bytes });
-        order.moved(moved);
+        let arrived = Arrived { order, moved, from };
+        if lacks_pages {
+            arrived.order.tell(format!("running on {}; fetching the rest of its memory", arrived.moved.to));
+            if let Some(filling) = self.filling() {
+                filling.await_pages(arrived);
+            }
+        } else {
+            self.answer(arrived);
+        }
         self.home.mirrors.request_scan();
         self.channels.holder_changed(keys);
         self.catch_up(true);
+    }
+
+    /// Reports a move that is complete.
+    pub(super) fn answer(&mut self, Arrived { order, moved, from }: Arrived) {
+        self.migration.iter_mut().for_each(Migration::left_home);
+        let postcopy = self.filling().and_then(|filling| filling.figures());
+        let (whole, after) = (order.asked.elapsed(), postcopy.unwrap_or_default());
+        let moved = Moved { total_ms: whole.as_secs_f64() * 1000.0, sent_bytes: moved.sent_bytes + after.bytes, postcopy, ..moved };
+        let Moved { pid, total_ms, freeze_ms, sent_bytes, .. } = moved;
+        // For the policy a post-copy costs as much as a freeze of the same length.
+        let took = Took::new(whole, (freeze_ms + after.ms) / 1000.0, &moved.record);
+        self.node.scheduler.sent(order.request.memory_bytes, order.target, took);
+        tracing::info!(pid, comm = self.plan.root.comm, from = moved.from, to = moved.to, freeze_ms, total_ms, "moved");
+        self.node.scheduler.tell(FromShim::Completed { key: pid as u64, moved: Box::new(moved.clone()) });
+        self.node.scheduler.record(order.request.id, What::Moved { of: self.movement(&order, from), total_ms, freeze_ms, sent_bytes });
+        order.moved(moved);
     }
 
     async fn stayed(&mut self, why: String) {

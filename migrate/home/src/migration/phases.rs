@@ -11,6 +11,7 @@ use mosix_protocol::peer::ToHolder;
 use mosix_runtime::same_files::{expect, files_of_plan};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::classify;
+use mosix_transfer::postcopy::{Route, Supplier};
 use mosix_transfer::{in_thread, room};
 use mosix_wire::control::Downtime;
 use mosix_wire::events::What;
@@ -49,6 +50,8 @@ impl DeputyTask {
             Step::ReleaseBody => self.become_stubs(Duration::ZERO),
             // 7. Report. The order is answered, and the guest gets the messages that were kept for it.
             Step::Protocol(Action::Report(report)) => self.report(report).await,
+            // 8. Fill. At a post-copy the order is answered only now, after `Filled` from the destination.
+            Step::Protocol(Action::FreePages) => self.free_pages().await,
 
             // After a failure before the commit, the destination drops its copy, and then the source resumes.
             Step::Protocol(Action::SendAbort { epoch, why }) => self.send_abort(epoch, why),
@@ -133,6 +136,11 @@ impl DeputyTask {
         let copy_time = if order.is_checkpoint() { node.config.copy_timeout() } else { Duration::ZERO };
         let body = self.body.clone()?.with(self.network.as_ref().map(Network::gate)).with_more_time(copy_time);
         let interrupt = self.migration.as_mut()?.dumping(departure);
+        let (tls, lease) = (node.tls.clone(), node.config.lease());
+        let supplier =
+            Supplier::new(&node.config, Route { tls, target: destination.clone(), stamp: migration_id, lease, goes_home: false });
+        let pages = pages.map(|pages| pages.with_supplier(supplier.clone()));
+        self.filling()?.offer(supplier);
         let sending = async move {
             let sent = events.clone();
             let announce = move |body| drop(sent.blocking_send(Event::Migration(MigrationEvent::Sent(migration_id, Box::new(body)))));
@@ -225,7 +233,6 @@ impl DeputyTask {
         let killed = if self.splits.is_splitting() { self.take_over().await } else { Vec::new() };
         let previous = self.holder.replace_link(self.migration.as_mut().and_then(Migration::take_link));
         if self.body.is_some() {
-            self.migration.iter_mut().for_each(Migration::left_home);
             return None;
         }
         previous.into_iter().for_each(|previous| previous.send(ToHolder::Release));
@@ -240,9 +247,11 @@ impl DeputyTask {
         let migration_id = self.machine.migration_id();
         let (watcher, events, signal_queue) = (self.node.watcher.clone(), self.events.clone(), self.members.signal_queue().clone());
         let own = events.clone();
+        let filling = self.migration.as_ref().map(|migration| &migration.filling).filter(|_| self.machine.lacks_pages());
+        let kept = filling.map(|filling| filling.kept_memory()).unwrap_or_default();
         let leaving = async move {
             tokio::time::sleep(pause).await;
-            let result = in_thread(move || body.become_stubs(&watcher, &signal_queue, &own)).await;
+            let result = in_thread(move || body.become_stubs(&watcher, &signal_queue, &own, kept)).await;
             let result = result.map_err(|error| error.to_string()).and_then(|result| result.map_err(|error| format!("{error:#}")));
             let _ = events.send(Event::Migration(MigrationEvent::Stubbed(migration_id, result))).await;
         };
@@ -251,14 +260,15 @@ impl DeputyTask {
 
     /// The bodies are stubs, except for the `killed` ones.
     pub(super) async fn stubbed(&mut self, migration_id: MigrationId, killed: Vec<i32>) {
-        self.migration.iter_mut().for_each(Migration::stubbed);
+        let lacks_pages = self.machine.lacks_pages();
+        self.migration.iter_mut().filter(|_| !lacks_pages).for_each(Migration::stop_following);
         if let Some(body) = self.body.take() {
             self.home.mirrors.begin(body.settings());
         }
         register(&self.home, &self.plan, &self.events, &self.info);
         {
             let mut info = self.info.borrow_mut();
-            (info.is_stub, info.moving) = (true, false);
+            (info.is_stub, info.moving) = (true, lacks_pages);
         }
         self.step(migration_id, On::Released).await;
         self.channels.stdio_mut().into_iter().for_each(Stdio::watch_inputs);

@@ -61,8 +61,8 @@ pub struct Attempt {
     result: oneshot::Receiver<Result<Moved, MoveError>>,
     /// It moves only some of the processes.
     is_part: bool,
-    /// Output of the group waits for its reader. At home the group would still be writing it, so this time does not count.
-    is_output_waiting: bool,
+    /// Output of the group waits for its reader, or the group for the end of a post-copy. This time does not count.
+    is_waiting: bool,
 }
 
 /// Moves the group of this deputy home, or the part that the call needs. Returns when it is there or has ended.
@@ -87,7 +87,7 @@ pub(crate) async fn recall(deputy: &mpsc::Sender<Event>, call: HeldCall) -> Resu
             Ok(Err(error)) => MoveError::transient(error.why),
             _ => return Ok(()),
         };
-        if attempt.is_output_waiting {
+        if attempt.is_waiting {
             begun = Instant::now();
         }
         let is_failure = !error.is_transient && error.cause != Cause::Refused;
@@ -142,8 +142,8 @@ impl DeputyTask {
                     let request = request_to_come_home(&self.node, &self.info.borrow(), ANY_EPOCH);
                     self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(reply))).await;
                 }
-                let is_output_waiting = self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(false));
-                let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_output_waiting }));
+                let is_waiting = self.machine.lacks_pages() || self.channels.stdio().is_some_and(|stdio| stdio.writers.is_behind(false));
+                let _ = attempt.send(Some(Attempt { result, is_part: part.is_some(), is_waiting }));
             }
             Step::Overdue(has_returned) => {
                 let (node, info) = (self.node.clone(), self.info.borrow());

@@ -16,6 +16,7 @@ use mosix_wire::control::{Downtime, MemoryMode};
 use tokio::sync::Notify;
 use tracing::Span;
 
+use super::filling::Filling;
 use super::link::Link;
 use super::order::{Goal, MoveOrder};
 use super::rebuild::{Rebuild, RebuildEvent};
@@ -71,6 +72,7 @@ pub(crate) struct Migration {
     stub_error: Option<String>,
     frozen_at: Option<Instant>,
     downtime: Downtime,
+    pub(super) filling: Filling,
     /// The state machine's ID has advanced by the time at which a failure is reported.
     id: MigrationId,
 }
@@ -103,6 +105,7 @@ impl Migration {
             stub_error: None,
             frozen_at: None,
             downtime: Downtime::default(),
+            filling: Filling::default(),
             id,
         }
     }
@@ -137,8 +140,8 @@ impl Migration {
 
     /// Shows a stage of the move to the user who waits for it.
     pub(super) fn progress(&self, stage: String) {
-        if let Some(progress) = self.order.as_ref().and_then(|order| order.progress.as_ref()) {
-            let _ = progress.send(stage);
+        if let Some(order) = &self.order {
+            order.tell(stage);
         }
     }
 
@@ -196,6 +199,7 @@ impl Migration {
     /// The source was frozen at `since`, and has sent everything.
     pub(super) fn sent(&mut self, since: Instant, record: Downtime) {
         self.frozen_at = Some(since);
+        self.filling.sent();
         // If the source sends no pages separately, the destination's memory mode is not used.
         let restored = if record.dumped == MemoryMode::Images { MemoryMode::Images } else { self.takes };
         self.downtime = Downtime { prepare_ms: self.downtime.prepare_ms, restored, ..record };
@@ -233,13 +237,13 @@ impl Migration {
         self.departure = None;
     }
 
-    /// The copy of the home body runs.
+    /// The copy of the home body runs, and has all its memory.
     pub(super) fn left_home(&mut self) {
         self.departure.take().into_iter().for_each(Departure::left);
     }
 
-    /// The home bodies are stubs.
-    pub(super) fn stubbed(&mut self) {
+    /// The home bodies are stubs without memory. Before that, ending the write protection would hold up their pages.
+    pub(super) fn stop_following(&mut self) {
         drop_later(self.follower.take());
     }
 

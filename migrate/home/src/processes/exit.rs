@@ -45,7 +45,7 @@ impl DeputyTask {
         }
         // Without a holder there are no new reports, but earlier ones may still wait for the stubs.
         let is_silent =
-            !self.holder.is_connected() && self.body.is_none() && !self.members.has_deferred_reports() && self.machine.at_rest();
+            !self.holder.is_connected() && self.body.is_none() && !self.members.has_deferred_reports() && self.machine.has_settled();
         if is_silent && self.members.has_ended() {
             self.members.set_empty();
         }
@@ -155,7 +155,9 @@ impl DeputyTask {
         let root = &self.plan.root;
         tracing::error!(pid = root.pid, "{} is lost: {why}", root.comm);
         self.node.scheduler.note("lost", root.pid as u64, why.to_owned());
-        self.fail_order(MoveError::gone(format!("the process is lost: {why}")));
+        let error = MoveError::gone(format!("the process is lost: {why}"));
+        self.fail_filling(error.clone());
+        self.fail_order(error);
         self.close_channels();
         if self.machine.state() == State::Releasing {
             // The bodies are just becoming stubs, and can be ended only after that.

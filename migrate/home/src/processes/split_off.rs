@@ -28,7 +28,7 @@ impl DeputyTask {
             SplitEvent::Exited(pid, end) => self.splits.exited(pid, end),
         }
         // During a move, the stop or exit is reported to the node that has the group afterwards.
-        if self.machine.at_rest() {
+        if self.machine.has_settled() {
             self.report_split_off();
         }
     }
@@ -47,7 +47,7 @@ impl DeputyTask {
     pub(crate) fn split_has_settled(&mut self, root: i32) {
         self.splits.settled(root);
         self.splits.output_received(root, TERMINAL, self.channels.stdio().map_or(0, |stdio| stdio.writers.unwritten(TERMINAL)));
-        if self.machine.at_rest() {
+        if self.machine.has_settled() {
             self.report_split_off();
         }
     }

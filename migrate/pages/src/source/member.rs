@@ -8,10 +8,10 @@ use mosix_sys::procfs::Stat;
 
 use super::batch::{Job, Known, Reader};
 use super::kin::Parent;
-use super::{Outlet, RoundFigures, SourceError};
+use super::{Outlet, RoundFigures, SourceError, deferral};
 use crate::ledger::{Ledger, Plan, Planned};
 use crate::pagemap::Pagemap;
-use crate::range::{Range, RangeMap, RangeSet};
+use crate::range::{PAGE_BYTES, Range, RangeMap, RangeSet};
 use crate::track::{self, Area, Found, Kind, Take, Tracker};
 use crate::vma::{self, Class, Vma};
 use crate::window::{Dest, Shape, Window, choose};
@@ -52,6 +52,8 @@ pub(super) struct Member {
     vdso_sent: Option<Range>,
     /// In the end: all pages with contents, in order.
     present: Vec<Run>,
+    /// Pages with contents that are not sent, and not in that list.
+    deferred: RangeMap<Dest>,
 }
 
 impl Member {
@@ -80,6 +82,7 @@ impl Member {
             hashes,
             vdso_sent: None,
             present: Vec::new(),
+            deferred: RangeMap::default(),
         })
     }
 
@@ -179,7 +182,7 @@ impl Member {
         let mut jobs = self.vdso();
         self.present.clear();
         jobs.extend(self.take(found, figures));
-        Ok(jobs)
+        Ok(joined(jobs))
     }
 
     /// Once more what goes to the store, and all code: CRIU writes a system call into the first code it finds, even into code in a window, and puts
@@ -200,7 +203,43 @@ impl Member {
         again.iter().for_each(|planned| self.ledger.deliver(planned));
         let areas = self.areas(parent, &again);
         let found = self.tracker.last(&areas, self.ledger.reported()).map_err(failed(self.pid, "finding changed pages"))?;
-        Ok(self.take(found, figures))
+        let jobs = self.take(found, figures);
+        if self.deferred.is_empty() {
+            return Ok(jobs);
+        }
+        let deferred = self.deferred();
+        self.present = deferral::split(&self.present, &deferred).1;
+        Ok(deferral::split(&jobs, &deferred).1)
+    }
+
+    /// Its pages that are its parent's.
+    pub(super) fn common(&self) -> &RangeSet {
+        &self.common
+    }
+
+    /// Takes the pages in `areas` out of the list of all pages. Returns the rest of `jobs`.
+    pub(super) fn defer(&mut self, areas: &RangeSet, jobs: &[Job]) -> Vec<Job> {
+        let (inside, outside) = deferral::split(&self.present, areas);
+        let (inherited, own): (Vec<Run>, Vec<Run>) = inside.into_iter().partition(|run| run.dest == Dest::Parent);
+        own.into_iter().for_each(|run| self.deferred.insert(run.range, run.dest));
+        self.present = joined([outside, inherited].concat());
+        deferral::split(jobs, areas).1
+    }
+
+    /// Puts the deferred pages at these addresses back into the list of all pages. Returns them, since they must be sent.
+    pub(super) fn undefer(&mut self, addresses: &[u64]) -> Vec<Job> {
+        let mut jobs = Vec::new();
+        for page in addresses.iter().map(|address| address / PAGE_BYTES * PAGE_BYTES) {
+            let range = Range::new(page, page.saturating_add(PAGE_BYTES));
+            jobs.extend(self.deferred.within(range).map(|(range, dest)| Run { range, dest }));
+            self.deferred.remove(range);
+        }
+        self.present = joined([self.present.as_slice(), &jobs].concat());
+        jobs
+    }
+
+    pub(super) fn deferred(&self) -> RangeSet {
+        self.deferred.iter().map(|(range, _)| range).collect()
     }
 
     /// What the tracker is to look at: the planned areas but for what is the parent's, which does not count as delivered.

@@ -9,12 +9,16 @@
 //! parent (module `kin`); ask the tracker what changed; read and send it; forget what could not be read, so that it is sent in full next time. New mappings,
 //! and processes that join with [`Source::follow`], count as changed. The *freeze round* also sends the list of all pages with contents.
 //!
+//! For a post-copy, a round can end early ([`Source::round_until`]), and the freeze round can leave pages out ([`Source::defer_beyond`]).
+//!
 //! Nothing here stops, freezes or harms a process. Dropping the source at any time undoes everything; it takes the kernel 60 to
 //! 110 ms per GiB to take the write protection off, so drop it after the thaw.
 
 mod batch;
 mod courtesy;
+mod deferral;
 mod dense;
+mod forecast;
 mod kin;
 mod member;
 mod outlet;
@@ -23,13 +27,16 @@ mod segment;
 
 use std::collections::HashMap;
 use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 pub use batch::Known;
 use courtesy::Courtesy;
 pub use courtesy::LONGEST;
+pub use deferral::LOWEST_DEFERRED;
 use dense::dense;
+use forecast::Forecast;
 use kin::Parent;
 use member::Member;
 pub use outlet::{Outlet, OutletOptions};
@@ -37,7 +44,8 @@ pub use rewrites::Rewrites;
 use rewrites::Sample;
 use segment::Segments;
 
-use crate::range::Range;
+use crate::postcopy::Outlook;
+use crate::range::{Range, RangeSet};
 use crate::track::{Kind, Take};
 use crate::window::Shape;
 use crate::wire::{Counters, Kind as Mark, Run};
@@ -125,7 +133,7 @@ pub struct RoundFigures {
     pub changed_bytes: u64,
     /// Part of it that had been sent before, but to another place.
     pub moved_bytes: u64,
-    /// Pages that vanished while they were read.
+    /// Pages that vanished while they were read, or that a cutoff has skipped.
     pub lost_pages: u64,
     /// What went over the streams.
     pub sent: Counters,
@@ -183,6 +191,28 @@ pub struct Final {
     pub figures: RoundFigures,
 }
 
+/// The pages of a process that the freeze round has left out.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Deferred {
+    /// Its pid as given.
+    pub pid: i32,
+    /// The pid by which it knows itself.
+    pub own_pid: i32,
+    /// The pages.
+    pub pages: RangeSet,
+    /// One range for each mapping, which contains all its deferred pages.
+    pub extents: Vec<Range>,
+}
+
+/// Decides whether a round ends early.
+#[derive(Clone, Copy)]
+pub struct Cutoff<'a> {
+    /// The time that pages may take in the freeze.
+    pub limit: Duration,
+    /// Called after each batch of pages. Once it has returned true, only pages that cannot be deferred are sent.
+    pub is_reached: &'a (dyn Fn(&Outlook) -> bool + Sync),
+}
+
 /// Follows the memory of a group of processes.
 #[derive(Debug)]
 pub struct Source {
@@ -193,6 +223,10 @@ pub struct Source {
     /// Number of the next round's end on the wire.
     next_mark: u32,
     gone: Vec<u16>,
+    /// How much of the last round could have been deferred.
+    deferrable_bytes: u64,
+    /// The freeze round defers pages if it has more than this.
+    max_frozen_bytes: Option<u64>,
 }
 
 impl Source {
@@ -201,8 +235,16 @@ impl Source {
     /// # Errors
     /// The first process that cannot be followed, or the first of all has ended. All are as before.
     pub fn start(pids: &[i32], options: Options) -> Result<Source, SourceError> {
-        let mut source =
-            Source { options, members: Vec::new(), segments: Segments::default(), next_process: 0, next_mark: 0, gone: Vec::new() };
+        let mut source = Source {
+            options,
+            members: Vec::new(),
+            segments: Segments::default(),
+            next_process: 0,
+            next_mark: 0,
+            gone: Vec::new(),
+            deferrable_bytes: 0,
+            max_frozen_bytes: None,
+        };
         source.follow(pids)?;
         Ok(source)
     }
@@ -298,6 +340,19 @@ impl Source {
         out: &mut Outlet<W>,
         is_urgent: &(dyn Fn() -> bool + Sync),
     ) -> Result<(RoundFigures, Rewrites), SourceError> {
+        self.round_until(out, is_urgent, None)
+    }
+
+    /// The same with a `cutoff`. What it skips counts as changed.
+    ///
+    /// # Errors
+    /// The move should be given up.
+    pub fn round_until<W: Write + Send>(
+        &mut self,
+        out: &mut Outlet<W>,
+        is_urgent: &(dyn Fn() -> bool + Sync),
+        cutoff: Option<Cutoff<'_>>,
+    ) -> Result<(RoundFigures, Rewrites), SourceError> {
         let started = Instant::now();
         let before = out.counters();
         let mut figures = RoundFigures::default();
@@ -329,28 +384,104 @@ impl Source {
         if announced {
             self.mark(out)?; // what was announced must be there before another stream names it
         }
-        let gives_way = is_first && self.options.share < 1.0;
-        let gently = self.members.len() > 1;
-        let readers: Vec<_> = self.members.iter().map(|member| member.reader(&self.options.known, gently)).collect();
-        let sample = Mutex::new(if is_first { Sample::of(&work) } else { Sample::default() });
-        let advance = |bytes| sample.lock().unwrap_or_else(PoisonError::into_inner).advance(bytes, &readers);
-        advance(0);
-        let (mut lost, mut rested) = (Vec::new(), Duration::ZERO);
-        for (reader, jobs) in readers.iter().zip(&work) {
-            let courtesy = gives_way.then(|| Courtesy::new(reader.pid, self.options.share, started + LONGEST));
-            lost.push(out.send_and(reader, jobs, &|bytes, took| {
-                advance(bytes);
-                let is_urgent = is_urgent();
-                courtesy.iter().filter(|_| !is_urgent).for_each(|courtesy| courtesy.after(took));
-            })?);
-            rested += courtesy.map(|courtesy| courtesy.rested()).unwrap_or_default();
-        }
+        let (lost, rewrites, rested) = self.send_work(out, &work, is_first.then_some(started), is_urgent, cutoff)?;
         figures.lost_pages += self.members.iter_mut().zip(lost).map(|(member, lost)| member.forget(&lost)).sum::<u64>();
         figures.changed_bytes += self.segments.send(out)?;
         self.mark(out)?;
         let mut figures = self.close(figures, out, before, started)?;
         figures.send = figures.send.saturating_sub(rested);
-        Ok((figures, sample.into_inner().unwrap_or_else(PoisonError::into_inner).rewrites()))
+        Ok((figures, rewrites))
+    }
+
+    /// Sends the jobs of each process. `first_round` is its start, if this is it. Returns what was not sent of each process, what has changed
+    /// meanwhile, and how long the sender has given way.
+    fn send_work<W: Write + Send>(
+        &mut self,
+        out: &mut Outlet<W>,
+        work: &[Vec<Run>],
+        first_round: Option<Instant>,
+        is_urgent: &(dyn Fn() -> bool + Sync),
+        cutoff: Option<Cutoff<'_>>,
+    ) -> Result<(Vec<Vec<Range>>, Rewrites, Duration), SourceError> {
+        let areas = |member: &Member| deferral::deferrable(member.vmas(), &self.inherited_from(member));
+        let deferrable: Vec<RangeSet> = self.members.iter().map(|member| cutoff.map(|_| areas(member)).unwrap_or_default()).collect();
+        let later: Vec<Vec<Run>> = work.iter().zip(&deferrable).map(|(jobs, areas)| deferral::split(jobs, areas).0).collect();
+        self.deferrable_bytes = later.iter().flatten().map(|job| job.range.bytes()).sum();
+        let forecast = cutoff.map(|cutoff| (cutoff.is_reached, Mutex::new(Forecast::new(cutoff.limit, &later, first_round.is_some()))));
+        let gently = self.members.len() > 1;
+        let readers: Vec<_> = self.members.iter().map(|member| member.reader(&self.options.known, gently)).collect();
+        let sample = Mutex::new(if first_round.is_some() { Sample::of(work) } else { Sample::default() });
+        let is_cut_off = AtomicBool::new(false);
+        let advance = |bytes, took| {
+            sample.lock().unwrap_or_else(PoisonError::into_inner).advance(bytes, &readers);
+            if let Some((is_reached, forecast)) = forecast.as_ref().filter(|_| !is_cut_off.load(Ordering::Relaxed)) {
+                let outlook = forecast.lock().unwrap_or_else(PoisonError::into_inner).advance(bytes, took, &readers);
+                is_cut_off.fetch_or(outlook.is_some_and(|outlook| is_reached(&outlook)), Ordering::Relaxed);
+            }
+        };
+        advance(0, Duration::ZERO);
+        let (mut lost, mut rested) = (Vec::new(), Duration::ZERO);
+        for ((reader, jobs), deferrable) in readers.iter().zip(work).zip(&deferrable) {
+            let share = self.options.share;
+            let courtesy = first_round.filter(|_| share < 1.0).map(|started| Courtesy::new(reader.pid, share, started + LONGEST));
+            let skips = |range| is_cut_off.load(Ordering::Relaxed) && deferrable.covers(range, ());
+            lost.push(out.send_and(reader, jobs, &skips, &|bytes, took| {
+                advance(bytes, took);
+                let is_urgent = is_urgent();
+                courtesy.iter().filter(|_| !is_urgent).for_each(|courtesy| courtesy.after(took));
+            })?);
+            rested += courtesy.map(|courtesy| courtesy.rested()).unwrap_or_default();
+        }
+        Ok((lost, sample.into_inner().unwrap_or_else(PoisonError::into_inner).rewrites(), rested))
+    }
+
+    /// The pages of a process that its children inherit at the restore, so that it must have them by then.
+    fn inherited_from(&self, parent: &Member) -> RangeSet {
+        let children = self.members.iter().filter(|member| member.ppid == parent.pid);
+        children.flat_map(|child| child.common().iter().map(|(range, ())| range)).collect()
+    }
+
+    /// How much of the last round could have been deferred; 0 if it had no cutoff.
+    pub fn deferrable_bytes(&self) -> u64 {
+        self.deferrable_bytes
+    }
+
+    /// If the freeze round finds more than `bytes` of changed pages that can be deferred, it is to leave them out, also of the list of all pages.
+    /// The caller must tell the receiver of them ([`Source::deferred`]), and deliver them.
+    pub fn defer_beyond(&mut self, bytes: u64) {
+        self.max_frozen_bytes = Some(bytes);
+    }
+
+    /// The processes that have deferred pages.
+    pub fn deferred(&self) -> Vec<Deferred> {
+        let of = |member: &Member| {
+            let pages = member.deferred();
+            let extent = |vma: &crate::vma::Vma| pages.inside(vma.range).reduce(|first, next| Range::new(first.start, next.end));
+            let extents: Vec<Range> = member.vmas().iter().filter_map(extent).collect();
+            (!pages.is_empty()).then_some(Deferred { pid: member.pid, own_pid: member.own_pid, pages, extents })
+        };
+        self.members.iter().filter_map(of).collect()
+    }
+
+    /// Sends the deferred pages of `pid` that contain these addresses after all. To be called before [`Source::after_dump`].
+    ///
+    /// # Errors
+    /// The move must be given up.
+    pub fn undefer<W: Write + Send>(&mut self, pid: i32, addresses: &[u64], out: &mut Outlet<W>) -> Result<(), SourceError> {
+        let member = self.members.iter_mut().find(|member| member.pid == pid).ok_or(SourceError::Gone { pid })?;
+        let jobs = member.undefer(addresses);
+        let unreadable = out.send(&member.reader(&self.options.known, true), &jobs)?;
+        member.drop_unreadable(&unreadable)
+    }
+
+    /// Takes out of the jobs of each process what is to be deferred.
+    fn defer(&mut self, work: &mut [Vec<Run>]) {
+        let Some(max_bytes) = self.max_frozen_bytes else { return };
+        let choose = |(member, jobs): (&Member, &Vec<Run>)| deferral::choose(member.vmas(), &self.inherited_from(member), jobs);
+        let chosen: Vec<RangeSet> = self.members.iter().zip(&*work).map(choose).collect();
+        if chosen.iter().map(RangeSet::bytes).sum::<u64>() > max_bytes {
+            self.members.iter_mut().zip(work).zip(chosen).for_each(|((member, jobs), areas)| *jobs = member.defer(&areas, jobs));
+        }
     }
 
     /// Does something to each process, given its parent if that moves along and it may inherit, and whether it is the first.
@@ -381,16 +512,18 @@ impl Source {
         if self.announce_members(out)? {
             self.mark(out)?;
         }
-        let (known, gently) = (std::mem::take(&mut self.options.known), self.members.len() > 1);
+        let (scan, mut work) = (Instant::now(), Vec::new());
         self.each(|member, parent, _| {
-            let scan = Instant::now();
             figures.slow_maps |= member.look_frozen()?;
-            let jobs = member.last_changes(parent, &mut figures)?;
-            figures.scan += scan.elapsed();
-            let unreadable = out.send(&member.reader(&known, gently), &jobs)?;
-            member.drop_unreadable(&unreadable)
+            member.last_changes(parent, &mut figures).map(|jobs| work.push(jobs))
         })?;
-        self.options.known = known;
+        self.defer(&mut work);
+        figures.scan = scan.elapsed();
+        let gently = self.members.len() > 1;
+        for (member, jobs) in self.members.iter_mut().zip(work) {
+            let unreadable = out.send(&member.reader(&self.options.known, gently), &jobs)?;
+            member.drop_unreadable(&unreadable)?;
+        }
         if self.segments.resize(out)? {
             self.mark(out)?;
         }

@@ -71,14 +71,15 @@ impl<W: Write + Send> Outlet<W> {
 
     /// Sends pages, over all streams if it is worth it. Returns what could not be read.
     pub(super) fn send(&mut self, reader: &Reader<'_>, jobs: &[Job]) -> Result<Vec<Range>, SourceError> {
-        self.send_and(reader, jobs, &|_, _| ())
+        self.send_and(reader, jobs, &|_| false, &|_, _| ())
     }
 
-    /// The same, calling `after` with the size of each batch and the time that it took.
+    /// The same, calling `after` with the size of each batch and the time that it took. Pieces for which `skips` holds count as not read.
     pub(super) fn send_and(
         &mut self,
         reader: &Reader<'_>,
         jobs: &[Job],
+        skips: &(dyn Fn(Range) -> bool + Sync),
         after: &(dyn Fn(u64, Duration) + Sync),
     ) -> Result<Vec<Range>, SourceError> {
         let bytes: u64 = jobs.iter().map(|job| job.range.bytes()).sum();
@@ -88,8 +89,13 @@ impl<W: Write + Send> Outlet<W> {
         let work = |(stream, buffers): (&mut FrameWriter<W>, &mut Buffers)| -> io::Result<Vec<Range>> {
             let mut lost = Vec::new();
             while let Some(batch) = batches.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let (skipped, batch): (Vec<Job>, Vec<Job>) = batch.iter().partition(|job| skips(job.range));
+                lost.extend(skipped.iter().map(|job| job.range));
+                if batch.is_empty() {
+                    continue;
+                }
                 let started = Instant::now();
-                lost.extend(buffers.send(reader, batch, stream)?);
+                lost.extend(buffers.send(reader, &batch, stream)?);
                 after(batch.iter().map(|job| job.range.bytes()).sum(), started.elapsed());
             }
             Ok(lost)

@@ -22,14 +22,44 @@ pub struct Rewrites {
     pub left_bytes: u64,
 }
 
+/// A page of a sample.
 #[derive(Debug)]
-struct Page {
+pub(super) struct Page {
     /// Index of its process.
     member: usize,
     range: Range,
     hash: Option<u128>,
     /// The last look that found it changed; 0: none.
-    changed_at: u64,
+    pub(super) changed_at: u64,
+}
+
+impl Page {
+    /// Hashes the page for the look with this number. `readers` are those of all processes.
+    pub(super) fn look(&mut self, number: u64, readers: &[Reader<'_>]) {
+        let mut buffer = [0; PAGE_BYTES as usize];
+        let is_read = readers.get(self.member).is_some_and(|reader| reader.read(&[self.range], &mut buffer).is_ok());
+        let hash = is_read.then(|| page_hash(&buffer));
+        if std::mem::replace(&mut self.hash, hash) != hash {
+            self.changed_at = number;
+        }
+    }
+}
+
+/// About `count` pages that are spread evenly over `work`, the jobs of each process.
+pub(super) fn spread(work: &[Vec<Job>], count: u64) -> Vec<Page> {
+    let total_pages: u64 = work.iter().flatten().map(|job| job.range.pages()).sum();
+    // An odd number of pages, so that the sample is not in step with arrays whose sizes are powers of two.
+    let step = ((total_pages / count) | 1) * PAGE_BYTES;
+    let (mut pages, mut skip) = (Vec::new(), 0);
+    for (member, job) in work.iter().enumerate().flat_map(|(member, jobs)| jobs.iter().map(move |job| (member, job))) {
+        while skip < job.range.bytes() {
+            let start = job.range.start + skip;
+            pages.push(Page { member, range: Range::new(start, start + PAGE_BYTES), hash: None, changed_at: 0 });
+            skip += step;
+        }
+        skip -= job.range.bytes();
+    }
+    pages
 }
 
 /// Pages that are spread evenly over a round.
@@ -49,18 +79,7 @@ impl Sample {
         if total_bytes < MIN_BYTES {
             return Self::default();
         }
-        // An odd number of pages, so that the sample is not in step with arrays whose sizes are powers of two.
-        let step = ((total_bytes / PAGE_BYTES / SAMPLES) | 1) * PAGE_BYTES;
-        let (mut pages, mut skip) = (Vec::new(), 0);
-        for (member, job) in work.iter().enumerate().flat_map(|(member, jobs)| jobs.iter().map(move |job| (member, job))) {
-            while skip < job.range.bytes() {
-                let start = job.range.start + skip;
-                pages.push(Page { member, range: Range::new(start, start + PAGE_BYTES), hash: None, changed_at: 0 });
-                skip += step;
-            }
-            skip -= job.range.bytes();
-        }
-        Self { pages, total_bytes, ..Self::default() }
+        Self { pages: spread(work, SAMPLES), total_bytes, ..Self::default() }
     }
 
     /// So much more has been sent. `readers` are those of all processes.
@@ -69,14 +88,7 @@ impl Sample {
         if self.pages.is_empty() || self.sent_bytes * LOOKS < self.total_bytes * self.next {
             return;
         }
-        let mut buffer = [0; PAGE_BYTES as usize];
-        for page in &mut self.pages {
-            let is_read = readers.get(page.member).is_some_and(|reader| reader.read(&[page.range], &mut buffer).is_ok());
-            let hash = is_read.then(|| page_hash(&buffer));
-            if std::mem::replace(&mut page.hash, hash) != hash {
-                page.changed_at = self.next;
-            }
-        }
+        self.pages.iter_mut().for_each(|page| page.look(self.next, readers));
         self.next += 1;
     }
 

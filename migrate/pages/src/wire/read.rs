@@ -108,6 +108,11 @@ impl<R: Read> FrameReader<R> {
         Ok(FrameReader { input, stream, streams, runs: Vec::new(), payload: Vec::new(), raw: Vec::new() })
     }
 
+    /// The link, for a protocol in which the receiver asks for pages.
+    pub fn link(&mut self) -> &mut R {
+        &mut self.input
+    }
+
     /// Reads the next frame.
     ///
     /// # Errors

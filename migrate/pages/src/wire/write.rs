@@ -195,6 +195,11 @@ impl<W: Write> FrameWriter<W> {
         self.counters
     }
 
+    /// The link, for a protocol in which the receiver asks for pages.
+    pub fn link(&mut self) -> &mut W {
+        &mut self.out
+    }
+
     /// The link itself.
     pub fn into_inner(self) -> W {
         self.out

@@ -108,7 +108,7 @@ impl Faults {
                     }
                 }
                 Some(Event::Fork(uffd)) => children.push(uffd),
-                Some(Event::Moved { .. } | Event::Dropped { .. }) => space.pages.clear(),
+                Some(Event::Moved { .. } | Event::Dropped { .. } | Event::Unmapped { .. }) => space.pages.clear(),
                 None => {}
             }
         }

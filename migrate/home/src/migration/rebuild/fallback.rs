@@ -114,7 +114,8 @@ impl DeputyTask {
             Ok(()) => {
                 self.info.borrow_mut().homecoming.retries += 1;
                 let request = request_to_come_home(&self.node, &info, epoch);
-                self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(tokio::sync::oneshot::channel().0))).await;
+                let order = MoveOrder::new(self.node.id(), request, Goal::Move(tokio::sync::oneshot::channel().0));
+                self.begin(MoveOrder { is_retry: true, ..order }).await;
             }
         }
     }

@@ -43,6 +43,8 @@ pub enum RebuildEvent {
     Admitted(Box<Result<Option<Homecoming>, Refusal>>),
     /// The named node connects to send the body.
     Body(String, Box<Stream>),
+    /// The named node asks for a post-copy.
+    PageStream(String, Box<Stream>),
     /// The images are complete.
     Received(Result<Carried, MoveError>),
     /// The rebuild waits, since this time, for the frozen guest's last output and exits.
@@ -75,9 +77,18 @@ impl Rebuild {
 
 /// Takes the connection on which `peer` sends a body, or returns it if that is not for a rebuild.
 pub async fn receive_body(home: &Rc<Home>, stamp: MigrationId, peer: &str, stream: Stream) -> Option<Stream> {
+    pass_on(home, stamp, stream, |stream| RebuildEvent::Body(peer.to_owned(), stream)).await
+}
+
+/// The same for a page stream of a post-copy.
+pub async fn receive_page_stream(home: &Rc<Home>, stamp: MigrationId, peer: &str, stream: Stream) -> Option<Stream> {
+    pass_on(home, stamp, stream, |stream| RebuildEvent::PageStream(peer.to_owned(), stream)).await
+}
+
+async fn pass_on(home: &Rc<Home>, stamp: MigrationId, stream: Stream, event: impl FnOnce(Box<Stream>) -> RebuildEvent) -> Option<Stream> {
     let is_expected = home.deputies.borrow().values().any(|deputy| deputy.info.borrow().homecoming.attempt == Some(stamp));
     let Some(deputy) = deputy_of(home, stamp).ok().filter(|_| is_expected) else { return Some(stream) };
-    let _ = deputy.send(Event::Migration(MigrationEvent::Rebuild(stamp, RebuildEvent::Body(peer.to_owned(), Box::new(stream))))).await;
+    let _ = deputy.send(Event::Migration(MigrationEvent::Rebuild(stamp, event(Box::new(stream))))).await;
     None
 }
 
@@ -142,6 +153,7 @@ impl DeputyTask {
             },
             // 2. Transfer
             RebuildEvent::Body(peer, stream) => self.receive(&peer, *stream).map(|()| None),
+            RebuildEvent::PageStream(peer, stream) => self.refuse_post_copy(&peer, *stream).map(|()| None),
             // 3. Prepare
             RebuildEvent::Received(result) => {
                 rebuild.transfer.stop().await;
@@ -178,6 +190,8 @@ impl DeputyTask {
             Do::SendRefused { why } => FromHolder::Refused { why, record },
             Do::SendPrepared => FromHolder::Prepared,
             Do::SendDone => FromHolder::Done,
+            Do::SendResumed => FromHolder::Resumed,
+            Do::SendLost { why } => FromHolder::Lost { why },
             Do::SendFailed { why } => FromHolder::Failed { why },
             Do::SendNeverRan { why } => FromHolder::NeverRan { why },
             Do::SendUnknown => FromHolder::Unknown,
@@ -216,6 +230,20 @@ impl DeputyTask {
         let node = self.node.clone();
         let received = self.rebuild_mut().context("the move has ended")?.transfer.start(&node, stream, root, stubs)?;
         self.later(async move { RebuildEvent::Received(received.await) });
+        Ok(())
+    }
+
+    /// A rebuilt process must not depend on a shim, so it needs all its pages before it runs. The rebuild fails in favour of a guest, unless
+    /// somebody has ordered it for a guest at home, or that could not use post-copy either.
+    fn refuse_post_copy(&self, peer: &str, mut stream: Stream) -> Result<()> {
+        let from = self.info.borrow().node;
+        let is_optional = from != self.node.id() || self.order().is_some_and(|order| order.is_retry);
+        let supported = self.node.check_post_copy();
+        if is_optional && supported.is_ok() && peer == self.node.name_of(from) {
+            anyhow::bail!(MoveError::transient("it writes so fast that a rebuild would exceed moving.max_freeze_ms"));
+        }
+        let why = supported.err().map_or_else(|| "a rebuild needs all pages".to_owned(), |error| format!("{error:#}"));
+        tokio::task::spawn_local(async move { mosix_transfer::postcopy::answer(&mut stream, Err(why)).await });
         Ok(())
     }
 
