@@ -69,6 +69,7 @@ mod pending;
 mod pipes;
 mod plain;
 mod positions;
+mod postcopy;
 mod progress;
 mod reaping;
 mod recalls;

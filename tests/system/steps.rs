@@ -62,7 +62,7 @@ impl Route {
     pub(crate) fn socket(self, bed: &Bed, point: FailPoint) -> PathBuf {
         let node = match point {
             FailPoint::Accepted | FailPoint::Committed | FailPoint::Done => 0,
-            FailPoint::Copied | FailPoint::Stopped | FailPoint::Dumped => self.source,
+            FailPoint::Copied | FailPoint::Stopped | FailPoint::Dumped | FailPoint::Supplying => self.source,
             FailPoint::Offered | FailPoint::Received | FailPoint::Restored | FailPoint::Running => self.target,
         };
         format!("/proc/{}/root{}", bed.node(node).holder.expect("the node is up").pid, point.socket()).into()
