@@ -27,7 +27,7 @@ use crate::Result;
 use crate::cluster::{Cluster, ClusterSpec, ConfigItem};
 use crate::killer::kill_in_turn;
 use crate::migrate::load::{Load, Program, Programs};
-use crate::migrate::mosix::ByMosix;
+use crate::migrate::mosix::{ByMosix, postcopy_in};
 use crate::migrate::stats::Summary;
 use crate::migrate::subject::{MoveCpu, Mover, Subject};
 use crate::migrate::{bad, machine};
@@ -51,8 +51,17 @@ const CHILDREN: usize = 3;
 const MAX_STAYS: u32 = 200;
 /// Nobody gives way: not a sender to the process that it copies, nor one move to others. That would only make fewer moves a second.
 const SETTINGS: [&str; 2] = ["moving.share=1.0", "policy.max_in=8"];
+/// Makes the processes of [`Moves::PostCopies`] write faster than their pages travel.
+const SLOW_PAGES: &str = "moving.limit_mib_per_s=24";
 /// Failures that are kept in words.
 const MAX_FAILURES: usize = 50;
+
+/// The moves that count towards [`Options::moves`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Moves {
+    Any,
+    PostCopies,
+}
 
 /// What to do.
 #[derive(Debug, Clone)]
@@ -72,6 +81,9 @@ pub struct Options {
 pub struct Report {
     /// Completed moves of all processes at once.
     pub moves: u32,
+    /// Those of them that ended with a post-copy, by process.
+    #[serde(default)]
+    pub postcopies: BTreeMap<String, u32>,
     /// Daemons that were killed meanwhile.
     #[serde(default)]
     pub killed: u32,
@@ -118,6 +130,7 @@ impl Report {
 struct Walker<'a> {
     mover: ByMosix<'a>,
     subject: Subject,
+    name: String,
     mark: String,
     /// It and its children.
     most_bodies: usize,
@@ -127,13 +140,19 @@ struct Walker<'a> {
 struct Shared<'a> {
     done: AtomicU32,
     wanted: u32,
+    counted: Moves,
     report: Mutex<Report>,
     stop: &'a StopFlag,
 }
 
 impl<'a> Shared<'a> {
-    fn new(wanted: u32, report: Report, stop: &'a StopFlag) -> Self {
-        Self { done: AtomicU32::new(0), wanted, report: Mutex::new(report), stop }
+    fn new(wanted: u32, counted: Moves, report: Report, stop: &'a StopFlag) -> Self {
+        Self { done: AtomicU32::new(0), wanted, counted, report: Mutex::new(report), stop }
+    }
+
+    /// Post-copies are wanted, and none happens: the nodes cannot make any.
+    fn is_futile(&self) -> bool {
+        self.done.load(Ordering::Relaxed) == 0 && lock(&self.report).moves >= MAX_STAYS && self.counted == Moves::PostCopies
     }
 
     /// What came of it, unless the user wants to stop.
@@ -148,24 +167,29 @@ impl<'a> Shared<'a> {
 /// # Errors
 /// If the cluster does not come up, a process cannot be started, or the user wants to stop. What goes wrong with moves is in the report.
 pub fn run(lab: &Lab, options: &Options, stop: &StopFlag) -> Result<Report> {
+    soak(lab, options, Moves::Any, stop)
+}
+
+fn soak(lab: &Lab, options: &Options, counted: Moves, stop: &StopFlag) -> Result<Report> {
     lab.set_quota(false)?;
-    let mut config = SETTINGS.iter().map(|item| item.parse()).collect::<std::result::Result<Vec<ConfigItem>, _>>().map_err(bad)?;
+    let settings = SETTINGS.iter().chain((counted == Moves::PostCopies).then_some(&SLOW_PAGES));
+    let mut config = settings.map(|item| item.parse()).collect::<std::result::Result<Vec<ConfigItem>, _>>().map_err(bad)?;
     config.extend_from_slice(&options.config);
     let spec = ClusterSpec { balance: false, config, ..ClusterSpec::default() };
     let cluster = Cluster::boot(lab, &spec, stop)?;
-    let programs = processes(&Programs::find(lab.dir())?, options.seed);
+    let programs = processes(&Programs::find(lab.dir())?, options.seed, counted);
     let start = |(name, argv): &(&str, Vec<OsString>)| Walker::start(lab, &cluster, name, argv);
     let mut report = Report::default();
     for program in &programs {
-        let shared = Shared::new(ROUNDS_ALONE * lab.nodes().len() as u32, report, stop);
+        let shared = Shared::new(ROUNDS_ALONE * lab.nodes().len() as u32, Moves::Any, report, stop);
         let cpu = start(program)?.go_round(&shared);
         report = shared.into_report()?;
         report.cpu.extend(median(&cpu).map(|cpu| (program.0.to_owned(), cpu)));
     }
-    report.moves = 0;
+    (report.moves, report.postcopies) = (0, BTreeMap::new());
     let before = Census::settled(lab, &cluster, SETTLED, |census| census.guests == 0)?;
     let walkers = programs.iter().map(start).collect::<Result<Vec<_>>>()?;
-    let shared = Shared::new(options.moves, report, stop);
+    let shared = Shared::new(options.moves, counted, report, stop);
     let started = Instant::now();
     std::thread::scope(|scope| {
         let walking: Vec<_> = walkers
@@ -195,16 +219,19 @@ pub fn run(lab: &Lab, options: &Options, stop: &StopFlag) -> Result<Report> {
 }
 
 /// What is moved, by name.
-fn processes(programs: &Programs, seed: u64) -> [(&'static str, Vec<OsString>); 5] {
+fn processes(programs: &Programs, seed: u64, counted: Moves) -> [(&'static str, Vec<OsString>); 5] {
     let churn = |mib, rate_mib_s, threads| programs.argv(Load { program: Program::Churn, mib, rate_mib_s, threads });
+    let (shuffle_mib, steps_per_s, rates) =
+        if counted == Moves::PostCopies { (32, "20000", [200.0, 200.0]) } else { (8, "1000", [10.0, 50.0]) };
     let shuffle = |number: u64, child_ms: &str| {
-        let mut argv = programs.argv(Load { program: Program::Shuffle, mib: 8, rate_mib_s: 0.0, threads: 1 });
+        let mut argv = programs.argv(Load { program: Program::Shuffle, mib: shuffle_mib, rate_mib_s: 0.0, threads: 1 });
         argv.extend(["--seed".into(), OsString::from((seed + number).to_string()), "--child-ms".into(), child_ms.into()]);
+        argv.extend(["--steps-per-s", steps_per_s].map(OsString::from));
         argv
     };
     [
-        ("churn-small", churn(16, 10.0, 2)),
-        ("churn-large", churn(64, 50.0, 8)),
+        ("churn-small", churn(16, rates[0], 2)),
+        ("churn-large", churn(64, rates[1], 8)),
         ("shuffle-1", shuffle(0, "0")),
         ("shuffle-2", shuffle(1, "0")),
         (FAMILY, shuffle(2, "300")),
@@ -224,7 +251,7 @@ impl<'a> Walker<'a> {
         marked.extend_from_slice(argv);
         let (mover, subject) = ByMosix::start(lab, cluster, marked, Signal::SIGUSR1)?;
         let most_bodies = if name == FAMILY { 1 + CHILDREN } else { 1 };
-        Ok(Self { mover, subject, mark, most_bodies })
+        Ok(Self { mover, subject, name: name.into(), mark, most_bodies })
     }
 
     /// Moves it until all together have moved as often as wanted, and ends it. Gives the CPU time of each of its moves.
@@ -241,14 +268,18 @@ impl<'a> Walker<'a> {
     fn moves(&mut self, shared: &Shared<'_>, cpu: &mut Vec<MoveCpu>) -> Result<()> {
         self.subject.expect("ready", shared.stop)?;
         let (mut moves, mut stays) = (0, 0);
-        while shared.done.load(Ordering::Relaxed) < shared.wanted && stays < MAX_STAYS {
+        while shared.done.load(Ordering::Relaxed) < shared.wanted && stays < MAX_STAYS && !shared.is_futile() {
             shared.stop.check()?;
             let moved = self.mover.shift()?;
             std::thread::sleep(PAUSE);
             cpu.extend(self.mover.cpu()?);
             match moved {
-                Ok(_) => {
-                    shared.done.fetch_add(1, Ordering::Relaxed);
+                Ok(moved) => {
+                    let is_postcopy = moved.record.as_ref().and_then(postcopy_in).is_some();
+                    shared.done.fetch_add(u32::from(is_postcopy || shared.counted == Moves::Any), Ordering::Relaxed);
+                    if is_postcopy {
+                        *lock(&shared.report).postcopies.entry(self.name.clone()).or_default() += 1;
+                    }
                     (moves, stays) = (moves + 1, 0);
                     lock(&shared.report).moves += 1;
                     if moves % REPORT_EVERY == 0 {

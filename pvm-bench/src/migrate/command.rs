@@ -6,7 +6,9 @@ use clap::Args;
 use mosix_lab::{Lab, LabSpec, StopFlag, default_run_dir};
 
 use super::load::Program;
+use super::mosix::postcopy_in;
 use super::report::{Report, table};
+use super::stats::Summary;
 use super::{Options, bad, run};
 use crate::cluster::ConfigItem;
 use crate::lab_args::CLAIM;
@@ -113,6 +115,13 @@ pub fn command(args: &MigrateArgs) -> Result<()> {
 fn show(report: &Report) {
     let conditions = &report.conditions;
     println!("{}", table(report));
+    for row in &report.rows {
+        let faults_ms: Vec<f64> = row.mosix.records.iter().filter_map(postcopy_in).map(|postcopy| postcopy.longest_fault_ms).collect();
+        if let Some(longest) = Summary::of(&faults_ms) {
+            let (kind, mib, count) = (row.kind, row.mosix.rss_bytes >> 20, faults_ms.len());
+            println!("{kind}, {mib} MiB: {count} post-copies; longest page fault: median {:.1} ms, worst {:.1}", longest.p50, longest.max);
+        }
+    }
     for one in &report.slow_down {
         let percent = one.slow_down_p50_percent.map_or_else(|| "not known".into(), |percent| format!("{percent:.1} %"));
         println!(

@@ -5,7 +5,7 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use mosix_lab::{Child, Exec, Lab};
-use mosix_wire::control::{Reply, Request};
+use mosix_wire::control::{PostCopy, Reply, Request};
 use nix::sys::signal::Signal;
 
 use super::bad;
@@ -88,6 +88,11 @@ impl ByMosix<'_> {
         }
         None
     }
+}
+
+/// The post-copy in the daemon's record of a move.
+pub(crate) fn postcopy_in(record: &serde_json::Value) -> Option<PostCopy> {
+    serde_json::from_value(record.get("postcopy")?.clone()).ok()
 }
 
 /// The move before is being tidied up, or the process has a child or an open file just now that it will not have in a moment.

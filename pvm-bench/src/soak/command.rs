@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use mosix_lab::{StopFlag, default_run_dir};
 
-use super::{Options, Report, run};
+use super::{Moves, Options, Report, soak};
 use crate::cluster::ConfigItem;
 use crate::lab_args::unlimited_lab;
 use crate::migrate::bad;
@@ -18,6 +18,9 @@ pub struct SoakArgs {
     /// Completed moves, all processes together
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     moves: u32,
+    /// Move processes that write faster than their pages travel, and count only moves with a post-copy
+    #[arg(long)]
+    postcopy: bool,
     /// Workstations
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..=64))]
     nodes: u16,
@@ -47,7 +50,7 @@ pub struct SoakArgs {
 /// Starts a lab, soaks, prints, and takes it down.
 ///
 /// # Errors
-/// What [`run`] says; a result that cannot be written; and, after everything has been printed, that it was not sound.
+/// What [`super::run`] says; a result that cannot be written; and, after everything has been printed, that it was not sound.
 pub fn command(args: &SoakArgs) -> Result<()> {
     let stop = StopFlag::install()?;
     let run_dir = args.run_dir.clone().unwrap_or_else(default_run_dir);
@@ -59,7 +62,8 @@ pub fn command(args: &SoakArgs) -> Result<()> {
         config: args.config.clone(),
         kill_every: args.kill_every.map(|seconds| Duration::from_secs(seconds.into())),
     };
-    let (report, resets) = crate::resets::during(&lab, args.reset_every.map(Duration::from_secs), || run(&lab, &options, &stop));
+    let counted = if args.postcopy { Moves::PostCopies } else { Moves::Any };
+    let (report, resets) = crate::resets::during(&lab, args.reset_every.map(Duration::from_secs), || soak(&lab, &options, counted, &stop));
     let report = report?;
     lab.down()?;
     show(&report);
@@ -67,7 +71,8 @@ pub fn command(args: &SoakArgs) -> Result<()> {
         println!("{resets} connections were reset meanwhile");
     }
     save_json(&report, args.json.as_deref())?;
-    if report.is_sound(args.moves) { Ok(()) } else { Err(bad("not everything was as it must be, see above")) }
+    let is_complete = !args.postcopy || report.postcopies.values().sum::<u32>() >= args.moves;
+    if is_complete && report.is_sound(args.moves) { Ok(()) } else { Err(bad("not everything was as it must be, see above")) }
 }
 
 fn show(report: &Report) {
@@ -75,6 +80,9 @@ fn show(report: &Report) {
         "{} moves in {:.0} s; {} pages checked, {} wrong; {} processes lost, {} doubled",
         report.moves, report.seconds, report.checked_pages, report.bad_pages, report.lost, report.doubled
     );
+    for (name, count) in &report.postcopies {
+        println!("{count} moves of {name} ended with a post-copy");
+    }
     if report.killed > 0 {
         println!("mosixd was killed {} times meanwhile", report.killed);
     }
