@@ -72,6 +72,14 @@ impl WaitingRestore {
         self.order(format!("region {} {:x} {:x} {flags:x}", region.pid, region.start, region.length_bytes).as_bytes())
     }
 
+    /// Frees pages of a region.
+    ///
+    /// # Errors
+    /// The range is not inside one region, or this CRIU lacks [`crate::Features::lazy`].
+    pub fn empty(&self, pid: i32, start: u64, length_bytes: u64) -> Result<u64, CriuError> {
+        self.order(format!("empty {pid} {start:x} {length_bytes:x}").as_bytes())
+    }
+
     /// Gives up the regions of a process that has ended. Returns how many there were.
     ///
     /// # Errors

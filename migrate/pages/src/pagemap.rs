@@ -87,7 +87,8 @@ impl Pagemap {
                 if walked <= rest.start {
                     return Err(io::Error::other("PAGEMAP_SCAN makes no progress"));
                 }
-                rest.start = walked;
+                // After more than 512 regions, the kernel can report where it last emptied its own buffer instead of where it has ended.
+                rest.start = walked.max(regions[..count].last().map_or(0, |region| region.end));
             }
         }
         Ok(())
@@ -256,4 +257,24 @@ pub(crate) fn populated(file: bool) -> Query {
         not |= category::GUARD;
     }
     Query { inverted: not, mask: not, any_of: category::PRESENT | category::SWAPPED, ..Query::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_of_many_regions_reports_each_once() {
+        if !can_scan() {
+            println!("skipped: the kernel has no PAGEMAP_SCAN");
+            return;
+        }
+        let mut memory = vec![0_u8; 64 << 20];
+        memory.iter_mut().step_by(2 * PAGE_BYTES as usize).take(1800).for_each(|byte| *byte = 1);
+        let start = std::hint::black_box(&memory).as_ptr() as u64 / PAGE_BYTES * PAGE_BYTES;
+        let (pagemap, mut found) = (Pagemap::open(std::process::id().cast_signed()).unwrap(), Vec::new());
+        let query = Query { any_of: category::PRESENT, ..Query::default() };
+        pagemap.scan(Range::new(start, start + (32 << 20)), query, &mut |range, _| found.push(range)).unwrap();
+        assert!(!found.is_empty() && found.is_sorted_by(|one, next| one.end <= next.start));
+    }
 }

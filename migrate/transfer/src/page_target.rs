@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use mosix_criu::images::parent::{self, Owner};
 use mosix_criu::{Region, shared_id};
+use mosix_pages::range::Range;
 use mosix_pages::window::Window;
 use mosix_pages::wire::Segment;
 use mosix_pages::{Place, Room};
@@ -177,6 +178,13 @@ impl Place for PageTarget {
         }
         self.made().segments.insert(segment.id, file.try_clone()?);
         Ok(file)
+    }
+
+    fn free(&self, process: u16, range: Range) {
+        let pid = self.made().processes.get(&process).copied();
+        if let (Windows::Made { order, .. }, Some(pid)) = (&*self.windows, pid) {
+            let _ = Self::ask(order, MemoryOrder::Empty { pid, start: range.start, length_bytes: range.bytes() });
+        }
     }
 
     fn gone(&self, process: u16) {

@@ -36,7 +36,7 @@ pub fn receive(mut stream: BlockingStream, dir: &Path, page_target: Option<PageT
         return Ok(files::receive(&mut stream, dir, limit_bytes)?.0);
     };
     let sink = Sink::new(Box::new(page_target.clone()), Limits { memory_bytes: limit_bytes, ..Limits::default() });
-    sink.run(&mut stream)?;
+    sink.run_duplex(&mut stream)?;
     let (carried, trusted) = files::receive(&mut stream, dir, limit_bytes)?;
     complete_images(dir, &sink.finish()?, &page_target, &trusted)?;
     Ok(carried)

@@ -1,9 +1,10 @@
 //! The page rounds while the process runs, and the choice between a freeze that sends the rest and a post-copy.
 
+use std::io::Read;
 use std::sync::OnceLock;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use mosix_model::Urgency;
 use mosix_pages::postcopy::{self, Advice, Outlook};
 use mosix_pages::precopy::{self, Reason, Step};
@@ -68,7 +69,8 @@ impl Copying {
             let is_long = rest.seconds > supplier.limit().as_secs_f64() && self.source.deferrable_bytes() > postcopy::MIN_BYTES;
             if supplier.is_connected() || is_long && connects(supplier, self.haste.urgency()) {
                 self.source.defer_beyond(postcopy::max_frozen_bytes(supplier.limit(), bytes_per_s));
-                self.is_futile |= is_long;
+                // The last round sends nothing that is to be deferred.
+                self.is_futile = false;
             } else if let Some(why) = supplier.refusal() {
                 record.frozen_because += &format!("; no post-copy: {why}");
             }
@@ -113,6 +115,7 @@ impl Copying {
             watch()
         };
         let (figures, rewrites) = self.source.round_until(&mut self.outlet, &is_urgent, cutoff)?;
+        self.outlet.await_answers(|link, answers| link.get_mut().read_exact(answers)).context("the destination does not answer")?;
         record.rounds.push(Round { bytes: figures.sent.wire_bytes, ms: figures.total.as_secs_f64() * 1000.0 });
         if let Some((supplier, outlook)) = self.supplier.as_ref().zip(cut_off.get()) {
             self.source.defer_beyond(postcopy::max_frozen_bytes(supplier.limit(), outlook.bytes_per_s));

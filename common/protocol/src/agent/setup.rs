@@ -273,6 +273,15 @@ pub enum MemoryOrder {
         /// The process.
         pid: i32,
     },
+    /// Frees pages of a window that a post-copy will deliver.
+    Empty {
+        /// The process, as in the images.
+        pid: i32,
+        /// First address.
+        start: u64,
+        /// Length.
+        length_bytes: u64,
+    },
 }
 
 /// How the guest is to be dumped for its next hop without the contents of its memory.

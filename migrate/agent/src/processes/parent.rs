@@ -240,6 +240,7 @@ fn obey(waiting: &WaitingRestore, order: MemoryOrder) -> Result<u64, CriuError> 
         }
         MemoryOrder::Shared { inode, sealing, name } => waiting.add_shared(inode, sealing, &name),
         MemoryOrder::Gone { pid } => waiting.drop_regions(pid),
+        MemoryOrder::Empty { pid, start, length_bytes } => waiting.empty(pid, start, length_bytes),
     }
 }
 

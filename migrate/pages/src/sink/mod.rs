@@ -18,7 +18,7 @@ mod workers;
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
@@ -71,6 +71,9 @@ pub trait Place: Send + Sync {
     fn earlier(&self, _process: u16, _address: u64, _hash: u128, _page: &mut [u8]) -> io::Result<bool> {
         Ok(false)
     }
+
+    /// Frees pages of a window. Best effort: the restorer empties what is not in the list of pages.
+    fn free(&self, _process: u16, _range: Range) {}
 
     /// A process has ended at the source; what was made for it is not needed any more.
     fn gone(&self, _process: u16) {}
@@ -191,14 +194,26 @@ impl Sink {
     /// # Errors
     /// Why the move must be given up.
     pub fn run(&self, stream: impl Read) -> Result<(), SinkError> {
-        let result = FrameReader::begin(stream).map_err(SinkError::from).and_then(|reader| self.frames(reader));
+        self.run_with(stream, &|_| Err(io::ErrorKind::Unsupported.into()))
+    }
+
+    /// The same for a stream that may end with a post-copy, whose source waits for answers.
+    ///
+    /// # Errors
+    /// Why the move must be given up.
+    pub fn run_duplex(&self, stream: impl Read + Write) -> Result<(), SinkError> {
+        self.run_with(stream, &|stream| stream.write_all(&[0]).and_then(|()| stream.flush()))
+    }
+
+    fn run_with<R: Read>(&self, stream: R, answer: &dyn Fn(&mut R) -> io::Result<()>) -> Result<(), SinkError> {
+        let result = FrameReader::begin(stream).map_err(SinkError::from).and_then(|reader| self.frames(reader, answer));
         if result.is_err() {
             self.rounds.fail();
         }
         result
     }
 
-    fn frames(&self, mut reader: FrameReader<impl Read>) -> Result<(), SinkError> {
+    fn frames<R: Read>(&self, mut reader: FrameReader<R>, answer: &dyn Fn(&mut R) -> io::Result<()>) -> Result<(), SinkError> {
         let stream = reader.stream;
         if !self.rounds.join(stream, reader.streams) {
             return Err(SinkError::Rules("a duplicate stream"));
@@ -222,6 +237,10 @@ impl Sink {
                 Frame::Process(process, pid) => self.add_process(process, pid)?,
                 Frame::Window(process, window) => self.add_window(process, window)?,
                 Frame::Dense(process, runs) => self.make_room(process, runs)?,
+                Frame::Stale(process, runs) => {
+                    self.free(process, runs)?;
+                    answer(reader.link()).map_err(WireError::from)?;
+                }
                 Frame::Segment(segment) => self.add_segment(&segment)?,
                 Frame::Present(process, runs) => self.process(process)?.add_present(runs)?,
                 Frame::Complete(process, pages) => lock(&self.process(process)?.received).complete(pages)?,
@@ -288,6 +307,18 @@ impl Sink {
             let is_empty = |part| lock(&owner.received).touched(dest, part).is_empty();
             let made = target.make_room(run.range, &self.huge, is_empty).map_err(placing("making room for pages"))?;
             lock(&owner.received).expect(dest, &made);
+        }
+        Ok(())
+    }
+
+    fn free(&self, process: u16, runs: &[Run]) -> Result<(), SinkError> {
+        let owner = self.process(process)?;
+        for run in runs {
+            lock(&owner.received).withdraw(run.range);
+            if matches!(owner.target(run)?.0, Dest::Window(_)) {
+                self.place.free(process, run.range);
+                self.rounds.progress();
+            }
         }
         Ok(())
     }

@@ -198,6 +198,11 @@ impl Received {
         range.bytes() - known
     }
 
+    /// These pages count as not arrived.
+    pub(super) fn withdraw(&mut self, range: Range) {
+        self.latest.remove(range);
+    }
+
     pub(super) fn add_present(&mut self, runs: &[Run], most: usize) -> Result<(), SinkError> {
         if self.complete {
             self.present.clear(); // a newer list replaces the old one

@@ -217,6 +217,14 @@ impl Member {
         &self.common
     }
 
+    /// Counts `areas` as not sent. Returns where the receiver may have pages of them.
+    pub(super) fn withdraw(&mut self, areas: &RangeSet) -> Vec<Run> {
+        let places = self.ledger.places();
+        let runs = areas.iter().flat_map(|(range, ())| places.within(range)).map(|(range, dest)| Run { range, dest }).collect();
+        areas.iter().for_each(|(range, ())| self.ledger.forget(range));
+        runs
+    }
+
     /// Takes the pages in `areas` out of the list of all pages. Returns the rest of `jobs`.
     pub(super) fn defer(&mut self, areas: &RangeSet, jobs: &[Job]) -> Vec<Job> {
         let (inside, outside) = deferral::split(&self.present, areas);

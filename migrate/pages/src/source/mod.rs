@@ -384,6 +384,7 @@ impl Source {
         if announced {
             self.mark(out)?; // what was announced must be there before another stream names it
         }
+        self.withdraw(&mut work, out)?;
         let (lost, rewrites, rested) = self.send_work(out, &work, is_first.then_some(started), is_urgent, cutoff)?;
         figures.lost_pages += self.members.iter_mut().zip(lost).map(|(member, lost)| member.forget(&lost)).sum::<u64>();
         figures.changed_bytes += self.segments.send(out)?;
@@ -447,7 +448,8 @@ impl Source {
     }
 
     /// If the freeze round finds more than `bytes` of changed pages that can be deferred, it is to leave them out, also of the list of all pages.
-    /// The caller must tell the receiver of them ([`Source::deferred`]), and deliver them.
+    /// The caller must tell the receiver of them ([`Source::deferred`]), and deliver them. A round in between has the receiver free such
+    /// pages, and must be followed by [`Outlet::await_answers`].
     pub fn defer_beyond(&mut self, bytes: u64) {
         self.max_frozen_bytes = Some(bytes);
     }
@@ -474,14 +476,29 @@ impl Source {
         member.drop_unreadable(&unreadable)
     }
 
-    /// Takes out of the jobs of each process what is to be deferred.
-    fn defer(&mut self, work: &mut [Vec<Run>]) {
-        let Some(max_bytes) = self.max_frozen_bytes else { return };
+    /// The addresses of each process that are to be deferred, if any are.
+    fn to_defer(&self, work: &[Vec<Run>]) -> Vec<RangeSet> {
+        let Some(max_bytes) = self.max_frozen_bytes else { return Vec::new() };
         let choose = |(member, jobs): (&Member, &Vec<Run>)| deferral::choose(member.vmas(), &self.inherited_from(member), jobs);
-        let chosen: Vec<RangeSet> = self.members.iter().zip(&*work).map(choose).collect();
-        if chosen.iter().map(RangeSet::bytes).sum::<u64>() > max_bytes {
-            self.members.iter_mut().zip(work).zip(chosen).for_each(|((member, jobs), areas)| *jobs = member.defer(&areas, jobs));
+        let chosen: Vec<RangeSet> = self.members.iter().zip(work).map(choose).collect();
+        if chosen.iter().map(RangeSet::bytes).sum::<u64>() > max_bytes { chosen } else { Vec::new() }
+    }
+
+    /// Takes out of the jobs of the freeze round what is to be deferred.
+    fn defer(&mut self, work: &mut [Vec<Run>]) {
+        let chosen = self.to_defer(work);
+        self.members.iter_mut().zip(work).zip(chosen).for_each(|((member, jobs), areas)| *jobs = member.defer(&areas, jobs));
+    }
+
+    /// The same in a round before it. The freeze then has neither to find scattered changes nor to free their old copies.
+    fn withdraw<W: Write + Send>(&mut self, work: &mut [Vec<Run>], out: &mut Outlet<W>) -> Result<(), SourceError> {
+        work.iter_mut().filter(|_| self.max_frozen_bytes.is_some()).for_each(|jobs| jobs.sort_unstable_by_key(|job| job.range));
+        let chosen = self.to_defer(work);
+        for ((member, jobs), areas) in self.members.iter_mut().zip(work).zip(chosen) {
+            *jobs = deferral::split(jobs, &areas).1;
+            out.stale(member.process, &member.withdraw(&areas)).map_err(SourceError::Link)?;
         }
+        Ok(())
     }
 
     /// Does something to each process, given its parent if that moves along and it may inherit, and whether it is the first.

@@ -29,6 +29,8 @@ pub struct OutletOptions {
 pub struct Outlet<W> {
     streams: Vec<FrameWriter<W>>,
     buffers: Vec<Buffers>,
+    /// Frames of stale pages whose answer has not been read.
+    unanswered: usize,
 }
 
 impl<W: Write + Send> Outlet<W> {
@@ -41,7 +43,11 @@ impl<W: Write + Send> Outlet<W> {
         let limit = options.limit_bytes_per_s.map(|rate| Arc::new(Limit::new(rate)));
         let streams = links.into_iter().zip(0..);
         let streams = streams.map(|(link, number)| FrameWriter::begin(link, number, count, options.codec, limit.clone()));
-        Ok(Outlet { streams: streams.collect::<io::Result<_>>()?, buffers: (0..count).map(|_| Buffers::default()).collect() })
+        Ok(Outlet {
+            streams: streams.collect::<io::Result<_>>()?,
+            buffers: (0..count).map(|_| Buffers::default()).collect(),
+            unanswered: 0,
+        })
     }
 
     /// What went over all streams so far.
@@ -54,6 +60,20 @@ impl<W: Write + Send> Outlet<W> {
     /// The links themselves.
     pub fn into_links(self) -> Vec<W> {
         self.streams.into_iter().map(FrameWriter::into_inner).collect()
+    }
+
+    /// After a round: waits until the receiver has freed its stale pages. `read` fills a buffer from the link.
+    ///
+    /// # Errors
+    /// From `read`.
+    pub fn await_answers(&mut self, read: impl FnOnce(&mut W, &mut [u8]) -> io::Result<()>) -> io::Result<()> {
+        let mut answers = vec![0; std::mem::take(&mut self.unanswered)];
+        read(self.first().link(), &mut answers)
+    }
+
+    pub(super) fn stale(&mut self, process: u16, runs: &[Job]) -> io::Result<()> {
+        self.unanswered += self.first().stale(process, runs)?;
+        Ok(())
     }
 
     /// Stream 0, for announcements.

@@ -165,9 +165,9 @@ fn scan_into(pagemap: &Pagemap, area: &Area, query: Query, found: &mut Vec<Range
 /// Present pages and whether they are written, by the full walk. `check`: EPERM where it is not registered.
 fn exact(pagemap: &Pagemap, area: &Area, check: bool, found: &mut Vec<Found>) -> io::Result<()> {
     let file = area.backing != Backing::Nothing;
-    let wanted = category::WRITTEN | if file { category::SWAPPED } else { 0 };
-    let query = Query { wanted, check, ..populated(area.backing == Backing::File) };
     let marks = if file { category::WRITTEN | category::SWAPPED } else { category::WRITTEN };
+    // Each change of a wanted category begins a new run.
+    let query = Query { wanted: if area.whole { 0 } else { marks }, check, ..populated(area.backing == Backing::File) };
     pagemap.scan(area.range, query, &mut |range, categories| {
         found.push(Found { range, changed: area.whole || categories & marks != 0 });
     })

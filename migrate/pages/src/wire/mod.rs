@@ -26,10 +26,11 @@
 //! | 11 cancel | 0 | - | - | the move is given up; nothing was lost |
 //! | 12 end | 0 | - | - | nothing follows on this stream |
 //! | 13 dense | its number | ranges | - | nearly all pages of these will come, and none has yet: a hint to make room |
+//! | 14 stale | its number | ranges | - | free these pages, and answer with one byte; only to a receiver that has accepted a post-copy |
 //!
 //! Order: frames of one stream take effect in order. Across streams only rounds are ordered: what stands behind a round's end
 //! takes effect after everything before that round's end on *all* streams. So every stream carries every round's end. Frames 1,
-//! 2, 3, 8, 9, 10 and 13 come on stream 0 only, and what they announce may be used on other streams from the next round on.
+//! 2, 3, 8, 9, 10, 13 and 14 come on stream 0 only, and what they announce may be used on other streams from the next round on.
 //!
 //! Bounds (the receiver ends the connection beyond): [`MAX_RUNS`] runs and [`MAX_RAW_BYTES`] of contents in a frame, packed or not.
 
@@ -93,12 +94,14 @@ pub enum Kind {
     End = 12,
     /// Nearly all of it will come.
     Dense = 13,
+    /// Pages that have been sent are of no use.
+    Stale = 14,
 }
 
 impl Kind {
     fn from_wire(number: u8) -> Option<Kind> {
-        use Kind::{Cancel, Complete, Dense, End, Gone, Pages, Present, Process, Round, Same, Segment, Window, Zeros};
-        let all = [Process, Gone, Window, Pages, Zeros, Same, Round, Present, Complete, Segment, Cancel, End, Dense];
+        use Kind::{Cancel, Complete, Dense, End, Gone, Pages, Present, Process, Round, Same, Segment, Stale, Window, Zeros};
+        let all = [Process, Gone, Window, Pages, Zeros, Same, Round, Present, Complete, Segment, Cancel, End, Dense, Stale];
         all.get(usize::from(number).checked_sub(1)?).copied()
     }
 }

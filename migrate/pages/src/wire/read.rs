@@ -61,6 +61,8 @@ pub enum Frame<'a> {
     End,
     /// Nearly all pages of these will come.
     Dense(u16, &'a [Run]),
+    /// These pages can be freed. The sender waits for an answer.
+    Stale(u16, &'a [Run]),
 }
 
 /// Reads frames.
@@ -144,6 +146,7 @@ impl<R: Read> FrameReader<R> {
             Kind::Same if self.payload.len() as u64 == pages(&self.runs) * 16 => Ok(Frame::Same(process, &self.runs, &self.payload)),
             Kind::Same => Err(WireError::Invalid("hashes and pages differ in number")),
             Kind::Dense => Ok(Frame::Dense(process, &self.runs)),
+            Kind::Stale => Ok(Frame::Stale(process, &self.runs)),
             Kind::Present => Ok(Frame::Present(process, &self.runs)),
             Kind::Complete => match self.payload.as_array::<8>() {
                 Some(count) => Ok(Frame::Complete(process, u64::from_le_bytes(*count))),

@@ -132,6 +132,15 @@ impl<W: Write> FrameWriter<W> {
         runs.chunks(MAX_RUNS).try_for_each(|part| self.frame(Kind::Dense, 0, process, part, &[], 0))
     }
 
+    /// Says that the pages of `runs` can be freed. Returns the number of answers to expect.
+    ///
+    /// # Errors
+    /// From writing.
+    pub fn stale(&mut self, process: u16, runs: &[Run]) -> io::Result<usize> {
+        runs.chunks(MAX_RUNS).try_for_each(|part| self.frame(Kind::Stale, 0, process, part, &[], 0))?;
+        Ok(runs.len().div_ceil(MAX_RUNS))
+    }
+
     /// Says that the receiver has pages already, with these hashes, one a page.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use std::time::Duration;
 pub const PAUSE: Duration = Duration::from_micros(200);
 /// Gaps up to this are the loop's own.
 pub const NOTABLE: Duration = Duration::from_millis(2);
-/// Gaps that are kept between two reports; the newest win.
+/// Gaps that are kept between two reports; the longest win, and of equal ones the newest.
 const MAX_KEPT: usize = 64;
 
 /// One gap.
@@ -50,10 +50,11 @@ impl Gaps {
         let Some(length) = self.last.replace(now).and_then(|last| now.checked_sub(last)) else { return };
         self.largest = self.largest.max(length);
         if length > NOTABLE {
-            if self.kept.len() == MAX_KEPT {
-                self.kept.pop_front();
-            }
             self.kept.push_back(Gap { until: now, length });
+            if self.kept.len() > MAX_KEPT {
+                let shortest = self.kept.iter().enumerate().min_by_key(|(_, gap)| gap.length).map_or(0, |(index, _)| index);
+                self.kept.remove(shortest);
+            }
         }
     }
 
@@ -100,11 +101,11 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_are_kept() {
+    fn the_longest_and_then_the_newest_are_kept() {
         let mut gaps = Gaps::default();
-        (0..=100).for_each(|step| gaps.read(us(step * 10_000)));
+        [0].into_iter().chain(5..=100).for_each(|step| gaps.read(us(step * 10_000)));
         let seen = gaps.take();
-        assert_eq!(seen.gaps.len(), MAX_KEPT);
+        assert_eq!((seen.gaps.len(), seen.gaps[0].length), (MAX_KEPT, us(50_000)));
         assert_eq!(seen.gaps.last().map(|gap| gap.until), Some(us(1_000_000)));
     }
 }
