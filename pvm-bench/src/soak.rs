@@ -1,7 +1,7 @@
 //! `pvm-bench soak`: many moves under load among the nodes of a lab, and whether anything was lost, doubled, damaged or left behind.
 //!
 //! The processes are two `churn`, two `shuffle`, and a `shuffle` whose forked children live beside it and check what they share with it. All check
-//! their memory at every fourth move and at the end.
+//! their memory at every fourth move and at the end. With `--postcopy` they are five `churn` that write faster than their pages travel.
 //!
 //! First each goes round by itself: that gives the CPU time of a move, and what the daemons make once and keep is there before anything is counted.
 //! Then all are moved at the same time, each by a thread of its own. What there is on the machine because of the cluster is counted before and
@@ -221,17 +221,19 @@ fn soak(lab: &Lab, options: &Options, counted: Moves, stop: &StopFlag) -> Result
 /// What is moved, by name.
 fn processes(programs: &Programs, seed: u64, counted: Moves) -> [(&'static str, Vec<OsString>); 5] {
     let churn = |mib, rate_mib_s, threads| programs.argv(Load { program: Program::Churn, mib, rate_mib_s, threads });
-    let (shuffle_mib, steps_per_s, rates) =
-        if counted == Moves::PostCopies { (32, "20000", [200.0, 200.0]) } else { (8, "1000", [10.0, 50.0]) };
+    // The mappings of `shuffle` are too small to be deferred.
+    if counted == Moves::PostCopies {
+        let loads = [("churn-1", 24, 1), ("churn-2", 16, 2), ("churn-4", 12, 4), ("churn-8", 12, 8), ("churn-16", 12, 16)];
+        return loads.map(|(name, mib, threads)| (name, churn(mib, 100.0, threads)));
+    }
     let shuffle = |number: u64, child_ms: &str| {
-        let mut argv = programs.argv(Load { program: Program::Shuffle, mib: shuffle_mib, rate_mib_s: 0.0, threads: 1 });
+        let mut argv = programs.argv(Load { program: Program::Shuffle, mib: 8, rate_mib_s: 0.0, threads: 1 });
         argv.extend(["--seed".into(), OsString::from((seed + number).to_string()), "--child-ms".into(), child_ms.into()]);
-        argv.extend(["--steps-per-s", steps_per_s].map(OsString::from));
         argv
     };
     [
-        ("churn-small", churn(16, rates[0], 2)),
-        ("churn-large", churn(64, rates[1], 8)),
+        ("churn-small", churn(16, 10.0, 2)),
+        ("churn-large", churn(64, 50.0, 8)),
         ("shuffle-1", shuffle(0, "0")),
         ("shuffle-2", shuffle(1, "0")),
         (FAMILY, shuffle(2, "300")),

@@ -21,6 +21,8 @@ pub struct Outlook {
     pub unsent_bytes: u64,
     /// Its speed.
     pub bytes_per_s: f64,
+    /// All that the round before had to send; 0 in the first.
+    pub before_bytes: u64,
     /// What has changed since the first sample. Known in the first round only, as are the following.
     pub changed_bytes: u64,
     /// What has changed between the last two samples.
@@ -53,7 +55,9 @@ pub fn max_frozen_bytes(limit: Duration, bytes_per_s: f64) -> u64 {
 /// Decides during a round. `is_stopped`: the process must not run until the round has ended, which is a freeze, too.
 pub fn advise(limit: Duration, outlook: &Outlook, is_stopped: bool) -> Advice {
     let exceeds = |bytes, time| bytes > max_frozen_bytes(time, outlook.bytes_per_s);
-    if is_stopped && exceeds(outlook.unsent_bytes, limit) {
+    // Rounds that shrink by less than a third send three times the memory.
+    let is_stuck = outlook.before_bytes > 0 && 3 * outlook.total_bytes >= 2 * outlook.before_bytes;
+    if (is_stopped || is_stuck) && exceeds(outlook.unsent_bytes, limit) {
         Advice::Switch
     } else if !exceeds(outlook.recent_bytes, limit.max(outlook.interval)) {
         Advice::None
@@ -77,6 +81,7 @@ mod tests {
             total_bytes: 1000 << 20,
             unsent_bytes: 900 << 20,
             bytes_per_s: f64::from(100 << 20),
+            before_bytes: 0,
             changed_bytes,
             recent_bytes,
             interval,
@@ -89,6 +94,12 @@ mod tests {
         assert_eq!(advice(1000, 1000), Advice::Switch);
         assert_eq!(advice(100, 100), Advice::Prepare, "a hot tenth");
         assert_eq!(advice(600, 10), Advice::None, "a sweep that is slower than the link");
+    }
+
+    #[test]
+    fn a_round_that_has_hardly_shrunk_ends_early() {
+        let advice = |before_mib: u64| advise(LIMIT, &Outlook { before_bytes: before_mib << 20, ..outlook(0, 0, LIMIT) }, false);
+        assert_eq!([1100, 2000].map(advice), [Advice::Switch, Advice::None]);
     }
 
     #[test]

@@ -29,9 +29,9 @@ pub(super) struct Forecast {
 
 impl Forecast {
     /// `work`: the jobs of each process that can be deferred. Writes are only sampled in the first round, which sends all memory.
-    pub(super) fn new(limit: Duration, work: &[Vec<Job>], is_first: bool) -> Self {
+    pub(super) fn new(limit: Duration, work: &[Vec<Job>], before_bytes: u64, is_first: bool) -> Self {
         let total_bytes = work.iter().flatten().map(|job| job.range.bytes()).sum();
-        let outlook = Outlook { total_bytes, unsent_bytes: total_bytes, ..Outlook::default() };
+        let outlook = Outlook { total_bytes, unsent_bytes: total_bytes, before_bytes, ..Outlook::default() };
         let pages = if is_first && total_bytes > WARM_UP_BYTES { spread(work, SAMPLES) } else { Vec::new() };
         Self { limit, outlook, sent_bytes: 0, measured: (0, Duration::ZERO), pages, sampled: None, samples: 0 }
     }

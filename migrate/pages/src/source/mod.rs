@@ -407,8 +407,9 @@ impl Source {
         let areas = |member: &Member| deferral::deferrable(member.vmas(), &self.inherited_from(member));
         let deferrable: Vec<RangeSet> = self.members.iter().map(|member| cutoff.map(|_| areas(member)).unwrap_or_default()).collect();
         let later: Vec<Vec<Run>> = work.iter().zip(&deferrable).map(|(jobs, areas)| deferral::split(jobs, areas).0).collect();
-        self.deferrable_bytes = later.iter().flatten().map(|job| job.range.bytes()).sum();
-        let forecast = cutoff.map(|cutoff| (cutoff.is_reached, Mutex::new(Forecast::new(cutoff.limit, &later, first_round.is_some()))));
+        let before_bytes = std::mem::replace(&mut self.deferrable_bytes, later.iter().flatten().map(|job| job.range.bytes()).sum());
+        let forecast =
+            cutoff.map(|cutoff| (cutoff.is_reached, Mutex::new(Forecast::new(cutoff.limit, &later, before_bytes, first_round.is_some()))));
         let gently = self.members.len() > 1;
         let readers: Vec<_> = self.members.iter().map(|member| member.reader(&self.options.known, gently)).collect();
         let sample = Mutex::new(if first_round.is_some() { Sample::of(work) } else { Sample::default() });
