@@ -13,36 +13,43 @@ use nix::sys::signal::Signal;
 
 use crate::bed::{self, Bed, PATIENCE, eventually};
 use crate::processes;
+use crate::separate::wait_for_loss_of;
 use crate::steps::{self, FailPoint, Route};
 
 /// The memory of the program.
 const BYTES: u64 = 32 << 20;
+/// Settings with which it writes faster than its pages travel.
+pub(crate) const SLOW_PAGES: [&str; 2] = ["moving.limit_mib_per_s=24", "moving.share=1.0"];
 const HOME: Route = Route { source: 2, target: 0 };
 
 /// Three nodes with slow page streams, and the program. The nodes share its alarm file.
 fn boot(name: &str, settings: &[&str]) -> Option<(Bed, PathBuf)> {
-    let settings = [&["moving.limit_mib_per_s=24", "moving.share=1.0", "timing.lease_ms=40000"], settings].concat();
+    let settings = [&SLOW_PAGES[..], &["timing.lease_ms=40000"], settings].concat();
     let bed = Bed::boot_shared_with(name, 3, &settings).filter(|_| steps::are_enabled())?;
     if !bed::criu_has("mosix-lazy") {
         println!("skipped: CRIU lacks the patch mosix-lazy");
         return None;
     }
-    let program = bed.compile("postcopy", include_str!("postcopy.c"), &["-O2", "-pthread"]);
+    let program = compile(&bed);
     Some((bed, program))
 }
 
-struct Writer {
+pub(crate) fn compile(bed: &Bed) -> PathBuf {
+    bed.compile("postcopy", include_str!("postcopy.c"), &["-O2", "-pthread"])
+}
+
+pub(crate) struct Writer {
     child: Child,
     mark: String,
     /// The program's PID at home.
-    pid: i32,
+    pub(crate) pid: i32,
     orders: PipeWriter,
     answers: Receiver<String>,
     alarm: PathBuf,
 }
 
 impl Writer {
-    fn start(bed: &Bed, program: &Path, mark: &str) -> Self {
+    pub(crate) fn start(bed: &Bed, program: &Path, mark: &str) -> Self {
         Self::start_by(bed, program, mark, r#"exec "$1" "$2""#)
     }
 
@@ -64,7 +71,7 @@ impl Writer {
         assert_eq!(self.answers.recv_timeout(PATIENCE).as_deref(), Ok(line), "{}", self.mark);
     }
 
-    fn run(&self, order: &str) {
+    pub(crate) fn run(&self, order: &str) {
         self.tell(order);
         self.expect("done");
     }
@@ -99,7 +106,7 @@ impl Writer {
         })
     }
 
-    fn finish(mut self) {
+    pub(crate) fn finish(mut self) {
         self.run("check");
         self.tell("exit");
         assert_eq!(bed::status(&mut self.child).code(), Some(7));
@@ -110,9 +117,10 @@ fn waits_for_input(pid: i32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/syscall")).is_ok_and(|call| call.starts_with("0 0x0 "))
 }
 
-/// The most memory that a process with this PID has on a node.
+/// The most memory that a process of the program with this PID has on a node. A shim there can have the same PID.
 fn resident_bytes(bed: &Bed, node: &str, pid: i32) -> u64 {
-    let resident = |pid| mosix_sys::procfs::number(&mosix_sys::procfs::text(pid, "status").ok()?, "VmRSS");
+    let status = |pid| mosix_sys::procfs::text(pid, "status").ok().filter(|status| status.starts_with("Name:\tpostcopy\n"));
+    let resident = |pid| mosix_sys::procfs::number(&status(pid)?, "VmRSS");
     processes::all_in_node(bed.lab_id(), node, pid).filter_map(resident).max().unwrap_or(0) << 10
 }
 
@@ -188,7 +196,12 @@ fn lab_a_placeholder_keeps_the_pages_of_a_process_that_is_split_off() {
     let Some((bed, program)) = boot("post-split", &[]) else { return };
     let writer = Writer::start_by(&bed, &program, "writer", r#"exec 3<&0 </dev/null; "$1" "$2" <&3 3<&- & exec 3<&-; wait $!"#);
     bed.must_move(writer.child.pid(), "node2");
-    let moved = writer.move_with(&bed, Route::HOP, || writer.run("owner-exits")).unwrap();
+    let moved = writer
+        .move_with(&bed, Route::HOP, || {
+            writer.run("owner-exits");
+            assert!(resident_bytes(&bed, "node2", writer.pid) > BYTES / 2, "the placeholder has the pages");
+        })
+        .unwrap();
     assert!(moved.postcopy.is_some(), "{moved:?}");
     eventually("the placeholder is small", || match resident_bytes(&bed, "node2", writer.pid) {
         bytes if bytes < BYTES / 8 => Ok(()),
@@ -256,7 +269,12 @@ fn lab_a_process_that_cannot_get_its_pages_is_lost_and_reads_no_zeros() {
         });
         let why = moved.as_ref().err().map_or("", String::as_str);
         assert!(name != "source" || why.contains("lost: node3 cannot get the rest of its memory from node2"), "{moved:?}");
-        assert!(name == "home" || why.contains("lost"), "{name}: {moved:?}");
+        if name == "agent" && moved.is_ok() {
+            // The pager has noticed first that the process needs no more pages, which has completed the move.
+            wait_for_loss_of(&bed, 0, Some(writer.pid), "node2, where it ran, is gone");
+        } else {
+            assert!(name == "home" || why.contains("lost"), "{name}: {moved:?}");
+        }
         assert_eq!(bed::status(&mut writer.child).signal(), Some(Signal::SIGKILL as i32), "{name}");
         assert!(!writer.alarm.exists(), "{name}: it has read a wrong page");
         bed.assert_nothing_left();

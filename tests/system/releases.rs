@@ -17,6 +17,7 @@ use crate::causes::{failure, failures_with_lock};
 use crate::checkpoints::{alone, lines};
 use crate::counter::{STATUS, assert_no_gap};
 use crate::job::{End, Job};
+use crate::postcopy::{self, Writer};
 use crate::victim::Victim;
 use crate::way_home::Program;
 use Version::{Current, Released};
@@ -85,6 +86,10 @@ impl Installations {
 
 /// Boots one node for each of `versions`; `None` without a release.
 fn boot(name: &str, versions: &[Version], folders: Folders) -> Option<(Installations, Bed)> {
+    boot_with(name, versions, folders, &[])
+}
+
+fn boot_with(name: &str, versions: &[Version], folders: Folders, settings: &[&str]) -> Option<(Installations, Bed)> {
     let Some(release) = std::env::var_os("MOSIX_RELEASE_DIR") else {
         println!("skipped: MOSIX_RELEASE_DIR is not set: run `cargo xtask compat`");
         return None;
@@ -97,7 +102,7 @@ fn boot(name: &str, versions: &[Version], folders: Folders) -> Option<(Installat
         programs.mount_point = node.install(&programs.of(index), "programs").unwrap();
     }
     let spec = ClusterSpec { balance: false, daemon: Some(programs.mount_point.join("mosixd")), ..ClusterSpec::default() };
-    let bed = Bed::boot_in(lab, lab_dir, spec, Vec::new());
+    let bed = Bed::boot_in(lab, lab_dir, spec, settings.iter().map(ToString::to_string).collect());
     (0..versions.len()).for_each(|node| programs.wait_until_in_charge(&bed, node));
     Some((programs, bed))
 }
@@ -275,4 +280,27 @@ fn lab_a_checkpoint_of_the_release_is_restored_after_an_upgrade() {
         assert_eq!(bed::status(&mut restored).code(), Some(STATUS));
         assert_no_gap("the restored counter", &fs::read_to_string(file).unwrap());
     }
+}
+
+/// A post-copy needs its source, its destination and the deputy, which an upgrade does not replace.
+#[test]
+fn lab_a_fast_writer_moves_whichever_party_is_older() {
+    let Some((programs, bed)) = boot_with("rel-post", &[Released, Current, Current], Folders::Shared, &postcopy::SLOW_PAGES) else {
+        return;
+    };
+    let program = postcopy::compile(&bed);
+    let writer = Writer::start(&bed, &program, "writer");
+    writer.run("write");
+    let visit = |nodes: [&str; 2]| {
+        for node in nodes {
+            println!("{}", bed.must_move(writer.pid, node).record.frozen_because);
+            writer.run("check");
+        }
+    };
+    visit(["node2", "node3"]);
+    visit(["node1", "node2"]);
+    programs.upgrade(&bed, 0);
+    visit(["node3", "node1"]);
+    writer.finish();
+    bed.assert_nothing_left();
 }

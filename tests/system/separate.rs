@@ -13,7 +13,11 @@ use crate::{counter, processes};
 
 /// Waits until a node has recorded that a process is lost, in these words.
 fn wait_for_loss(bed: &Bed, node: usize, words: &str) {
-    let query = Query { details: true, limit: 1000, ..Query::default() };
+    wait_for_loss_of(bed, node, None, words);
+}
+
+pub(crate) fn wait_for_loss_of(bed: &Bed, node: usize, pid: Option<i32>, words: &str) {
+    let query = Query { pid, details: true, limit: 1000, ..Query::default() };
     eventually("the loss is recorded", || match bed.ask(node, &Request::Events(query.clone())) {
         Ok(Reply::Events { events, .. }) if format!("{events:?}").contains(words) => Ok(()),
         other => Err(format!("{other:?}")),
