@@ -171,7 +171,7 @@ fn lab_a_guest_is_the_first_victim_only_while_it_is_away() {
 }
 
 #[test]
-fn lab_the_memory_of_a_fast_writer_is_sent_twice() {
+fn lab_the_memory_of_a_fast_writer_is_sent_at_most_twice() {
     const BYTES: u64 = 64 << 20;
     const WRITER: &str = r#"
 import os, sys
