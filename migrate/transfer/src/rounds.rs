@@ -92,7 +92,7 @@ impl Copying {
             (None, Step::Freeze(reason)) => (reason, predicted_s),
             (None, Step::Round | Step::Throttle(_)) => return None,
         };
-        self.is_futile = cut_off.is_some() || matches!(reason, Reason::NotShrinking | Reason::Bytes) && round.bytes >= MUCH_BYTES;
+        self.is_futile = matches!(reason, Reason::NotShrinking | Reason::Bytes) && round.bytes >= MUCH_BYTES;
         Some(Rest { why: if is_out_of_memory { OUT_OF_MEMORY.into() } else { reason.to_string() }, seconds })
     }
 

@@ -12,6 +12,7 @@
 //! by [`Limits`].
 
 mod check;
+mod huge;
 mod room;
 mod rounds;
 mod workers;
@@ -25,6 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::Duration;
 
 pub use check::{Mismatch, check_map};
+pub use huge::restore_huge_pages;
 use room::{Budget, Received, Target};
 use rounds::Rounds;
 

@@ -41,6 +41,11 @@ impl Keeper {
         Ok(Box::new(move |descriptor: BorrowedFd<'_>| descriptors::send(socket.as_fd(), descriptor)))
     }
 
+    /// Ends the keeper. Returns the guest's processes.
+    pub(super) fn release(self) -> Vec<i32> {
+        self.guest.members()
+    }
+
     /// Kills the guest, and blocks until it has ended.
     pub(super) fn end_guest(&self) {
         end(&self.guest);

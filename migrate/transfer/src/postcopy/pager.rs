@@ -111,12 +111,17 @@ impl PageStreams {
             let result = filling.join();
             streams.iter().for_each(Breaker::cut);
             match result {
-                Ok(report) => Ok(PostCopy {
-                    bytes: streams.iter().map(Breaker::received_bytes).sum(),
-                    ms: report.filled_in.as_secs_f64() * 1000.0,
-                    faults: report.faults,
-                    longest_fault_ms: report.longest_fault.as_secs_f64() * 1000.0,
-                }),
+                Ok(report) => {
+                    let pids = keeper.release();
+                    // Without a thread, `khugepaged` does it later.
+                    let _ = std::thread::Builder::new().spawn(|| pids.into_iter().for_each(mosix_pages::sink::restore_huge_pages));
+                    Ok(PostCopy {
+                        bytes: streams.iter().map(Breaker::received_bytes).sum(),
+                        ms: report.filled_in.as_secs_f64() * 1000.0,
+                        faults: report.faults,
+                        longest_fault_ms: report.longest_fault.as_secs_f64() * 1000.0,
+                    })
+                }
                 Err(unfinished) => Err(Starved::new(unfinished, keeper)),
             }
         });
