@@ -29,13 +29,19 @@ def rounds():
             return
 
 
-def started(context, count, target, *args):
+def running(context, count, target, *args):
     barrier = context.Semaphore(0)
     workers = [context.Process(target=begin, args=(barrier, target, args)) for _ in range(count)]
     for worker in workers:
         worker.start()
     for _ in workers:
         barrier.acquire()
+    return workers
+
+
+def started(context, count, target, *args):
+    """Starts workers that the test is to move."""
+    workers = running(context, count, target, *args)
     publish(worker.pid for worker in workers)
     return workers
 
@@ -265,7 +271,7 @@ def fill(memory, lock):
 
 def whole(context):
     memory, lock = shared_memory.SharedMemory(create=True, size=1 << 20), context.Lock()
-    workers = started(context, 2, fill, memory, lock)
+    workers = running(context, 2, fill, memory, lock)
     publish([os.getpid()])
     joined(workers)
     assert memory.buf[0] == memory.buf[-1]
