@@ -23,7 +23,7 @@ impl Step for BpfLinker {
     }
 
     fn plan(&self) -> String {
-        format!("compiling {VERSION} (about two minutes)")
+        format!("compiling {VERSION} (about a minute)")
     }
 
     fn advice(&self) -> String {

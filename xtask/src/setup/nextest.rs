@@ -50,6 +50,8 @@ pub(super) fn cargo_install(workspace: &Workspace, log: &mut StepLog, name: &str
     let mut cargo = workspace.cargo();
     // In a folder of its own, which goes afterwards. In /tmp there may be no room for it, or no right to run programs.
     cargo.env_remove("CARGO_TARGET_DIR").env("TMPDIR", workspace.tools());
+    // These tools spend their time in LLVM, the kernel or other programs, so optimising them would only lengthen the set-up.
+    cargo.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0").env("CARGO_PROFILE_RELEASE_LTO", "off").env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     cargo.args(["install", "--locked", "--version", version, "--root"]).arg(workspace.tools()).arg(name);
     log.run(&mut cargo)
 }
