@@ -26,10 +26,9 @@ use crate::control::Control;
 use crate::launch::{Inherited, READY, Start};
 use crate::{members, port, shutdown};
 
-/// Interval at which the shim checks whether it still has processes.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Wait for the session's next process before reporting idleness: jobs often follow each other.
-const LINGER_TIME: Duration = Duration::from_secs(1);
+/// Decision periods that the shim waits for the session's next process before it reports idleness: jobs often follow each other.
+const LINGER_PERIODS: u32 = 2;
+const MAX_LINGER_TIME: Duration = Duration::from_secs(1);
 /// Idle time after which the shim exits on its own, for example if no `mosixd` connects.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -63,6 +62,7 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
 /// Resolves when the shim has no processes, and `mosixd` has no orders for new ones.
 async fn until_unneeded(host: &Host) {
     let node = &host.node;
+    let linger_time = (node.config.period() * LINGER_PERIODS).min(MAX_LINGER_TIME);
     let mut since = Instant::now();
     loop {
         let (is_connected, idle) = (node.scheduler.is_connected(), since.elapsed());
@@ -70,9 +70,9 @@ async fn until_unneeded(host: &Host) {
             since = Instant::now();
         } else if node.is_retired.get() && !node.scheduler.has_news() || idle >= IDLE_TIMEOUT {
             return;
-        } else if is_connected && idle >= LINGER_TIME {
+        } else if is_connected && idle >= linger_time {
             node.scheduler.tell(FromShim::Idle);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(linger_time / 2).await;
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
     match message {
         // Of the connection itself.
         FromShim::Hello(_) | FromShim::Started { .. } | FromShim::SessionStarted { .. } | FromShim::Retired { .. } => {}
-        FromShim::Idle => shim.dismiss(),
+        FromShim::Idle => shims.dismiss(shim),
         FromShim::Ready => drop(shim.ready.send_replace(true)),
         FromShim::Process { pid, state } => {
             let is_removed = state.is_none();

@@ -20,12 +20,6 @@ const STARTING: Duration = Duration::from_secs(20);
 const MAX_DEPTH: usize = 64;
 
 impl Shim {
-    /// It has nothing to carry any more, and gets no more orders.
-    pub(crate) fn dismiss(&self) {
-        self.is_leaving.set(true);
-        self.tell(ToShim::Retire);
-    }
-
     /// It takes new processes of its session, and has the program and configuration of the newest one.
     pub(super) fn is_for_session_beside(&self, newest: &Shim) -> bool {
         self.hello.session.is_some() && !self.is_leaving.get() && self.hello.edition == newest.hello.edition
@@ -33,6 +27,16 @@ impl Shim {
 }
 
 impl Shims {
+    /// Ends a shim that has reported idleness, unless an order has crossed that report.
+    pub(crate) fn dismiss(&self, shim: &Rc<Shim>) {
+        let has_order = self.migrations.borrow().values().any(|migration| Rc::ptr_eq(&migration.shim, shim))
+            || self.checkpoints.borrow().values().any(|(_, asked)| Rc::ptr_eq(asked, shim));
+        if !has_order {
+            shim.is_leaving.set(true);
+            shim.tell(ToShim::Retire);
+        }
+    }
+
     /// Whether the shim that carries this process copes with an overlay on its stub.
     pub(crate) fn allows_overlay(&self, pid: i32) -> bool {
         self.processes.borrow().shim(&pid).is_some_and(|shim| shim.hello.removes_overlays)
