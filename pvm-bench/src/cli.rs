@@ -81,6 +81,7 @@ enum Command {
     /// Round trips and throughput over pipes and Unix sockets between two processes of one home, of which none, one or both are away
     Channels(ChannelsArgs),
     Echo(crate::echo::EchoArgs),
+    Paging(crate::paging::PagingArgs),
     Files(FilesArgs),
     Sqlite(SqliteArgs),
     /// Random programs on files, mappings, locks, pipes and sockets: do moves change any result?
@@ -144,6 +145,7 @@ pub fn main() -> ExitCode {
         Command::Suites(args) => suites::command::command(&args).map_err(anyhow::Error::from),
         Command::Services(args) => services::command::command(&args).map_err(anyhow::Error::from),
         Command::Echo(args) => crate::echo::command(&args),
+        Command::Paging(args) => crate::paging::command(&args),
         Command::Sim(args) => sim::command(&args),
         Command::CopyEnd(args) => return copy_end::run(&args),
         Command::ServiceClient(args) => return client::run(&args),

@@ -383,6 +383,22 @@ impl Cluster {
         (0..self.daemons.len()).try_for_each(|node| self.ask(node, &Request::Balance { on, observe: false }).map(drop))
     }
 
+    /// Waits until the first node knows of so many nodes that offer memory.
+    ///
+    /// # Errors
+    /// It does not hear of them.
+    pub fn wait_for_lenders(&self, count: usize, stop: &StopFlag) -> Result<()> {
+        let deadline = Instant::now() + PATIENCE;
+        while self.status(0)?.nodes.iter().filter(|node| node.paging.is_some_and(|it| it.offered_bytes > 0)).count() < count {
+            stop.check()?;
+            if Instant::now() > deadline {
+                return Err(bad(format!("fewer than {count} nodes offer memory")));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
     /// Lets the daemons live on with a lab that is kept.
     pub fn leave_running(mut self) {
         self.daemons.clear();

@@ -63,6 +63,7 @@ mod node_cache;
 mod orphans;
 mod others;
 mod outage;
+mod paging;
 mod pairs;
 mod parting;
 mod pending;

@@ -1,15 +1,15 @@
 //! A node with a real memory limit: processes leave before the kernel kills one, and guests first.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use mosix_lab::{Child, Exec};
+use mosix_lab::Child;
+use pvm_bench::memory_limit::MemoryLimit;
 
 use crate::bed::{self, Bed, eventually};
 use crate::members::ctl;
 
 const LIMIT_MIB: u64 = 600;
-const V1_MOUNT: &str = "/sys/fs/cgroup/memory";
 
 /// Has `start` MiB, and after its `go` file appears grows to `end` MiB at `rate` MiB/s. Then it waits for its `stop` file, and checks its memory.
 const GROWER: &str = r#"
@@ -32,35 +32,19 @@ assert all(piece.count(b"x") == 1 << 20 for piece in held)
 /// A lab whose first node is in a memory cgroup.
 struct SmallNode {
     bed: Bed,
-    cgroup: Cgroup,
-}
-
-/// Removed after the lab.
-struct Cgroup(PathBuf);
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir(&self.0);
-    }
+    limit: MemoryLimit,
 }
 
 impl SmallNode {
     fn boot(name: &str, balance: bool) -> Option<Self> {
-        let own = fs::read_to_string("/proc/self/cgroup").unwrap();
-        let Some((_, own)) = own.lines().find_map(|line| line.split_once(":memory:/")) else {
-            println!("skipped: needs the memory controller of cgroup v1");
-            return None;
-        };
+        MemoryLimit::parent().inspect_err(|why| println!("skipped: {why}")).ok()?;
         let bed = Bed::boot_with(name, 3, balance, &["timing.period_ms=1000", "timing.lease_ms=60000"])?;
-        let cgroup = Cgroup(Path::new(V1_MOUNT).join(own).join(format!("mosix-lab-{}", bed.lab_id())));
-        fs::create_dir(&cgroup.0).and_then(|()| fs::write(cgroup.0.join("memory.limit_in_bytes"), format!("{LIMIT_MIB}M"))).unwrap();
-        let enter = format!("for p in /proc/[0-9]*; do echo ${{p#/proc/}} >{}/cgroup.procs; done; true", cgroup.0.display());
-        bed.node(0).output(Exec::new(["sh", "-c", &enter]).throttled(false)).unwrap();
+        let limit = MemoryLimit::new(&bed.lab, 0, LIMIT_MIB).unwrap();
         eventually("the node knows its limit", || {
             let bytes = bed.status(0).map_err(|error| error.to_string())?.nodes[0].memory_total_bytes;
             if bytes == LIMIT_MIB << 20 { Ok(()) } else { Err(format!("it has {bytes} bytes")) }
         });
-        Some(Self { bed, cgroup })
+        Some(Self { bed, limit })
     }
 
     /// Starts a [`GROWER`] of an ordinary user.
@@ -92,8 +76,7 @@ impl SmallNode {
             grower.allow("stop");
             assert!(bed::status(&mut grower.child).success(), "{name}");
         }
-        let control = fs::read_to_string(self.cgroup.0.join("memory.oom_control")).unwrap();
-        assert!(control.contains("oom_kill 0"), "{control}");
+        assert_eq!(self.limit.kills(), Some(0));
         places
     }
 }

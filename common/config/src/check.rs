@@ -18,6 +18,7 @@ impl Config {
     pub(crate) fn check(&self) -> Result<()> {
         self.check_log()?;
         self.guests.check()?;
+        self.memory.check()?;
         let node = &self.node;
         if let Some(speed) = node.speed.filter(|speed| !(0.001..=1000.0).contains(speed)) {
             bail!("node.speed = {speed} is not between 0.001 and 1000");

@@ -4,6 +4,7 @@ mod check;
 pub mod cpu;
 mod guests;
 mod log;
+mod memory;
 mod places;
 mod sections;
 
@@ -16,7 +17,8 @@ use mosix_protocol::peer::Lease;
 use serde::{Deserialize, Serialize};
 
 pub use guests::Guests;
-pub use places::CgroupRoots;
+pub use memory::{Borrowing, Memory};
+pub use places::{CgroupRoots, persistent_dir};
 pub use sections::{
     Checkpoints, Events, Files, Jobs, Measuring, Metrics, Moving, NodeConfig, PolicyConfig, Programs, Timing, Track, Trusted, Watch,
 };
@@ -57,6 +59,9 @@ pub struct Config {
     /// Memory transfer and network of moved processes.
     #[serde(default)]
     pub moving: Moving,
+    /// Lending and borrowing memory.
+    #[serde(default)]
+    pub memory: Memory,
     /// Folders that moved processes share with home.
     #[serde(default)]
     pub files: Files,
@@ -213,6 +218,9 @@ mod tests {
             "[metrics]\npage = true",
             "[events]\nreplay_mib = 2000000",
             "[moving]\nrounds = 0",
+            "[memory]\nlend_mib = 4294967296",
+            "[memory]\nborrow = \"yes\"",
+            "[memory]\ndir = \"swap\"",
             "[timing]\nlease_ms = 5",
             "[measuring]\nwindow_ms = 0",
             "[measuring]\nwindow_ms = 500\nevery_ms = 400",

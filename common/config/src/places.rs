@@ -78,6 +78,11 @@ impl Config {
     }
 }
 
+/// The default directory for large data on disk: the service's, or `/var/lib/mosix`.
+pub fn persistent_dir() -> PathBuf {
+    std::env::var_os("STATE_DIRECTORY").and_then(|dirs| std::env::split_paths(&dirs).next()).unwrap_or_else(|| "/var/lib/mosix".into())
+}
+
 /// In another file system the freezer's control files would be ordinary files: the process would not be frozen, and would run in parallel
 /// with its copy.
 fn in_cgroup2(dir: &Path) -> Result<PathBuf> {

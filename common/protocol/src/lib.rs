@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`peer`] | the shims of two nodes: on [`streams`], sent by [`sender`], routed by [`subject`] |
 //! | [`local`] | `mosixd` and the shims of its node |
+//! | [`paging`] | `mosixd` or a shim, and the pagers and the lender of its node |
 //! | [`agent`] | a shim and the agent of a guest |
 //!
 //! [`attribute`], [`named_file`], [`network`], [`plan`] and [`shared_memory`] are parts of these messages. [`pace`] has the periodic timers of both programs.
@@ -18,6 +19,7 @@ pub mod local;
 pub mod named_file;
 pub mod network;
 pub mod pace;
+pub mod paging;
 pub mod peer;
 pub mod plan;
 pub mod sender;

@@ -8,7 +8,7 @@
 //! * [`pause`]: a process stands still for a while.
 //! * [`hold`]: a new process sleeps until it is placed.
 //! * [`partial`]: calls that a stop has shortened are completed.
-//! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
+//! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`memory_limits`]: those of cgroups. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
 //! * [`descriptors`]: passing one over a socket. [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`. [`userfaultfd`]: page faults of other processes.
 //!
 //! No instruction of the program is changed, so its other threads may run meanwhile.
@@ -23,6 +23,7 @@ pub mod descriptors;
 #[doc(hidden)]
 pub mod fail_point;
 pub mod hold;
+pub mod memory_limits;
 pub mod park;
 pub mod partial;
 pub mod path_text;

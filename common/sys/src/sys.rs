@@ -182,6 +182,13 @@ pub fn set_register_set(tid: pid_t, kind: usize, bytes: &[u8]) -> io::Result<()>
     ptrace(libc::PTRACE_SETREGSET, tid, kind, (&raw mut vector).cast())
 }
 
+/// Whether two processes have one address space.
+pub fn is_same_memory(one: pid_t, other: pid_t) -> bool {
+    const KCMP_VM: c_long = 1;
+    // SAFETY: kcmp takes integers, dereferences none of them and changes nothing.
+    unsafe { libc::syscall(libc::SYS_kcmp, c_long::from(one), c_long::from(other), KCMP_VM, 0, 0) == 0 }
+}
+
 /// Whether two descriptors, each with its PID, refer to one open file description.
 pub fn is_same_description(one: (pid_t, c_int), other: (pid_t, c_int)) -> bool {
     const KCMP_FILE: c_long = 0;

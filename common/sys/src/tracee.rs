@@ -11,6 +11,9 @@ use libc::user_regs_struct;
 
 use crate::sys::{self, End, SigInfo, Stop};
 
+/// The `syscall` instruction.
+pub(crate) const SYSCALL: [u8; 2] = [0x0f, 0x05];
+
 /// Polls this many times without sleeping: most answers come within some microseconds.
 const EAGER_POLLS: u32 = 200;
 const POLL_PAUSE: Duration = Duration::from_micros(100);
@@ -289,7 +292,7 @@ pub fn find_syscall(pid: i32) -> io::Result<Option<u64>> {
             let want = (to - from).min(CHUNK_BYTES as u64) as usize;
             budget = budget.saturating_sub(want as u64);
             let Ok(got) = sys::read_memory(pid, from, &mut buffer[..want]) else { break };
-            if let Some(offset) = buffer[..got].windows(2).position(|pair| pair == [0x0f, 0x05]) {
+            if let Some(offset) = buffer[..got].windows(2).position(|pair| pair == SYSCALL) {
                 return Ok(Some(from + offset as u64));
             }
             from += want as u64;

@@ -1,12 +1,19 @@
 //! The requests of userfaultfd(2) that serve page faults, each wrapped once.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use nix::errno::Errno;
 
 /// Flags of userfaultfd(2) that any user may pass: `O_CLOEXEC`, `O_NONBLOCK` and `UFFD_USER_MODE_ONLY`.
 pub const FOR_USER_FAULTS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK | 1) as u64;
+
+/// `USERFAULTFD_IOC_NEW`, the request of [`open_device`].
+pub const NEW: u64 = 0xaa00;
+/// `UFFDIO_MOVE`, which only a process in the same address space can make.
+pub const MOVE: u64 = 0xc028_aa05;
+
+const PAGE_BYTES: u64 = 4096;
 
 /// What became of a request to put pages somewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,6 +94,8 @@ struct WakeRequest {
 mod request {
     nix::ioctl_readwrite!(api, 0xaa, 0x3f, [u64; 3]);
     nix::ioctl_readwrite!(register, 0xaa, 0x00, [u64; 4]);
+    nix::ioctl_read!(unregister, 0xaa, 0x01, [u64; 2]);
+    nix::ioctl_readwrite!(poison, 0xaa, 0x08, super::ZeroRequest);
     nix::ioctl_readwrite!(map, 0xaa, 0x07, super::ZeroRequest);
     nix::ioctl_read!(wake, 0xaa, 0x02, super::WakeRequest);
     nix::ioctl_readwrite!(copy, 0xaa, 0x03, super::CopyRequest);
@@ -97,7 +106,31 @@ mod request {
 pub fn follow_threads(uffd: BorrowedFd<'_>) -> io::Result<()> {
     // `UFFD_FEATURE_` `EVENT_FORK`, `EVENT_REMAP`, `MISSING_SHMEM`, `THREAD_ID` and `MINOR_SHMEM`.
     const FEATURES: u64 = 1 << 1 | 1 << 2 | 1 << 5 | 1 << 8 | 1 << 10;
-    let mut order = [0xaa, FEATURES, 0];
+    enable(uffd, FEATURES)
+}
+
+/// Sets a new userfaultfd up for taking pages out of a process: all events, `UFFDIO_POISON` and `UFFDIO_MOVE`. Needs Linux 6.8.
+pub fn follow_all(uffd: BorrowedFd<'_>) -> io::Result<()> {
+    // `UFFD_FEATURE_` `EVENT_FORK`, `EVENT_REMAP`, `EVENT_REMOVE`, `EVENT_UNMAP`, `THREAD_ID`, `POISON` and `MOVE`.
+    enable(uffd, 1 << 1 | 1 << 2 | 1 << 3 | 1 << 6 | 1 << 8 | 1 << 14 | 1 << 16)
+}
+
+/// Opens the device by which a process without privileges can get a userfaultfd that also handles the kernel's accesses.
+pub fn open_device() -> io::Result<std::fs::File> {
+    std::fs::File::options().read(true).write(true).open("/dev/userfaultfd")
+}
+
+/// Checks that [`open_device`] and [`follow_all`] work here. The error names what is missing.
+pub fn check_paging() -> io::Result<()> {
+    let missing = |what: &'static str| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
+    let device = open_device().map_err(missing("cannot open /dev/userfaultfd"))?;
+    // SAFETY: the request takes flags, and returns a new descriptor that nobody else knows.
+    let uffd = unsafe { OwnedFd::from_raw_fd(Errno::result(libc::ioctl(device.as_raw_fd(), NEW as _, libc::O_CLOEXEC))?) };
+    follow_all(uffd.as_fd()).map_err(missing("this kernel lacks UFFDIO_MOVE (Linux 6.8)"))
+}
+
+fn enable(uffd: BorrowedFd<'_>, features: u64) -> io::Result<()> {
+    let mut order = [0xaa, features, 0];
     // SAFETY: the array is the kernel's uffdio_api; no memory of ours besides it is used.
     unsafe { request::api(uffd.as_raw_fd(), &raw mut order) }?;
     Ok(())
@@ -107,7 +140,24 @@ pub fn follow_threads(uffd: BorrowedFd<'_>) -> io::Result<()> {
 pub fn trap_shared(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
     // `UFFDIO_REGISTER_MODE_` `MISSING` and `MINOR`.
     const MODES: u64 = 1 | 1 << 2;
-    let mut order = [start, length_bytes, MODES, 0];
+    register(uffd, start, length_bytes, MODES)
+}
+
+/// Makes each access to a missing page fault, in all mappings of a range.
+pub fn trap_missing(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
+    register(uffd, start, length_bytes, 1)
+}
+
+/// Undoes [`trap_missing`].
+pub fn unregister(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
+    let mut order = [start, length_bytes];
+    // SAFETY: the array is the kernel's uffdio_range; no memory of ours besides it is used.
+    unsafe { request::unregister(uffd.as_raw_fd(), &raw mut order) }?;
+    Ok(())
+}
+
+fn register(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64, modes: u64) -> io::Result<()> {
+    let mut order = [start, length_bytes, modes, 0];
     // SAFETY: the array is the kernel's uffdio_register; no memory of ours besides it is used.
     unsafe { request::register(uffd.as_raw_fd(), &raw mut order) }?;
     Ok(())
@@ -117,21 +167,27 @@ pub fn trap_shared(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::R
 #[must_use]
 pub fn has_ended(uffd: BorrowedFd<'_>) -> bool {
     // The kernel never chooses this address for a mapping.
-    probe(uffd, 0x10_0000) == Err(Errno::ESRCH)
+    probe(uffd, 0x10_0000, PAGE_BYTES) == Err(Errno::ESRCH)
 }
 
 /// Whether a page of anonymous memory is registered. `None`: the mappings have changed, and the event has not been read.
 #[must_use]
 pub fn is_registered(uffd: BorrowedFd<'_>, page: u64) -> Option<bool> {
-    match probe(uffd, page) {
+    is_one_mapping(uffd, page, PAGE_BYTES)
+}
+
+/// Whether a range lies within one registered mapping of anonymous memory. `None`: as for [`is_registered`].
+#[must_use]
+pub fn is_one_mapping(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> Option<bool> {
+    match probe(uffd, start, length_bytes) {
         Err(Errno::EAGAIN) => None,
         result => Some(result == Err(Errno::EINVAL)),
     }
 }
 
 /// `UFFDIO_CONTINUE` does nothing to anonymous memory, and its error tells the state.
-fn probe(uffd: BorrowedFd<'_>, page: u64) -> nix::Result<i32> {
-    let mut order = ZeroRequest { start: page, length_bytes: 4096, mode: 0, done: 0 };
+fn probe(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> nix::Result<i32> {
+    let mut order = ZeroRequest { start, length_bytes, mode: 0, done: 0 };
     // SAFETY: the structure is the kernel's uffdio_continue; no memory of ours besides it is used.
     unsafe { request::map(uffd.as_raw_fd(), &raw mut order) }
 }
@@ -142,6 +198,28 @@ pub fn copy(uffd: BorrowedFd<'_>, to: u64, bytes: &[u8]) -> io::Result<Placed> {
     // SAFETY: the structure is the kernel's uffdio_copy. It reads `bytes`, which outlive the call, and writes to the other process only.
     let result = unsafe { request::copy(uffd.as_raw_fd(), &raw mut order) };
     placed(result, order.done, bytes.len() as u64)
+}
+
+/// As [`copy`], but only as much as lies in the first mapping. [`Placed::Nowhere`] is then about the first page.
+pub fn copy_into_mapping(uffd: BorrowedFd<'_>, to: u64, mut bytes: &[u8]) -> io::Result<Placed> {
+    const PAGE: usize = PAGE_BYTES as usize;
+    loop {
+        match copy(uffd, to, bytes)? {
+            // mprotect(2) splits mappings without an event.
+            Placed::Nowhere if bytes.len() > PAGE => bytes = &bytes[..bytes.len() / 2 / PAGE * PAGE],
+            // An mremap(2) that began during the call shows as a change only in the next one.
+            Placed::Nowhere => return copy(uffd, to, bytes),
+            placed => return Ok(placed),
+        }
+    }
+}
+
+/// Makes each access to a missing page raise `SIGBUS`.
+pub fn poison(uffd: BorrowedFd<'_>, page: u64) -> io::Result<Placed> {
+    let mut order = ZeroRequest { start: page, length_bytes: PAGE_BYTES, mode: 0, done: 0 };
+    // SAFETY: the structure is the kernel's uffdio_poison; no memory of ours besides it is used.
+    let result = unsafe { request::poison(uffd.as_raw_fd(), &raw mut order) };
+    placed(result, order.done, PAGE_BYTES)
 }
 
 /// Puts pages of zeros there.

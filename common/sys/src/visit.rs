@@ -143,6 +143,17 @@ impl Stopped {
     pub fn call(&mut self, number: libc::c_long, args: &[u64]) -> Result<io::Result<u64>, VisitError> {
         self.injector.call(number, args).map_err(|failure| failed(self.pid, failure))
     }
+
+    /// The same with the `syscall` instruction at `address`. A child that the call creates continues behind it.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn call_at(&mut self, address: u64, number: libc::c_long, args: &[u64]) -> Result<io::Result<u64>, VisitError> {
+        let usual = std::mem::replace(&mut self.injector.at, address);
+        let result = self.call(number, args);
+        self.injector.at = usual;
+        result
+    }
 }
 
 /// Stops `pid`, lets `work` make it run system calls, and lets it go on. Everything must be done within `limit`, but for the end of a call that has begun: it is waited for.
@@ -216,6 +227,9 @@ fn stop(pid: i32, at: u64, which: Threads, deadline: Instant, unblock: impl FnOn
         }
         stopped = threads.len();
     }
+    // The process may have called execve(2) since the search.
+    let mut code = [0; 2];
+    let at = if sys::read_memory(first, at, &mut code).is_ok() && code == tracee::SYSCALL { at } else { find_syscall(pid)? };
     let injector =
         Injector::new(first, at, threads.iter().copied().filter(|tid| *tid != first).collect(), deadline).map_err(|f| failed(pid, f))?;
     if injector.base.cs != CS_64 {
@@ -300,9 +314,13 @@ pub(crate) fn pause(pid: i32, limit: Duration, meanwhile: impl FnOnce() + Send) 
 
 fn arrive(pid: i32, threads: Threads, limit: Duration, unblock: impl FnOnce()) -> Result<Stopped, VisitError> {
     // found before the stop: reading memory needs none
-    let at = tracee::find_syscall(pid).map_err(os(pid, "reading its memory"))?;
-    let at = at.ok_or(VisitError::Unsuitable { pid, why: "has no syscall instruction that could be used" })?;
+    let at = find_syscall(pid)?;
     stop(pid, at, threads, Instant::now() + limit, unblock).inspect_err(|_| repeat_in_stopped(pid))
+}
+
+fn find_syscall(pid: i32) -> Result<u64, VisitError> {
+    let at = tracee::find_syscall(pid).map_err(os(pid, "reading its memory"))?;
+    at.ok_or(VisitError::Unsuitable { pid, why: "has no syscall instruction that could be used" })
 }
 
 /// Puts everything back, runs `meanwhile`, and lets go.

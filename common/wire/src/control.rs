@@ -133,6 +133,11 @@ pub enum Request {
         #[serde(default)]
         program: Option<String>,
     },
+    /// Lets a process and its descendants borrow memory of other nodes, and keeps them here.
+    Borrow {
+        /// Pid at home.
+        pid: i32,
+    },
 }
 
 /// What a node's owner wants of the processes on it.
@@ -224,7 +229,7 @@ pub enum Reply {
         /// One row for each thing that can differ from machine to machine.
         checks: Vec<Check>,
     },
-    /// To `Balance`, `Stance`, `RemoveRules`, `EndCheckpoints`, `Renew`, `TakeOver` and `Leave`.
+    /// To `Balance`, `Borrow`, `Stance`, `RemoveRules`, `EndCheckpoints`, `Renew`, `TakeOver` and `Leave`.
     Done,
     /// To `TakeOver`: the daemon that was asked stays, and is the service again.
     Stays,
@@ -317,6 +322,23 @@ pub struct NodeRow {
     pub away: u32,
     /// Seconds since this figure was measured at its node; `null` if nothing is known of it.
     pub age_s: Option<f64>,
+    /// Set if it offers, lends or borrows memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paging: Option<Paging>,
+}
+
+/// The use of the memory server by a node or a process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Paging {
+    /// Memory that it keeps for other nodes.
+    pub lent_bytes: u64,
+    /// Memory that it would lend in addition.
+    pub offered_bytes: u64,
+    /// Its memory that is kept elsewhere.
+    pub borrowed_bytes: u64,
+    /// Page faults on that.
+    pub faults_per_s: u32,
 }
 
 /// One process of this home.
@@ -343,6 +365,9 @@ pub struct ProcessRow {
     /// Rules that hold for it, e.g. `avoid ws3`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<String>,
+    /// Set if it borrows memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paging: Option<Paging>,
 }
 
 /// A process of another home, with which others may have come.
@@ -614,6 +639,12 @@ pub struct Stats {
     pub checkpoints_failing: u32,
     /// The memory of this node, or that for its guests, is short.
     pub memory_short: bool,
+    /// Memory that this node keeps for others.
+    pub memory_lent_bytes: u64,
+    /// Memory of this node's processes that is kept elsewhere.
+    pub memory_borrowed_bytes: u64,
+    /// Page faults on that, in a second.
+    pub far_fault_rate: u32,
     /// Processes that want a CPU.
     pub load: f64,
     /// CPUs.

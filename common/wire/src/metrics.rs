@@ -58,7 +58,7 @@ const fn gauge(name: &'static str, unit: &'static str, value: fn(&Stats) -> f64,
 }
 
 /// All of them.
-pub const METRICS: [Metric; 28] = [
+pub const METRICS: [Metric; 31] = [
     counter("migrations", "moves", |s| s.migrations as f64, "Moves of processes of this home that succeeded"),
     counter("placed", "moves", |s| s.placed as f64, "Those moves that placed a job of a burst at its start"),
     counter("aborted", "moves", |s| s.aborted as f64, "Moves of processes of this home that were aborted; the processes continued"),
@@ -77,6 +77,9 @@ pub const METRICS: [Metric; 28] = [
     gauge("speed", "ratio", |s| s.speed, "Speed of one CPU; 1 is about a server core of 2020"),
     gauge("memory_total_bytes", "bytes", |s| s.memory_total_bytes as f64, "Memory of this node"),
     gauge("memory_free_bytes", "bytes", |s| s.memory_free_bytes as f64, "Memory that new processes could use"),
+    gauge("memory_lent_bytes", "bytes", |s| s.memory_lent_bytes as f64, "Memory that this node keeps for others"),
+    gauge("memory_borrowed_bytes", "bytes", |s| s.memory_borrowed_bytes as f64, "Memory of this node's processes that is kept elsewhere"),
+    gauge("far_fault_rate", "faults/s", |s| f64::from(s.far_fault_rate), "Page faults on borrowed memory"),
     gauge("guests", "processes", |s| f64::from(s.guests), "Processes of other homes that run here"),
     gauge("away", "processes", |s| f64::from(s.away), "Processes of this home that run elsewhere"),
     gauge("nodes", "nodes", |s| f64::from(s.nodes), "Members of the cluster"),

@@ -150,6 +150,7 @@ mod tests {
                 moves: 0,
                 state: "running".into(),
                 rules: Vec::new(),
+                paging: None,
             };
             View { this_node: "ws1".into(), processes: vec![process], ..View::default() }
         };

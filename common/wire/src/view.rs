@@ -5,7 +5,7 @@ use std::ops::Not;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::{GuestRow, NodeRow, ProcessRow};
+use crate::control::{GuestRow, NodeRow, Paging, ProcessRow};
 use crate::events::Event;
 
 /// Figures that differ by a smaller part than this are the same to a reader.
@@ -153,6 +153,13 @@ fn is_other_size(a: u64, b: u64) -> bool {
     is_other(a as f64, b as f64, f64::from(4 << 20))
 }
 
+fn is_other_paging(a: Option<Paging>, b: Option<Paging>) -> bool {
+    let (a, b) = (a.unwrap_or_default(), b.unwrap_or_default());
+    is_other_size(a.lent_bytes, b.lent_bytes)
+        || is_other_size(a.borrowed_bytes, b.borrowed_bytes)
+        || is_other(a.faults_per_s.into(), b.faults_per_s.into(), 10.0)
+}
+
 impl Row for NodeRow {
     type Key = str;
 
@@ -167,6 +174,7 @@ impl Row for NodeRow {
             || is_other(self.load, other.load, 0.2)
             || is_other(self.speed, other.speed, 0.02)
             || is_other_size(self.memory_free_bytes, other.memory_free_bytes)
+            || is_other_paging(self.paging, other.paging)
     }
 }
 
@@ -182,6 +190,7 @@ impl Row for ProcessRow {
             || (self.uid, self.moves) != (other.uid, other.moves)
             || is_other(self.cpu_s, other.cpu_s, 5.0)
             || is_other_size(self.rss_bytes, other.rss_bytes)
+            || is_other_paging(self.paging, other.paging)
     }
 }
 
@@ -214,6 +223,7 @@ mod tests {
             guests: 0,
             away: 0,
             age_s: Some(0.5),
+            paging: None,
         }
     }
 
@@ -229,6 +239,7 @@ mod tests {
             moves: 0,
             state: "running".into(),
             rules: Vec::new(),
+            paging: None,
         }
     }
 

@@ -157,9 +157,20 @@ enum Command {
         /// Set the variables of `env` for it; without `--on` it starts here, and balancing spreads its workers
         #[arg(long)]
         wide: bool,
+        /// Keep it here, and let it borrow memory of other nodes when this one has none left
+        #[arg(long, conflicts_with_all = ["on", "wide"])]
+        borrow: bool,
         /// The program and its arguments
         #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
         command: Vec<std::ffi::OsString>,
+    },
+    /// Let a process and its children borrow memory of other nodes when this one has none left
+    ///
+    /// They stay here, as by `stay`. For a program that fills the memory at once, use `run --borrow`.
+    Borrow {
+        /// Its PID
+        #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
+        pid: i32,
     },
     /// Print the number of CPUs that the cluster offers you now
     ///
@@ -259,7 +270,14 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Leave(options) => leave::execute(&options, &client, output)?,
         Command::Events(options) => events::execute(&options, &client, output)?,
         Command::Top(options) => top::execute(&options, &client, output)?,
-        Command::Run { on, wide, command } => return run::execute(client, on, wide, &command, output),
+        Command::Run { borrow: true, command, .. } => return run::borrowing(&client, &command),
+        Command::Borrow { pid } => {
+            client.ask(&Request::Borrow { pid })?;
+            output.print(&serde_json::json!({ "pid": pid }), || {
+                format!("process {pid} and its children stay here, and may borrow memory\n")
+            })?;
+        }
+        Command::Run { on, wide, command, .. } => return run::execute(client, on, wide, &command, output),
         Command::Nproc => wide::nproc(&client, output)?,
         Command::Env { shell } => wide::env(&client, shell, output)?,
         Command::Status => query(&client, &Request::Status, output)?,

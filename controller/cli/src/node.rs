@@ -135,6 +135,7 @@ impl Drain<'_> {
     /// The result is that of the last survey.
     fn empty(&mut self) -> Result<()> {
         let (mut rounds, mut tried, mut waiting, mut since) = (0, Instant::now(), (0, 0), Instant::now());
+        let mut lent = Vec::<String>::new();
         loop {
             let (mut jobs, guests) = self.survey()?;
             let retries = self.options.wait && tried.elapsed() > RETRY;
@@ -148,12 +149,20 @@ impl Drain<'_> {
             }
             let awaited = if self.options.wait { &self.report.at_risk[..] } else { &[] };
             let left = (guests.len(), awaited.len());
+            // The row of lent memory shows how much is left.
+            let rows: Vec<String> = guests.iter().filter(|guest| guest.pid.is_none()).map(title).collect();
+            if rows != lent {
+                (lent, since) = (rows, Instant::now());
+            }
             if left != (0, 0) && std::mem::replace(&mut waiting, left) != left {
                 self.output.progress(&format!("waiting for {} to leave, and {} to end", number(&guests, "guest"), number(awaited, "job")));
                 since = Instant::now();
             }
             if left == (0, 0) || !self.options.wait && since.elapsed() > GUEST_PATIENCE {
-                let stays = |guest: JobRow| JobRow { note: Some(format!("its home {} has not taken it back", guest.home)), ..guest };
+                let stays = |guest: JobRow| JobRow {
+                    note: guest.note.or_else(|| Some(format!("its home {} has not taken it back", guest.home))),
+                    ..guest
+                };
                 self.report.at_risk.extend(jobs.into_iter().map(|job| JobRow { note: Some("it has just started".into()), ..job }));
                 self.report.at_risk.extend(guests.into_iter().map(stays));
                 return Ok(());
@@ -218,6 +227,9 @@ fn number(rows: &[JobRow], noun: &str) -> String {
 }
 
 fn title(job: &JobRow) -> String {
+    if job.job.is_none() && job.pid.is_none() && !job.command.is_empty() {
+        return clean(&job.command);
+    }
     let name = job.job.as_ref().map_or_else(|| format!("process {}", job.pid.unwrap_or(0)), |name| format!("job {name}"));
     clean(&format!("{name} (user {}: {:.40})", job.uid, job.command))
 }

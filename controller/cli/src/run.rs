@@ -6,9 +6,9 @@
 //! Signals: those of the terminal (interrupt, quit) reach the program by themselves, for it is in our process group; we
 //! only have to survive them. Those that are sent to us alone (terminate, hang up, the two user ones) are passed on.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitCode, ExitStatus};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -48,10 +48,7 @@ pub(crate) fn execute(client: Client, on: Option<String>, is_wide: bool, command
     // When this returns without error, the program is past its exec.
     let mut child = match Command::new(program).args(arguments).envs(variables).spawn() {
         Ok(child) => child,
-        Err(error) => {
-            eprintln!("mosixctl: cannot start {}: {error}", clean(&program.to_string_lossy()));
-            return Ok(ExitCode::from(if error.kind() == ErrorKind::NotFound { 127 } else { 126 }));
-        }
+        Err(error) => return Ok(cannot_start(program, &error)),
     };
     let passing_on = signals.handle();
     pass_on(signals, pid_of(&child)?)?;
@@ -68,6 +65,21 @@ pub(crate) fn execute(client: Client, on: Option<String>, is_wide: bool, command
         let _ = noted.recv_timeout(LAST_NOTE);
     }
     Ok(exit_code(status))
+}
+
+/// Lets this process borrow memory, and becomes `command`.
+///
+/// # Errors
+/// It cannot borrow. The program is not started then, since it would probably be killed.
+pub(crate) fn borrowing(client: &Client, command: &[OsString]) -> Result<ExitCode> {
+    let Some((program, arguments)) = command.split_first() else { bail!("no program to run") };
+    client.ask(&Request::Borrow { pid: Pid::this().as_raw() })?;
+    Ok(cannot_start(program, &Command::new(program).args(arguments).exec()))
+}
+
+fn cannot_start(program: &OsStr, error: &std::io::Error) -> ExitCode {
+    eprintln!("mosixctl: cannot start {}: {error}", clean(&program.to_string_lossy()));
+    ExitCode::from(if error.kind() == ErrorKind::NotFound { 127 } else { 126 })
 }
 
 /// The signals to watch: all that concern the program, but those that we were started to ignore (by `nohup`, or by a

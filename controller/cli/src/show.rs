@@ -4,18 +4,33 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use comfy_table::{CellAlignment, Table, presets};
 use mosix_wire::cluster::TokenRow;
-use mosix_wire::control::{Check, Downtime, GuestRow, Health, Moved, NodeRow, ProcessRow, Stats, Status};
+use mosix_wire::control::{Check, Downtime, GuestRow, Health, Moved, NodeRow, Paging, ProcessRow, Stats, Status};
 use mosix_wire::metrics::{Kind, METRICS, Metric};
 
 use crate::format::{bytes, clean, milliseconds, seconds};
 
 /// A health line, then a table of the nodes; a star marks the one that answers.
 pub(crate) fn status(status: &Status) -> String {
-    let mut table = table(&["NODE", "STATE", ">SPEED", ">CPUS", ">LOAD", ">MEMORY", ">FREE", ">GUESTS", ">AWAY", ">AGE"]);
+    let has_paging = status.nodes.iter().any(|node| node.paging.is_some());
+    let mut titles = vec!["NODE", "STATE", ">SPEED", ">CPUS", ">LOAD", ">MEMORY", ">FREE", ">GUESTS", ">AWAY", ">AGE"];
+    titles.extend(PAGING_TITLES.into_iter().filter(|_| has_paging));
+    let mut table = table(&titles);
     for node in &status.nodes {
-        table.add_row(node_row(node, node.name == status.this_node));
+        table.add_row(
+            node_row(node, node.name == status.this_node).into_iter().chain(paging(node.paging).into_iter().filter(|_| has_paging)),
+        );
     }
     format!("{}\n{}", clean(&status.health), text_of(&table))
+}
+
+/// The columns of the memory server, which are shown only if some row uses it. A process has no cell in the first.
+pub(crate) const PAGING_TITLES: [&str; 3] = [">LENT", ">BORROWED", ">FAULTS/S"];
+
+pub(crate) fn paging(figures: Option<Paging>) -> [String; 3] {
+    let Paging { lent_bytes, offered_bytes, borrowed_bytes, faults_per_s } = figures.unwrap_or_default();
+    let cell = |is_used: bool, text| if is_used { text } else { "-".into() };
+    let (lends, borrows) = (lent_bytes > 0 || offered_bytes > 0, borrowed_bytes > 0);
+    [cell(lends, bytes(lent_bytes)), cell(borrows, bytes(borrowed_bytes)), cell(borrows, faults_per_s.to_string())]
 }
 
 fn node_row(node: &NodeRow, this: bool) -> Vec<String> {
@@ -44,8 +59,10 @@ pub(crate) fn processes(processes: &[ProcessRow]) -> String {
         return "no process of this node is away or busy (--all lists the others)\n".into();
     }
     let has_rules = processes.iter().any(|process| !process.rules.is_empty());
-    let titles = [">PID", ">UID", "COMMAND", "NODE", "STATE", ">SINCE", ">CPU", ">RSS", ">MOVES", "RULES"];
-    let mut table = table(&titles[..titles.len() - usize::from(!has_rules)]);
+    let has_paging = processes.iter().any(|process| process.paging.is_some());
+    let mut titles = vec![">PID", ">UID", "COMMAND", "NODE", "STATE", ">SINCE", ">CPU", ">RSS", ">MOVES"];
+    titles.extend(PAGING_TITLES.into_iter().skip(1).filter(|_| has_paging).chain(has_rules.then_some("RULES")));
+    let mut table = table(&titles);
     for process in processes {
         let row = [
             process.pid.to_string(),
@@ -59,7 +76,8 @@ pub(crate) fn processes(processes: &[ProcessRow]) -> String {
             if process.rss_bytes == 0 { "-".into() } else { bytes(process.rss_bytes) },
             process.moves.to_string(),
         ];
-        table.add_row(row.into_iter().chain(has_rules.then(|| clean(&process.rules.join(", ")))));
+        let row = row.into_iter().chain(paging(process.paging).into_iter().skip(1).filter(|_| has_paging));
+        table.add_row(row.chain(has_rules.then(|| clean(&process.rules.join(", ")))));
     }
     text_of(&table)
 }
@@ -241,6 +259,7 @@ mod tests {
             guests: 1,
             away: 3,
             age_s,
+            paging: None,
         }
     }
 
@@ -277,6 +296,7 @@ ws3   unknown      -     -     -        -          -       -     -      -
             moves: 2,
             state: "running".into(),
             rules: Vec::new(),
+            paging: None,
         }]);
         let row: Vec<&str> = text.lines().nth(1).unwrap().split("  ").map(str::trim).filter(|s| !s.is_empty()).collect();
         assert_eq!(row, ["4321", "1000", "bu?rn", "ws2", "running", "1 min 15 s", "3.0 s", "3.0 MiB", "2"]);

@@ -79,6 +79,7 @@ fn status() -> Status {
         guests: 0,
         away: 1,
         age_s: Some(0.5),
+        paging: None,
     };
     Status {
         health: "2 nodes, all up".into(),
@@ -131,6 +132,7 @@ fn ps_asks_for_all_only_if_told() {
         moves: 1,
         state: "running".into(),
         rules: vec!["avoid ws3".into()],
+        paging: None,
     };
     let answer = process.clone();
     let daemon = FakeDaemon::new(move |_| vec![Reply::Ps { processes: vec![answer.clone()] }]);

@@ -12,6 +12,7 @@ use crate::jobs::Jobs;
 use crate::membership::Membership;
 use crate::older::OldDaemons;
 use crate::orders;
+use crate::paging::MemoryServer;
 use crate::pairs::Pairs;
 use crate::recorder::Recorder;
 use crate::rules::Rules;
@@ -35,6 +36,7 @@ pub(crate) struct Daemon {
     pub(crate) membership: Rc<Membership>,
     /// Checks of this node with others.
     pub(crate) pairs: Rc<Pairs>,
+    pub(crate) memory: Rc<MemoryServer>,
     pub(crate) usage: Rc<Usage>,
 }
 
@@ -53,6 +55,7 @@ impl Daemon {
             checkpoints,
             membership: Rc::new(Membership::new(&scheduler, &shims)),
             pairs: Rc::new(Pairs::new(&scheduler)),
+            memory: Rc::new(MemoryServer::new(&scheduler)),
             usage: Rc::new(Usage::new(&node.config)),
             node,
             recorder,

@@ -14,6 +14,7 @@
 //! | [`usage`] | shows CPU time and memory of processes that are away to `top` and `ps` |
 //! | [`rules`] | how users steer their processes, and owners their nodes |
 //! | [`shims`] | what the processes that carry moved processes have, and what they can be asked for |
+//! | [`paging`] | lends and borrows memory |
 //! | [`recorder`] | what has happened, for `mosixctl events` |
 //! | [`mosix_scheduler`] | measures, gossips and decides; [`shims`] is its [`Migrator`](mosix_scheduler::Migrator) |
 //!
@@ -32,6 +33,7 @@ mod metrics;
 mod older;
 mod orders;
 mod page;
+mod paging;
 mod pairs;
 mod peer_stream;
 mod recorder;

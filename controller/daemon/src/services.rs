@@ -52,6 +52,8 @@ pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result
     spawn_local(trips::run(daemon.scheduler.clone()));
     rules::start(&daemon.rules);
     spawn_local(checkpoints::run(daemon.checkpoints.clone()));
+    spawn_local(daemon.memory.clone().run());
+    spawn_local(daemon.memory.clone().watch_shortage());
     spawn_local(answer(daemon.clone(), incoming));
     Ok(())
 }

@@ -22,6 +22,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use self::table::Table;
 use crate::older::OldDaemons;
+use crate::paging::Hold;
 
 /// One shim, as long as the connection lasts.
 pub(crate) struct Shim {
@@ -106,8 +107,10 @@ pub(crate) struct Shims {
 
 impl Migrator for Shims {
     fn migrate(&self, migration: Migration) -> Pin<Box<dyn Future<Output = Result<Moved, MoveError>> + '_>> {
-        let Migration { pid, target, request, work_s, lag_s, progress } = migration;
+        let Migration { pid, target, mut request, work_s, lag_s, progress } = migration;
         Box::pin(async move {
+            let hold = Hold::default().and(&self.node.config, pid).await;
+            request.memory_bytes += hold.far_bytes;
             let Some(shim) = self.carrier(pid).await else {
                 return Err(MoveError::transient("mosix-shim is starting; try again in a moment"));
             };
@@ -234,6 +237,7 @@ impl Shims {
     /// # Errors
     /// It was not saved, and runs on.
     pub(crate) async fn checkpoint(&self, pid: i32, dir: PathBuf, request: Request) -> Result<Checkpoint, MoveError> {
+        let _hold = Hold::default().and(&self.node.config, pid).await;
         let Some(shim) = self.carrier(pid).await.filter(|shim| self.takes_new(shim)) else {
             return Err(MoveError::failed("an older mosix-shim has this process, or a new one is just being started"));
         };

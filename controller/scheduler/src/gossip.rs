@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use mosix_policy::{Message, NodeId};
 use mosix_protocol::pace::Timer;
 use mosix_wire::cluster::Members;
-use mosix_wire::gossip::{Opener, Sealer};
+use mosix_wire::gossip::{MAX_PAYLOAD_BYTES, Opener, Sealer};
 use tokio::net::UdpSocket;
 
 use super::Scheduler;
@@ -93,7 +93,10 @@ async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sea
         )
     };
     sealer.keep_up();
-    let sealed = postcard::to_stdvec(&message).ok().and_then(|bytes| sealer.seal(&bytes).ok());
+    let loans = scheduler.peers.loans.borrow().compose(scheduler.node.id(), &mut *scheduler.node.rng.borrow_mut());
+    let mut payloads = (0..=loans.len()).rev().filter_map(|count| postcard::to_stdvec(&(&message, &loans[..count])).ok());
+    let payload = payloads.find(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES).or_else(|| postcard::to_stdvec(&message).ok());
+    let sealed = payload.and_then(|bytes| sealer.seal(&bytes).ok());
     let Some(datagram) = sealed else { return tracing::error!("a gossip message did not fit") };
     match socket.send_to(&datagram, address).await {
         Ok(_) => scheduler.log.stats.borrow_mut().gossip_sent += 1,
@@ -127,12 +130,14 @@ pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<
         }
         let opened = opener.open(buffer.get(..length).unwrap_or_default());
         scheduler.datagrams.note(opened.as_ref().map(|(sender, _)| *sender));
-        let message = opened.ok().and_then(|(_, payload)| postcard::from_bytes::<Message>(&payload).ok());
-        let Some(message) = message else {
+        let message = opened.as_ref().ok().and_then(|(_, payload)| postcard::take_from_bytes::<Message>(payload).ok());
+        let Some((message, rest)) = message else {
             scheduler.log.stats.borrow_mut().gossip_dropped += 1;
             continue;
         };
         scheduler.log.stats.borrow_mut().gossip_received += 1;
+        let is_member = |node: NodeId| members.by_id(node.0).is_some();
+        scheduler.peers.loans.borrow_mut().merge(scheduler.node.id(), postcard::from_bytes(rest).unwrap_or_default(), is_member);
         let news = scheduler.peers.window.borrow_mut().merge(&scheduler.params, message, scheduler.node.now_s());
         scheduler.save_records();
         if news > 0 {

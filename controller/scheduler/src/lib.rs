@@ -44,6 +44,7 @@ mod habits;
 pub mod history;
 mod ipc;
 mod loading;
+mod loans;
 mod log;
 pub mod measure;
 mod memory;
@@ -193,6 +194,7 @@ struct Peers {
     explorer: RefCell<Explorer>,
     /// Round-trip times to the members.
     trips: RefCell<RoundTrips>,
+    loans: RefCell<loans::Loans>,
     bandwidths: RefCell<bandwidth::Bandwidths>,
     /// A decision waits for the measurement of a bandwidth.
     is_measuring: Cell<bool>,
@@ -290,6 +292,7 @@ impl Scheduler {
                 heard: RefCell::default(),
                 explorer: RefCell::default(),
                 trips: RefCell::default(),
+                loans: RefCell::default(),
                 bandwidths: RefCell::default(),
                 is_measuring: Cell::default(),
             },

@@ -59,8 +59,8 @@ impl Scheduler {
     /// The known state of all members, sorted by name.
     pub fn members(&self) -> Vec<NodeRow> {
         let now_s = self.node.now_s();
-        let mut rows: Vec<NodeRow> =
-            self.node.identity.members().iter().map(|member| row(self, NodeId(member.id), &member.name, now_s)).collect();
+        let row = |id, name: &str| NodeRow { paging: self.peers.loans.borrow().of(id), ..row(self, id, name, now_s) };
+        let mut rows: Vec<NodeRow> = self.node.identity.members().iter().map(|member| row(NodeId(member.id), &member.name)).collect();
         rows.sort_by(|a, b| natural(&a.name).cmp(&natural(&b.name)));
         rows
     }
@@ -84,6 +84,7 @@ fn row(scheduler: &Scheduler, id: NodeId, name: &str, now_s: f64) -> NodeRow {
             guests: 0,
             away: 0,
             age_s: None,
+            paging: None,
         };
     };
     let age_s = heard.age_s(now_s);
@@ -104,5 +105,6 @@ fn from_record(name: &str, state: &str, record: &Record, age_s: Option<f64>) -> 
         guests: u32::from(record.guests),
         away: u32::from(record.away),
         age_s,
+        paging: None,
     }
 }

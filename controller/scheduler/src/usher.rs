@@ -56,6 +56,17 @@ impl Scheduler {
         self.usher.borrow().trouble.clone()
     }
 
+    /// The large processes of users, with their owners, if the node is short of memory and none is leaving.
+    pub fn without_room(&self) -> Vec<(i32, u32)> {
+        let (usher, sample, memory) = (self.usher.borrow(), self.sample(), self.measured.memory.borrow());
+        if usher.urgencies[0] == Urgency::None || usher.departed.is_some() || !self.leaving.borrow().is_empty() {
+            return Vec::new();
+        }
+        let own = sample.processes.iter().filter(|process| !process.nested && process.uid >= self.node.config.automatic.min_uid);
+        let large = own.filter(|process| memory.of(process.pid).bytes >= sample.memory_total_bytes / TELLING_SIZE);
+        large.map(|process| (process.pid.cast_signed(), process.uid)).collect()
+    }
+
     /// Whether processes have to leave whatever that costs: the node is being emptied, or is short of memory.
     pub(crate) fn must_shed(&self) -> bool {
         self.stance() != mosix_policy::Stance::Open || self.usher.borrow().trouble.is_some()

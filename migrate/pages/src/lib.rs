@@ -22,6 +22,7 @@
 //! | [`precopy`] | when to freeze | none |
 //! | [`postcopy`] | when to leave pages for after the freeze | none |
 //! | [`address_space`] | the memory of a process, kept beyond its end | the process |
+//! | [`far`] | pages that a pager has taken out | the pager |
 //! | [`wire`] | frames, packing, rate limit | any `Read`/`Write` |
 //! | [`source`], [`sink`] | both ends | all of it |
 //!
@@ -34,6 +35,7 @@ compile_error!("mosix-pages knows the page tables of x86_64 Linux only");
 
 pub mod address_space;
 pub mod dynamics;
+pub mod far;
 pub mod ledger;
 mod pagemap;
 pub mod postcopy;

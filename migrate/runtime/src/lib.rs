@@ -130,6 +130,18 @@ pub struct Node {
     pub list_changed: Notify,
 }
 
+/// For streams that survive resets, and outages within the lease.
+///
+/// # Errors
+/// The node's keys cannot be used.
+pub fn resuming_tls(identity: &Identity, lease: mosix_protocol::peer::Lease) -> Result<Tls> {
+    // Each group that is away needs connections of this shim, on local ports that no guest uses. An older kernel has room for fewer of them.
+    Ok(Tls::new(identity)?.resuming(keepalive::patience(lease)).preparing(move |socket| {
+        let _ = sys::choose_port_from(socket.as_fd(), &mosix_network::NO_GUESTS_PORTS);
+        let _ = keepalive::enable(socket, lease);
+    }))
+}
+
 impl Node {
     /// Builds the state and starts the stub watcher. No task runs yet.
     ///
@@ -141,12 +153,7 @@ impl Node {
         predecessors: Vec<Predecessor>,
         precopy: Result<Precopy, String>,
     ) -> Result<Self> {
-        let lease = config.lease();
-        // Each group that is away needs connections of this shim, on local ports that no guest uses. An older kernel has room for fewer of them.
-        let tls = Tls::new(&identity)?.resuming(keepalive::patience(lease)).preparing(move |socket| {
-            let _ = sys::choose_port_from(socket.as_fd(), &mosix_network::NO_GUESTS_PORTS);
-            let _ = keepalive::enable(socket, lease);
-        });
+        let tls = resuming_tls(&identity, config.lease())?;
         let id = identity.id();
         if id > MAX_NODE {
             bail!("this node has the number {id}; groups are numbered for at most {MAX_NODE} nodes");

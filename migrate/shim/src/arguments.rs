@@ -27,6 +27,12 @@ pub(crate) struct Arguments {
     /// Internal: run as the shim for network connections, see `network_shim`.
     #[arg(long, hide = true)]
     pub(crate) network: bool,
+    /// Internal: lend memory to other nodes, see `mosix_paging::lender`.
+    #[arg(long, hide = true)]
+    pub(crate) lender: bool,
+    /// Internal: run as the pager of a user, see `mosix_paging::pager`.
+    #[arg(long, hide = true, value_name = "UID")]
+    pub(crate) pager: Option<u32>,
     /// Internal: run as the userfaultfd helper, see `mosix_transfer::follow`.
     #[arg(long, hide = true, value_name = "PID")]
     pub(crate) take_userfaultfd: Option<i32>,

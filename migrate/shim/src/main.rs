@@ -97,7 +97,7 @@ fn start(args: &Arguments) -> Result<()> {
         std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
         return check_criu(&criu);
     }
-    let filter = config.log_filter("mosix_shim", &["home", "holder", "runtime", "transfer"]);
+    let filter = config.log_filter("mosix_shim", &["home", "holder", "paging", "runtime", "transfer"]);
     let filter = tracing_subscriber::EnvFilter::try_new(&filter).with_context(|| format!("log = {:?}", config.log))?;
     // A failed log write must only lose its line: reporting the failure would panic.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false);
@@ -107,6 +107,13 @@ fn start(args: &Arguments) -> Result<()> {
     }
     if let Err(error) = raise_descriptor_limit() {
         tracing::warn!("cannot raise this shim's limit of open files, which limits the number of guests: {error}");
+    }
+    if args.lender || args.pager.is_some() {
+        leave_unit(&config.cgroup_roots()?.home);
+        return match args.pager {
+            Some(uid) => mosix_paging::pager::run(config, identity, uid),
+            None => mosix_paging::lender::run(config, identity),
+        };
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

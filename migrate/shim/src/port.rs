@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mosix_holder::Host;
 use mosix_protocol::agent::Tree;
-use mosix_protocol::keepalive;
 use mosix_protocol::local::{FromShim, Introduction};
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
 use mosix_protocol::streams::{self, ACCEPT_PAUSE};
 use mosix_protocol::subject::Subject;
+use mosix_protocol::{keepalive, paging};
 use mosix_runtime::{Node, routes, same_files, trees};
 use mosix_wire::join::Joining;
 use mosix_wire::tls::{Accepted, PeerName, Stream};
@@ -85,6 +85,11 @@ async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedS
         return tokio::time::timeout(limit, transport::route(tcp)).await?.context("cannot resume a stream");
     }
     let subject = tokio::time::timeout(limit, subject::read(&tcp)).await.context("the client sent no greeting")??;
+    if subject.as_deref() == Some(paging::SUBJECT) {
+        // Without a lender the connection is closed.
+        let Ok(lender) = UnixStream::connect(paging::lender_port(&host.node.config.state_dir)).await else { return Ok(()) };
+        return Ok(transport::pass_descriptor(&lender, tcp.as_fd()).await?);
+    }
     match subject.and_then(|subject| subject.parse().ok()) {
         Some(Subject::Offer) if launch::needs_own_shim(&host.node, from.ip()) => return launch::start(&host.node, tcp).await,
         // If passing fails, the group is in this shim or has just ended.

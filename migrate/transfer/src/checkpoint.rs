@@ -16,12 +16,15 @@ use mosix_sys::procfs::innermost_pid;
 use mosix_wire::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, written_by_others};
 use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 
+use crate::dump_inputs::check_mappings_of;
+use crate::far::Far;
 use crate::live_state::{inspect_running, prepare_partial_calls};
 use crate::remote_flush;
 use crate::send::{DumpStage, Dumper, options};
 
 /// Dumps the local processes that `members` lists into `dir`, and leaves them frozen, which they may also be after an error.
 pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dumper: &mut dyn Dumper) -> Result<()> {
+    members().into_iter().try_for_each(|pid| check_mappings_of(pid, &Far::default()))?;
     prepare_partial_calls(&members());
     let live_state = inspect_running(&members(), attributes)?;
     dumper.dump(&options(), &mut |stage| {

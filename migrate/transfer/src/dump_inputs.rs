@@ -15,6 +15,7 @@ use mosix_protocol::shared_memory::StandIn;
 use mosix_sys::procfs::MapEntry;
 
 use super::Precopy;
+use crate::far::Far;
 
 /// Subfolder of the image folder, of which only the plain files are sent.
 const FOLDER: &str = "aside";
@@ -84,7 +85,7 @@ impl DumpInputs {
     ///
     /// # Errors
     /// A file cannot be written, or a process has mappings that CRIU cannot carry.
-    pub(super) fn complete(&self, source: &Source) -> Result<Vec<Trusted>> {
+    pub(super) fn complete(&self, source: &Source, far: &Far) -> Result<Vec<Trusted>> {
         match self {
             Self::Patched { trust, smaps, .. } => {
                 let trusted = trusted(source);
@@ -93,7 +94,7 @@ impl DumpInputs {
                 write_trusted(trust, &ranges).context("cannot write the list of pre-copied memory ranges for CRIU")?;
                 for (pid, own_pid) in source.members() {
                     let text = mappings(pid);
-                    check_mappings(&text)?;
+                    check_mappings(&text, far.has(pid))?;
                     fs::write(smaps.join(own_pid.to_string()), ranges_and_flags(&text)).context("cannot copy its mappings")?;
                 }
                 Ok(trusted)
@@ -101,7 +102,7 @@ impl DumpInputs {
             Self::Plain { claimed, reset_marks, .. } => {
                 let pids: Vec<i32> = source.members().map(|(_, own_pid)| own_pid).collect();
                 parent::write(claimed, &pids, parent::Contents::None)?;
-                source.members().try_for_each(|(pid, _)| check_mappings_of(pid))?;
+                source.members().try_for_each(|(pid, _)| check_mappings_of(pid, far))?;
                 for (pid, _) in source.members().filter(|_| *reset_marks) {
                     // CRIU then dumps only pages that are written from now on.
                     fs::write(format!("/proc/{pid}/clear_refs"), "4").context("cannot clear the soft-dirty bits")?;
@@ -118,13 +119,14 @@ fn mappings(pid: i32) -> Vec<u8> {
 }
 
 /// Fails if a process has mappings that CRIU would dump without complaint and restore wrongly.
-pub(super) fn check_mappings_of(pid: i32) -> Result<()> {
-    check_mappings(&mappings(pid))
+pub(super) fn check_mappings_of(pid: i32, far: &Far) -> Result<()> {
+    check_mappings(&mappings(pid), far.has(pid))
 }
 
-fn check_mappings(smaps: &[u8]) -> Result<()> {
+/// `is_exported`: our own pager supplies its missing pages, and gives them to the dump.
+fn check_mappings(smaps: &[u8], is_exported: bool) -> Result<()> {
     ensure!(!has_protection_keys(smaps), PROTECTED);
-    ensure!(!has_supplied_pages(smaps), SUPPLIED);
+    ensure!(is_exported || !has_supplied_pages(smaps), SUPPLIED);
     Ok(())
 }
 

@@ -27,6 +27,7 @@ mod descriptors;
 pub mod downtime_limits;
 mod dump_inputs;
 pub mod failure;
+pub mod far;
 pub mod files;
 pub mod follow;
 pub mod haste;

@@ -30,6 +30,7 @@ use mosix_wire::control::{Downtime, MemoryMode};
 
 use super::descriptors::RaisedLimits;
 use super::dump_inputs::{DumpInputs, check_mappings_of};
+use super::far::{Far, Frozen};
 use super::haste::Haste;
 use super::live_state::{LiveState, inspect_running, prepare_partial_calls};
 use super::postcopy::{Supplier, deferred};
@@ -175,17 +176,36 @@ pub(crate) type Link = BufWriter<BlockingStream>;
 /// # Errors
 /// The process continues here, and the receiver has nothing that it could start. No error occurs after `announce`.
 pub fn send(parcel: Parcel, dumper: &mut dyn Dumper, check: &dyn Check, announce: &mut dyn FnMut(Sent)) -> Result<Option<Source>> {
+    send_with_far(parcel, &Far::default(), dumper, check, announce)
+}
+
+/// As [`send`], for a body that may have far pages.
+///
+/// # Errors
+/// As [`send`].
+pub fn send_with_far(
+    mut parcel: Parcel,
+    far: &Far,
+    dumper: &mut dyn Dumper,
+    check: &dyn Check,
+    announce: &mut dyn FnMut(Sent),
+) -> Result<Option<Source>> {
+    if !far.is_empty() {
+        // A post-copy would read the original's memory without its pager. The process waits for memory, not for a CPU.
+        parcel.pages = parcel.pages.map(|pages| Pages { supplier: None, share: 1.0, ..pages });
+    }
     let pids = with_orphans(parcel.pid)?;
     // Early, so that a thread is back in its wait when `Restarts::among` looks.
     prepare_partial_calls(&pids);
     let raised_limits = RaisedLimits::make(&pids, &parcel.attributes)?;
-    let result = send_with(parcel, &raised_limits, dumper, check, announce);
+    let result = send_with(parcel, far, &raised_limits, dumper, check, announce);
     raised_limits.restore(result.is_err());
     result
 }
 
 fn send_with(
     parcel: Parcel,
+    far: &Far,
     raised_limits: &RaisedLimits,
     dumper: &mut dyn Dumper,
     check: &dyn Check,
@@ -196,11 +216,11 @@ fn send_with(
     let mut link = BufWriter::with_capacity(BUFFER_BYTES, link);
     mosix_protocol::agent::send(&mut link, &Form { pages: pages.is_some() }).context("cannot begin the transfer")?;
     let Some(pages) = pages else {
-        send_images(link, (&dir, pid, &attributes, raised_limits), dumper, check, announce)?;
+        send_images(link, (&dir, pid, &attributes, raised_limits), far, dumper, check, announce)?;
         return Ok(None);
     };
     let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
-    let source = Source::start(&with_orphans(pid)?, tracking_options(&pages))?;
+    let source = Source::start_with_far(&with_orphans(pid)?, tracking_options(&pages), far.0.clone())?;
     let mut copying = Copying::new(source, Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?, &pages);
     let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
     copying.precopy(pid, &pages, &breaker, &mut record)?;
@@ -211,7 +231,7 @@ fn send_with(
         let state = State::Copying(copying);
         let (trusted, live_state) = (Vec::new(), LiveState::default());
         let mut stages =
-            Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, raised_limits, record, trusted, live_state };
+            Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, raised_limits, far, record, trusted, live_state };
         dump(dumper, (pid, &dir), &inputs.options(options()), |stage| stages.at(stage, scope, check, announce))?;
         stages.source().map(Some)
     })
@@ -221,11 +241,12 @@ fn send_with(
 fn send_images(
     mut link: Link,
     (dir, pid, attributes, raised_limits): (&Path, i32, &Group, &RaisedLimits),
+    far: &Far,
     dumper: &mut dyn Dumper,
     check: &dyn Check,
     announce: &mut dyn FnMut(Sent),
 ) -> Result<()> {
-    let mut live_state = LiveState::default();
+    let (mut live_state, mut frozen) = (LiveState::default(), Frozen::default());
     let mut send = |since: Instant, mut carried: Carried, live_state: &LiveState| -> Result<()> {
         store_stopped(&with_orphans(pid)?, attributes, dir)?;
         live_state.update_images(dir)?;
@@ -243,11 +264,16 @@ fn send_images(
             check.beforehand()?;
             let pids = with_orphans(pid)?;
             live_state = inspect_running(&pids, attributes)?;
-            pids.into_iter().try_for_each(check_mappings_of)
+            pids.into_iter().try_for_each(|pid| check_mappings_of(pid, far))
         }
         DumpStage::Quiet => check.before().map(|()| attributes.refuse_changes()),
-        DumpStage::Stopped => Ok(with_orphans(pid).map(|pids| attributes.leave(&pids))?),
-        DumpStage::Held { since, carried } => send(since, carried, &live_state),
+        DumpStage::Stopped => {
+            let pids = with_orphans(pid)?;
+            frozen = far.freeze(&pids)?;
+            attributes.leave(&pids);
+            Ok(())
+        }
+        DumpStage::Held { since, carried } => far.add_to_images(&frozen, dir).and_then(|()| send(since, carried, &live_state)),
     })
 }
 
@@ -318,6 +344,7 @@ struct Stages<'scope, 'a> {
     pid: i32,
     attributes: &'a Arc<Group>,
     raised_limits: &'a RaisedLimits,
+    far: &'a Far,
     record: Downtime,
     /// Memory that CRIU does not scan.
     trusted: Vec<Trusted>,
@@ -355,6 +382,7 @@ impl<'scope> Stages<'scope, '_> {
             }
             (DumpStage::Stopped, State::Copying(mut copying)) => {
                 let (pids, attributes, dir) = (with_orphans(self.pid)?, self.attributes.clone(), self.dir.to_owned());
+                self.far.freeze(&pids)?.check_covered(&self.trusted)?;
                 attributes.leave(&pids);
                 State::Scanning(
                     Builder::new()
@@ -399,7 +427,7 @@ impl<'scope> Stages<'scope, '_> {
         self.live_state = inspect_running(&pids, self.attributes)?;
         copying.source.follow(&pids)?;
         copying.last_round(&mut self.record)?;
-        self.trusted = self.inputs.complete(&copying.source)?;
+        self.trusted = self.inputs.complete(&copying.source, self.far)?;
         Ok(copying)
     }
 

@@ -156,6 +156,7 @@ mod tests {
             guests: 0,
             away: 0,
             age_s: Some(0.0),
+            paging: None,
         }
     }
 

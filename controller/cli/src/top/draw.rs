@@ -13,6 +13,7 @@ use super::layout::{Areas, first_row, history_lines};
 use super::model::{Focus, Model, Playing, Process, Subject, View};
 use crate::events::{time_in_words, time_of_day};
 use crate::format::{bytes, clean, seconds};
+use crate::show;
 
 /// Characters of a bar, with its ends.
 const BAR: usize = 12;
@@ -162,6 +163,10 @@ const fn column(title: &str, width: u16, rank: u8) -> Column<'_> {
     Column { title, width: Some(width), rank }
 }
 
+fn paging_columns<'a>() -> impl Iterator<Item = Column<'a>> {
+    show::PAGING_TITLES.into_iter().map(|title| column(title, 10, 2))
+}
+
 fn nodes(frame: &mut Frame, model: &Model, area: Rect) {
     const COLUMNS: [Column<'_>; 9] = [
         Column { title: "NODE", width: None, rank: 0 },
@@ -179,7 +184,9 @@ fn nodes(frame: &mut Frame, model: &Model, area: Rect) {
         let is_selected = model.focus == Focus::Nodes && at == model.node_at();
         (node_row(model, node), if is_selected { selected() } else { Style::new() })
     });
-    table(frame, area, &COLUMNS, Rest { least: 8, most: 24 }, rows);
+    let has_paging = model.nodes().iter().any(|node| node.paging.is_some());
+    let columns: Vec<_> = COLUMNS.into_iter().chain(paging_columns().filter(|_| has_paging)).collect();
+    table(frame, area, &columns, Rest { least: 8, most: 24 }, rows);
 }
 
 fn node_row(model: &Model, node: &NodeRow) -> Vec<Cell<'static>> {
@@ -197,6 +204,7 @@ fn node_row(model: &Model, node: &NodeRow) -> Vec<Cell<'static>> {
             right(node.guests.to_string()),
             right(node.away.to_string()),
         ]);
+        cells.extend(show::paging(node.paging).map(right));
     }
     cells
 }
@@ -209,7 +217,7 @@ fn processes(frame: &mut Frame, model: &Model, area: Rect) {
         (process_row(model, process), if is_selected { selected() } else { Style::new() })
     });
     let title = if model.filter.is_empty() { "COMMAND".to_owned() } else { format!("COMMAND /{}", clean(&model.filter)) };
-    let columns = [
+    let mut columns = vec![
         column(">PID", 8, 0),
         column("USER", 8, 3),
         Column { title: &title, width: None, rank: 0 },
@@ -222,12 +230,14 @@ fn processes(frame: &mut Frame, model: &Model, area: Rect) {
         column(">SINCE", 11, 5),
         column(">MOVES", 5, 6),
     ];
+    columns.extend(paging_columns().skip(1).filter(|_| shown.iter().any(|process| process.paging.is_some())));
     table(frame, area, &columns, Rest { least: 14, most: 80 }, rows);
 }
 
 fn process_row(model: &Model, process: &Process) -> Vec<Cell<'static>> {
     let is_away = process.node != process.id.home;
     let place = Span::styled(clean(&process.node), if is_away { coloured(model, Color::Cyan) } else { Style::new() });
+    let [_, borrowed, faults] = show::paging(process.paging).map(right);
     vec![
         right(process.id.pid.to_string()),
         Cell::from(process.details.user.as_deref().map_or_else(|| process.uid.to_string(), clean)),
@@ -240,6 +250,8 @@ fn process_row(model: &Model, process: &Process) -> Vec<Cell<'static>> {
         right(bytes(process.rss_bytes)),
         right(seconds(process.since_s)),
         right(process.moves.map_or_else(|| "-".to_owned(), |moves| moves.to_string())),
+        borrowed,
+        faults,
     ]
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 
-use mosix_wire::control::{GuestRow, NodeRow, ProcessRow, Status};
+use mosix_wire::control::{GuestRow, NodeRow, Paging, ProcessRow, Status};
 use mosix_wire::events::Event;
 use mosix_wire::format::natural;
 use ratatui::layout::Size;
@@ -110,6 +110,7 @@ pub(crate) struct Process {
     pub(crate) cpu_s: Option<f64>,
     pub(crate) rss_bytes: u64,
     pub(crate) moves: Option<u32>,
+    pub(crate) paging: Option<Paging>,
     pub(crate) details: Details,
 }
 
@@ -262,6 +263,7 @@ impl Model {
             rss_bytes: row.rss_bytes,
             details: details.get(&row.pid).cloned().unwrap_or_default(),
             moves: Some(row.moves),
+            paging: row.paging,
         });
         let guests = guests.into_iter().map(|row| Process {
             id: ProcessId { home: row.home, pid: row.home_pid },
@@ -274,6 +276,7 @@ impl Model {
             rss_bytes: row.rss_bytes,
             details: details.get(&row.pid).cloned().unwrap_or_default(),
             moves: None,
+            paging: None,
         });
         self.processes = own.chain(guests).collect();
         (self.status, self.trouble) = (status, None);

@@ -20,6 +20,7 @@ fn node(number: usize) -> NodeRow {
         guests: 1,
         away: 0,
         age_s: Some(0.1),
+        paging: None,
     }
 }
 
@@ -35,6 +36,7 @@ fn process(pid: i32) -> ProcessRow {
         moves: 1,
         state: "running".into(),
         rules: Vec::new(),
+        paging: None,
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) async fn examine(daemon: &Rc<Daemon>) -> Result<Vec<Check>> {
     checks.extend(moving);
     checks.extend([tracking(daemon), probe(daemon)]);
     checks.extend(daemon.scheduler.probe().1.iter().map(hook));
-    checks.extend([ipc(daemon), speed(daemon), cpu(daemon, None), guest_weight(daemon), privileges()]);
+    checks.extend([ipc(daemon), speed(daemon), cpu(daemon, None), guest_weight(daemon), daemon.memory.check(), privileges()]);
     Ok(checks)
 }
 

@@ -53,7 +53,7 @@ pub(crate) async fn answer_peer(daemon: &Daemon, peer: &str, mut stream: UnixStr
 async fn answer(daemon: &Daemon, caller: Caller, call: Call) -> Result<Answer> {
     match call {
         Call::List => list::list(&daemon.jobs, caller).await,
-        Call::Survey => list::survey(&daemon.jobs, caller).await,
+        Call::Survey => list::survey(&daemon.jobs, caller, daemon.memory.lent_bytes().await).await,
         Call::Stance { stance } => super::set_stance(daemon, caller.uid, stance).map(|()| Answer::Done),
         Call::Save { subject, goal, dry_run } => departure::save(&daemon.jobs, caller, subject, goal, dry_run).await,
         Call::About { job, action } => actions::act(&daemon.jobs, caller, &job, action).await,

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 pub(crate) use jobs::answer_peer;
 use mosix_policy::Balancing;
 use mosix_protocol::local::{Cause, MoveError};
@@ -21,6 +21,7 @@ use mosix_scheduler::{Migrator as _, Recorder as _, capacity, explain, moves, wr
 use mosix_wire::checkpoint::Plan;
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request, Stance};
 use mosix_wire::events::What;
+use mosix_wire::rules::{RuleKind, RuleOrder};
 pub(crate) use report::{stats, view};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::UCred;
@@ -163,6 +164,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
             let affinity = rules::of_new_program(&daemon.rules, client.pid().unwrap_or(0), program.as_deref());
             Ok(Reply::Nproc(capacity::offered(&daemon.scheduler, uid, &affinity)))
         }
+        Request::Borrow { pid } => borrow(daemon, uid, pid).await.map(|()| Reply::Done),
         Request::Balance { on, observe } => {
             if uid != 0 {
                 bail!("only root may switch balancing");
@@ -227,6 +229,18 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         }
         Request::Migrate { pid, target } => migrate(daemon, uid, pid, &target, writer).await,
     }
+}
+
+/// A guest cannot borrow, so a rule keeps balancing from moving the job to a node that it would outgrow.
+async fn borrow(daemon: &Daemon, uid: u32, pid: i32) -> Result<()> {
+    let owner = daemon.shims.owner(pid).with_context(|| format!("there is no process {pid} here"))?;
+    ensure!(uid == 0 || uid == owner, "process {pid} belongs to user {owner}: only that user and root may let it borrow memory");
+    ensure!(
+        !daemon.shims.processes().contains_key(&pid),
+        "process {pid} has moved, and can borrow memory only as an ordinary process at home"
+    );
+    daemon.memory.cover(pid, owner, false).await.context("cannot borrow memory")?;
+    rules::set(&daemon.rules, uid, RuleOrder { kind: RuleKind::Stay, who: vec![pid.to_string()], nodes: Vec::new() }).await.map(drop)
 }
 
 fn set_stance(daemon: &Daemon, uid: u32, stance: Stance) -> Result<()> {

@@ -70,7 +70,10 @@ pub(crate) fn processes(daemon: &Daemon, all: bool) -> Vec<ProcessRow> {
     rows.extend(daemon.older.processes());
     let away: BTreeSet<i32> = rows.iter().map(|row| row.pid).collect();
     let natives = sample.processes.iter().filter(|process| !process.nested && !away.contains(&(process.pid as i32)));
-    rows.extend(natives.filter(|process| all || process.demand >= LISTED_DEMAND).map(|process| native_row(daemon, process)));
+    let borrows = |pid: u32| daemon.memory.of_process(pid.cast_signed()).is_some();
+    rows.extend(
+        natives.filter(|process| all || process.demand >= LISTED_DEMAND || borrows(process.pid)).map(|process| native_row(daemon, process)),
+    );
     rows.sort_by_key(|row| row.pid);
     rows
 }
@@ -117,6 +120,7 @@ fn away_row(daemon: &Daemon, pid: i32, info: &Process) -> ProcessRow {
         moves: daemon.scheduler.history(info.root).map_or(0, |history| history.moves).max(info.moves),
         state: state.to_owned(),
         rules: rules::short(&daemon.rules, pid),
+        paging: None,
     }
 }
 
@@ -140,6 +144,7 @@ fn native_row(daemon: &Daemon, process: &mosix_probe::ProcessSample) -> ProcessR
         moves: history.map_or(0, |history| history.moves),
         state: state.to_owned(),
         rules: rules::short(&daemon.rules, process.pid as i32),
+        paging: daemon.memory.of_process(process.pid as i32),
     }
 }
 
@@ -162,6 +167,9 @@ pub(crate) fn stats(daemon: &Daemon) -> Stats {
         (stats.load, stats.cpus, stats.speed) = (own.load, own.cpus, own.speed);
         (stats.memory_total_bytes, stats.memory_free_bytes) = (own.memory_total_bytes, own.memory_free_bytes);
         (stats.guests, stats.away) = (own.guests, own.away);
+        let paging = own.paging.unwrap_or_default();
+        (stats.memory_lent_bytes, stats.memory_borrowed_bytes) = (paging.lent_bytes, paging.borrowed_bytes);
+        stats.far_fault_rate = paging.faults_per_s;
     }
     let all: Vec<i32> = daemon.shims.pids().into_iter().chain([std::process::id() as i32]).collect();
     stats.daemon_cpu_s = all.iter().filter_map(|pid| process::cpu_s(*pid)).sum();

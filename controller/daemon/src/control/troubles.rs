@@ -27,7 +27,12 @@ pub(super) fn own(daemon: &Daemon) -> Vec<(&'static str, String)> {
             (count, minutes) => format!("{count} processes were lost, the last one {minutes} min ago (`mosixctl events`)"),
         }
     });
-    let all = [("checkpoints", failing), ("memory", daemon.scheduler.memory_trouble()), ("lost processes", lost)];
+    let all = [
+        ("checkpoints", failing),
+        ("memory", daemon.scheduler.memory_trouble()),
+        ("borrowed memory", daemon.memory.trouble()),
+        ("lost processes", lost),
+    ];
     all.into_iter().filter_map(|(what, text)| Some((what, text?))).collect()
 }
 

@@ -16,6 +16,7 @@ use super::disk::Job;
 use super::gather::{Anchor, Pin, Processes};
 use super::{Caller, Claim, Jobs, actions, blocking, handover, list, peers, tasks, upkeep};
 use crate::checkpoints::{self, now_ms};
+use crate::paging::Hold;
 
 /// For a job that starts or ends processes while it is examined.
 const MAX_ATTEMPTS: u32 = 8;
@@ -75,6 +76,15 @@ impl Departure<'_> {
             let note = Some("it has moved, and can be examined only after it has come home".into());
             return Ok(JobRow { state: JobState::Moving, note, ..self.outcome(row, None) });
         }
+        let mut hold = Hold::default();
+        for root in &processes.roots {
+            hold = hold.and(&self.jobs.node.config, *root).await;
+        }
+        ensure!(
+            hold.far_bytes == 0,
+            "the job has borrowed {} and could not resume here: save it with `mosixctl checkpoint`, and restore it on a larger node",
+            mosix_wire::format::bytes(hold.far_bytes)
+        );
         let mut attempt = 1;
         let target = loop {
             match self.prepare(&mut processes, dry_run).await {

@@ -35,8 +35,7 @@ pub(super) struct Job {
 
 impl Disk {
     pub(super) fn new(config: &Config) -> Self {
-        let state = std::env::var_os("STATE_DIRECTORY").and_then(|dirs| std::env::split_paths(&dirs).next());
-        let dir = config.jobs.dir.clone().unwrap_or_else(|| state.unwrap_or_else(|| "/var/lib/mosix".into()).join("jobs"));
+        let dir = config.jobs.dir.clone().unwrap_or_else(|| mosix_config::persistent_dir().join("jobs"));
         let dir = std::path::absolute(&dir).unwrap_or(dir).join(&config.name);
         Self { dir, node: config.name.clone(), user_bytes: config.checkpoints.user_mib.saturating_mul(1 << 20) }
     }

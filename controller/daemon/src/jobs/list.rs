@@ -85,8 +85,8 @@ pub(crate) async fn list(jobs: &Jobs, caller: Caller) -> Result<Answer> {
     Ok(Answer::Jobs(rows))
 }
 
-/// What a reboot would end.
-pub(crate) async fn survey(jobs: &Jobs, caller: Caller) -> Result<Answer> {
+/// What a reboot would end. The memory that the node lends counts as a guest without a PID.
+pub(crate) async fn survey(jobs: &Jobs, caller: Caller, lent_bytes: u64) -> Result<Answer> {
     ensure!(caller.uid == 0, "only root may drain a node");
     let (home, min_uid) = (&jobs.node.config.name, jobs.node.config.automatic.min_uid);
     let unnamed = move |moved: Vec<i32>| {
@@ -111,5 +111,12 @@ pub(crate) async fn survey(jobs: &Jobs, caller: Caller) -> Result<Answer> {
         pid: guest.outer_pid.and_then(procfs::innermost_pid),
         ..JobRow::default()
     });
-    Ok(Answer::Survey { jobs: own, guests: guests.collect() })
+    let lent = (lent_bytes > 0).then(|| JobRow {
+        command: format!("{} of memory", mosix_wire::format::bytes(lent_bytes)),
+        home: "other nodes".into(),
+        node: home.clone(),
+        note: Some("its borrowers have no other place for it".into()),
+        ..JobRow::default()
+    });
+    Ok(Answer::Survey { jobs: own, guests: guests.chain(lent).collect() })
 }

@@ -26,3 +26,15 @@ export function sync(parent, items, keyOf, make, update) {
   }
   old.forEach((child) => child.remove());
 }
+
+export function bytes(count) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+  let unit = 0;
+  for (; count >= 1023.95 && unit < units.length - 1; unit++) count /= 1024;
+  return `${count.toFixed(unit ? 1 : 0)} ${units[unit]}`;
+}
+
+/** What a node or a process lends and borrows, as a list of phrases. */
+export function loans({ lent_bytes, borrowed_bytes, faults_per_s } = {}) {
+  return [lent_bytes && `lends ${bytes(lent_bytes)}`, borrowed_bytes && `borrows ${bytes(borrowed_bytes)}, ${faults_per_s} faults/s`].filter(Boolean);
+}

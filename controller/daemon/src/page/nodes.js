@@ -1,7 +1,7 @@
 // Nodes as cards with their processes, and the animation of moves.
 
 import { trace } from "./charts.js";
-import { copy, sync, write } from "./dom.js";
+import { copy, loans, sync, write } from "./dom.js";
 
 /** Minimum number of nodes, card size, and maximum number of processes on a card. */
 const SIZES = [[41, "small", 8], [13, "medium", 6], [0, "large", 8]];
@@ -17,11 +17,11 @@ const isCalm = matchMedia("(prefers-reduced-motion: reduce)");
 
 const cardOf = (name) => list.querySelector(`[data-key="${CSS.escape(name)}"] .node`);
 
-/** A node's state and its numbers of guests and moved processes. */
-function note({ name, state, guests, away }, thisNode) {
+/** A node's state, its numbers of guests and moved processes, and the memory that it lends or borrows. */
+function note({ name, state, guests, away, paging }, thisNode) {
   const notes = { closed: "accepts no guests", silent: "not responding", unknown: "no contact yet" };
   const counts = [[guests, guests === 1 ? "guest" : "guests"], [away, "away"]].filter(([count]) => count).map((words) => words.join(" "));
-  return [name === thisNode && "this node", notes[state], ...counts].filter(Boolean).join(", ");
+  return [name === thisNode && "this node", notes[state], ...counts, ...loans(paging)].filter(Boolean).join(", ");
 }
 
 function showJobs(parent, jobs, others, most) {

@@ -1,7 +1,7 @@
 // Asks mosixd for the state of the cluster every second, and shows it. The page is read-only.
 
 import { drawLoad, remember } from "./charts.js";
-import { copy, inOrder, sync, write } from "./dom.js";
+import { bytes, copy, inOrder, loans, sync, write } from "./dom.js";
 import { fly, showNodes } from "./nodes.js";
 
 const PERIOD_MS = 1000;
@@ -19,13 +19,6 @@ let [last, version, answeredMs] = [0, null, 0];
 /** Name of the node whose processes and events are shown; null: all. */
 let selected = null;
 let state = null;
-
-function bytes(count) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-  let unit = 0;
-  for (; count >= 1023.95 && unit < units.length - 1; unit++) count /= 1024;
-  return `${count.toFixed(unit ? 1 : 0)} ${units[unit]}`;
-}
 
 function seconds(value) {
   if (value < 59.95) return `${value.toFixed(1)} s`;
@@ -63,7 +56,8 @@ function showProcesses(processes) {
   const shown = processes.filter(({ home, node }) => !selected || home === selected || node === selected);
   const orDash = (value, words) => (value === undefined ? "-" : words(value));
   sync($("#processes tbody"), shown.slice(0, MAX_PROCESSES), (row) => row.key, () => copy("process-template"), (line, row) => {
-    const texts = [row.command, row.pid, row.home, row.node, row.state, orDash(row.cpu_s, seconds), bytes(row.rss_bytes), orDash(row.moves, String), seconds(row.since_s)];
+    const state = [row.state, ...loans(row.paging)].join(", ");
+    const texts = [row.command, row.pid, row.home, row.node, state, orDash(row.cpu_s, seconds), bytes(row.rss_bytes), orDash(row.moves, String), seconds(row.since_s)];
     texts.forEach((text, at) => write(line.cells[at], String(text)));
     line.dataset.where = row.state === "guest" ? "guest" : row.node === row.home ? "home" : "away";
   });

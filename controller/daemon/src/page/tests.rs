@@ -25,6 +25,7 @@ pub(super) fn node(number: usize, load: f64) -> NodeRow {
         guests: 1,
         away: 0,
         age_s: Some(0.1),
+        paging: None,
     }
 }
 
@@ -44,6 +45,7 @@ fn made_up(request: &Request) -> Response {
         moves: 1,
         state: "running".into(),
         rules: Vec::new(),
+        paging: None,
     };
     let guest =
         GuestRow { pid: 900, home: "ws3".into(), home_pid: 77, command: "visitor".into(), uid: 1000, since_s: 1.0, rss_bytes: 1 << 20 };

@@ -120,6 +120,7 @@ mod tests {
             guests: 0,
             away: 0,
             age_s: Some(0.0),
+            paging: None,
         };
         View { this_node: "a".into(), health: "good".into(), nodes: vec![node], ..View::default() }
     }

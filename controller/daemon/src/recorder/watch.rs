@@ -81,6 +81,7 @@ mod tests {
             guests: 0,
             away: 0,
             age_s: None,
+            paging: None,
         };
         states.iter().map(row).collect()
     }

@@ -8,13 +8,14 @@
 //! [`seccomp`] what filters do, [`signals`] what was sent and not taken. [`calls`] has waits begin again, [`limits`] with the time that they have left. [`restarts`] tells which they were. [`open_files`] gives limits back that a dump had raised. [`orphans`] has a copy outlive
 //! the process that restored it, and [`cpu_time`] its limit on CPU time go on. [`reserve`] keeps it from
 //! claiming memory that it never uses. [`written`] lets it find files larger than they were. [`fpu`] fits its registers to the CPU, and `partial` completes
-//! calls that were partly done. [`oom`] gives it its own `oom_score_adj`, [`mapped`] other paths for its libraries, and [`shared`] for its semaphores.
+//! calls that were partly done. [`oom`] gives it its own `oom_score_adj`, [`mapped`] other paths for its libraries, and [`shared`] for its semaphores. [`far`] adds pages that a pager had.
 
 pub mod calls;
 mod cores;
 pub mod cpu_time;
 pub mod donor;
 pub mod external;
+pub mod far;
 pub mod file;
 pub mod fpu;
 pub mod limits;

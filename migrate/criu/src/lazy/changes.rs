@@ -6,18 +6,22 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::missing::Missing;
+use super::missing::{Missing, Piece};
 
 /// More changes than this are applied without waiting for the rest.
 const MAX_PENDING: usize = 256;
 
 /// A change of the mappings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Change {
+pub enum Change {
+    /// mremap(2).
     Moved {
+        /// Old addresses.
         from: Range<u64>,
+        /// New start.
         to: u64,
     },
+    /// munmap(2), or a call that implies it.
     Unmapped(Range<u64>),
     /// madvise(2): the mapping stays.
     Emptied(Range<u64>),
@@ -44,11 +48,11 @@ impl Change {
 }
 
 /// Whether the userfaultfd serves an address; `None` while an event is unread.
-pub(super) type Probe<'a> = &'a dyn Fn(u64) -> Option<bool>;
+pub type Probe<'a> = &'a dyn Fn(u64) -> Option<bool>;
 
 /// The changes of one process that have been read, and not applied.
-#[derive(Debug, Clone)]
-pub(super) struct Changes {
+#[derive(Debug, Clone, Default)]
+pub struct Changes {
     /// The pages that were missing at first, at their present addresses. Mappings can be larger, and grow without an event.
     mapped: Missing,
     pending: VecDeque<Change>,
@@ -62,11 +66,17 @@ impl Changes {
     }
 
     /// Whether the account of missing pages is current.
-    pub(super) fn are_applied(&self) -> bool {
+    pub fn are_applied(&self) -> bool {
         self.pending.is_empty()
     }
 
-    pub(super) fn note(&mut self, change: Change, missing: &mut Missing) {
+    /// Adds a mapping that has been registered since the start.
+    pub fn add_mapping(&mut self, range: Range<u64>) {
+        self.mapped.insert(Piece { start: range.start, length_bytes: range.end - range.start, source: range.start });
+    }
+
+    /// Takes the next event, and applies it unless it may have overtaken another one.
+    pub fn note(&mut self, change: Change, missing: &mut Missing) {
         if let Change::Unmapped(range) = &change
             && let Some(echo) = self.echoes.iter().position(|echo| echo == range)
         {
@@ -86,7 +96,7 @@ impl Changes {
     }
 
     /// Applies the changes, unless an event is unread.
-    pub(super) fn apply_if_complete(&mut self, missing: &mut Missing, probe: Probe<'_>) {
+    pub fn apply_if_complete(&mut self, missing: &mut Missing, probe: Probe<'_>) {
         if self.pending.is_empty() && self.echoes.is_empty() {
             return;
         }
@@ -98,7 +108,7 @@ impl Changes {
     }
 
     /// Applies the changes although events may be unread.
-    pub(super) fn apply_now(&mut self, missing: &mut Missing) {
+    pub fn apply_now(&mut self, missing: &mut Missing) {
         self.apply(missing, &|_| Some(false));
     }
 
@@ -147,7 +157,6 @@ struct Unread;
 mod tests {
     use super::Change::Unmapped;
     use super::*;
-    use crate::lazy::missing::Piece;
 
     fn moved(from: Range<u64>, to: u64) -> Change {
         Change::Moved { from, to }

@@ -235,37 +235,26 @@ impl Memory {
     }
 
     /// Places as much of the start of `bytes` as can be placed at once.
-    fn place(&mut self, start: u64, mut bytes: &[u8], work: &mut Work) -> io::Result<Step> {
-        const PAGE: usize = PAGE_BYTES as usize;
+    fn place(&mut self, start: u64, bytes: &[u8], work: &mut Work) -> io::Result<Step> {
         if !self.changes.are_applied() {
             return Ok(Step::Later);
         }
-        let mut was_nowhere = false;
-        loop {
-            match userfaultfd::copy(self.uffd.as_fd(), start, bytes)? {
-                Placed::Bytes(done) => {
-                    work.report.copied_pages += done / PAGE_BYTES;
-                    drop(self.missing.take(start, start + done));
-                }
-                Placed::There => self.settle(start)?,
-                Placed::Changing => return Ok(Self::retry(work)),
-                // A range must be inside one mapping, and mprotect(2) splits them without an event.
-                Placed::Nowhere if bytes.len() > PAGE => {
-                    bytes = &bytes[..bytes.len() / 2 / PAGE * PAGE];
-                    continue;
-                }
-                // An mremap(2) that began during the call shows as a change only in the next one.
-                Placed::Nowhere if !std::mem::replace(&mut was_nowhere, true) => continue,
-                Placed::Nowhere if work.restored => {
-                    work.report.vanished_pages += 1;
-                    self.settle(start)?;
-                }
-                // CRIU is still moving things: who waits for it will ask again.
-                Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), start, PAGE_BYTES)?,
-                Placed::Ended => self.end(),
+        match userfaultfd::copy_into_mapping(self.uffd.as_fd(), start, bytes)? {
+            Placed::Bytes(done) => {
+                work.report.copied_pages += done / PAGE_BYTES;
+                drop(self.missing.take(start, start + done));
             }
-            return Ok(Step::Done);
+            Placed::There => self.settle(start)?,
+            Placed::Changing => return Ok(Self::retry(work)),
+            Placed::Nowhere if work.restored => {
+                work.report.vanished_pages += 1;
+                self.settle(start)?;
+            }
+            // CRIU is still moving things: who waits for it will ask again.
+            Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), start, PAGE_BYTES)?,
+            Placed::Ended => self.end(),
         }
+        Ok(Step::Done)
     }
 
     fn retry(work: &mut Work) -> Step {

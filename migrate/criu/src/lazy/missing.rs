@@ -6,14 +6,18 @@ use std::collections::BTreeMap;
 
 /// Missing memory in a row: `length_bytes` at `start`, to be read at `source` in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Piece {
-    pub(super) start: u64,
-    pub(super) length_bytes: u64,
-    pub(super) source: u64,
+pub struct Piece {
+    /// First address.
+    pub start: u64,
+    /// Whole pages.
+    pub length_bytes: u64,
+    /// Place of the first page in the store.
+    pub source: u64,
 }
 
 impl Piece {
-    pub(super) fn end(&self) -> u64 {
+    /// First address behind it.
+    pub fn end(&self) -> u64 {
         self.start + self.length_bytes
     }
 
@@ -26,11 +30,17 @@ impl Piece {
 
 /// All that is missing, by address.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Missing(BTreeMap<u64, Piece>);
+pub struct Missing(BTreeMap<u64, Piece>);
 
 impl Missing {
-    pub(super) fn is_empty(&self) -> bool {
+    /// Whether no page is missing.
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// All pieces, in order of address.
+    pub fn iter(&self) -> impl Iterator<Item = Piece> {
+        self.0.values().copied()
     }
 
     pub(super) fn clear(&mut self) {
@@ -38,29 +48,29 @@ impl Missing {
     }
 
     /// Adds what was not missing.
-    pub(super) fn insert(&mut self, piece: Piece) {
+    pub fn insert(&mut self, piece: Piece) {
         drop(self.take(piece.start, piece.end()));
         self.0.insert(piece.start, piece);
     }
 
     /// The missing memory from this address on, if the address itself is missing.
-    pub(super) fn at(&self, address: u64) -> Option<Piece> {
+    pub fn at(&self, address: u64) -> Option<Piece> {
         let (_, piece) = self.0.range(..=address).next_back()?;
         (address < piece.end()).then(|| piece.cut(address, piece.end()))
     }
 
     /// The first missing memory at this address or above, else the first of all.
-    pub(super) fn next(&self, address: u64) -> Option<Piece> {
+    pub fn next(&self, address: u64) -> Option<Piece> {
         self.at(address).or_else(|| self.0.range(address..).next().or_else(|| self.0.first_key_value()).map(|(_, piece)| *piece))
     }
 
     /// The first missing memory within a range.
-    pub(super) fn first_within(&self, start: u64, end: u64) -> Option<Piece> {
+    pub fn first_within(&self, start: u64, end: u64) -> Option<Piece> {
         self.next(start).filter(|piece| (start..end).contains(&piece.start)).map(|piece| piece.cut(start, end))
     }
 
     /// Takes a range out: it is there now, or will never be asked for.
-    pub(super) fn take(&mut self, start: u64, end: u64) -> Vec<Piece> {
+    pub fn take(&mut self, start: u64, end: u64) -> Vec<Piece> {
         let mut taken = Vec::new();
         while let Some(piece) = self.0.range(..end).next_back().map(|(_, piece)| *piece).filter(|piece| piece.end() > start) {
             self.0.remove(&piece.start);
@@ -76,7 +86,7 @@ impl Missing {
     }
 
     /// What is missing at `from` is missing at `to` from now on.
-    pub(super) fn moved(&mut self, from: u64, to: u64, length_bytes: u64) {
+    pub fn moved(&mut self, from: u64, to: u64, length_bytes: u64) {
         let pieces = self.take(from, from.saturating_add(length_bytes));
         drop(self.take(to, to.saturating_add(length_bytes)));
         for piece in pieces {

@@ -56,9 +56,9 @@
 //!
 //! Sources: `criu/uffd.c` of CRIU 4.2.1; Documentation/admin-guide/mm/userfaultfd.rst and fs/userfaultfd.c of Linux.
 
-mod changes;
+pub mod changes;
 mod memory;
-mod missing;
+pub mod missing;
 mod plan;
 mod remote;
 mod server;

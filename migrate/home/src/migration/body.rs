@@ -26,8 +26,9 @@ use mosix_runtime::stubs::member;
 use mosix_stub::{KeptMemory, Watcher};
 use mosix_sys::procfs::highest_thread;
 use mosix_transfer::failure::{FirstError, classify};
+use mosix_transfer::far::Far;
 use mosix_transfer::files;
-use mosix_transfer::send::{DumpStage, Dumper, Pages, Parcel, Sent, send};
+use mosix_transfer::send::{DumpStage, Dumper, Pages, Parcel, Sent, send_with_far};
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::tls::Tls;
 use tokio::sync::{Notify, mpsc};
@@ -100,7 +101,7 @@ impl Body {
         target: String,
         stamp: MigrationId,
         dir: PathBuf,
-        pages: Option<Pages>,
+        (pages, far): (Option<Pages>, Far),
         give_up: &Notify,
         announce: impl Fn(Sent) + Send + 'static,
     ) -> Result<Option<Source>> {
@@ -112,7 +113,7 @@ impl Body {
         let body = self.clone();
         let sending = mosix_transfer::in_thread(move || {
             let mut dumper = SourceDumper { body: &body, dir: &parcel.dir.clone() };
-            send(parcel, &mut dumper, &StillAsPlanned::new(&body), &mut |sent| announce(sent))
+            send_with_far(parcel, &far, &mut dumper, &StillAsPlanned::new(&body), &mut |sent| announce(sent))
         });
         tokio::pin!(sending);
         let result = tokio::select! {

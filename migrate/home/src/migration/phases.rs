@@ -11,6 +11,7 @@ use mosix_protocol::peer::ToHolder;
 use mosix_runtime::same_files::{expect, files_of_plan};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::classify;
+use mosix_transfer::far::Far;
 use mosix_transfer::postcopy::{Route, Supplier};
 use mosix_transfer::{in_thread, room};
 use mosix_wire::control::Downtime;
@@ -120,11 +121,13 @@ impl DeputyTask {
     async fn dump_body(&mut self, migration_id: MigrationId, destination: String) -> Option<Input> {
         let migration = self.migration.as_ref()?;
         let (order, pages) = (migration.order()?, self.node.pages_for(migration.takes()));
+        let (state_dir, root) = (self.node.config.state_dir.clone(), self.plan.root.pid);
+        let far = tokio::task::spawn_blocking(move || Far::find(&state_dir, root)).await.unwrap_or_default();
         // The process may have changed while the destination prepared itself.
         let checked = match plan_again(&self.home, &self.plan).await {
             Ok(plan) if self.plan.fits(&plan) => {
                 let image_bytes = if pages.is_none() { plan.memory_bytes() } else { 0 };
-                self.dump_dir(migration_id, order.checkpoint_dir(), image_bytes).map(|dir| (dir, files_of_plan(&plan)))
+                self.dump_dir(migration_id, order.checkpoint_dir(), image_bytes, &far).map(|dir| (dir, files_of_plan(&plan)))
             }
             Ok(_) => Err(changed()),
             Err(error) => Err(classify(&error)),
@@ -145,7 +148,7 @@ impl DeputyTask {
             let sent = events.clone();
             let announce = move |body| drop(sent.blocking_send(Event::Migration(MigrationEvent::Sent(migration_id, Box::new(body)))));
             let result = match expect(&node, pid as u64, files, &destination, migration_id).await {
-                Ok(()) => body.send(destination, migration_id, dir, pages, &interrupt, announce).await,
+                Ok(()) => body.send(destination, migration_id, dir, (pages, far), &interrupt, announce).await,
                 Err(error) => Err(error),
             };
             let result = result.map_err(|error| classify(&error));
@@ -156,10 +159,14 @@ impl DeputyTask {
     }
 
     /// Chooses a directory with room for the images.
-    fn dump_dir(&self, migration_id: MigrationId, checkpoint_dir: Option<&Path>, bytes: u64) -> Result<PathBuf, MoveError> {
+    fn dump_dir(&self, migration_id: MigrationId, checkpoint_dir: Option<&Path>, bytes: u64, far: &Far) -> Result<PathBuf, MoveError> {
         let dir = self.node.images_dir("home", migration_id.group, migration_id.epoch);
         match checkpoint_dir {
-            Some(staged) => Ok(checkpoint::dump_dir(dir, staged, bytes)),
+            // The images of a process with far pages do not fit into memory.
+            Some(staged) => Ok(checkpoint::dump_dir(dir, staged, if far.is_empty() { bytes } else { u64::MAX })),
+            None if bytes > 0 && !far.is_empty() => {
+                Err(MoveError::failed("a process with borrowed memory moves only with `moving.precopy`"))
+            }
             None => room::expect(&self.node.config.state_dir, bytes).map(|_| dir).map_err(|why| MoveError::new(Cause::NoRoom, why)),
         }
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
+use crate::far::FarPages;
 use crate::range::{PAGE_BYTES, Range};
 use crate::sys;
 use crate::wire::{FrameWriter, MAX_RUNS, Run, is_zero, page_hash};
@@ -30,10 +31,15 @@ pub(super) struct Reader<'a> {
     pub(super) known: &'a Known,
     /// Others may share its pages, and are to go on doing so.
     pub(super) gently: bool,
+    /// Reading a far page directly would bring it back.
+    pub(super) far: Option<&'a dyn FarPages>,
 }
 
 impl Reader<'_> {
     pub(super) fn read(&self, pieces: &[Range], buffer: &mut [u8]) -> io::Result<usize> {
+        if let Some(far) = self.far {
+            return far.read(pieces, buffer);
+        }
         if self.gently { sys::read_memory_gently(self.pid, pieces, buffer) } else { sys::read_memory(self.pid, pieces, buffer) }
     }
 }

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use mosix_sys::procfs::Stat;
 
 use super::batch::{Job, Known, Reader};
 use super::kin::Parent;
 use super::{Outlet, RoundFigures, SourceError, deferral};
+use crate::far::FarPages;
 use crate::ledger::{Ledger, Plan, Planned};
 use crate::pagemap::Pagemap;
 use crate::range::{PAGE_BYTES, Range, RangeMap, RangeSet};
+use crate::track::paged::Paged;
 use crate::track::{self, Area, Found, Kind, Take, Tracker};
 use crate::vma::{self, Class, Vma};
 use crate::window::{Dest, Shape, Window, choose};
@@ -35,6 +37,7 @@ pub(super) struct Member {
     born: u64,
     forced: Option<Kind>,
     take: Option<Take>,
+    far: Option<Arc<dyn FarPages>>,
     tracker: Box<dyn Tracker>,
     restarts: u32,
     ledger: Ledger,
@@ -57,9 +60,19 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub(super) fn start(pid: i32, process: u16, forced: Option<Kind>, take: Option<Take>) -> Result<Member, SourceError> {
+    pub(super) fn start(
+        pid: i32,
+        process: u16,
+        forced: Option<Kind>,
+        take: Option<Take>,
+        far: Option<Arc<dyn FarPages>>,
+    ) -> Result<Member, SourceError> {
         let (born, ppid) = born(pid).ok_or(SourceError::Gone { pid })?;
-        let tracker = track::start(pid, forced, take).map_err(failed(pid, "cannot be tracked"))?;
+        let tracker = match &far {
+            Some(far) => Paged::start(pid, far.clone()).map(|tracker| Box::new(tracker) as Box<dyn Tracker>),
+            None => track::start(pid, forced, take),
+        };
+        let tracker = tracker.map_err(failed(pid, "cannot be tracked"))?;
         let hashes = tracker.kind().compares().then(Mutex::default);
         Ok(Member {
             pid,
@@ -70,6 +83,7 @@ impl Member {
             born,
             forced,
             take,
+            far,
             tracker,
             restarts: 0,
             ledger: Ledger::default(),
@@ -308,7 +322,15 @@ impl Member {
 
     /// `gently`: it has parents or children in the group.
     pub(super) fn reader<'a>(&'a self, known: &'a Known, gently: bool) -> Reader<'a> {
-        Reader { pid: self.pid, process: self.process, hashes: self.hashes.as_ref(), exact: self.tracker.exact(), known, gently }
+        Reader {
+            pid: self.pid,
+            process: self.process,
+            hashes: self.hashes.as_ref(),
+            exact: self.tracker.exact(),
+            known,
+            gently,
+            far: self.far.as_deref(),
+        }
     }
 
     /// Takes back what could not be read; how many pages.
@@ -334,7 +356,8 @@ impl Member {
         let mut present: RangeMap<Dest> = RangeMap::default();
         self.present.iter().for_each(|run| present.insert(run.range, run.dest));
         for range in unreadable {
-            let mut there = false;
+            // The page map does not list far pages.
+            let mut there = self.far.is_some();
             pagemap.entries(*range, &mut |_, entry| there |= entry.present()).map_err(failed(self.pid, "reading its page map"))?;
             if there && protected.outside(*range).next().is_some() {
                 return Err(failed(self.pid, "reading its memory")(io::ErrorKind::UnexpectedEof.into()));

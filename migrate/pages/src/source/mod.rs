@@ -44,6 +44,7 @@ pub use rewrites::Rewrites;
 use rewrites::Sample;
 use segment::Segments;
 
+use crate::far::FarProcesses;
 use crate::postcopy::Outlook;
 use crate::range::{Range, RangeSet};
 use crate::track::{Kind, Take};
@@ -217,6 +218,7 @@ pub struct Cutoff<'a> {
 #[derive(Debug)]
 pub struct Source {
     options: Options,
+    far: FarProcesses,
     members: Vec<Member>,
     segments: Segments,
     next_process: u16,
@@ -235,8 +237,17 @@ impl Source {
     /// # Errors
     /// The first process that cannot be followed, or the first of all has ended. All are as before.
     pub fn start(pids: &[i32], options: Options) -> Result<Source, SourceError> {
+        Self::start_with_far(pids, options, FarProcesses::new())
+    }
+
+    /// The same for processes of which some have far pages. No page may then be deferred.
+    ///
+    /// # Errors
+    /// As [`Source::start`].
+    pub fn start_with_far(pids: &[i32], options: Options, far: FarProcesses) -> Result<Source, SourceError> {
         let mut source = Source {
             options,
+            far,
             members: Vec::new(),
             segments: Segments::default(),
             next_process: 0,
@@ -281,7 +292,8 @@ impl Source {
             } else {
                 // One that is traced, as stubs are, cannot be visited.
                 let is_traced = mosix_sys::procfs::status(*pid).is_ok_and(|status| status.tracer != 0);
-                Member::start(*pid, self.next_process, if is_traced { Some(Kind::Content) } else { track }, self.options.take)
+                let track = if is_traced { Some(Kind::Content) } else { track };
+                Member::start(*pid, self.next_process, track, self.options.take, self.far.get(pid).cloned())
             };
             match result {
                 Ok(mut member) => {

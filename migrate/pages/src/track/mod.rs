@@ -17,6 +17,7 @@
 
 mod mixed;
 mod neighbours;
+pub(crate) mod paged;
 mod plain;
 mod protect;
 mod zeros;
