@@ -1,4 +1,5 @@
 """paging.py DIRECTORY MIB: holds memory whose pages all differ. Runs the function that the file `order` names, and then deletes that file."""
+import ctypes
 import mmap
 import os
 import sys
@@ -73,6 +74,26 @@ def small_objects():
     """The heap grows in steps, none of which is registered before it is filled."""
     objects = [(text := bytes(piece()[: 64 << 10]), zlib.crc32(text)) for _ in range(16 * size)]
     assert all(zlib.crc32(text) == wanted for text, wanted in objects)
+
+
+def busy_allocator():
+    """Memory is used again after MADV_FREE, while another thread keeps dropping a page."""
+    scratch, done, libc = new(1), False, ctypes.CDLL(None)
+    address = ctypes.byref(ctypes.c_char.from_buffer(scratch))
+
+    def drop():
+        while not done:
+            libc.madvise(address, PAGE, mmap.MADV_DONTNEED)
+
+    (thread := threading.Thread(target=drop)).start()
+    for index in range(size):
+        memory[index * MIB : (index + 1) * MIB] = piece()
+        memory.madvise(mmap.MADV_FREE, index * MIB, MIB)
+        memory[index * MIB : (index + 1) * MIB] = noise
+        sums[index] = zlib.crc32(noise)
+    check()
+    done = True
+    thread.join()
 
 
 def grow_slowly():

@@ -132,7 +132,7 @@ fn lab_a_process_larger_than_its_node_notices_nothing() {
         lab.until_said(command, text, true);
     }
     assert!(lab.bed.counters(0).memory_borrowed_bytes > 0 && lab.bed.counters(1).memory_lent_bytes > 0);
-    job.runs(&["system_calls", "reshape", "fork", "small_objects", "threads"]);
+    job.runs(&["system_calls", "reshape", "fork", "small_objects", "busy_allocator", "threads"]);
     lab.limits[0].set(8 * NODE_MIB).unwrap();
     lab.until("its pages return when there is room", 0, |paging| paging.borrowed_bytes == 0);
     job.runs(&["check"]);

@@ -22,13 +22,15 @@ impl MemoryLimit {
 
     /// What the cgroup can still get: its page cache counts as free, as in `MemAvailable`. `None`: it is gone.
     pub fn available_bytes(&self) -> Option<u64> {
-        let (usage, cache) = match self.is_v2 {
-            true => ("memory.current", ["active_file", "inactive_file"]),
-            false => ("memory.usage_in_bytes", ["total_active_file", "total_inactive_file"]),
+        let (usage, names) = match self.is_v2 {
+            true => ("memory.current", ["active_file", "inactive_file", "file", "shmem"]),
+            false => ("memory.usage_in_bytes", ["total_active_file", "total_inactive_file", "total_cache", "total_shmem"]),
         };
         let stat = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
-        let lines = stat.lines().filter_map(|line| line.split_once(' ')).filter(|(name, _)| cache.contains(name));
-        let cached: u64 = lines.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum();
+        let bytes = |name| stat.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok()).unwrap_or(0);
+        let [active, inactive, files, shared] = names.map(bytes);
+        // Pages stay on the file lists after `MADV_FREE`, even when they are used again.
+        let cached = (active + inactive).min(files.saturating_sub(shared));
         Some(self.bytes.saturating_sub(number(&self.dir.join(usage))?.saturating_sub(cached)))
     }
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use mosix_runtime::sys::memory_bytes;
 use mosix_sys::memory_limits::{MemoryLimit, MemoryLimits};
+use mosix_sys::procfs;
 
 /// The reserve is one part in this many of the node's memory, within the bounds below.
 const RESERVE_PARTS: u64 = 32;
@@ -94,14 +95,30 @@ impl Gauge {
             self.searched = Some(Instant::now());
         }
         let of_cgroups = self.limits.iter().filter_map(MemoryLimit::available_bytes);
-        Headroom::new(self.total_bytes, of_cgroups.fold(memory_bytes("MemAvailable"), u64::min))
+        Headroom::new(
+            self.total_bytes,
+            of_cgroups.fold(available_bytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default()), u64::min),
+        )
     }
+}
+
+/// `MemAvailable` without the pages that `MADV_FREE` has put on the file lists: they stay there when they are used again.
+fn available_bytes(meminfo: &str) -> u64 {
+    let sum = |names: &[&str]| names.iter().filter_map(|name| procfs::number::<u64>(meminfo, name)).sum::<u64>() << 10;
+    let freed = sum(&["Active(file)", "Inactive(file)", "Shmem"]).saturating_sub(sum(&["Cached", "Buffers"]));
+    sum(&["MemAvailable"]).saturating_sub(freed)
 }
 
 #[cfg(test)]
 mod tests {
     use super::Level::*;
     use super::*;
+
+    #[test]
+    fn lazily_freed_pages_are_not_available() {
+        let meminfo = |kib| format!("MemAvailable: 900 kB\nBuffers: 10 kB\nCached: 120 kB\nInactive(file): {kib} kB\nShmem: 30 kB\n");
+        assert_eq!([90, 100, 400].map(|kib| available_bytes(&meminfo(kib)) >> 10), [900, 900, 600]);
+    }
 
     #[test]
     fn levels_follow_the_size_of_the_node() {

@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::missing::{Missing, Piece};
 
 /// More changes than this are applied without waiting for the rest.
-const MAX_PENDING: usize = 256;
+const MAX_PENDING: usize = 4096;
 
 /// A change of the mappings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl Changes {
         self.pending.push_back(change);
         // Only a move can overtake.
         if self.pending[0].occupies().is_none() || self.pending.len() > MAX_PENDING {
-            self.apply_now(missing);
+            self.apply(missing, &|_| Some(false));
         }
     }
 
@@ -105,11 +105,6 @@ impl Changes {
             self.echoes.clear();
             self.apply(missing, probe);
         }
-    }
-
-    /// Applies the changes although events may be unread.
-    pub fn apply_now(&mut self, missing: &mut Missing) {
-        self.apply(missing, &|_| Some(false));
     }
 
     fn apply(&mut self, missing: &mut Missing, probe: Probe<'_>) {

@@ -140,8 +140,7 @@ impl Memory {
                 }
                 Event::Fork(uffd) => {
                     work.report.forks += 1;
-                    let (mut changes, mut missing) = (self.changes.clone(), self.missing.clone());
-                    changes.apply_now(&mut missing);
+                    let (changes, missing) = (self.changes.clone(), self.missing.clone());
                     children.push(Self { changes, cursor: self.cursor, ..Self::new(uffd, self.origin.clone(), missing) });
                 }
                 Event::Moved { from, to, length_bytes } => {

@@ -4,9 +4,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use mosix_pages::far::Resident;
-use mosix_pages::range::{ADDRESS_END, HUGE_BYTES, Range, RangeSet};
+use mosix_pages::range::{ADDRESS_END, HUGE_BYTES, Range};
 use mosix_pages::wire::is_zero;
 use mosix_sys::{procfs, userfaultfd};
 use nix::errno::Errno;
@@ -14,7 +14,7 @@ use nix::errno::Errno;
 use super::mappings::{Mappings, needed_at_exit};
 use super::space::Space;
 use crate::PAGE;
-use crate::store::Store;
+use crate::store::{LOST_SLOTS, Store};
 use crate::twin::Twin;
 
 /// The means to evict pages of one address space.
@@ -92,25 +92,37 @@ impl Space {
     /// All evictable pages that are in memory.
     pub(super) fn survey(&mut self) -> Vec<Range> {
         let Some(evictor) = &self.evictor else { return Vec::new() };
-        // After `MADV_FREE` pages are used again without a fault, so only this ends their exemption.
-        if !self.dropping.is_empty() && procfs::threads(self.pid).is_ok_and(|threads| !threads.into_iter().any(may_be_dropping)) {
-            self.dropping = RangeSet::default();
+        let resident = evictor.resident(evictor.mappings.within(Range::new(0, ADDRESS_END)));
+        self.finish_dropping();
+        resident
+    }
+
+    /// After `MADV_FREE` pages are used again without a fault, so only this ends their exemption. Returns the ranges that it has ended for.
+    pub(super) fn finish_dropping(&mut self) -> Vec<Range> {
+        if self.dropping.is_empty() || procfs::threads(self.pid).is_ok_and(|threads| !threads.into_iter().any(may_be_dropping)) {
+            self.unfinished_drop.set(false);
+            let ranges = std::mem::take(&mut self.dropping);
+            return self.evictor.iter().flat_map(|evictor| evictor.resident(ranges.iter().map(|(range, ())| range))).collect();
         }
-        evictor.resident(evictor.mappings.within(Range::new(0, ADDRESS_END)))
+        Vec::new()
     }
 
     /// Evicts the window at `start`. The store must have room.
     ///
     /// # Errors
-    /// Pages have left the process, and cannot be read.
+    /// Pages have left the process, and cannot be stored.
     pub(super) fn evict(&mut self, start: u64, store: &Rc<Store>) -> Result<Evicted> {
         let (is_current, uffd) = (self.is_current(), self.uffd.as_fd());
         let Some(evictor) = self.evictor.as_mut().filter(|evictor| !evictor.is_broken) else { return Ok(Evicted::Nothing) };
         if !is_current {
             return Ok(Evicted::Later);
         }
+        let window = Range::new(start, start + HUGE_BYTES);
+        if !evictor.resident(self.dropping.within(window).map(|(range, ())| range)).is_empty() {
+            self.unfinished_drop.set(true);
+        }
         let spared = needed_at_exit(&evictor.twin);
-        let allowed = evictor.mappings.within(Range::new(start, start + HUGE_BYTES)).flat_map(|range| self.dropping.outside(range));
+        let allowed = evictor.mappings.within(window).flat_map(|range| self.dropping.outside(range));
         let resident = allowed.flat_map(|range| spared.outside(range)).map(|range| evictor.resident([range]));
         let ranges: Vec<Range> = resident.filter_map(|runs| Some(Range::new(runs.first()?.start, runs.last()?.end))).collect();
         let Some((first, last)) = ranges.first().zip(ranges.last()) else { return Ok(Evicted::Nothing) };
@@ -121,7 +133,15 @@ impl Space {
         let read = |()| evictor.twin.memory.read_exact_at(&mut contents, staging + first.start - start);
         match userfaultfd::unregister(uffd, staging, HUGE_BYTES).and_then(read) {
             Err(_) if userfaultfd::has_ended(uffd) => return Ok(Evicted::Nothing),
-            result => result.with_context(|| format!("cannot read the evicted pages of process {}", self.pid))?,
+            // As when the OOM killer has chosen this process. The pager's others must not suffer.
+            Err(error) => {
+                tracing::warn!(pid = self.pid, "cannot read evicted pages, so they are lost: {error}");
+                evictor.give_up(&error.into());
+                let pages = ranges.iter().flat_map(|range| (range.start..range.end).step_by(PAGE));
+                self.add_far(&pages.filter(|page| self.slot_at(*page).is_none()).zip(LOST_SLOTS).collect::<Vec<_>>());
+                return Ok(Evicted::Nothing);
+            }
+            Ok(()) => {}
         }
         let clear = || anyhow::Ok(evictor.twin.advise(Range::new(staging, staging + HUGE_BYTES), libc::MADV_DONTNEED)??);
         if let Err(error) = clear() {
@@ -130,6 +150,7 @@ impl Space {
         let (addresses, pages): (Vec<u64>, Vec<&[u8]>) =
             (first.start..).step_by(PAGE).zip(contents.chunks(PAGE)).filter(|(_, page)| !is_zero(page)).unzip();
         self.add_far(&addresses.into_iter().zip(store.insert(&pages)?).collect::<Vec<_>>());
+        self.is_refused |= !is_complete;
         Ok(if is_complete { Evicted::Some } else { Evicted::Later })
     }
 }
@@ -138,4 +159,5 @@ impl Space {
 fn may_be_dropping(tid: i32) -> bool {
     let number = procfs::text(tid, "syscall").ok().and_then(|text| text.split(' ').next()?.parse::<i64>().ok());
     number.is_none_or(|number| [libc::SYS_madvise, libc::SYS_process_madvise].contains(&number))
+        && procfs::status(tid).is_ok_and(|status| status.state != 't')
 }

@@ -67,7 +67,10 @@ impl Mappings {
                 return Ok(new);
             };
             let is_data = mapping.read && mapping.write && !mapping.exec;
-            if !(is_registered || is_data && register(uffd, &all, index)) {
+            let is_large = end - start >= if all.len() < MANY_MAPPINGS { MIN_BYTES } else { MIN_LARGE_BYTES };
+            // An unknown mapping may be registered with another userfaultfd, and then refuses ours.
+            let is_known = is_registered && (!is_data || before.within(mapping.range).next().is_some());
+            if !(is_known || is_data && (is_large || is_registered) && register(uffd, &all, index)) {
                 continue;
             }
             changes.add_mapping(start..end);
@@ -82,14 +85,13 @@ impl Mappings {
     }
 }
 
-/// Registers a mapping if it is large enough. It may have grown meanwhile, and must not be split, so the gaps around it are included.
+/// Registers a mapping. It may have grown meanwhile, and must not be split, so the gaps around it are included.
 fn register(uffd: BorrowedFd<'_>, all: &[Vma], index: usize) -> bool {
     let Range { start, end } = all[index].range;
     let first = index.checked_sub(1).map_or(start, |below| all[below].range.end.min(start));
     let last =
         all.get(index + 1).filter(|above| !["[stack]", "[vsyscall]"].contains(&&*above.name)).map_or(end, |it| it.range.start.max(end));
-    end - start >= if all.len() < MANY_MAPPINGS { MIN_BYTES } else { MIN_LARGE_BYTES }
-        && userfaultfd::trap_missing(uffd, first, last - first).is_ok()
+    userfaultfd::trap_missing(uffd, first, last - first).is_ok()
 }
 
 /// The pages that the kernel writes when a thread exits, and cannot wait for: its descriptor, and the robust mutexes that it holds.

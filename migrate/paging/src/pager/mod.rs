@@ -8,12 +8,14 @@
 //! | `faults`, `read_ahead` | bring pages in |
 //! | `eviction`, `mappings`, `queue` | take pages out |
 //! | `tracer`, `roster` | find the processes of a job, and give them twins |
+//! | `obstacle` | when a process must pause for the pager |
 //! | `guard` | keeps processes from reading zeros if the pager dies |
 
 mod eviction;
 mod faults;
 mod guard;
 mod mappings;
+mod obstacle;
 mod orders;
 mod queue;
 mod read_ahead;

@@ -22,6 +22,8 @@ pub(super) struct Entries {
     pub(super) attached: BTreeSet<i32>,
     /// These processes and their descendants must have no twin. Each hold has an entry.
     pub(super) held: Vec<i32>,
+    /// The processes that must pause because of an [obstacle](super::obstacle).
+    pub(super) obstructing: BTreeSet<i32>,
     /// No page can be evicted, so stopping the processes would not help.
     pub(super) is_stuck: bool,
 }

@@ -7,11 +7,11 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::task::Context;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mosix_criu::lazy::changes::{Change, Changes};
 use mosix_criu::lazy::missing::{Missing, Piece};
-use mosix_pages::range::{PAGE_BYTES, Range, RangeSet};
+use mosix_pages::range::{HUGE_BYTES, PAGE_BYTES, Range, RangeSet};
 use mosix_pages::vma;
 use mosix_sys::userfaultfd::{self, Event, Placed};
 use tokio::io::Interest;
@@ -19,7 +19,13 @@ use tokio::io::unix::AsyncFd;
 
 use super::eviction::Evictor;
 use super::faults::Faults;
+use super::obstacle::Obstacle;
 use crate::store::Slot;
+
+/// Maximum number of events of one address space in one step.
+const MAX_EVENTS: usize = 64;
+/// The kernel refuses requests until the thread of an event has run again. The pager waits so long for that.
+const SETTLE_TIME: Duration = Duration::from_micros(50);
 
 pub(super) struct Space {
     pub(super) uffd: AsyncFd<File>,
@@ -33,6 +39,12 @@ pub(super) struct Space {
     is_inherited: bool,
     /// Ranges of a `madvise` that may not have dropped its pages yet. Evicting one of these would revive its contents.
     pub(super) dropping: RangeSet,
+    /// Pages of `dropping` are needed, and a thread may still be in that call.
+    pub(super) unfinished_drop: Obstacle,
+    /// The kernel has refused a request in this step, because the mappings are changing.
+    pub(super) is_refused: bool,
+    /// It does so in each step.
+    refusals: Obstacle,
     pub(super) faults: Faults,
     pub(super) evictor: Option<Evictor>,
     /// Since when it has needed a twin, if it has none.
@@ -64,6 +76,9 @@ impl Space {
             changes: Changes::default(),
             is_inherited: false,
             dropping: RangeSet::default(),
+            unfinished_drop: Obstacle::default(),
+            is_refused: false,
+            refusals: Obstacle::default(),
             faults: Faults::default(),
             evictor: None,
             orphaned: Instant::now(),
@@ -106,9 +121,20 @@ impl Space {
         }
     }
 
-    /// Reads all events, and adds the address spaces of new children.
-    pub(super) fn read_events(&mut self, children: &mut Vec<Self>) -> io::Result<()> {
-        while let Some(event) = userfaultfd::next_event(self.uffd())? {
+    /// Ends a step. Returns whether the process must pause.
+    pub(super) fn needs_pause(&mut self) -> bool {
+        self.refusals.set(std::mem::take(&mut self.is_refused) || !self.changes.are_applied());
+        self.refusals.needs_pause() || self.unfinished_drop.needs_pause()
+    }
+
+    /// Reads events, and adds the address spaces of new children. Returns whether more may be waiting.
+    pub(super) fn read_events(&mut self, children: &mut Vec<Self>) -> io::Result<bool> {
+        let (mut count, mut has_changed) = (0, false);
+        while count < MAX_EVENTS
+            && let Some(event) = userfaultfd::next_event(self.uffd())?
+        {
+            count += 1;
+            has_changed |= !matches!(event, Event::Fault { .. });
             match event {
                 Event::Fault { address, thread } => self.faults.add(address - address % PAGE_BYTES, thread),
                 Event::Fork(uffd) => children.push(self.fork(uffd)?),
@@ -126,11 +152,15 @@ impl Space {
                 }
             }
         }
+        let (read, has_work) = (Instant::now(), self.faults.must_retry() || !self.is_current());
+        while has_changed && has_work && read.elapsed() < SETTLE_TIME && userfaultfd::is_registered(self.uffd(), HUGE_BYTES).is_none() {
+            std::thread::yield_now();
+        }
         self.changes.apply_if_complete(&mut self.far, &|page| userfaultfd::is_registered(self.uffd.as_fd(), page));
         if self.is_inherited && self.changes.are_applied() {
             self.is_inherited = self.forget_unmapped().is_none();
         }
-        Ok(())
+        Ok(count == MAX_EVENTS)
     }
 
     fn forget_mapping(&mut self, range: Range) {
@@ -142,12 +172,11 @@ impl Space {
 
     fn fork(&self, uffd: OwnedFd) -> io::Result<Self> {
         let (mut changes, mut far) = (self.changes.clone(), self.far.clone());
-        changes.apply_now(&mut far);
         if self.is_identified && !far.is_empty() {
             // The twin keeps the address space even if the parent exits at once.
             let mappings = vma::read_smaps(self.evictor.as_ref().map_or(self.pid, |evictor| evictor.twin.pid)).unwrap_or_default();
             for wiped in mappings.iter().filter(|vma| vma.flags.is_some_and(|flags| flags.wipe_on_fork)) {
-                far.take(wiped.range.start, wiped.range.end);
+                changes.note(Change::Emptied(wiped.range.start..wiped.range.end), &mut far);
             }
         }
         Ok(Self { far, changes, is_inherited: true, is_registered: true, hold: self.hold, ..Self::new(uffd, self.pid)? })
@@ -181,7 +210,10 @@ impl Space {
             }
             Ok(Placed::There | Placed::Nowhere) => userfaultfd::wake(self.uffd(), start, PAGE_BYTES).map(|()| PAGE_BYTES)?,
             Ok(Placed::Ended) => contents.len() as u64,
-            Ok(Placed::Changing) => return Ok(None),
+            Ok(Placed::Changing) => {
+                self.is_refused = true;
+                return Ok(None);
+            }
             Err(error) if error.kind() == io::ErrorKind::OutOfMemory => return Ok(None),
             Err(error) => return Err(error),
         };

@@ -1,6 +1,7 @@
 //! The pager's loop over all address spaces of its user.
 
 use std::collections::BTreeMap;
+use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::mpsc::Sender;
 use std::task::{Context, Poll};
@@ -105,7 +106,7 @@ impl Spaces {
     /// # Errors
     /// Faults cannot be served any more. No address space has been dropped.
     pub(super) fn step(&mut self) -> Result<Duration> {
-        self.read_events()?;
+        let has_events = self.read_events()?;
         std::mem::take(&mut self.new_twins).into_iter().for_each(|twin| self.attach(twin));
         if self.timers.review.is_due() {
             self.review();
@@ -115,13 +116,19 @@ impl Spaces {
         for (id, space) in self.all.iter_mut().filter(|_| is_measured && level <= Level::Near) {
             space.register_mappings().into_iter().for_each(|range| self.queue.add_new(*id, range));
         }
+        for (id, space) in self.all.iter_mut().filter(|(_, space)| space.unfinished_drop.is_present()) {
+            space.finish_dropping().into_iter().for_each(|range| self.queue.add_old(*id, range));
+        }
         self.serve(level)?;
         let relief = if level <= Level::Short { Some(self.evict()?) } else { None };
         self.roster.lock().is_stuck = relief == Some(Relief::Stuck);
+        self.roster.lock().obstructing =
+            self.all.values_mut().filter_map(|it| (it.needs_pause() && it.is_identified).then_some(it.pid)).collect();
         self.is_full &= relief.is_some();
         let must_retry = !self.new_twins.is_empty() || self.all.values().any(|space| space.faults.must_retry() || !space.is_current());
         Ok(match relief {
             Some(Relief::Progress) => Duration::ZERO,
+            _ if has_events => Duration::ZERO,
             _ if must_retry => RETRY_PAUSE,
             _ => self.meter.headroom.interval(),
         })
@@ -133,17 +140,17 @@ impl Spaces {
         self.last_id
     }
 
-    fn read_events(&mut self) -> Result<()> {
+    fn read_events(&mut self) -> Result<bool> {
         let mut children = Vec::new();
-        let result = self.all.values_mut().try_for_each(|space| space.read_events(&mut children));
+        let result = self.all.values_mut().try_fold(false, |any, space| space.read_events(&mut children).map(|more| any || more));
         for child in children {
             self.add(child);
         }
         Ok(result?)
     }
 
-    fn attach(&mut self, mut twin: Twin) {
-        match self.find_space(&mut twin).and_then(|id| Ok((id, Resident::of(twin.pid)?))) {
+    fn attach(&mut self, twin: Twin) {
+        match self.find_space(&twin).and_then(|id| Ok((id, Resident::of(twin.pid)?))) {
             Ok((id, resident)) => match id.and_then(|id| self.all.get_mut(&id)) {
                 Some(space) => {
                     (space.pid, space.is_identified) = (twin.process, true);
@@ -159,17 +166,28 @@ impl Spaces {
     }
 
     /// The address space of a new twin, which may be known from a fork or an earlier twin. `None`: events must be read first.
-    fn find_space(&mut self, twin: &mut Twin) -> Result<Option<SpaceId>> {
+    fn find_space(&mut self, twin: &Twin) -> Result<Option<SpaceId>> {
         let mut twins = self.all.values().filter_map(|space| space.evictor.as_ref());
         anyhow::ensure!(!twins.any(|other| mosix_sys::sys::is_same_memory(other.twin.pid, twin.pid)), "it shares its address space");
+        // A fork event does not name the child. But a userfaultfd sees any registration in its own address space.
+        let (fresh, staging) = (twin.create_userfaultfd()?, twin.staging());
+        let orphans = || self.all.iter().filter(|(_, space)| space.evictor.is_none());
+        let probe = || orphans().map(|(_, space)| userfaultfd::is_registered(space.uffd(), staging)).collect::<Vec<_>>();
+        let with = userfaultfd::trap_missing(fresh.as_fd(), staging, HUGE_BYTES).map(|()| probe())?;
+        let without = userfaultfd::unregister(fresh.as_fd(), staging, HUGE_BYTES).map(|()| probe())?;
         let mut is_new = true;
-        for (id, space) in self.all.iter().rev().filter(|(_, space)| space.evictor.is_none()) {
-            match twin.adopt_userfaultfd(space.uffd())? {
-                Some(true) => return Ok(Some(*id)),
-                answer => is_new &= answer.is_some(),
+        for ((id, space), answers) in orphans().zip(with.into_iter().zip(without)) {
+            match answers {
+                (Some(false), _) | (_, Some(true)) => {}
+                (Some(true), Some(false))
+                    if userfaultfd::is_registered(space.uffd(), staging).is_some() && !userfaultfd::has_ended(space.uffd()) =>
+                {
+                    return twin.adopt_userfaultfd(space.uffd()).map(|()| Some(*id));
+                }
+                _ => is_new = false,
             }
         }
-        is_new.then(|| Ok(self.add(Space::new(twin.create_userfaultfd()?, twin.process)?))).transpose()
+        is_new.then(|| Ok(self.add(Space::new(fresh, twin.process)?))).transpose()
     }
 
     /// Lets go of the processes that have ended, are held, or need no pager at present.
@@ -237,7 +255,9 @@ impl Spaces {
             Room::Soon => return Ok(Relief::Waiting),
             Room::None => return Ok(Relief::Stuck),
         }
-        let Some((id, start)) = self.queue.pop().or_else(|| self.survey().then(|| self.queue.pop())?) else { return Ok(Relief::Stuck) };
+        let Some((id, start)) = self.queue.pop().or_else(|| self.survey().then(|| self.queue.pop())?) else {
+            return Ok(if self.all.values().any(|space| space.unfinished_drop.is_present()) { Relief::Waiting } else { Relief::Stuck });
+        };
         let evicted = self.all.get_mut(&id).map_or(Ok(Evicted::Nothing), |space| space.evict(start, &self.store))?;
         if evicted != Evicted::Nothing {
             self.meter.note_change(HUGE_BYTES);

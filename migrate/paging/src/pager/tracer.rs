@@ -54,16 +54,14 @@ impl Tracer {
     }
 
     fn brake(&mut self, level: Level) {
-        let (is_stuck, attached) = {
-            let roster = self.roster.lock();
-            (roster.is_stuck, roster.attached.clone())
-        };
-        if is_stuck || level > Level::Low {
-            self.pauses.clear();
-        } else if level == Level::Exhausted {
-            for pid in attached {
-                self.pauses.entry(pid).or_insert_with(|| Pause::begin(pid));
-            }
+        let roster = self.roster.lock();
+        let is_braked = |pid| !roster.is_stuck && (level == Level::Exhausted || level == Level::Low && self.pauses.contains_key(pid));
+        let wanted: BTreeSet<i32> =
+            roster.attached.iter().filter(|pid| is_braked(*pid) || roster.obstructing.contains(pid)).copied().collect();
+        drop(roster);
+        self.pauses.retain(|pid, _| wanted.contains(pid));
+        for pid in wanted {
+            self.pauses.entry(pid).or_insert_with(|| Pause::begin(pid));
         }
     }
 

@@ -20,11 +20,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use self::place::Place;
-pub(crate) use self::table::Slot;
 use self::table::{Hash, Table, hash, index_of, slab_of};
+pub(crate) use self::table::{LOST_SLOTS, Slot};
 pub(crate) use self::upkeep::Lenders;
 use crate::PAGE;
 use crate::wire::{Lane, MAX_PAGES, Request, SLAB_BYTES};
@@ -33,6 +33,8 @@ use crate::wire::{Lane, MAX_PAGES, Request, SLAB_BYTES};
 const MAX_UNWRITTEN: usize = 2 * MAX_PAGES;
 /// A read that takes longer is also sent to the other copy.
 const PATIENCE: Duration = Duration::from_millis(100);
+/// Pause before a write is repeated that the last copy has failed.
+const REWRITE_PAUSE: Duration = Duration::from_secs(1);
 /// One read in this many goes to the slower copy, whose speed may have changed.
 const TRIAL_READS: u64 = 64;
 
@@ -80,7 +82,7 @@ impl Store {
         }
         match free >= MAX_PAGES {
             true if self.unwritten.borrow().len() <= MAX_UNWRITTEN => Room::Now,
-            false if self.is_full.get() => Room::None,
+            false if self.is_full.get() && !self.table.borrow().has_frozen_slab() => Room::None,
             _ => Room::Soon,
         }
     }
@@ -116,25 +118,32 @@ impl Store {
         self.copies.borrow().get(&slab).cloned().unwrap_or_default()
     }
 
-    /// Writes to each copy of one slab. A copy that fails is dropped, and so is a silent one if another has the pages.
+    /// Writes to each copy of one slab. A copy that fails is dropped unless it is the last, and so is a silent one if another has the pages.
     fn write(self: Rc<Self>, slots: Vec<Slot>, contents: &Arc<Vec<u8>>) -> impl Future<Output = ()> + use<> {
         let slab = slab_of(slots[0]);
         let (mut awaited, (tell, mut told)) = (self.copies_of(slab), mpsc::unbounded_channel());
-        for place in awaited.clone() {
-            let (tell, written) = (tell.clone(), place.call(Lane::Write, write_request(&slots), contents.clone()));
+        let (targets, contents) = (slots.clone(), contents.clone());
+        let begin = move |place: Rc<Place>| {
+            let (tell, written) = (tell.clone(), place.call(Lane::Write, write_request(&targets), contents.clone()));
             spawn_local(async move { drop(tell.send((written.await.is_some(), place))) });
-        }
+        };
+        awaited.iter().cloned().for_each(&begin);
         async move {
             while !awaited.is_empty() {
                 let is_complete = |place: &Rc<Place>| !contains(&awaited, place) && !place.has_ended();
                 if awaited.iter().all(|place| place.is_silent()) && self.copies_of(slab).iter().any(is_complete) {
                     awaited.drain(..).for_each(|place| self.drop_copy(slab, &place));
                 } else if let Ok(Some((is_written, place))) = timeout(PATIENCE, told.recv()).await {
-                    awaited.retain(|other| !Rc::ptr_eq(other, &place));
                     if !is_written {
                         place.note_refusal();
+                        if self.is_last_copy(slab, &place) {
+                            sleep(REWRITE_PAUSE).await;
+                            begin(place);
+                            continue;
+                        }
                         self.drop_copy(slab, &place);
                     }
+                    awaited.retain(|other| !Rc::ptr_eq(other, &place));
                 }
             }
             slots.iter().for_each(|slot| drop(self.unwritten.borrow_mut().remove(slot)));
@@ -199,7 +208,7 @@ impl Store {
                 Ok(Some((_, place))) => {
                     failures += 1;
                     // The last copy may still have other pages.
-                    if self.copies_of(slab).len() > 1 {
+                    if !self.is_last_copy(slab, &place) {
                         self.drop_copy(slab, &place);
                     }
                 }
@@ -213,6 +222,10 @@ impl Store {
         let is_trial = self.reads.get().is_multiple_of(TRIAL_READS);
         let time = |place: &Place| if is_trial { Duration::MAX - place.read_time(lane) } else { place.read_time(lane) };
         self.copies_of(slab).into_iter().filter(|place| !contains(asked, place)).min_by_key(|place| (place.is_silent(), time(place)))
+    }
+
+    fn is_last_copy(&self, slab: u64, place: &Rc<Place>) -> bool {
+        self.copies_of(slab).iter().filter(|other| !other.has_ended()).map(Rc::as_ptr).eq([Rc::as_ptr(place)])
     }
 
     /// A slab ends with its last copy.

@@ -4,8 +4,12 @@
 //! counts references: [`Table::sweep`] frees the slots that no process needs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroU128;
-use std::ops::Range;
+use std::ops::{Range, RangeFrom};
+use std::sync::LazyLock;
+
+use xxhash_rust::xxh3::xxh3_128_with_secret;
 
 use crate::wire::SLAB_PAGES;
 
@@ -13,8 +17,13 @@ use crate::wire::SLAB_PAGES;
 pub(crate) type Slot = u64;
 pub(super) type Hash = NonZeroU128;
 
+/// Slots that no slab has.
+pub(crate) const LOST_SLOTS: RangeFrom<Slot> = 1 << 50..;
+
+/// With the default secret, a program's input could be crafted to contain colliding pages.
 pub(super) fn hash(page: &[u8]) -> Hash {
-    Hash::new(mosix_pages::wire::page_hash(page)).unwrap_or(Hash::MIN)
+    static SECRET: LazyLock<[u8; 192]> = LazyLock::new(|| std::array::from_fn(|index| RandomState::new().hash_one(index) as u8));
+    Hash::new(xxh3_128_with_secret(page, &*SECRET)).unwrap_or(Hash::MIN)
 }
 
 pub(super) fn slab_of(slot: Slot) -> u64 {
@@ -80,6 +89,10 @@ impl Table {
         self.frozen = Some(slab);
         self.free.extract_if(slots_of(slab), |_| true).for_each(drop);
         slots_of(slab).filter(|slot| self.hash_at(*slot).is_some()).collect()
+    }
+
+    pub(super) fn has_frozen_slab(&self) -> bool {
+        self.frozen.is_some()
     }
 
     pub(super) fn thaw(&mut self) {

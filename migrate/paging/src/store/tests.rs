@@ -113,3 +113,19 @@ fn a_damaged_copy_is_never_returned() {
         }
     });
 }
+
+#[test]
+fn pages_that_no_copy_accepts_are_kept_until_another_place_has_them() {
+    run(async |store| {
+        let broken = [Lender::join(&store), Lender::join(&store)];
+        until(|| store.room() == Room::Now).await;
+        for lender in &broken {
+            *lender.loans.borrow_mut() = Loans::default();
+        }
+        let slots = store.insert(&contents().chunks(PAGE).collect::<Vec<_>>()).unwrap();
+        until(|| store.copies_of(slab_of(slots[0])).len() < 2).await;
+        let _other = Lender::join(&store);
+        until(|| store.unwritten.borrow().is_empty()).await;
+        assert!(store.read(Lane::Fault, &slots).await == Some(contents()));
+    });
+}

@@ -4,12 +4,32 @@
 //! the message, and exits. The second child is the twin: it reads a system call from descriptor 0, makes it, and writes the message back with
 //! the result in its first word. At the end of its input it kills the process whose pidfd is [`PROCESS_FD`], if it has one.
 
+use std::mem::offset_of;
+
+use libc::seccomp_data;
+
 const BYTES: usize = 288;
 /// Number of the call, six arguments, and the structures that these point to.
 pub(super) const MESSAGE_WORDS: usize = 24;
 /// The pager's end of the socket pair.
 pub(super) const PAGER_FD: i32 = 1;
 pub(super) const PROCESS_FD: u64 = 9;
+
+/// A seccomp filter that allows only the calls of a twin at work. Each word is a `sock_filter`.
+pub(super) fn filter() -> Vec<u64> {
+    use libc::{SYS_close, SYS_dup2, SYS_exit, SYS_ioctl, SYS_madvise, SYS_pidfd_send_signal, SYS_read, SYS_recvmsg, SYS_write};
+    const ALLOWED: [i64; 9] =
+        [SYS_read, SYS_write, SYS_ioctl, SYS_madvise, SYS_recvmsg, SYS_dup2, SYS_close, SYS_pidfd_send_signal, SYS_exit];
+    const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
+    let word = |code: u32, value: u32| u64::from(code) | u64::from(value) << 32;
+    let load = |offset: usize| word(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset as u32);
+    let skip = |value, equal: usize, unequal: usize| word(libc::BPF_JMP | libc::BPF_JEQ, value) | (equal << 16 | unequal << 24) as u64;
+    let mut filter =
+        vec![load(offset_of!(seccomp_data, arch)), skip(AUDIT_ARCH_X86_64, 0, 1 + ALLOWED.len()), load(offset_of!(seccomp_data, nr))];
+    filter.extend(ALLOWED.iter().enumerate().map(|(index, number)| skip(*number as u32, ALLOWED.len() - index, 0)));
+    filter.extend([libc::SECCOMP_RET_ERRNO | libc::EPERM as u32, libc::SECCOMP_RET_ALLOW].map(|action| word(libc::BPF_RET, action)));
+    filter
+}
 
 // SAFETY: the assembler defines the symbol below as read-only data, and `.org` pads it to this size.
 unsafe extern "C" {

@@ -25,6 +25,9 @@ use self::code::{CODE, MESSAGE_WORDS, PAGER_FD, PROCESS_FD};
 const AREA_BYTES: u64 = 2 * PAGE_BYTES + 2 * HUGE_BYTES;
 /// Index of the first word of a message behind the arguments.
 const PAYLOAD: usize = 7;
+/// The twin's descriptors of the userfaultfd, and of the process until [`Twin::arm`].
+const UFFD: u64 = 7;
+const UNARMED_FD: u64 = 8;
 const STOP_LIMIT: Duration = Duration::from_secs(1);
 /// A twin that takes longer has been stopped or frozen.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
@@ -41,8 +44,6 @@ pub(crate) struct Twin {
     pub(crate) memory: File,
     /// The memory that the twin has added.
     pub(crate) area: Range,
-    /// The number of the userfaultfd in the twin.
-    uffd: u64,
 }
 
 impl Twin {
@@ -59,7 +60,19 @@ impl Twin {
         twin.call(libc::SYS_close, &[PAGER_FD as u64])??;
         // Its working directory would keep a file system busy.
         twin.call_with(libc::SYS_chdir, &[twin.payload(0)], &mut [b'/'.into()])??;
+        twin.keep_as(twin.call(libc::SYS_pidfd_open, &[process as u64])??, UNARMED_FD)?;
+        twin.confine().context("cannot confine its twin")?;
         Ok(twin)
+    }
+
+    /// The process controls the twin's code, and must not regain privileges through it that it drops later.
+    fn confine(&self) -> Result<()> {
+        const CAPABILITY_VERSION_3: u64 = 0x2008_0522;
+        self.call_with(libc::SYS_capset, &[self.payload(0), self.payload(1)], &mut [CAPABILITY_VERSION_3, 0, 0, 0])??;
+        self.call(libc::SYS_prctl, &[libc::PR_SET_NO_NEW_PRIVS as u64, 1])??;
+        let filter = code::filter();
+        let mut program = [vec![filter.len() as u64, self.payload(2)], filter].concat();
+        Ok(self.call_with(libc::SYS_seccomp, &[libc::SECCOMP_SET_MODE_FILTER.into(), 0, self.payload(0)], &mut program)?.map(drop)?)
     }
 
     fn start(stopped: &mut Stopped, process: i32, start: u64) -> Result<Self> {
@@ -81,7 +94,7 @@ impl Twin {
         socket.set_read_timeout(Some(CALL_LIMIT))?;
         socket.set_write_timeout(Some(CALL_LIMIT))?;
         let memory = File::open(format!("/proc/{process}/mem"))?;
-        Ok(Self { process, pid, pidfd, socket, memory, area: Range::new(start, start + AREA_BYTES), uffd: u64::MAX })
+        Ok(Self { process, pid, pidfd, socket, memory, area: Range::new(start, start + AREA_BYTES) })
     }
 
     /// Kills the twin, and stops the process to unmap its memory. Returns false if the process has ended, or runs another program.
@@ -114,31 +127,29 @@ impl Twin {
     }
 
     /// Creates the userfaultfd of the address space.
-    pub(crate) fn create_userfaultfd(&mut self) -> Result<OwnedFd> {
+    pub(crate) fn create_userfaultfd(&self) -> Result<OwnedFd> {
         let device = self.pass(userfaultfd::open_device()?.as_fd())?;
-        self.uffd = self.call(libc::SYS_ioctl, &[device, userfaultfd::NEW, (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64])??;
+        self.keep_as(self.call(libc::SYS_ioctl, &[device, userfaultfd::NEW, libc::O_NONBLOCK as u64])??, UFFD)?;
         self.call(libc::SYS_close, &[device])??;
-        let uffd = pidfd_getfd(&self.pidfd, self.uffd as i32, PidfdGetfdFlags::empty())?;
+        let uffd = pidfd_getfd(&self.pidfd, UFFD as i32, PidfdGetfdFlags::empty())?;
         ensure!(is_userfaultfd(uffd.as_fd()), "its twin has no userfaultfd");
         userfaultfd::follow_all(uffd.as_fd())?;
         Ok(uffd)
     }
 
-    /// Keeps an existing userfaultfd if it belongs to this address space, which a `fork` event does not tell. `None`: it has unread events.
-    pub(crate) fn adopt_userfaultfd(&mut self, uffd: BorrowedFd<'_>) -> Result<Option<bool>> {
-        // The kernel never chooses these addresses, and refuses another address space before it looks for their mappings.
-        const UNUSED: Range = Range::new(0x10_0000, 0x10_1000);
-        self.uffd = self.pass(uffd)?;
-        match self.move_pages(UNUSED, UNUSED.end)? {
-            Err(Errno::ENOENT) => Ok(Some(true)),
-            other => self.call(libc::SYS_close, &[self.uffd])?.map(|_| (other != Err(Errno::EAGAIN)).then_some(false)).map_err(Into::into),
-        }
+    /// Replaces its userfaultfd with an older one of this address space.
+    pub(crate) fn adopt_userfaultfd(&self, uffd: BorrowedFd<'_>) -> Result<()> {
+        self.pass(uffd).and_then(|number| self.keep_as(number, UFFD))
+    }
+
+    fn keep_as(&self, fd: u64, number: u64) -> Result<()> {
+        self.call(libc::SYS_dup2, &[fd, number])??;
+        Ok(self.call(libc::SYS_close, &[fd])?.map(drop)?)
     }
 
     /// From now on the twin kills the process if the pager dies. Until then its copy of the userfaultfd keeps the kernel from supplying zeros.
     pub(crate) fn arm(&self) -> Result<()> {
-        let pidfd = self.call(libc::SYS_pidfd_open, &[self.process as u64])??;
-        Ok(self.call(libc::SYS_dup2, &[pidfd, PROCESS_FD])?.map(drop)?)
+        self.keep_as(UNARMED_FD, PROCESS_FD)
     }
 
     /// Moves pages of one mapping. Returns the number of bytes that are done.
@@ -146,7 +157,7 @@ impl Twin {
         // `UFFDIO_MOVE_MODE_ALLOW_SRC_HOLES`.
         const MODE: u64 = 1 << 1;
         let mut request = [to, from.start, from.bytes(), MODE, 0];
-        let result = self.call_with(libc::SYS_ioctl, &[self.uffd, userfaultfd::MOVE, self.payload(0)], &mut request)?;
+        let result = self.call_with(libc::SYS_ioctl, &[UFFD, userfaultfd::MOVE, self.payload(0)], &mut request)?;
         Ok(if (1..=from.bytes()).contains(&request[4]) { Ok(request[4]) } else { result.map(|_| from.bytes()) })
     }
 
