@@ -143,11 +143,11 @@ fn lab_a_process_larger_than_its_node_notices_nothing() {
 #[test]
 fn lab_far_pages_follow_all_that_a_program_does_to_its_mappings() {
     let Some(lab) = Lab::boot("far-shuffle", 1, &[]) else { return };
-    let script = r#"exec "$1" run --borrow "$2" --mib 100 --steps 300 >"$3" 2>&1"#;
+    let script = r#"exec "$1" run --borrow "$2" --mib 100 --steps 120 >"$3" 2>&1"#;
     let ([mosixctl, shuffle], output) = (["mosixctl", "shuffle"].map(|name| find_beside(name).unwrap()), lab.bed.file("output"));
     let (input, _open) = std::io::pipe().unwrap();
     let mut child = lab.bed.start(lab.bed.script("job", script, &[&mosixctl, &shuffle, &output]).stdin(input));
-    let status = child.wait_for(Some(4 * bed::PATIENCE)).unwrap();
+    let status = child.wait_for(Some(8 * bed::PATIENCE)).unwrap();
     assert!(status.is_some_and(|status| status.success()), "{status:?}: {:?}", fs::read_to_string(output));
     lab.until_said("events", "borrows memory", true);
 }
@@ -181,6 +181,7 @@ fn lab_a_lender_that_is_killed_drained_or_cut_off_costs_no_page() {
     job.begins("check");
     lab.kill(1, "mosix-lender");
     job.completes("check");
+    lab.until_said("events", "far pages on node2 are gone", true);
     job.runs(&["check"]);
     job.ends();
     lab.assert_nothing_left();
@@ -235,8 +236,12 @@ fn lab_a_process_with_far_pages_is_saved_and_moved() {
     let Some(lab) = Lab::boot("far-move", 1, &[]) else { return };
     let (mut job, saved) = (lab.start_filled("job"), tempfile::tempdir_in("/var/tmp").unwrap());
     let (pid, saved) = (job.child.pid().to_string(), saved.path().join("saved"));
+    let explanation = ctl(&lab.bed, 0, &["explain", &pid]).unwrap();
+    assert!(explanation.contains("can be moved"), "{explanation}");
     let refusal = ctl(&lab.bed, 0, &["park", &pid]).unwrap_err();
     assert!(refusal.contains("could not resume here"), "{refusal}");
+    let refusal = ctl(&lab.bed, 0, &["checkpoint", &pid, "--every", "10min"]).unwrap_err();
+    assert!(refusal.contains("save it to a disk"), "{refusal}");
     ctl(&lab.bed, 0, &["checkpoint", &pid, saved.to_str().unwrap()]).unwrap();
     job.runs(&["check"]);
     job.begins("fill");

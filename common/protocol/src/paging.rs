@@ -116,6 +116,8 @@ pub struct Report {
     pub is_full: bool,
     /// Processes that have needed a lost page since the last report.
     pub lost: Vec<i32>,
+    /// Lenders that have lost pages since the last report.
+    pub failed_lenders: Vec<String>,
 }
 
 /// A process with far pages.

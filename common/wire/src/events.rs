@@ -194,10 +194,23 @@ impl Event {
         match &self.what {
             What::Load { .. } | What::Unknown => true,
             What::MoveBegan(of) | What::Moved { of, .. } | What::Arrived(of) => of.why == PLACED,
-            What::Decision { rule, .. } => {
-                !["admit", "burst", "checkpoint", "gain", "job", "lost", "memory", "owner", "recall", "recall_failed", "restored", "stub"]
-                    .contains(&rule.as_str())
-            }
+            What::Decision { rule, .. } => ![
+                "admit",
+                "burst",
+                "checkpoint",
+                "gain",
+                "job",
+                "lender",
+                "lost",
+                "memory",
+                "owner",
+                "pager",
+                "recall",
+                "recall_failed",
+                "restored",
+                "stub",
+            ]
+            .contains(&rule.as_str()),
             _ => false,
         }
     }

@@ -150,12 +150,14 @@ impl Drain<'_> {
             let awaited = if self.options.wait { &self.report.at_risk[..] } else { &[] };
             let left = (guests.len(), awaited.len());
             // The row of lent memory shows how much is left.
-            let rows: Vec<String> = guests.iter().filter(|guest| guest.pid.is_none()).map(title).collect();
+            let rows: Vec<String> = guests.iter().filter(|guest| is_lent_memory(guest)).map(title).collect();
             if rows != lent {
                 (lent, since) = (rows, Instant::now());
             }
             if left != (0, 0) && std::mem::replace(&mut waiting, left) != left {
-                self.output.progress(&format!("waiting for {} to leave, and {} to end", number(&guests, "guest"), number(awaited, "job")));
+                let processes: Vec<JobRow> = guests.iter().filter(|guest| !is_lent_memory(guest)).cloned().collect();
+                let leaving = [vec![number(&processes, "guest")], lent.clone()].concat().join(" and ");
+                self.output.progress(&format!("waiting for {leaving} to leave, and {} to end", number(awaited, "job")));
                 since = Instant::now();
             }
             if left == (0, 0) || !self.options.wait && since.elapsed() > GUEST_PATIENCE {
@@ -226,8 +228,12 @@ fn number(rows: &[JobRow], noun: &str) -> String {
     count(rows.len() as u64, noun, &format!("{noun}s"))
 }
 
+fn is_lent_memory(row: &JobRow) -> bool {
+    row.job.is_none() && row.pid.is_none() && !row.command.is_empty()
+}
+
 fn title(job: &JobRow) -> String {
-    if job.job.is_none() && job.pid.is_none() && !job.command.is_empty() {
+    if is_lent_memory(job) {
         return clean(&job.command);
     }
     let name = job.job.as_ref().map_or_else(|| format!("process {}", job.pid.unwrap_or(0)), |name| format!("job {name}"));

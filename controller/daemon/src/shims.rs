@@ -18,6 +18,7 @@ use mosix_scheduler::migrator::{GuestFigures, Migration};
 use mosix_scheduler::{Departure, Migrator, Node, Reservation, process};
 use mosix_wire::checkpoint::Checkpoint;
 use mosix_wire::control::{Check, Moved};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use self::table::Table;
@@ -237,7 +238,10 @@ impl Shims {
     /// # Errors
     /// It was not saved, and runs on.
     pub(crate) async fn checkpoint(&self, pid: i32, dir: PathBuf, request: Request) -> Result<Checkpoint, MoveError> {
-        let _hold = Hold::default().and(&self.node.config, pid).await;
+        let hold = Hold::default().and(&self.node.config, pid).await;
+        if hold.far_bytes > 0 && dir.ancestors().find_map(|dir| statfs(dir).ok()).is_some_and(|it| it.filesystem_type() == TMPFS_MAGIC) {
+            return Err(MoveError::failed(format!("it borrows memory, and {} is in memory too: save it to a disk", dir.display())));
+        }
         let Some(shim) = self.carrier(pid).await.filter(|shim| self.takes_new(shim)) else {
             return Err(MoveError::failed("an older mosix-shim has this process, or a new one is just being started"));
         };

@@ -161,6 +161,9 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     let inspection = tokio::task::spawn_blocking(move || -> Result<_> {
         let mut group = facts::collect_group(pid).with_context(|| format!("cannot inspect process {pid}"))?;
         leave_out_stubs(&mut group, &stubs);
+        // The pager removes the twin of a borrowing process before a move.
+        let is_twin = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|comm| comm.trim_end() == "mosix-twin");
+        group.members_mut().for_each(|member| member.shared_with.retain(|other| !is_twin(other.pid)));
         group.ask();
         Ok((group, facts::Own::collect(&[]).context("cannot inspect the daemon's own process")?))
     });

@@ -25,7 +25,7 @@ impl Node {
     /// For a new connection, with the present list of members.
     pub(crate) fn tls(&self) -> Tls {
         match cluster::members(&self.config.cluster_dir) {
-            Ok(members) => drop(self.identity.roster().replace(members)),
+            Ok(members) => self.identity.roster().replace(members),
             Err(error) => tracing::warn!("the member list is unchanged: {error}"),
         }
         self.tls.clone()

@@ -23,6 +23,8 @@ pub(crate) use self::client::Hold;
 
 /// Interval at which `memory.borrow = "all"` looks for processes without room.
 const SHORTAGE_INTERVAL: Duration = Duration::from_millis(200);
+/// A process that borrows less, such as the shell of a large job, causes no event.
+const NOTABLE_BYTES: u64 = 4 << 20;
 
 pub(crate) struct MemoryServer {
     scheduler: Rc<Scheduler>,
@@ -102,10 +104,15 @@ impl MemoryServer {
         let order =
             if role == Role::Lender { Order::Lend { limit_bytes: self.limit_bytes() } } else { Order::Lenders(self.scheduler.lenders()) };
         if let Answer::Report(report) = client.ask(&order).await? {
+            if !report.failed_lenders.is_empty() {
+                let text = format!("the far pages on {} are gone; their other copies are used", report.failed_lenders.join(" and "));
+                self.scheduler.remember("lender", None, text);
+            }
             for pid in &report.lost {
                 self.note("lost", *pid, "both copies of its borrowed memory were lost, so it got SIGBUS".into());
             }
-            for process in report.processes.iter().filter(|process| self.of_process(process.pid).is_none()) {
+            let is_new = |pid| self.of_process(pid).is_none_or(|before| before.borrowed_bytes < NOTABLE_BYTES);
+            for process in report.processes.iter().filter(|process| process.far_bytes >= NOTABLE_BYTES && is_new(process.pid)) {
                 self.note("memory", process.pid, "it does not fit into this node, and borrows memory".into());
             }
             self.reports.borrow_mut().insert(role, report);
@@ -129,11 +136,11 @@ impl MemoryServer {
 
     fn note_crash(&self, role: Role) {
         let report = self.reports.borrow_mut().remove(&role).unwrap_or_default();
-        let text = match role {
-            Role::Lender => "mosix-lender was killed; the borrowers use the other copies of their pages".into(),
-            Role::Pager(uid) => format!("mosix-pager of user {uid} was killed; that user's jobs cannot borrow memory any more"),
+        let (rule, text) = match role {
+            Role::Lender => ("lender", "mosix-lender was killed; the borrowers use the other copies of their pages".into()),
+            Role::Pager(uid) => ("pager", format!("mosix-pager of user {uid} was killed; that user's jobs cannot borrow memory any more")),
         };
-        self.scheduler.remember("memory", None, text);
+        self.scheduler.remember(rule, None, text);
         report.processes.iter().for_each(|process| self.note("lost", process.pid, "its borrowed memory was lost with mosix-pager".into()));
     }
 

@@ -19,6 +19,8 @@ use crate::wire::Lane;
 const FETCH_BYTES: u64 = 256 << 10;
 /// Nothing is read ahead while an address space has so many requests.
 const MAX_FETCHES: usize = 16;
+/// Nor while all address spaces together wait for so many pages, whose buffers need the memory that is short.
+const MAX_FETCHED_PAGES: usize = 1024;
 /// Maximum of new memory for one fault.
 const ZERO_BYTES: u64 = 1 << 20;
 
@@ -112,7 +114,7 @@ impl Space {
     /// Begins to bring more far pages back.
     pub(super) fn refill(&mut self, store: &Rc<Store>) {
         let mut next = 0;
-        while self.may_fetch_ahead()
+        while self.may_fetch_ahead(store)
             && let Some(piece) = self.far.first_within(next, ADDRESS_END)
         {
             next = piece.start + FETCH_BYTES;
@@ -120,8 +122,8 @@ impl Space {
         }
     }
 
-    fn may_fetch_ahead(&self) -> bool {
-        self.faults.fetches.len() < MAX_FETCHES && !self.faults.has_failed
+    fn may_fetch_ahead(&self, store: &Store) -> bool {
+        self.faults.fetches.len() < MAX_FETCHES && store.pages_being_read() < MAX_FETCHED_PAGES && !self.faults.has_failed
     }
 
     fn fetch_ahead(&mut self, store: &Rc<Store>, reach: Range, is_downwards: bool) {
@@ -130,7 +132,7 @@ impl Space {
             parts.reverse();
         }
         for part in parts {
-            if self.may_fetch_ahead() {
+            if self.may_fetch_ahead(store) {
                 self.fetch(store, Lane::ReadAhead, part);
             }
         }

@@ -12,10 +12,11 @@ use mosix_sys::{procfs, sys, userfaultfd};
 
 use crate::twin::Twin;
 
-/// Minimum size of a mapping. A registered one does not merge with a new neighbour, so beyond [`MANY_MAPPINGS`] only large ones are taken.
-const MIN_BYTES: u64 = 512 << 10;
+/// Minimum size of a mapping; the heap of Node.js consists of 256 KiB pieces. A registered one does not merge with a new neighbour, so beyond
+/// [`MANY_MAPPINGS`] only large ones are taken.
+const MIN_BYTES: u64 = 128 << 10;
 const MIN_LARGE_BYTES: u64 = 16 << 20;
-const MANY_MAPPINGS: usize = 8192;
+const MANY_MAPPINGS: usize = 32768;
 /// The end of each mapping stays: a new thread has its descriptor there. See [`needed_at_exit`].
 const SPARED_BYTES: u64 = 2 * PAGE_BYTES;
 /// The mappings are read at this interval even if their total size is unchanged.

@@ -61,6 +61,7 @@ type SpaceId = u64;
 pub fn run(config: Config, identity: Identity, uid: u32) -> Result<()> {
     let _ = rustix::thread::set_name(c"mosix-pager");
     let _ = rustix::process::setpriority_process(None, NICE);
+    mosix_sys::allocator::keep_memory_small();
     mosix_sys::allocator::map_large_blocks();
     // Unwinding would close the userfaultfds, which the guard needs.
     std::panic::set_hook(Box::new(|panic| fail(panic)));

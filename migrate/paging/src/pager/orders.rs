@@ -115,6 +115,7 @@ impl Pager {
         Report {
             processes: spaces.all.values_mut().map(borrower).filter(|process| process.far_bytes > 0).collect(),
             single_bytes: spaces.store.single_bytes(),
+            failed_lenders: spaces.store.failed_lenders.take().into_iter().collect(),
             is_full: spaces.is_full,
             lost: std::mem::take(&mut spaces.lost),
             ..Report::default()

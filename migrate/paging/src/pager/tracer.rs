@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use mosix_eligibility::facts::descendants;
@@ -21,19 +22,31 @@ const MAX_TWINS: usize = 256;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a search for new processes, as a multiple of the time that it took.
 const REST: u32 = 20;
+/// The same while new ones are found.
+const SHORT_REST: u32 = 3;
 
 pub(super) struct Tracer {
     uid: u32,
     roster: Roster,
     created: UnboundedSender<Twin>,
     pauses: BTreeMap<i32, Pause>,
+    /// The threads that create twins. In turn, that would leave the processes of a burst time to fill the node.
+    creating: BTreeMap<i32, JoinHandle<()>>,
     tried: BTreeMap<i32, Instant>,
     search_due: Instant,
 }
 
 impl Tracer {
     pub(super) fn new(uid: u32, roster: Roster, created: UnboundedSender<Twin>) -> Self {
-        Self { uid, roster, created, pauses: BTreeMap::new(), tried: BTreeMap::new(), search_due: Instant::now() }
+        Self {
+            uid,
+            roster,
+            created,
+            pauses: BTreeMap::new(),
+            creating: BTreeMap::new(),
+            tried: BTreeMap::new(),
+            search_due: Instant::now(),
+        }
     }
 
     /// Removes the twins that are `retired`, and runs until that channel closes.
@@ -60,7 +73,8 @@ impl Tracer {
             roster.attached.iter().filter(|pid| is_braked(*pid) || roster.obstructing.contains(pid)).copied().collect();
         drop(roster);
         self.pauses.retain(|pid, _| wanted.contains(pid));
-        for pid in wanted {
+        self.creating.retain(|_, thread| !thread.is_finished());
+        for pid in wanted.into_iter().filter(|pid| !self.creating.contains_key(pid)) {
             self.pauses.entry(pid).or_insert_with(|| Pause::begin(pid));
         }
     }
@@ -81,8 +95,10 @@ impl Tracer {
                 all.extend(descendants(root).unwrap_or_default());
             }
         }
-        let found = all.difference(&attached).copied().filter(|pid| !self.tried.contains_key(pid) && roster::needs_twin(*pid)).collect();
-        self.search_due = Instant::now() + (begun.elapsed() * REST).min(RETRY_PAUSE / 20);
+        let found: Vec<i32> =
+            all.difference(&attached).copied().filter(|pid| !self.tried.contains_key(pid) && roster::needs_twin(*pid)).collect();
+        let rest = if found.is_empty() && self.creating.is_empty() { REST } else { SHORT_REST };
+        self.search_due = Instant::now() + (begun.elapsed() * rest).min(RETRY_PAUSE / 20);
         found
     }
 
@@ -95,13 +111,17 @@ impl Tracer {
             roster.attached.insert(pid);
         }
         self.tried.insert(pid, Instant::now());
-        let uid = self.uid;
-        match roster::check(pid, uid).and_then(|()| Twin::create(pid, || roster::check(pid, uid).is_ok())) {
-            Ok(twin) => drop(self.created.send(twin)),
+        let (uid, roster, created) = (self.uid, self.roster.clone(), self.created.clone());
+        let create = move || match roster::check(pid, uid).and_then(|()| Twin::create(pid, || roster::check(pid, uid).is_ok())) {
+            Ok(twin) => drop(created.send(twin)),
             Err(error) => {
                 tracing::debug!(pid, "the process cannot borrow memory: {error:#}");
-                self.roster.lock().attached.remove(&pid);
+                roster.lock().attached.remove(&pid);
             }
+        };
+        match Builder::new().name("twin".into()).spawn(create) {
+            Ok(thread) => drop(self.creating.insert(pid, thread)),
+            Err(_) => drop(self.roster.lock().attached.remove(&pid)),
         }
     }
 

@@ -12,7 +12,7 @@ mod tests;
 mod upkeep;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,20 +47,26 @@ pub(crate) enum Room {
     None,
 }
 
+/// The contents of a write in progress, and the index of a page in them.
+type Unwritten = (Arc<Vec<u8>>, usize);
+
 #[derive(Default)]
 pub(crate) struct Store {
     table: RefCell<Table>,
     places: RefCell<Vec<Rc<Place>>>,
     /// The places that have all pages of each slab, except those that are unwritten.
     copies: RefCell<BTreeMap<u64, Vec<Rc<Place>>>>,
-    /// The contents of a write in progress, and the index of the page in them.
-    unwritten: RefCell<BTreeMap<Slot, (Arc<Vec<u8>>, usize)>>,
+    unwritten: RefCell<BTreeMap<Slot, Unwritten>>,
     /// Counts the reads of each slot that are in progress.
     reading: RefCell<BTreeMap<Slot, u32>>,
+    /// The sum of these counts.
+    reading_pages: Cell<usize>,
     reads: Cell<u64>,
     /// The last attempt to add a slab has failed.
     is_full: Cell<bool>,
     needs_slab: Notify,
+    /// The lenders that have ended with pages, until they are reported.
+    pub(crate) failed_lenders: RefCell<BTreeSet<String>>,
     /// Notified when [`Self::room`] may have changed.
     pub(crate) progress: Notify,
 }
@@ -85,6 +91,10 @@ impl Store {
             false if self.is_full.get() && !self.table.borrow().has_frozen_slab() => Room::None,
             _ => Room::Soon,
         }
+    }
+
+    pub(crate) fn pages_being_read(&self) -> usize {
+        self.reading_pages.get()
     }
 
     pub(crate) fn used_slots(&self) -> usize {
@@ -160,6 +170,7 @@ impl Store {
                 Some((batch, index)) => page.copy_from_slice(&batch[index * PAGE..][..PAGE]),
                 None => {
                     *self.reading.borrow_mut().entry(*slot).or_default() += 1;
+                    self.reading_pages.update(|count| count + 1);
                     wanted.entry(slab_of(*slot)).or_default().extend([(position, *slot)]);
                 }
             }
@@ -185,6 +196,7 @@ impl Store {
     }
 
     fn end_read(&self, slot: Slot) {
+        self.reading_pages.update(|count| count - 1);
         let mut reading = self.reading.borrow_mut();
         if let Some(count @ 2..) = reading.remove(&slot) {
             reading.insert(slot, count - 1);
@@ -233,6 +245,7 @@ impl Store {
         let mut all = self.copies.borrow_mut();
         let Some(copies) = all.get_mut(&slab).filter(|copies| contains(copies, place)) else { return };
         copies.retain(|other| !Rc::ptr_eq(other, place));
+        self.failed_lenders.borrow_mut().extend(place.node.clone().filter(|_| place.has_ended()));
         place.release(slab);
         if copies.is_empty() {
             all.remove(&slab);
