@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import time
+import zlib
 from multiprocessing import shared_memory
 
 
@@ -265,7 +266,8 @@ def inputs(context):
 def fill(memory, lock):
     for _ in rounds():
         with lock:
-            memory.buf[0] = memory.buf[-1] = (memory.buf[0] + 1) % 256
+            memory.buf[:] = bytes([(memory.buf[0] + 1) % 256]) * memory.size
+        note_round()
         time.sleep(0.01)
 
 
@@ -278,6 +280,80 @@ def whole(context):
     memory.close()
     memory.unlink()
     assert not os.path.exists(f"/dev/shm/{memory.name}")
+
+
+ARRAY_BYTES = (1 << 20) + 1000
+
+
+def sum_up(memory, heap, results, index, pipe):
+    for name in iter(pipe.recv, None):
+        extra = shared_memory.SharedMemory(name) if name else memory
+        results.buf[index] = memory.buf[-1]
+        sums = [zlib.crc32(data) for data in (memory.buf, heap, extra.buf)]
+        del extra
+        pipe.send(sums)
+
+
+def arrays(context):
+    """Each round changes the inputs of its workers, and adds a new one."""
+    memory, results = (shared_memory.SharedMemory(create=True, size=size) for size in (ARRAY_BYTES, 2))
+    heap, pipes = context.RawArray("B", ARRAY_BYTES), [(context.Pipe(False), context.Pipe(False)) for _ in range(2)]
+    workers = [running(context, 1, sum_up, memory, heap, results, index, Ends(down[0], up[1]))[0] for index, (down, up) in enumerate(pipes)]
+    publish(worker.pid for worker in workers)
+    for number in rounds():
+        extra = shared_memory.SharedMemory(create=True, size=100_000)
+        extra.buf[:] = os.urandom(extra.size)
+        memory.buf[-1] = memory.buf[number * 40_000 % ARRAY_BYTES] = heap[number * 70_000 % ARRAY_BYTES] = number % 256
+        for index, (down, up) in enumerate(pipes):
+            # A move is refused if the worker maps an array meanwhile.
+            name, third = (extra.name, extra) if os.path.exists("settled") else ("", memory)
+            down[1].send(name)
+            assert up[0].recv() == [zlib.crc32(data) for data in (memory.buf, heap, third.buf)]
+            assert results.buf[index] == number % 256
+        extra.unlink()
+        note_round()
+        time.sleep(0.1)
+    for down, _ in pipes:
+        down[1].send(None)
+    joined(workers)
+    memory.unlink()
+    results.unlink()
+
+
+class Ends:
+    """Two one-way pipes."""
+
+    def __init__(self, reader, writer):
+        self.recv, self.send = reader.recv, writer.send
+
+
+def note_round():
+    with open("rounds", "a") as file:
+        file.write(".")
+
+
+def follow(words):
+    while (flag := words[-1]) >= 0:
+        assert words[0] >= flag, "the flag has overtaken the data"
+        if words[1] != flag:
+            words[1] = flag
+    # Both run at home.
+    ctypes.memset(words, 1, 200_000)
+    assert os.write(os.memfd_create("copy"), words) == ctypes.sizeof(words)
+
+
+def flags(context):
+    """Synchronises only through an array."""
+    words = context.RawArray("q", ARRAY_BYTES // 8)
+    workers = started(context, 1, follow, words)
+    for number in rounds():
+        words[0] = words[-1] = number
+        while words[1] != number and workers[0].is_alive():
+            time.sleep(0.005)
+        note_round()
+    words[-1] = -1
+    joined(workers)
+    assert bytes(words)[:200_001] == b"\1" * 200_000 + b"\0"
 
 
 if __name__ == "__main__":

@@ -53,6 +53,17 @@ impl Program {
         }
     }
 
+    /// Checks that the workers are on these nodes after some more rounds.
+    fn assert_works_on(&self, bed: &Bed, nodes: &[&str]) {
+        let rounds = || fs::metadata(self.dir.join("rounds")).map_or(0, |found| found.len());
+        let wait_until = |wanted| eventually("it works", || if rounds() >= wanted { Ok(()) } else { Err(self.output()) });
+        fs::write(self.dir.join("settled"), "").unwrap();
+        wait_until(rounds() + 6);
+        fs::remove_file(self.dir.join("settled")).unwrap();
+        wait_until(rounds() + 1);
+        assert_eq!(self.workers.iter().map(|pid| bed.place_of(*pid)).collect::<Vec<_>>(), nodes, "{}", self.output());
+    }
+
     fn finish(mut self) {
         fs::write(self.dir.join("stop"), "").unwrap();
         let status = self.child.wait_for(Some(bed::PATIENCE)).unwrap();
@@ -141,7 +152,33 @@ fn lab_readers_of_shared_memory_move_apart_and_its_writers_move_together() {
     readers.finish();
     let writers = Program::start(&bed, "whole", "spawn");
     writers.rotate(&bed, &["node2", "node3", "node1", "node2"]);
+    writers.assert_works_on(&bed, &["node2"]);
     writers.finish();
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_workers_read_shared_arrays_away_and_see_each_change() {
+    let Some(bed) = boot("arrays", 3) else { return };
+    for method in ["fork", "spawn"] {
+        let program = Program::start(&bed, "arrays", method);
+        program.rotate(&bed, &["node2", "node3"]);
+        program.assert_works_on(&bed, &["node3", "node2"]);
+        program.rotate(&bed, &["node1"]);
+        program.rotate(&bed, &["node2"]);
+        program.assert_works_on(&bed, &["node2", "node2"]);
+        program.finish();
+    }
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_a_worker_that_polls_a_shared_array_sees_its_stores_in_order() {
+    let Some(bed) = boot("flags", 2) else { return };
+    let program = Program::start(&bed, "flags", "fork");
+    program.rotate(&bed, &["node2"]);
+    program.assert_works_on(&bed, &["node2"]);
+    program.finish();
     bed.assert_nothing_left();
 }
 

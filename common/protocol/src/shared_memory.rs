@@ -6,8 +6,12 @@ use std::ops::Range;
 pub const STAND_INS: &str = "/proc/1/task/home-memory";
 /// Maximum number of such objects of one group.
 pub const MAX_OBJECTS: usize = 256;
-/// Maximum size of an object. Each access takes a round trip, so larger arrays are better off beside their users.
+/// Maximum size of a heap of [`Kind::Values`], to which each access takes a round trip.
 pub const MAX_OBJECT_BYTES: u64 = 64 << 10;
+/// Maximum size of a [`Kind::Array`]. Offsets in it have 32 bits.
+pub const MAX_ARRAY_BYTES: u64 = 4 << 30;
+/// Precedes the name of an array in that of its stand-in.
+const ARRAY_PREFIX: &str = "array.";
 /// Size of a page.
 pub const PAGE_BYTES: u64 = 4096;
 
@@ -18,6 +22,8 @@ pub enum Kind {
     Semaphore,
     /// Plain data: the heap of Python's `multiprocessing.Value` and `Array`.
     Values,
+    /// Plain data that a guest reads from a copy: Python's `SharedMemory`, and a larger heap.
+    Array,
 }
 
 impl Kind {
@@ -26,7 +32,8 @@ impl Kind {
     pub fn of(path: &str, bytes: u64) -> Option<Self> {
         match Self::by_name(path.strip_prefix("/dev/shm/")?)? {
             Self::Semaphore => (bytes <= PAGE_BYTES).then_some(Self::Semaphore),
-            Self::Values => (bytes <= MAX_OBJECT_BYTES).then_some(Self::Values),
+            Self::Values if bytes <= MAX_OBJECT_BYTES => Some(Self::Values),
+            Self::Values | Self::Array => (bytes <= MAX_ARRAY_BYTES).then_some(Self::Array),
         }
     }
 
@@ -37,7 +44,8 @@ impl Kind {
     }
 
     fn by_name(name: &str) -> Option<Self> {
-        [("sem.", Self::Semaphore), ("pym-", Self::Values)].into_iter().find(|(start, _)| name.starts_with(start)).map(|(_, kind)| kind)
+        let kinds = [("sem.", Self::Semaphore), ("pym-", Self::Values), ("psm_", Self::Array)];
+        kinds.into_iter().find(|(start, _)| name.starts_with(start)).map(|(_, kind)| kind)
     }
 }
 
@@ -57,7 +65,15 @@ impl<'a> StandIn<'a> {
     #[must_use]
     pub fn at(path: &'a str) -> Option<Self> {
         let (number, name) = path.strip_prefix(STAND_INS)?.strip_prefix('/')?.split_once('-')?;
-        Some(Self { number: number.parse().ok()?, name, kind: Kind::by_name(name)? })
+        let (name, kind) =
+            name.strip_prefix(ARRAY_PREFIX).map(|name| (name, Kind::Array)).or_else(|| Some((name, Kind::by_name(name)?)))?;
+        Some(Self { number: number.parse().ok()?, name, kind })
+    }
+
+    /// The reverse of [`Self::at`].
+    #[must_use]
+    pub fn path(&self) -> String {
+        format!("{STAND_INS}/{}-{}{}", self.number, if self.kind == Kind::Array { ARRAY_PREFIX } else { "" }, self.name)
     }
 }
 
@@ -66,10 +82,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_semaphores_and_small_heaps_of_python_stay_at_home() {
+    fn only_semaphores_and_the_shared_memory_of_python_stay_at_home() {
         assert_eq!(Kind::of("/dev/shm/sem.mp-a (deleted)", 4096), Some(Kind::Semaphore));
         assert_eq!(Kind::of("/dev/shm/pym-7-a (deleted)", MAX_OBJECT_BYTES), Some(Kind::Values));
-        let others = [("/dev/shm/pym-7-a", 1 << 20), ("/dev/shm/sem.a", 8192), ("/dev/shm/psm_a", 4096), ("/tmp/sem.a", 4096)];
+        assert_eq!([Kind::of("/dev/shm/pym-7-a", 1 << 20), Kind::of("/dev/shm/psm_a", 4096)], [Some(Kind::Array); 2]);
+        let others = [("/dev/shm/pym-7-a", 5 << 30), ("/dev/shm/sem.a", 8192), ("/dev/shm/vader", 4096), ("/tmp/sem.a", 4096)];
         assert_eq!(others.map(|(path, bytes)| Kind::of(path, bytes)), [None; 4]);
     }
 
@@ -78,5 +95,7 @@ mod tests {
         let path = format!("{STAND_INS}/12-sem.mp-a");
         assert_eq!(StandIn::at(&path), Some(StandIn { number: 12, name: "sem.mp-a", kind: Kind::Semaphore }));
         assert_eq!(StandIn::at("/dev/shm/12-sem.mp-a"), None);
+        let array = StandIn { number: 3, name: "pym-7-a", kind: Kind::Array };
+        assert_eq!(StandIn::at(&array.path()), Some(array));
     }
 }

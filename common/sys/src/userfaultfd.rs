@@ -143,6 +143,21 @@ pub fn trap_shared(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::R
     register(uffd, start, length_bytes, MODES)
 }
 
+/// As [`trap_shared`], and allows [`map_read_only`]. Needs Linux 6.4.
+pub fn trap_shared_writes(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
+    // `UFFDIO_REGISTER_MODE_` `MISSING`, `WP` and `MINOR`.
+    register(uffd, start, length_bytes, 1 | 1 << 1 | 1 << 2)
+}
+
+/// Maps pages that the file has, so that only writes to them fault. `EFAULT`: the file lacks the first one.
+pub fn map_read_only(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<Placed> {
+    // `UFFDIO_CONTINUE_MODE_WP`.
+    let mut order = ZeroRequest { start, length_bytes, mode: 1 << 1, done: 0 };
+    // SAFETY: the structure is the kernel's uffdio_continue; no memory of ours besides it is used.
+    let result = unsafe { request::map(uffd.as_raw_fd(), &raw mut order) };
+    placed(result, order.done, length_bytes)
+}
+
 /// Makes each access to a missing page fault, in all mappings of a range.
 pub fn trap_missing(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
     register(uffd, start, length_bytes, 1)
@@ -257,6 +272,11 @@ const MESSAGE_BYTES: usize = 32;
 
 /// The next event, if there is one.
 pub fn next_event(uffd: BorrowedFd<'_>) -> io::Result<Option<Event>> {
+    Ok(next_access(uffd)?.map(|(event, _)| event))
+}
+
+/// The same, and whether it is the fault of a write.
+pub fn next_access(uffd: BorrowedFd<'_>) -> io::Result<Option<(Event, bool)>> {
     let mut message = [0; MESSAGE_BYTES];
     match nix::unistd::read(uffd, &mut message) {
         Ok(MESSAGE_BYTES) => {}
@@ -267,8 +287,8 @@ pub fn next_event(uffd: BorrowedFd<'_>) -> io::Result<Option<Event>> {
     let word = |at: usize| message.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_ne_bytes(*bytes));
     let (first, second, third) = (word(8), word(16), word(24));
     // Numbers and layouts of `struct uffd_msg`.
-    match message.first() {
-        Some(0x12) => Ok(Some(Event::Fault { address: second, thread: third as i32 })),
+    let event = match message.first() {
+        Some(0x12) => Event::Fault { address: second, thread: third as i32 },
         Some(0x13) => {
             // The union's 32-bit member, in the first bytes.
             let number = message.get(8..).and_then(<[u8]>::first_chunk).map_or(-1, |bytes| i32::from_ne_bytes(*bytes));
@@ -276,11 +296,14 @@ pub fn next_event(uffd: BorrowedFd<'_>) -> io::Result<Option<Event>> {
                 return Err(io::Error::other("a fork without a descriptor"));
             }
             // SAFETY: the kernel has just made this descriptor in our table for the reader of the event, and nobody else knows it.
-            Ok(Some(Event::Fork(unsafe { OwnedFd::from_raw_fd(number) })))
+            Event::Fork(unsafe { OwnedFd::from_raw_fd(number) })
         }
-        Some(0x14) => Ok(Some(Event::Moved { from: first, to: second, length_bytes: third })),
-        Some(0x15) => Ok(Some(Event::Dropped { start: first, end: second })),
-        Some(0x16) => Ok(Some(Event::Unmapped { start: first, end: second })),
-        kind => Err(io::Error::other(format!("an event of the unknown kind {kind:x?}"))),
-    }
+        Some(0x14) => Event::Moved { from: first, to: second, length_bytes: third },
+        Some(0x15) => Event::Dropped { start: first, end: second },
+        Some(0x16) => Event::Unmapped { start: first, end: second },
+        kind => return Err(io::Error::other(format!("an event of the unknown kind {kind:x?}"))),
+    };
+    // `UFFD_PAGEFAULT_FLAG_WRITE`.
+    let is_write = matches!(event, Event::Fault { .. }) && first & 1 != 0;
+    Ok(Some((event, is_write)))
 }

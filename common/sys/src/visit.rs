@@ -132,6 +132,11 @@ impl Stopped {
         self.dispatch.is_some()
     }
 
+    /// Replaces the result of the system call from which the thread is returning.
+    pub fn set_result(&mut self, value: u64) {
+        self.injector.base.rax = value;
+    }
+
     pub(crate) fn injector(&mut self) -> &mut Injector {
         &mut self.injector
     }

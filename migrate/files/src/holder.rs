@@ -1,5 +1,6 @@
 //! The holder's end: a FUSE server in the guest's namespaces ([`server`]), connected to home ([`connection`]).
 
+mod arrays;
 pub(crate) mod call;
 pub(crate) mod connection;
 pub(crate) mod directories;

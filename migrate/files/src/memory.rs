@@ -1,12 +1,24 @@
 //! Messages about shared memory that stays at home (`mosix-shm`). They travel on the file stream, so that a semaphore orders writes to files as a
 //! lock does.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::trees::nameless::Nameless;
 
 /// Size and alignment of a cell, the unit of an [`Exchange`].
 pub const CELL_BYTES: u64 = 16;
+/// Size of a block, the unit in which an array is copied and compared.
+pub const BLOCK_BYTES: u64 = 64 << 10;
+/// Maximum number of blocks in one [`MemoryCall::Digests`].
+pub const MAX_DIGESTS: u32 = 1024;
+
+/// Identifies the contents of a block.
+#[must_use]
+pub fn digest_of(block: &[u8]) -> u128 {
+    xxhash_rust::xxh3::xxh3_128(block)
+}
 
 /// A call on home's shared memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +33,32 @@ pub enum MemoryCall {
         object: u16,
         /// The value for which to sleep.
         expected: u32,
+    },
+    /// Closes the object with this number, which is not used again.
+    Detach(u16),
+    /// Reads a block of an array: [`Done::Bytes`](crate::protocol::Done::Bytes). Reads and digests are made in the order of their calls.
+    Read {
+        /// Number of the array.
+        object: u16,
+        /// Number of the block.
+        block: u32,
+    },
+    /// The same for the [`digest_of`] each of some blocks, little-endian.
+    Digests {
+        /// Number of the array.
+        object: u16,
+        /// Numbers of the blocks.
+        blocks: Range<u32>,
+    },
+    /// For the guest's file server: copies a block of an array into its stand-in. [`Done::Count`](crate::protocol::Done::Count) is the number of
+    /// blocks from there on that the guest may read. `EBUSY`: the block keeps changing.
+    Load {
+        /// Path of the stand-in.
+        stand_in: String,
+        /// The array at home.
+        original: Nameless,
+        /// Number of the block.
+        block: u32,
     },
 }
 

@@ -3,11 +3,13 @@
 //! Home still makes each open(2) and read(2), with the guest's permissions. If it has sent the same bytes to that node before ([`Sent`]), it answers
 //! with their digest, and the guest's end takes them from the node's [`Store`]. So nothing in the store can be stale. Bytes that it lacks are asked for again.
 
+mod arrays;
 mod sent;
 mod store;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::arrays::ArrayFile;
 pub use self::sent::Sent;
 pub use self::store::Store;
 use crate::trees::protocol::{Outcome, Value};

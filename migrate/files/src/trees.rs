@@ -44,5 +44,6 @@ pub use crate::holder::directories::special::{OnSpecialFile, SpecialKind, Specia
 pub use crate::home::directories::deleted::shared_deleted_file;
 pub use crate::home::directories::homecoming::Homecoming;
 pub use crate::home::directories::rights::Rights;
+pub use crate::home::directories::rivals::is_shim_or_stub;
 pub use crate::home::directories::second_open::ServedFile;
 pub use crate::home::directories::service::{Held, Trees, has_news};

@@ -1,7 +1,8 @@
 //! The source's part of a move: finds the objects that stay at home, and lists them beside the images.
 //!
-//! An object stays if it has a name, or if a process outside the group has it. Home's shim counts as one, because it holds the object for guests.
-//! CRIU copies any other object like each deleted file, so that a pool that moves as a whole pays no round trips.
+//! An object stays if a process outside the group has it. Home's shim counts as one, because it holds the object for guests. All but arrays also
+//! stay if they have a name.
+//! Any other object moves like each mapped file, so that a pool that moves as a whole pays no round trips.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
+use mosix_files::trees::is_shim_or_stub;
 use mosix_files::trees::nameless::Nameless;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::shared_memory::{Kind, MAX_OBJECTS, StandIn};
@@ -18,6 +20,8 @@ use serde::{Deserialize, Serialize};
 
 /// In the image directory: the list of objects.
 const LIST: &str = "home-memory";
+/// Begins a list with arrays. It is no valid length, so a node that cannot serve arrays refuses the list.
+const HAS_ARRAYS: [u8; 12] = [0xff; 12];
 /// Extended attribute of a stand-in: the original.
 const ORIGINAL: &str = "trusted.mosix.original";
 const MAX_ORIGINAL_BYTES: usize = 1024;
@@ -37,6 +41,21 @@ pub struct Object {
 }
 
 impl Object {
+    /// What the file contains.
+    #[must_use]
+    pub fn kind(&self) -> Option<Kind> {
+        Kind::of(&String::from_utf8_lossy(&self.original.path), self.bytes)
+    }
+
+    /// The path of its stand-in, if home has attached it under this number.
+    #[must_use]
+    pub fn stand_in(&self, number: u16) -> String {
+        let path = String::from_utf8_lossy(&self.original.path);
+        // glibc's names have up to 255 bytes, too.
+        let name: String = path.rsplit('/').next().unwrap_or_default().escape_default().take(100).collect();
+        StandIn { number, name: &name, kind: self.kind().unwrap_or(Kind::Values) }.path()
+    }
+
     /// Creates an empty stand-in at `path`, from which the next move learns the original.
     ///
     /// # Errors
@@ -48,12 +67,23 @@ impl Object {
     }
 }
 
+/// The file at home that a stand-in replaces.
+///
+/// # Errors
+/// The path leads to no stand-in.
+pub fn original_of(stand_in: &str) -> io::Result<Nameless> {
+    let mut value = [0; MAX_ORIGINAL_BYTES];
+    let length = rustix::fs::getxattr(stand_in, ORIGINAL, &mut value[..])?;
+    postcard::from_bytes(&value[..length]).map_err(io::Error::other)
+}
+
 /// A mapping of an object or of a stand-in.
 struct Mapped {
     /// In `/proc`.
     link: String,
     status: Statx,
     is_stand_in: bool,
+    is_array: bool,
 }
 
 impl Mapped {
@@ -66,13 +96,7 @@ impl Mapped {
         let file = rustix::fs::open(&self.link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let link = format!("/proc/self/fd/{}", file.as_raw_fd());
         status(&link).filter(|now| id_of(now) == self.id()).ok_or(ErrorKind::NotFound)?;
-        let original = if self.is_stand_in {
-            let mut value = [0; MAX_ORIGINAL_BYTES];
-            let length = rustix::fs::getxattr(&link, ORIGINAL, &mut value[..])?;
-            postcard::from_bytes(&value[..length]).map_err(io::Error::other)?
-        } else {
-            Nameless::at(&link, None)?
-        };
+        let original = if self.is_stand_in { original_of(&link)? } else { Nameless::at(&link, None)? };
         Ok(Object { key: key.to_owned(), original, bytes: self.status.stx_size })
     }
 }
@@ -90,14 +114,14 @@ impl Listed {
         if mapped(pids).keys().all(|key| self.0.contains(key)) {
             return Ok(());
         }
-        Err(io::Error::other(MoveError::transient("the process has just opened a semaphore; try again")))
+        Err(io::Error::other(MoveError::transient("the process has just mapped a semaphore or shared memory; try again")))
     }
 }
 
 /// All mappings of these processes, and the objects among them that stay at home.
 fn staying(pids: &[i32]) -> io::Result<(BTreeMap<String, Mapped>, Vec<Object>)> {
     let all = mapped(pids);
-    let is_reachable = |mapped: &Mapped| mapped.is_stand_in || mapped.status.stx_nlink > 0;
+    let is_reachable = |mapped: &Mapped| mapped.is_stand_in || mapped.status.stx_nlink > 0 && !mapped.is_array;
     let exclusive = without_other_users(all.values().filter(|mapped| !is_reachable(mapped)).map(Mapped::id).collect(), pids);
     let staying = all.iter().filter(|(_, mapped)| !exclusive.contains(&mapped.id()));
     let objects = staying.map(|(key, mapped)| mapped.object(key)).collect::<io::Result<_>>()?;
@@ -111,14 +135,17 @@ fn staying(pids: &[i32]) -> io::Result<(BTreeMap<String, Mapped>, Vec<Object>)> 
 pub fn list(pids: &[i32], dir: &Path) -> io::Result<Listed> {
     // The processes run, and may unmap an object meanwhile.
     let (all, objects) = staying(pids).or_else(|_| staying(pids)).or_else(|_| staying(pids)).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => io::Error::other(MoveError::transient("the process has just closed a semaphore; try again")),
+        ErrorKind::NotFound => {
+            io::Error::other(MoveError::transient("the process has just unmapped a semaphore or shared memory; try again"))
+        }
         _ => error,
     })?;
     if objects.len() > MAX_OBJECTS {
         return Err(io::Error::other(format!("the process shares more than {MAX_OBJECTS} semaphores with other processes, so it stays")));
     }
     if !objects.is_empty() {
-        fs::write(dir.join(LIST), postcard::to_stdvec(&objects).map_err(io::Error::other)?)?;
+        let start = if objects.iter().any(|object| object.kind() == Some(Kind::Array)) { HAS_ARRAYS.to_vec() } else { Vec::new() };
+        fs::write(dir.join(LIST), postcard::to_extend(&objects, start).map_err(io::Error::other)?)?;
     }
     Ok(Listed(all.into_keys().collect()))
 }
@@ -129,7 +156,7 @@ pub fn list(pids: &[i32], dir: &Path) -> io::Result<Listed> {
 /// The list cannot be read.
 pub fn listed(dir: &Path) -> io::Result<Vec<Object>> {
     match fs::read(dir.join(LIST)) {
-        Ok(bytes) => postcard::from_bytes(&bytes).map_err(io::Error::other),
+        Ok(bytes) => postcard::from_bytes(bytes.strip_prefix(&HAS_ARRAYS).unwrap_or(&bytes)).map_err(io::Error::other),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }
@@ -142,7 +169,8 @@ fn mapped(pids: &[i32]) -> BTreeMap<String, Mapped> {
         let maps = procfs::text(pid, "maps").unwrap_or_default();
         for entry in procfs::maps(&maps).filter(MapEntry::writes_to_file) {
             let is_stand_in = StandIn::at(entry.name).is_some();
-            if !is_stand_in && Kind::of_mapping(entry.name, entry.addresses()).is_none() {
+            let kind = Kind::of_mapping(entry.name, entry.addresses());
+            if !is_stand_in && kind.is_none() {
                 continue;
             }
             let link = entry.link(*pid);
@@ -150,7 +178,8 @@ fn mapped(pids: &[i32]) -> BTreeMap<String, Mapped> {
             // In home's served trees it is a copy, or CRIU can find it by name.
             if is_stand_in || nix::sys::statfs::statfs(link.as_str()).is_ok_and(|it| it.filesystem_type() == nix::sys::statfs::TMPFS_MAGIC)
             {
-                all.insert(format!("file[{:x}:{:x}]", status.stx_mnt_id, status.stx_ino), Mapped { link, status, is_stand_in });
+                let is_array = kind == Some(Kind::Array);
+                all.insert(format!("file[{:x}:{:x}]", status.stx_mnt_id, status.stx_ino), Mapped { link, status, is_stand_in, is_array });
             }
         }
     }
@@ -166,8 +195,10 @@ fn without_other_users(mut files: BTreeSet<FileId>, pids: &[i32]) -> BTreeSet<Fi
     while !files.is_empty()
         && let Some(pid) = others.next()
     {
-        let open = procfs::fds(pid).unwrap_or_default().into_iter().filter_map(|fd| Some(id_of(&status(&format!("/proc/{pid}/fd/{fd}"))?)));
-        let open: Vec<FileId> = open.collect();
+        let open = procfs::fds(pid).unwrap_or_default().into_iter().filter_map(|fd| status(&format!("/proc/{pid}/fd/{fd}")));
+        // They may still have a file from the group's last move. If another guest uses a file by its name, home's guards notice that.
+        let counts = |found: &Statx| files.contains(&id_of(found)) && !(found.stx_nlink > 0 && is_shim_or_stub(pid));
+        let open: Vec<FileId> = open.filter(counts).map(|found| id_of(&found)).collect();
         // Descriptors first: a file is mapped before it is closed.
         let maps = procfs::text(pid, "maps").unwrap_or_default();
         for id in open.into_iter().chain(procfs::maps(&maps).filter_map(|entry| entry.device().zip(entry.inode()))) {

@@ -1,8 +1,13 @@
 """One pool of equal tasks: pool.py INTERFACE START_METHOD WORKERS TASK_SECONDS TASKS. Prints a checksum of the results."""
 import concurrent.futures
 import multiprocessing
+import random
 import sys
 import time
+import zlib
+from multiprocessing import shared_memory
+
+SLICES, SLICE_BYTES = 128, 256 << 10
 
 
 def task(number, seconds=float(sys.argv[4])):
@@ -20,6 +25,21 @@ def pool(context, workers, numbers):
 def futures(context, workers, numbers):
     with concurrent.futures.ProcessPoolExecutor(workers, context) as started:
         return list(started.map(task, numbers))
+
+
+def read_slice(name, number):
+    memory = shared_memory.SharedMemory(name)
+    start = number % SLICES * SLICE_BYTES
+    return zlib.crc32(memory.buf[start:start + SLICE_BYTES]) + task(number)
+
+
+def array(context, workers, numbers):
+    memory = shared_memory.SharedMemory(create=True, size=SLICES * SLICE_BYTES)
+    memory.buf[:] = random.Random(1).randbytes(memory.size)
+    with context.Pool(workers) as started:
+        results = started.starmap(read_slice, [(memory.name, number) for number in numbers], 1)
+    memory.unlink()
+    return results
 
 
 def work(tasks, results):

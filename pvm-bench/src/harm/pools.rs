@@ -17,8 +17,8 @@ const PYTHONS: [(&str, &str); 2] = [("system", "python3"), ("conda", "~/conda/bi
 /// One Python pool with balancing off and on: how much faster does it get?
 #[derive(Debug, Args)]
 pub struct PoolsArgs {
-    /// `multiprocessing.Pool`, `ProcessPoolExecutor`, or workers on a `Queue`
-    #[arg(long, value_delimiter = ',', default_value = "pool", value_parser = ["pool", "futures", "queue"])]
+    /// `multiprocessing.Pool`, `ProcessPoolExecutor`, workers on a `Queue`, or a pool whose tasks open `SharedMemory` and read 256 KiB of it
+    #[arg(long, value_delimiter = ',', default_value = "pool", value_parser = ["pool", "futures", "queue", "array"])]
     interface: Vec<String>,
     /// Start methods
     #[arg(long, value_delimiter = ',', default_value = "fork", value_parser = ["fork", "spawn", "forkserver"])]

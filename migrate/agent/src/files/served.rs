@@ -135,6 +135,11 @@ impl Files {
         self.memory_link.take()
     }
 
+    /// Whether the descriptors of the file with this key in the images are served.
+    pub(crate) fn serves(&self, key: &str) -> bool {
+        self.served.iter().any(|spec| spec.key == key)
+    }
+
     /// See [`Orders::attach`].
     pub(crate) fn attach(&mut self, objects: Vec<nameless::Nameless>) -> Result<()> {
         Ok(self.server.as_mut().context("no files of home are served")?.attach(objects, self.timeout)?)

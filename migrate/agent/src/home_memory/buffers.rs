@@ -1,31 +1,26 @@
 //! Finds the held system calls in which the kernel would read or write a shared value. Only home's kernel can, so they are recalls.
 
-use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
-use std::{fs, io};
-
 use mosix_eligibility::calls::filter::{MESSAGE_CALLS, VECTOR_CALLS, pointer_arguments};
-use mosix_protocol::shared_memory::STAND_INS;
+use mosix_protocol::shared_memory::StandIn;
+use mosix_sys::procfs;
 use mosix_sys::sys::read_memory;
+
+use super::layout::Layout;
 
 /// `IOV_MAX`; the kernel refuses more.
 const MAX_VECTORS: u64 = 1024;
 
-/// The file by which init tells the supervisor the addresses.
-fn path() -> PathBuf {
-    Path::new(STAND_INS).join("values")
-}
-
-pub(super) fn publish(values: &[Range<u64>]) -> io::Result<()> {
-    fs::write(path(), postcard::to_stdvec(values).map_err(io::Error::other)?)
-}
-
 /// Whether a call of a running guest is given the address of a shared value.
 pub(crate) fn touches_values(tid: i32, number: i64, arguments: &[u64; 6]) -> bool {
-    static VALUES: OnceLock<Vec<Range<u64>>> = OnceLock::new();
-    let values = VALUES.get_or_init(|| fs::read(path()).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default());
-    !values.is_empty() && addresses(tid, number, arguments).iter().any(|address| values.iter().any(|range| range.contains(address)))
+    let data = &Layout::get().data;
+    let is_shared = |address: &u64| data.iter().any(|range| range.contains(address)) && is_stand_in(tid, *address);
+    !data.is_empty() && addresses(tid, number, arguments).iter().any(is_shared)
+}
+
+/// Private memory can have taken the place of an array.
+fn is_stand_in(tid: i32, address: u64) -> bool {
+    let Ok(maps) = procfs::text(tid, "maps") else { return true };
+    procfs::maps(&maps).any(|entry| StandIn::at(entry.name).is_some() && entry.addresses().is_some_and(|range| range.contains(&address)))
 }
 
 /// The addresses that a call is given, directly or through structures in memory.

@@ -1,10 +1,12 @@
-//! The guest's semaphores and shared values that stay at home ([`mosix_shm`]).
+//! The guest's semaphores, shared values and arrays that stay at home ([`mosix_shm`]).
 //!
 //! [`HomeMemory`] is init's part: it gives the restored processes stand-ins, or at home the originals. The supervisor emulates the accesses
-//! ([`server`]), keeps threads waiting on semaphores ([`waits`]), and recalls system calls on shared values ([`buffers`]). A post follows the
-//! guest's earlier output ([`fence`]).
+//! ([`server`]), keeps threads waiting on semaphores ([`waits`]), maps further [`arrays`], and recalls system calls on shared data ([`buffers`]).
+//! A post follows the guest's earlier output ([`fence`]).
 
+mod arrays;
 pub(crate) mod buffers;
+mod layout;
 pub(crate) mod server;
 mod waits;
 
@@ -20,12 +22,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use mosix_criu::freezer::{Freezer, WAITING_ROOM};
+use mosix_criu::images::renamed;
 use mosix_criu::images::shared::{Redirected, redirect};
 use mosix_protocol::shared_memory::{Kind, STAND_INS, StandIn};
 use mosix_shm::departure::{self, Object};
 use mosix_sys::{Threads, visit};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
+use self::layout::Layout;
 use crate::fence;
 use crate::files::Files;
 
@@ -53,31 +57,52 @@ impl HomeMemory {
     }
 
     /// The images are complete: gives their mappings of home's objects a file on this node.
-    pub(crate) fn provide(&mut self, images_dir: &Path, files: &mut Files, is_home: bool) -> Result<()> {
+    pub(crate) fn provide(&mut self, images_dir: &Path, files: &mut Files, is_home: bool, has_network: bool) -> Result<()> {
         let objects = departure::listed(images_dir).context("cannot read the list of semaphores")?;
         if objects.is_empty() {
             return Ok(());
         }
         if is_home {
             let paths = objects.iter().map(|object| Ok((object.key.clone(), self.open_original(object)?))).collect::<Result<_>>()?;
-            return Ok(redirect(images_dir, &paths).map(drop)?);
+            redirect(images_dir, &paths)?;
+            return name_descriptors(images_dir, &objects, files);
         }
         ensure!(
             self.to_server.is_some(),
             "the process shares semaphores with its home, which this node can serve only together with home's files"
         );
+        if objects.iter().any(|object| object.kind() == Some(Kind::Array)) {
+            // The copy of an array expires with each refresh of cached files, and packets bypass that.
+            ensure!(
+                files.are_cached(),
+                "the process shares an array with its home, which this node can serve only together with home's files"
+            );
+            ensure!(!has_network, "the process shares an array with other processes, and has home's network: they move only together");
+        }
         files.attach(objects.iter().map(|object| object.original.clone()).collect()).context("its home cannot serve its semaphores")?;
         crate::workshop::create(Path::new(STAND_INS))?;
         let mut paths = BTreeMap::new();
-        for (number, object) in objects.iter().enumerate() {
-            let name = Path::new(OsStr::from_bytes(&object.original.path)).file_name().unwrap_or_default().to_string_lossy();
-            // glibc's names have up to 255 bytes, too.
-            let path = Path::new(STAND_INS).join(format!("{number}-{}", name.escape_default().take(100).collect::<String>()));
+        for (number, object) in (0..).zip(&objects) {
+            let path = PathBuf::from(object.stand_in(number));
             object.create_stand_in(&path).with_context(|| format!("cannot create {}", path.display()))?;
             paths.insert(object.key.clone(), path);
         }
         self.mappings = redirect(images_dir, &paths)?;
-        buffers::publish(&self.addresses(Kind::Values)).context("cannot record the addresses of its shared values")
+        name_descriptors(images_dir, &objects, files)?;
+        let layout = Layout { objects, data: self.data_addresses(), arrays: self.array_addresses() };
+        layout.publish().context("cannot record the addresses of its shared values")
+    }
+
+    /// The addresses at which the guest has arrays, or can get them later.
+    fn array_addresses(&self) -> Vec<Range<u64>> {
+        let mut all = self.addresses(Kind::Array);
+        all.extend((!all.is_empty()).then_some(arrays::WINDOW));
+        all
+    }
+
+    /// The addresses of shared data, which the kernel of this node must not access.
+    pub(crate) fn data_addresses(&self) -> Vec<Range<u64>> {
+        [self.addresses(Kind::Values), self.array_addresses()].concat()
     }
 
     fn open_original(&mut self, object: &Object) -> Result<PathBuf> {
@@ -90,8 +115,7 @@ impl HomeMemory {
 
     /// The addresses at which any process has stand-ins of this kind, with neighbours joined.
     pub(crate) fn addresses(&self, kind: Kind) -> Vec<Range<u64>> {
-        let is_of_kind = |mapping: &&Redirected| mapping.path.to_str().and_then(StandIn::at).is_some_and(|stand_in| stand_in.kind == kind);
-        let mut all: Vec<Range<u64>> = self.mappings.iter().filter(is_of_kind).map(|mapping| mapping.addresses.clone()).collect();
+        let mut all = addresses_of(&self.mappings, &[kind]);
         all.sort_by_key(|range| range.start);
         all.dedup_by(|next, last| {
             let touches = next.start <= last.end;
@@ -140,7 +164,7 @@ impl HomeMemory {
         };
         let room = Freezer::known(guest.dir().join(WAITING_ROOM));
         for mappings in self.mappings.chunk_by(|one, next| one.pid == next.pid) {
-            let (pid, addresses): (_, Vec<_>) = (mappings[0].pid, mappings.iter().map(|mapping| mapping.addresses.clone()).collect());
+            let (pid, addresses) = (mappings[0].pid, addresses_of(mappings, &[Kind::Semaphore, Kind::Values]));
             let armed = visit(pid, Threads::All, VISIT_LIMIT, |stopped| {
                 // A frozen process runs no injected call.
                 let armed = match guest.enter(pid) {
@@ -153,6 +177,9 @@ impl HomeMemory {
                 armed
             });
             let uffd = armed?.context("cannot register its semaphores with a userfaultfd (needs Linux 5.14)")?;
+            for array in addresses_of(mappings, &[Kind::Array]) {
+                mosix_shm::guest::trap_array(uffd.as_fd(), &array).context("cannot write-protect its shared arrays (needs Linux 6.4)")?;
+            }
             mosix_sys::descriptors::send(to_server.as_fd(), uffd.as_fd()).context("the supervisor of system calls has ended")?;
             self.kept.push(uffd);
         }
@@ -168,4 +195,16 @@ impl HomeMemory {
         }
         Ok(())
     }
+}
+
+fn addresses_of(mappings: &[Redirected], kinds: &[Kind]) -> Vec<Range<u64>> {
+    let is_wanted = |mapping: &&Redirected| mapping.path.to_str().and_then(StandIn::at).is_some_and(|found| kinds.contains(&found.kind));
+    mappings.iter().filter(is_wanted).map(|mapping| mapping.addresses.clone()).collect()
+}
+
+/// An array is external to the images, and so are its descriptors. Makes CRIU open those that are not served by their path.
+fn name_descriptors(images_dir: &Path, objects: &[Object], files: &Files) -> Result<()> {
+    let arrays = objects.iter().filter(|object| object.kind() == Some(Kind::Array) && !files.serves(&object.key));
+    let paths = arrays.map(|array| (array.key.clone(), OsStr::from_bytes(&array.original.path).into())).collect();
+    Ok(renamed::give_names(images_dir, &paths)?)
 }

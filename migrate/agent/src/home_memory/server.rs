@@ -1,4 +1,4 @@
-//! The supervisor's thread for faults on stand-ins and waits on semaphores.
+//! The supervisor's thread for faults on stand-ins, waits on semaphores and new mappings of arrays.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -15,6 +15,7 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::arrays::{self, Arrays};
 use super::waits::{Waits, semaphore_of};
 use crate::fence::Fence;
 use crate::recall::notifier::{Held, Notifier};
@@ -25,28 +26,37 @@ pub(crate) struct Ends {
     from_init: OwnedFd,
     link: UnixStream,
     fence: Fence,
-    /// Readable when a wait has been queued, or the queue is closed.
+    /// Readable when a call has been queued, or the queue is closed.
     bell: Arc<EventFd>,
+}
+
+/// A held call.
+enum Request {
+    /// It waits on the semaphore with this number.
+    Wait(Held, u16),
+    MapArray(Held),
 }
 
 /// Passes held calls to the thread, which ends when this is dropped.
 pub(crate) struct Queue {
     /// Holds at most one call of each thread.
-    waits: Option<Sender<(Held, u16)>>,
+    requests: Option<Sender<Request>>,
     bell: Arc<EventFd>,
 }
 
 impl Queue {
-    /// Takes a call if it waits on a semaphore of home.
+    /// Takes a call if it waits on a semaphore of home, or maps an array.
     pub(crate) fn take(&self, call: &Held) -> bool {
-        let is_taken = semaphore_of(call).zip(self.waits.as_ref()).is_some_and(|(object, waits)| waits.send((*call, object)).is_ok());
+        let wait = semaphore_of(call).map(|object| Request::Wait(*call, object));
+        let request = wait.or_else(|| arrays::is_mapping(call).then_some(Request::MapArray(*call)));
+        let is_taken = request.zip(self.requests.as_ref()).is_some_and(|(request, requests)| requests.send(request).is_ok());
         is_taken && self.bell.write(1).is_ok()
     }
 }
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        self.waits = None;
+        self.requests = None;
         let _ = self.bell.write(1);
     }
 }
@@ -62,17 +72,18 @@ impl Ends {
 
     /// Returns the queue, and the thread's function.
     pub(crate) fn into_server(self, notifier: &OnceLock<Notifier>) -> (Queue, impl FnOnce() + Send) {
-        let (waits, queued) = channel();
-        (Queue { waits: Some(waits), bell: self.bell.clone() }, move || self.serve(&queued, notifier))
+        let (requests, queued) = channel();
+        (Queue { requests: Some(requests), bell: self.bell.clone() }, move || self.serve(&queued, notifier))
     }
 
-    fn serve(self, queued: &Receiver<(Held, u16)>, notifier: &OnceLock<Notifier>) {
+    fn serve(self, queued: &Receiver<Request>, notifier: &OnceLock<Notifier>) {
         let _ = std::fs::write("/proc/thread-self/comm", mosix_sys::visit::BRIEF_TRACER);
         // Each forked process takes a descriptor.
         let limit = getrlimit(Resource::Nofile);
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
         let Self { from_init, link, fence, bell } = self;
-        let mut server = Server { from_init, bell, link: Link::new(link), fence, faults: Faults::default(), waits: Waits::default() };
+        let mut server =
+            Server { from_init, bell, link: Link::new(link), fence, faults: Faults::default(), waits: Waits::default(), arrays: None };
         loop {
             match server.step(queued, notifier) {
                 Ok(true) => {}
@@ -97,11 +108,13 @@ struct Server {
     fence: Fence,
     faults: Faults,
     waits: Waits,
+    /// `None` until the guest is restored with stand-ins.
+    arrays: Option<Arrays>,
 }
 
 impl Server {
     /// Returns false when all processes of the guest have ended.
-    fn step(&mut self, queued: &Receiver<(Held, u16)>, notifier: &OnceLock<Notifier>) -> Result<bool> {
+    fn step(&mut self, queued: &Receiver<Request>, notifier: &OnceLock<Notifier>) -> Result<bool> {
         let ready = self.wait()?;
         let [from_init, bell, link, spaces @ ..] = &ready[..] else { return Ok(true) };
         if *link {
@@ -110,17 +123,23 @@ impl Server {
         self.faults.serve(spaces, &mut self.link, &mut self.fence)?;
         if *from_init {
             self.faults.add(mosix_sys::descriptors::receive(self.from_init.as_fd())?.context("init has ended")?);
+            self.arrays.get_or_insert_with(Arrays::new);
         }
+        let is_open = !*bell || self.take_requests(queued, notifier)?;
         if let Some(notifier) = notifier.get() {
+            self.arrays.iter_mut().try_for_each(|arrays| arrays.advance(notifier, &mut self.link, &mut self.faults))?;
             self.waits.advance(&self.link.take_woken(), notifier);
         }
-        if !*bell {
-            return Ok(true);
-        }
+        Ok(is_open)
+    }
+
+    /// Returns false if the queue is closed.
+    fn take_requests(&mut self, queued: &Receiver<Request>, notifier: &OnceLock<Notifier>) -> Result<bool> {
         let _ = self.bell.read();
         loop {
             match (queued.try_recv(), notifier.get()) {
-                (Ok((call, object)), Some(notifier)) => self.waits.add(call, object, notifier, &mut self.link)?,
+                (Ok(Request::Wait(call, object)), Some(notifier)) => self.waits.add(call, object, notifier, &mut self.link)?,
+                (Ok(Request::MapArray(call)), _) => self.arrays.get_or_insert_with(Arrays::new).add(call),
                 (result, _) => return Ok(!matches!(result, Err(TryRecvError::Disconnected))),
             }
         }
@@ -129,7 +148,7 @@ impl Server {
     fn wait(&self) -> Result<Vec<bool>> {
         let all = [self.from_init.as_fd(), self.bell.as_fd(), self.link.as_fd()].into_iter().chain(self.faults.interests());
         let mut fds: Vec<PollFd<'_>> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-        let due = self.faults.due().into_iter().chain(self.waits.due()).min();
+        let due = self.faults.due().into_iter().chain(self.waits.due()).chain(self.arrays.as_ref().and_then(Arrays::due)).min();
         match ppoll(&mut fds, due.map(|due| due.saturating_duration_since(Instant::now()).into()), None) {
             Ok(_) | Err(Errno::EINTR) => Ok(fds.iter().map(|fd| fd.any().unwrap_or(false)).collect()),
             Err(errno) => Err(errno).context("ppoll"),

@@ -120,7 +120,7 @@ impl Agent {
         let images: &Path = &PathBuf::from(&self.setup.images_dir);
         self.reserve_pids(numbers_in(images)?);
         let is_home = self.recalls.is_home();
-        self.recalls.memory.provide(images, &mut self.files, is_home)?;
+        self.recalls.memory.provide(images, &mut self.files, is_home, self.setup.network.is_some())?;
         self.recalls.prepare(&self.setup, served)?;
         self.files.prepare(images)?;
         self.files.open_unnamed(images)?;

@@ -53,7 +53,7 @@ pub(super) fn link(tid: i32, fd: i32) -> PathBuf {
 }
 
 /// The flags of open(2) that a descriptor has.
-pub(super) fn flags(tid: i32, fd: i32) -> Option<i32> {
+pub(crate) fn flags(tid: i32, fd: i32) -> Option<i32> {
     procfs::open_flags(&procfs::fdinfo(tid, fd).ok()?)
 }
 
@@ -63,7 +63,7 @@ pub(super) fn duplicate(tid: i32, fd: i32) -> io::Result<OwnedFd> {
 }
 
 /// The process of a thread.
-pub(super) fn process_of(tid: i32) -> Option<i32> {
+pub(crate) fn process_of(tid: i32) -> Option<i32> {
     procfs::number(&procfs::text(tid, "status").ok()?, "Tgid")
 }
 

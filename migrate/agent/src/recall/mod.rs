@@ -21,7 +21,7 @@ mod abstract_names;
 pub(crate) mod anchors;
 mod backlog;
 mod direct_stat;
-mod examine;
+pub(crate) mod examine;
 mod fifos;
 mod handover;
 pub(crate) mod kills;

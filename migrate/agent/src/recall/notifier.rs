@@ -14,7 +14,7 @@ nix::ioctl_write_int!(set_flags, b'!', 4);
 const SYNC_WAKE_UP: u64 = 1;
 
 /// Makes the kernel repeat a call when its thread has handled a stop or a signal. Without one pending, the thread would see this number.
-pub(super) const ERESTARTNOINTR: i32 = 513;
+pub(crate) const ERESTARTNOINTR: i32 = 513;
 
 /// A call that waits for its answer. Only SIGKILL interrupts it.
 #[derive(Debug, Clone, Copy)]
@@ -93,15 +93,20 @@ impl Notifier {
 
     /// Puts `file` in the place of the caller's descriptor `number`, as dup3(2) does.
     pub(super) fn replace(&self, call: &Held, number: i32, file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
-        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, number), file, close_on_exec)
+        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, number), file, close_on_exec).map(drop)
     }
 
     /// Lets the call return a new descriptor of `file` without running. After an error it still needs an answer.
     pub(super) fn return_descriptor(&self, call: &Held, file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
-        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SEND as u32, 0), file, close_on_exec)
+        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SEND as u32, 0), file, close_on_exec).map(drop)
     }
 
-    fn add(&self, call: &Held, (flags, number): (u32, i32), file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
+    /// Gives the caller a new descriptor of `file`, and returns its number. The call stays held.
+    pub(crate) fn add_descriptor(&self, call: &Held, file: BorrowedFd<'_>) -> io::Result<i32> {
+        self.add(call, (0, 0), file, true)
+    }
+
+    fn add(&self, call: &Held, (flags, number): (u32, i32), file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<i32> {
         let request = libc::seccomp_notif_addfd {
             id: call.id,
             flags,
@@ -110,7 +115,6 @@ impl Notifier {
             newfd_flags: if close_on_exec { libc::O_CLOEXEC as u32 } else { 0 },
         };
         // SAFETY: the kernel reads one structure, which lives through the call.
-        unsafe { add_descriptor(self.0.as_raw_fd(), &raw const request) }?;
-        Ok(())
+        Ok(unsafe { add_descriptor(self.0.as_raw_fd(), &raw const request) }?)
     }
 }

@@ -68,7 +68,7 @@ impl PendingProgram {
         let has_starts = needs_thunk && started::is_allowed(Path::new(&setup.images_dir));
         let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
         let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
-        let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.addresses(Kind::Values));
+        let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.data_addresses());
         ensure!(program.len() <= MAX_PROGRAM_BYTES, "the process has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
         Ok(())
@@ -230,7 +230,8 @@ fn is_unused(listener: BorrowedFd<'_>) -> bool {
     poll(&mut fds, PollTimeout::ZERO).is_ok() && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLHUP))
 }
 
-fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
+/// Lets a call of a guest that is away run, or recalls the guest for it.
+pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     if call.arch != filter::NATIVE_ARCH {
         eprintln!("mosix-agent: system call {} of a 32-bit program fails: it needs the guest's home, and cannot move", call.number);
         return notifier.fail(call, libc::ENOSYS);

@@ -260,12 +260,17 @@ fn leaders(facts: &Facts, root: &Facts, inside: &BTreeSet<i32>) -> Option<Refusa
 fn memory(facts: &Facts) -> Vec<Refusal> {
     let mut sharers = BTreeSet::new();
     let is_new = |refusal: &Refusal| !matches!(refusal, Refusal::SharedMapping { pid, .. } if *pid != 0 && !sharers.insert(*pid));
-    facts.maps.iter().filter_map(mapping).filter(is_new).collect()
+    let has_network = facts.fds.iter().any(|fd| fd.inet.is_some());
+    facts.maps.iter().filter_map(|map| mapping(map, has_network)).filter(is_new).collect()
 }
 
-fn mapping(map: &Mapping) -> Option<Refusal> {
+fn mapping(map: &Mapping, has_network: bool) -> Option<Refusal> {
     let name = map.name.clone();
     let deleted = map.is_deleted();
+    // A packet could tell the process of a store that its copy lacks.
+    if let Some(&pid) = map.holders.first().filter(|_| has_network && map.is_array()) {
+        return Some(Refusal::SharedMapping { name, pid });
+    }
     // What the kernel makes for the contexts of asynchronous I/O is the address space's own.
     if name == "/[aio] (deleted)" || map.stays_at_home() {
         return None;

@@ -417,6 +417,9 @@ fn shared_memory(name: &str, pid: i32) -> String {
         _ => name,
     };
     match pid {
+        1.. if mosix_protocol::shared_memory::Kind::of(name, 0).is_some() => {
+            format!("it shares {shown} with process {pid}, and has network sockets or more than 4 GiB of it: they move only together")
+        }
         0 => format!("it shares memory with this machine's kernel through {name}: it can move when it has unmapped that"),
         _ => format!(
             "it shares {shown} with process {pid}, and such memory cannot span nodes: they stay together, and can move with their common parent"

@@ -66,14 +66,23 @@ impl Mapping {
 
     /// Whether it is a semaphore, or other memory of a kind that home can serve (`mosix-shm`).
     pub(crate) fn is_servable(&self) -> bool {
+        self.servable_kind().is_some()
+    }
+
+    /// Whether a guest would read it from a copy.
+    pub(crate) fn is_array(&self) -> bool {
+        self.servable_kind() == Some(Kind::Array)
+    }
+
+    fn servable_kind(&self) -> Option<Kind> {
         let address = |text| u64::from_str_radix(text, 16).ok();
         let addresses = self.range.split_once('-').and_then(|(start, end)| Some(address(start)?..address(end)?));
-        self.shared && self.writable && Kind::of_mapping(&self.name, addresses).is_some()
+        Kind::of_mapping(&self.name, addresses).filter(|_| self.shared && self.writable)
     }
 
     /// Whether home serves it after a move, because others have it or can open it. `holders` must be those outside the group.
     pub(crate) fn stays_at_home(&self) -> bool {
-        StandIn::at(&self.name).is_some() || self.is_servable() && (self.links > 0 || !self.holders.is_empty())
+        StandIn::at(&self.name).is_some() || self.is_servable() && (self.links > 0 && !self.is_array() || !self.holders.is_empty())
     }
 
     pub(super) fn looks_deleted(&self) -> bool {

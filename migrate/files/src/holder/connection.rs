@@ -14,6 +14,7 @@ use std::time::Duration;
 use mosix_sys::procfs;
 use serde::Serialize;
 
+use super::arrays::{Arrays, may_reveal_store};
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
 use crate::protocol::{Answer, Done, NO_FILE, What, receive, send};
@@ -49,6 +50,8 @@ pub(crate) struct Home {
     /// Waits that a signal has interrupted, by file and events; at most as many as threads have waited at once. Home keeps only so many requests
     /// open, so the next wait continues one of these.
     interrupted: Mutex<BTreeMap<(u16, i16), Vec<Pending>>>,
+    /// Set when the guest first reads a shared array.
+    pub(super) arrays: Arc<OnceLock<Arrays>>,
 }
 
 /// A file of home's that is at hand.
@@ -78,6 +81,7 @@ impl Home {
             own: Mutex::new(own),
             abilities: OnceLock::new(),
             interrupted: Mutex::default(),
+            arrays: Arc::default(),
         })
     }
 
@@ -110,9 +114,20 @@ impl Home {
             return then(execute(&own, what));
         }
         let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let arrays = may_reveal_store(what).then(|| self.arrays.clone());
+        let is_stat = matches!(what, What::Tree(_, call) if matches!(**call, Call::Stat(_)));
+        let then = move |result| {
+            arrays.iter().filter_map(|arrays| arrays.get()).for_each(|arrays| arrays.note_answer(&result, is_stat));
+            then(result);
+        };
         lock(&self.open).insert(id, Box::new(then));
         // An error is the loss of home.
         let _ = self.send(id, file, what);
+    }
+
+    /// See [`Arrays::expire`].
+    pub(crate) fn expire_arrays(&self) {
+        self.arrays.get().into_iter().for_each(Arrays::expire);
     }
 
     fn send(&self, id: u64, file: u16, what: &What) -> io::Result<()> {
@@ -138,7 +153,8 @@ impl Home {
         *self.abilities.get_or_init(ask) >= ability
     }
 
-    fn begin(&self, file: u16, what: &What) -> Pending {
+    /// Asks without waiting.
+    pub(super) fn begin(&self, file: u16, what: &What) -> Pending {
         let (asker, answer) = sync_channel(1);
         // It may have given up.
         self.ask_then(file, what, move |result| drop(asker.try_send(result)));

@@ -5,15 +5,22 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 
+use super::arrays::Loader;
 use super::shared::Shared;
 use super::shared_descriptors::delegation::wait_for;
 use crate::lock;
 use crate::memory::MemoryCall;
-use crate::protocol::{Answer, Ask, NO_FILE, What, receive, send};
+use crate::node_cache::Store;
+use crate::protocol::{Answer, Ask, Done, NO_FILE, What, receive, send};
 use crate::trees::nameless::Nameless;
 
 /// Makes home keep these objects, and starts to serve the calls that come by `link`.
-pub(super) fn attach(shared: &Arc<Shared>, objects: Vec<Nameless>, link: Option<Arc<UnixStream>>) -> io::Result<()> {
+pub(super) fn attach(
+    shared: &Arc<Shared>,
+    objects: Vec<Nameless>,
+    link: Option<Arc<UnixStream>>,
+    store: Option<Arc<Store>>,
+) -> io::Result<()> {
     let link = link.ok_or(io::ErrorKind::Unsupported)?;
     let (tell, told) = channel();
     for object in objects {
@@ -26,30 +33,34 @@ pub(super) fn attach(shared: &Arc<Shared>, objects: Vec<Nameless>, link: Option<
     drop(tell);
     told.into_iter().try_for_each(|result| result.map(drop))?;
     let shared = shared.clone();
-    std::thread::Builder::new().name("memory".into()).spawn(move || relay(&shared, &link)).map(drop)
+    std::thread::Builder::new().name("memory".into()).spawn(move || relay(&shared, &link, Loader::new(shared.clone(), store))).map(drop)
 }
 
 /// Serves [`Ask`]s until the supervisor closes `link`.
-fn relay(shared: &Arc<Shared>, link: &Arc<UnixStream>) {
+fn relay(shared: &Arc<Shared>, link: &Arc<UnixStream>, mut loader: Loader) {
     let (answers, mut questions) = (Arc::new(Mutex::new(link.clone())), BufReader::new(&**link));
     while let Ok(Ask { id, what, .. }) = receive(&mut questions) {
         let answers = answers.clone();
         // An error means that the supervisor has ended.
         let answer = move |result| drop(send(&mut &**lock(&answers), &Answer { id, result }));
         let What::Memory(call) = &what else { continue };
-        let MemoryCall::Exchange(exchange) = **call else {
-            shared.home.ask_then(NO_FILE, &what, answer);
-            continue;
-        };
-        shared.flush_writes();
-        if !exchange.acquires {
-            shared.home.ask_then(NO_FILE, &what, answer);
-            continue;
+        match &**call {
+            MemoryCall::Load { stand_in, original, block } => answer(loader.load(stand_in, original, *block).map(Done::Count)),
+            MemoryCall::Exchange(exchange) if exchange.acquires => {
+                shared.flush_writes();
+                // Home makes the exchange before it reads the next question, so both share one round trip.
+                let exchanged = shared.home.begin(NO_FILE, &what);
+                wait_for(|done| shared.refresh_then(done));
+                answer(exchanged.recv().unwrap_or(Err(libc::EIO)));
+            }
+            call => {
+                match call {
+                    MemoryCall::Exchange(_) => shared.flush_writes(),
+                    MemoryCall::Detach(object) => loader.forget(*object),
+                    _ => {}
+                }
+                shared.home.ask_then(NO_FILE, &what, answer);
+            }
         }
-        // Home makes the exchange before it reads the next question, so both share one round trip.
-        let (tell, told) = channel();
-        shared.home.ask_then(NO_FILE, &what, move |result| drop(tell.send(result)));
-        wait_for(|done| shared.refresh_then(done));
-        answer(told.recv().unwrap_or(Err(libc::EIO)));
     }
 }

@@ -329,7 +329,7 @@ impl Server {
             device.into_iter().map(Ok).chain(hooks.more_devices.iter().map(OwnedFd::try_clone)).collect::<Result<_, _>>()?,
             &shared,
         )?;
-        let memory = hooks.memory.clone();
+        let (memory, node_cache) = (hooks.memory.clone(), hooks.node_cache.clone());
         let trees = trees.map(|trees| serve_trees(trees, hooks, &shared)).transpose()?;
         while let Ok(order) = receive(&mut agent) {
             let report = match order {
@@ -345,6 +345,7 @@ impl Server {
                     Report::Done
                 }
                 Order::Refresh => {
+                    shared.home.expire_arrays();
                     wait_for(|done| shared.refresh_then(done));
                     Report::Done
                 }
@@ -357,7 +358,7 @@ impl Server {
                     }
                     told.recv().unwrap_or_else(|_| Err("its home does not answer".into())).map_or_else(Report::Refused, |()| Report::Done)
                 }
-                Order::Attach(objects) => super::memory::attach(&shared, objects, memory.clone())
+                Order::Attach(objects) => super::memory::attach(&shared, objects, memory.clone(), node_cache.clone())
                     .map_or_else(|error| Report::Refused(error.to_string()), |()| Report::Done),
                 Order::List => {
                     shared.write_back();

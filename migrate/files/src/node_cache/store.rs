@@ -76,13 +76,14 @@ impl Store {
         Ok(Self { directory, id, max_bytes, credit_bytes: MAX_ADDED_BYTES.into() })
     }
 
-    /// Removes the store, unless a guest has it open.
+    /// Removes the store, unless a guest has it open; else the copies of arrays that none has open.
     pub fn remove_if_unused(state_dir: &Path) {
         let path = state_dir.join(DIRECTORY);
-        if let Ok(directory) = File::open(&path)
-            && directory.try_lock().is_ok()
-        {
+        let Ok(directory) = File::open(&path) else { return };
+        if directory.try_lock().is_ok() {
             let _ = fs::remove_dir_all(path);
+        } else {
+            super::arrays::remove_unused(directory.as_fd());
         }
     }
 
@@ -111,7 +112,7 @@ impl Store {
             .is_ok_and(|stat| stat.st_size.cast_unsigned() * PAGE_BYTES as u64 >= self.max_bytes)
     }
 
-    fn file(&self, name: &str, flags: OFlags) -> io::Result<File> {
+    pub(super) fn file(&self, name: &str, flags: OFlags) -> io::Result<File> {
         Ok(openat(&self.directory, name, flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
     }
 

@@ -104,6 +104,12 @@ impl Nameless {
         Ok(Self { inode: id_of(&file)?.1, path, key, reference })
     }
 
+    /// A number that only this file has, on any machine.
+    #[must_use]
+    pub fn identity(&self) -> u128 {
+        crate::memory::digest_of(&self.reference.to_bytes().unwrap_or_default())
+    }
+
     /// Opens the original. `trees` is the device of home's trees, if these are served; then the caller must be the agent's init.
     ///
     /// # Errors

@@ -479,7 +479,7 @@ fn blocks_guest(what: &What) -> bool {
     match what {
         What::Await { .. } | What::AwaitChange { .. } | What::Delegation(_, Delegation::AwaitRecall | Delegation::Used(_)) => false,
         What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Close(_)),
-        What::Memory(call) => matches!(**call, MemoryCall::Exchange(_)),
+        What::Memory(call) => matches!(**call, MemoryCall::Exchange(_) | MemoryCall::Digests { .. }),
         _ => true,
     }
 }

@@ -1,7 +1,8 @@
-//! Serves the page faults on stand-ins. None is ever resolved: the instruction is emulated, and the thread continues behind it.
+//! Serves the page faults on stand-ins. Only a read of an array is resolved. Otherwise the instruction is emulated, and the thread continues behind it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use mosix_sys::procfs;
 use mosix_sys::userfaultfd::{self, Event};
 
 use super::thread::{Thread, cpu_of};
-use super::{Link, Pause};
+use super::{Link, Pause, arrays};
 use crate::emulator::{self, Code, Cpu, Run};
 
 /// A fault that cannot be served at present is repeated after this long.
@@ -51,11 +52,13 @@ struct Space {
 }
 
 #[derive(Debug, Clone)]
-struct Page {
-    object: u16,
-    offset: u64,
-    kind: Kind,
-    name: String,
+pub(super) struct Page {
+    pub(super) object: u16,
+    pub(super) offset: u64,
+    pub(super) kind: Kind,
+    pub(super) name: String,
+    /// The addresses of its mapping.
+    pub(super) mapping: Range<u64>,
 }
 
 /// What became of a fault.
@@ -71,6 +74,8 @@ enum Outcome {
 impl Faults {
     /// Adds an address space by the result of [`super::arm`].
     pub fn add(&mut self, uffd: OwnedFd) {
+        // Nothing reports an exit or execve(2), so this bounds the number of address spaces.
+        self.spaces.retain(|space| !userfaultfd::has_ended(space.uffd.as_fd()));
         self.spaces.push(Space { uffd, pages: BTreeMap::new(), deferred: Vec::new(), suspect: None });
     }
 
@@ -99,36 +104,37 @@ impl Faults {
         for (space, _) in self.spaces.iter_mut().zip(is_ready).filter(|(_, is_ready)| **is_ready) {
             // Before the read: a fault that was read before a dump may belong to a thread that has been copied since.
             let no_dump = Pause::exclude();
-            match userfaultfd::next_event(space.uffd.as_fd())? {
-                Some(Event::Fault { address, thread }) => {
+            match userfaultfd::next_access(space.uffd.as_fd())? {
+                Some((Event::Fault { address, thread }, is_write)) => {
                     let (page, mut access) = (address - address % PAGE_BYTES, Accessor { cells: &mut self.cells, link, surroundings });
-                    if no_dump.is_none() || !space.serve(thread, page, &mut access)? {
+                    if no_dump.is_none() || !space.serve(thread, page, is_write, &mut access)? {
                         space.deferred.push(page);
                         self.due.get_or_insert(Instant::now() + RETRY_DELAY);
                     }
                 }
-                Some(Event::Fork(uffd)) => children.push(uffd),
-                Some(Event::Moved { .. } | Event::Dropped { .. } | Event::Unmapped { .. }) => space.pages.clear(),
+                Some((Event::Fork(uffd), _)) => children.push(uffd),
+                Some((Event::Moved { .. } | Event::Dropped { .. } | Event::Unmapped { .. }, _)) => space.pages.clear(),
                 None => {}
             }
         }
-        if !children.is_empty() {
-            // Nothing reports an exit or execve(2), so this bounds the number of address spaces.
-            self.spaces.retain(|space| !userfaultfd::has_ended(space.uffd.as_fd()));
-            children.into_iter().for_each(|uffd| self.add(uffd));
-        }
+        children.into_iter().for_each(|uffd| self.add(uffd));
         Ok(())
     }
 }
 
 impl Space {
     /// Returns false if the fault must be repeated.
-    fn serve(&mut self, tid: i32, address: u64, access: &mut Accessor<'_, impl Surroundings>) -> io::Result<bool> {
+    fn serve(&mut self, tid: i32, address: u64, is_write: bool, access: &mut Accessor<'_, impl Surroundings>) -> io::Result<bool> {
         if access.surroundings.is_recalled(tid) {
             return Ok(true);
         }
         let Some(page) = self.pages.get(&address).cloned().or_else(|| page_at(tid, address)) else { return Ok(false) };
-        self.pages.entry(address).or_insert_with(|| page.clone());
+        // Another array can take the addresses of one.
+        if page.kind != Kind::Array {
+            self.pages.entry(address).or_insert_with(|| page.clone());
+        } else if !is_write && arrays::map_copy(self.uffd.as_fd(), address, &page, access.link)? {
+            return Ok(true);
+        }
         let suspect = self.suspect.take_if(|(suspect, _)| *suspect == tid);
         match access.emulate(tid, address, &page)? {
             Outcome::Released => {}
@@ -146,7 +152,8 @@ fn page_at(tid: i32, address: u64) -> Option<Page> {
     let maps = procfs::text(tid, "maps").ok()?;
     let entry = procfs::maps(&maps).find(|entry| entry.addresses().is_some_and(|range| range.contains(&address)))?;
     let StandIn { number, name, kind } = StandIn::at(entry.name)?;
-    Some(Page { object: number, offset: entry.offset()? + address - entry.addresses()?.start, kind, name: name.to_owned() })
+    let mapping = entry.addresses()?;
+    Some(Page { object: number, offset: entry.offset()? + address - mapping.start, kind, name: name.to_owned(), mapping })
 }
 
 /// Makes accesses at home.
@@ -193,7 +200,8 @@ impl<S: Surroundings> Accessor<'_, S> {
         (object, offset): (u16, u32),
         kind: Kind,
     ) -> io::Result<Result<Run, Outcome>> {
-        let known = self.cells.entry((object, offset)).or_default();
+        // An array has too many cells to remember.
+        let known = if kind == Kind::Array { &mut 0 } else { self.cells.entry((object, offset)).or_default() };
         // Among plain data a locked instruction belongs to a mutex, which needs futexes.
         let run = |contents| run(contents).filter(|run| kind == Kind::Semaphore || !run.is_atomic);
         let mut is_current = false;
@@ -202,12 +210,14 @@ impl<S: Surroundings> Accessor<'_, S> {
             if is_current && run.written == 0 {
                 return Ok(Ok(run));
             }
-            let releases = run.written != 0 && (kind == Kind::Values || is_post(*known, run.contents));
+            let releases = run.written != 0 && (kind != Kind::Semaphore || is_post(*known, run.contents));
             if releases && !self.surroundings.has_output_arrived(tid) {
                 return Ok(Err(Outcome::Released));
             }
             let Run { read, written, contents: new, .. } = run;
-            let exchange = Exchange { object, offset, read, expected: *known, written, new, acquires: !releases };
+            // The guest may have cached an array as a file, too.
+            let acquires = !releases || kind == Kind::Array;
+            let exchange = Exchange { object, offset, read, expected: *known, written, new, acquires };
             let Some(old) = self.link.exchange(exchange)? else { return Ok(Err(Outcome::Unsupported(cpu.rip))) };
             let applied = exchange.apply(old);
             (*known, is_current) = (applied.unwrap_or(old), exchange.acquires);

@@ -59,12 +59,19 @@ impl Link {
 
     /// Returns the contents before the exchange. `None`: home has refused it.
     pub(super) fn exchange(&mut self, exchange: Exchange) -> io::Result<Option<u128>> {
-        let id = self.ask(MemoryCall::Exchange(exchange))?;
+        Ok(if let Ok(Done::Cell(old)) = self.call(MemoryCall::Exchange(exchange))? { Some(old) } else { None })
+    }
+
+    /// Makes a call, and waits for its result or error number.
+    ///
+    /// # Errors
+    /// The file server has ended.
+    pub fn call(&mut self, call: MemoryCall) -> io::Result<Result<Done, i32>> {
+        let id = self.ask(call)?;
         loop {
-            match self.next_answer()? {
-                answer if answer.id != id => {}
-                Answer { result: Ok(Done::Cell(old)), .. } => return Ok(Some(old)),
-                _ => return Ok(None),
+            let answer = self.next_answer()?;
+            if answer.id == id {
+                return Ok(answer.result);
             }
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! [`arm`] makes each access to a stand-in fault. [`Faults`] emulates these accesses, by a [`Link`] to home. [`Pause`] keeps that apart from a dump.
 
+mod arrays;
 mod faults;
 mod link;
 mod pause;
@@ -13,6 +14,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use mosix_sys::{Stopped, VisitError, sys, userfaultfd};
 
+pub use arrays::trap as trap_array;
 pub use faults::{Faults, Surroundings};
 pub use link::Link;
 pub use pause::Pause;

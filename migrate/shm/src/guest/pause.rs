@@ -23,7 +23,8 @@ impl Pause {
     }
 
     /// Delays a dump. `None`: one is in progress.
-    pub(super) fn exclude() -> Option<Self> {
+    #[must_use]
+    pub fn exclude() -> Option<Self> {
         File::open(STAND_INS).ok().filter(|directory| directory.try_lock().is_ok()).map(Self)
     }
 }

@@ -1,7 +1,9 @@
 //! Home's end: makes a guest's calls on the real objects.
 
+mod blocks;
 mod mapping;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -17,6 +19,7 @@ use mosix_protocol::shared_memory::{Kind, MAX_OBJECTS};
 use rustix::fs::FallocateFlags;
 use rustix::thread::futex;
 
+use blocks::Reader;
 use mapping::Mapping;
 
 /// A wait ends after this long, and the guest repeats it. This bounds the life of a thread whose guest has gone.
@@ -32,7 +35,9 @@ type Result<T> = std::result::Result<T, i32>;
 pub struct Objects {
     /// User and group of the guest.
     user: (u32, u32),
-    all: Vec<Arc<Object>>,
+    all: BTreeMap<u16, Arc<Object>>,
+    next_number: u16,
+    reader: Reader,
 }
 
 #[derive(Debug)]
@@ -46,10 +51,10 @@ impl Objects {
     /// For a guest with this user and group ID.
     #[must_use]
     pub fn new(user: (u32, u32)) -> Self {
-        Self { user, all: Vec::new() }
+        Self { user, all: BTreeMap::new(), next_number: 0, reader: Reader::default() }
     }
 
-    /// Makes a call without blocking. `answer` gets the result: of a wait later and in another thread, else before this returns.
+    /// Makes a call without blocking. `answer` gets the result: of a wait or a call on blocks later and in another thread, else before this returns.
     pub fn call(&mut self, call: MemoryCall, answer: impl FnOnce(Result<Done>) + Send + 'static) {
         match call {
             MemoryCall::Attach(original) => {
@@ -63,15 +68,25 @@ impl Objects {
                 Ok(object) => drop(std::thread::Builder::new().name("semaphore".into()).spawn(move || object.wait(expected, answer))),
                 Err(errno) => answer(Err(errno)),
             },
+            MemoryCall::Detach(object) => answer(self.all.remove(&object).map(|_| Done::Nothing).ok_or(libc::EBADF)),
+            MemoryCall::Read { object, block } => {
+                let object = self.get(object).cloned();
+                self.reader.run(move || answer(object.and_then(|object| blocks::read(&object.file, block)).map(Done::Bytes)));
+            }
+            MemoryCall::Digests { object, blocks } => {
+                let object = self.get(object).cloned();
+                self.reader.run(move || answer(object.and_then(|object| blocks::digests(&object.file, blocks)).map(Done::Bytes)));
+            }
+            MemoryCall::Load { .. } => answer(Err(libc::EINVAL)),
         }
     }
 
     fn get(&self, number: u16) -> Result<&Arc<Object>> {
-        self.all.get(usize::from(number)).ok_or(libc::EBADF)
+        self.all.get(&number).ok_or(libc::EBADF)
     }
 
     fn attach(&mut self, original: &Nameless) -> io::Result<()> {
-        if self.all.len() >= MAX_OBJECTS {
+        if self.all.len() >= MAX_OBJECTS || self.next_number == u16::MAX {
             return Err(io::Error::from_raw_os_error(libc::EMFILE));
         }
         let place = original.open(None)?;
@@ -82,15 +97,22 @@ impl Objects {
             return Err(io::Error::from_raw_os_error(libc::EACCES));
         }
         let file = File::options().read(true).write(true).open(link)?;
-        // A hole in a full file system would raise SIGBUS here.
-        rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, status.len())?;
+        if kind != Kind::Array {
+            allocate(&file, 0, status.len())?;
+        }
         let mapping = Mapping::of(&file, status.len().next_multiple_of(CELL_BYTES) as usize)?;
         let object = Object { file, kind, mapping };
         // The process may have been frozen between a post and its `FUTEX_WAKE`, which has no effect on a stand-in.
         object.wake(ALL);
-        self.all.push(Arc::new(object));
+        self.all.insert(self.next_number, Arc::new(object));
+        self.next_number += 1;
         Ok(())
     }
+}
+
+/// An access to a hole in a full file system would raise SIGBUS here.
+fn allocate(file: &File, offset: u64, bytes: u64) -> rustix::io::Result<()> {
+    rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, bytes)
 }
 
 fn may_write((uid, gid): (u32, u32), (owner, group): (u32, u32), mode: u32) -> bool {
@@ -102,6 +124,9 @@ impl Object {
         // Beyond the end of a truncated file this process would get SIGBUS.
         if !self.file.metadata().is_ok_and(|status| status.len() > exchange.offset.into()) {
             return Err(libc::EFAULT);
+        }
+        if self.kind == Kind::Array {
+            allocate(&self.file, exchange.offset.into(), 1).map_err(rustix::io::Errno::raw_os_error)?;
         }
         let mut assumed = exchange.expected;
         loop {

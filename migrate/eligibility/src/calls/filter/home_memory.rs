@@ -6,7 +6,7 @@ use super::{AND, ARCH, HOLD, IF_EQUAL, Instruction, JUMP, LOAD, NATIVE_ARCH, NUM
 
 /// Frequent calls, each with the arguments that can be the address of a shared value. Other registers may contain such an address by chance, and the
 /// recall would be needless.
-const FREQUENT_CALLS: [(i64, &[usize]); 27] = [
+const FREQUENT_CALLS: &[(i64, &[usize])] = &[
     (libc::SYS_futex, &[0]),
     (libc::SYS_getrandom, &[0]),
     (libc::SYS_poll, &[0]),
@@ -22,6 +22,18 @@ const FREQUENT_CALLS: [(i64, &[usize]); 27] = [
     (libc::SYS_rt_sigprocmask, &[1, 2]),
     (libc::SYS_ioctl, &[2]),
     (libc::SYS_fcntl, &[2]),
+    (libc::SYS_openat, &[1]),
+    (libc::SYS_fstat, &[1]),
+    (libc::SYS_stat, &[0, 1]),
+    (libc::SYS_newfstatat, &[1, 2]),
+    (libc::SYS_getdents64, &[1]),
+    (libc::SYS_getrusage, &[1]),
+    (libc::SYS_clock_nanosleep, &[2, 3]),
+    (libc::SYS_rt_sigaction, &[1, 2]),
+    (libc::SYS_wait4, &[1, 3]),
+    (libc::SYS_dup, &[]),
+    (libc::SYS_gettid, &[]),
+    (libc::SYS_getppid, &[]),
     (libc::SYS_mmap, &[]),
     (libc::SYS_munmap, &[]),
     (libc::SYS_brk, &[]),

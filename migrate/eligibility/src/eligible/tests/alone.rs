@@ -33,11 +33,12 @@ fn shared_memory() {
 }
 
 #[test]
-fn only_semaphores_and_small_values_can_be_shared_with_a_process_that_stays() {
+fn only_semaphores_and_the_memory_of_python_can_be_shared_with_a_process_that_stays() {
     let shared = |name: &str, range: &str| with_map(Mapping { holders: vec![7], range: range.into(), ..map(name, true, true) });
     plan(&shared("/dev/shm/sem.mp-a (deleted)", "1000-2000"));
     plan(&shared("/dev/shm/pym-7-a (deleted)", "1000-11000"));
-    for (name, range) in [("/dev/shm/pym-7-a (deleted)", "1000-12000"), ("/dev/shm/vader_segment", "1000-2000")] {
+    plan(&shared("/dev/shm/psm_a", "1000-100001000"));
+    for (name, range) in [("/dev/shm/pym-7-a (deleted)", "1000-100002000"), ("/dev/shm/vader_segment", "1000-2000")] {
         only(&shared(name, range), &Refusal::SharedMapping { name: name.into(), pid: 7 });
     }
 }

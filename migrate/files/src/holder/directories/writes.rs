@@ -30,7 +30,10 @@ pub(super) fn write(guest: &Arc<Guest>, request: &Request, node: u64, piece: Pie
             Action::Write(Cow::Borrowed(_)) => {}
         }
     }
-    match guest.write_behind((node, handle), flags, offset, bytes) {
+    let answer = guest.write_behind((node, handle), flags, offset, bytes);
+    // The file may be an array that the guest has mapped.
+    guest.shared.home.expire_arrays();
+    match answer {
         Answer::Written { waits: true } => {
             let last = lock(&guest.behind).last_by(handle);
             guest.store_then(last, move || reply.written(length));

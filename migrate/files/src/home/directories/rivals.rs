@@ -51,7 +51,7 @@ impl Rivals {
         for _ in 0..MAX_ROUNDS {
             let mut running: Vec<i32> = openers(id).into_iter().filter(|opener| opener.fd.is_some()).map(|opener| opener.pid).collect();
             running.dedup();
-            running.retain(|pid| !self.0.contains_key(pid) && !held.guards.is_own(*pid) && !uses_gate(*pid));
+            running.retain(|pid| !self.0.contains_key(pid) && !held.guards.is_own(*pid) && !is_shim_or_stub(*pid));
             if running.is_empty() {
                 return Ok(());
             }
@@ -70,8 +70,9 @@ impl Rivals {
     }
 }
 
-/// Whether a process is a shim, or a stub, which locks only when its shim says so.
-fn uses_gate(pid: i32) -> bool {
+/// Whether a process is a shim, or a stub, which uses its files only when its shim says so.
+#[must_use]
+pub fn is_shim_or_stub(pid: i32) -> bool {
     is_shim(pid) || is_stub(pid)
 }
 
