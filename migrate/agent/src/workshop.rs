@@ -15,7 +15,8 @@ pub(crate) const WORKSHOP: &str = "/proc/1/task";
 /// To be called once, by init.
 pub(crate) fn make() -> Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some("tmpfs"), WORKSHOP, Some("tmpfs"), flags, Some("mode=0711")).context("cannot mount a file system in memory")?;
+    // A hole that is punched into a huge page of a stand-in could stay mapped, as zeros.
+    mount(Some("tmpfs"), WORKSHOP, Some("tmpfs"), flags, Some("mode=0711,huge=never")).context("cannot mount a file system in memory")?;
     create(&plain_proc())?;
     mount(Some("proc"), &plain_proc(), Some("proc"), flags, None::<&str>).context("cannot mount a second /proc")
 }

@@ -51,7 +51,7 @@ pub enum MemoryCall {
         blocks: Range<u32>,
     },
     /// For the guest's file server: copies a block of an array into its stand-in. [`Done::Count`](crate::protocol::Done::Count) is the number of
-    /// blocks from there on that the guest may read. `EBUSY`: the block keeps changing.
+    /// blocks from there on that the guest may read. `EBUSY`: the block keeps changing. `ENOMEM`: the guest must go home.
     Load {
         /// Path of the stand-in.
         stand_in: String,

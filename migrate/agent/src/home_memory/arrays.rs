@@ -26,7 +26,8 @@ use crate::recall::{examine, supervisor};
 
 /// Addresses that neither the kernel nor the usual allocators choose.
 pub(super) const WINDOW: Range<u64> = 0x2a00_0000_0000..0x2a04_0000_0000;
-/// Home closes an array that no process had mapped at two searches with this interval. One search can miss a process that forks and exits.
+/// Home closes an array that no process had mapped at two searches; one can miss a process that forks and exits. They have this interval, and
+/// precede each new array.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// A call that is held during a dump is examined again after this long.
 const DUMP_INTERVAL: Duration = Duration::from_millis(1);
@@ -148,6 +149,10 @@ impl Arrays {
         let number = self.attached.iter().find(|(_, known)| is_same(known)).map_or(self.next_number, |(number, _)| *number);
         if number == self.next_number {
             array.kind().filter(|kind| *kind == Kind::Array)?;
+            self.close_unused(link).ok()?;
+            // An array that only this group had at its move is mapped as a served file, whose stores reach home late.
+            let is_served = |maps: &String| procfs::maps(maps).any(|entry| entry.name.as_bytes().starts_with(&array.original.path));
+            all_maps().filter(|all| !all.iter().any(is_served))?;
             link.call(MemoryCall::Attach(array.original.clone())).ok()?.ok()?;
             self.next_number += 1;
             let array = self.attached.entry(number).or_insert(array);
@@ -160,12 +165,9 @@ impl Arrays {
     /// Lets home free the memory of arrays that have been deleted.
     fn close_unused(&mut self, link: &mut Link) -> io::Result<()> {
         self.next_search = Instant::now() + SEARCH_INTERVAL;
-        let Ok(pids) = procfs::pids() else { return Ok(()) };
+        let Some(all) = all_maps() else { return Ok(()) };
         let mut unused: BTreeSet<u16> = self.attached.keys().copied().collect();
-        // A leader that has exited shows no mappings.
-        let maps_of =
-            |pid| procfs::threads(pid).ok()?.into_iter().find_map(|tid| procfs::text(tid, "maps").ok().filter(|maps| !maps.is_empty()));
-        for maps in pids.into_iter().filter_map(maps_of) {
+        for maps in all {
             procfs::maps(&maps).filter_map(|entry| StandIn::at(entry.name)).for_each(|found| _ = unused.remove(&found.number));
         }
         for (number, array) in unused.intersection(&self.unused).filter_map(|number| self.attached.remove_entry(number)) {
@@ -175,6 +177,13 @@ impl Arrays {
         self.unused = unused;
         Ok(())
     }
+}
+
+/// The `maps` of each process.
+fn all_maps() -> Option<Vec<String>> {
+    // A leader that has exited shows no mappings.
+    let of_thread = |tid| procfs::text(tid, "maps").ok().filter(|maps| !maps.is_empty());
+    Some(procfs::pids().ok()?.into_iter().filter_map(|pid| procfs::threads(pid).ok()?.into_iter().find_map(of_thread)).collect())
 }
 
 /// The first `bytes` within one of the `allowed` ranges that are not `taken`, which is sorted.

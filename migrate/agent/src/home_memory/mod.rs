@@ -127,6 +127,10 @@ impl HomeMemory {
         all
     }
 
+    pub(crate) fn has_arrays(&self) -> bool {
+        !self.addresses(Kind::Array).is_empty()
+    }
+
     pub(crate) fn has_stand_ins(&self) -> bool {
         !self.mappings.is_empty()
     }

@@ -29,7 +29,11 @@ impl Agent {
 
     /// Executes an order, or queues it until the cached files are refreshed.
     fn admit(&mut self, order: ToAgent) -> Result<()> {
-        match self.refresh_queue.admission(&order, self.migration.is_running() && self.files.are_cached()) {
+        let is_cached = self.migration.is_running() && self.files.are_cached();
+        // Only a refresh makes the copies of arrays expire.
+        let is_signal_for_arrays = is_cached && matches!(order, ToAgent::Signal { .. }) && self.recalls.memory.has_arrays();
+        let admission = self.refresh_queue.admission(&order, is_cached);
+        match if is_signal_for_arrays && admission == Admission::Now { Admission::Queue } else { admission } {
             Admission::Now => self.execute(order),
             Admission::Queue => {
                 self.refresh_queue.push(order);

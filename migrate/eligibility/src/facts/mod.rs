@@ -48,7 +48,7 @@ pub use mounts::Mount;
 pub use named::{NamedFile, is_network_file_system, named_files};
 pub use own::Own;
 pub use parse::{Device, Mapping, is_silly_rename};
-pub use semaphores::has_semaphores;
+pub use semaphores::{has_arrays, has_semaphores};
 pub use sys::shares_memory;
 pub use system_v::semaphore_users;
 pub use threads::{Thread, usable_cpus};

@@ -108,12 +108,12 @@ impl Arrays {
     }
 }
 
-/// Whether the guest can conclude from the answer to this question that an array has changed. The other answers only drop caches or end waits, after
-/// which the guest asks again.
+/// Whether the guest can conclude from the answer to this question that an array has changed. The other answers do not reach it, or only drop
+/// caches or end waits, after which it asks again.
 pub(super) fn may_reveal_store(what: &What) -> bool {
     match what {
         What::Await { .. } | What::AwaitChange { .. } | What::Check => false,
-        What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Check(_) | Call::Close(_)),
+        What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Check(_) | Call::Close(_) | Call::Store { .. } | Call::StoreAll(_)),
         What::Memory(call) => matches!(**call, MemoryCall::Exchange(_)),
         _ => true,
     }

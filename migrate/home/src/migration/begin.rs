@@ -1,7 +1,7 @@
 //! Checks an order, and prepares home for the move before anything is frozen.
 
 use mosix_commit::{Event as On, Input, MigrationId};
-use mosix_eligibility::facts::{Sockets, has_semaphores};
+use mosix_eligibility::facts::{Sockets, has_arrays, has_semaphores};
 use mosix_protocol::local::MoveError;
 use mosix_runtime::sys;
 use mosix_transfer::failure::classify;
@@ -121,10 +121,17 @@ impl DeputyTask {
             self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
         }
         let is_first_move = self.body.is_some() || self.splits.is_splitting();
-        if self.network.is_none() && (self.plan.has_network || is_first_move && self.node.config.moving.home_network) {
+        // A guest cannot have both the network and the copy of an array.
+        let may_get_network = || !self.plan.members().any(|member| has_arrays(member.pid));
+        if self.network.is_none() && (self.plan.has_network || is_first_move && self.node.config.moving.home_network && may_get_network()) {
             let network = Network::open(&self.node, self.events.clone()).await;
             self.network = Some(network.map_err(|error| classify(&error).context("cannot prepare the network of the process"))?);
-        } else if self.network.is_none() && self.body.is_some() && !is_checkpoint && is_pool_with_sockets(self.plan.root.ppid) {
+        } else if self.network.is_none()
+            && self.body.is_some()
+            && !is_checkpoint
+            && is_pool_with_sockets(self.plan.root.ppid)
+            && may_get_network()
+        {
             // Without the network, the worker's first socket is a recall.
             self.network = Network::open(&self.node, self.events.clone()).await.ok();
         } else if let Some(network) = &mut self.network {

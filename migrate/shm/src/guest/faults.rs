@@ -132,8 +132,12 @@ impl Space {
         // Another array can take the addresses of one.
         if page.kind != Kind::Array {
             self.pages.entry(address).or_insert_with(|| page.clone());
-        } else if !is_write && arrays::map_copy(self.uffd.as_fd(), address, &page, access.link)? {
-            return Ok(true);
+        } else if !is_write {
+            let copied = arrays::map_copy(self.uffd.as_fd(), address, &page, access.link)?;
+            if copied != Err(libc::EBUSY) {
+                copied.unwrap_or_else(|_| access.surroundings.recall(tid, &page.name));
+                return Ok(true);
+            }
         }
         let suspect = self.suspect.take_if(|(suspect, _)| *suspect == tid);
         match access.emulate(tid, address, &page)? {

@@ -39,6 +39,12 @@ fn errno(error: io::Error) -> i32 {
     error.raw_os_error().unwrap_or(libc::EIO)
 }
 
+/// Each guest has its own snapshot, and several may grow at once.
+fn has_room(bytes: u64) -> bool {
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    mosix_sys::procfs::number::<u64>(&meminfo, "MemAvailable").is_none_or(|kib| kib << 10 > 4 * bytes)
+}
+
 impl Loader {
     pub(crate) fn new(shared: Arc<Shared>, store: Option<Arc<Store>>) -> Self {
         Self { shared, store, open: BTreeMap::new(), is_comparing: false }
@@ -135,6 +141,9 @@ impl Copies for Loader {
     }
 
     fn stage(&mut self, blocks: &[Block]) -> Result<Blocks, i32> {
+        if blocks.len() > BATCH && !has_room(blocks.len() as u64 * BLOCK_BYTES) {
+            return Err(libc::ENOMEM);
+        }
         self.shared.flush_writes();
         let array = blocks.first().and_then(|(object, _)| self.open.get(object)).ok_or(libc::EBADF)?;
         let found = if array.stored.is_some() { digests(&self.shared.home, blocks.iter().copied())? } else { vec![0; blocks.len()] };

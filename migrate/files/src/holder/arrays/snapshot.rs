@@ -12,7 +12,7 @@ pub(super) type Block = (u16, u32);
 /// Blocks with the digests of their contents.
 pub(super) type Blocks = BTreeMap<Block, u128>;
 
-/// 1 GiB. A full snapshot expires.
+/// 1 GiB. A full snapshot expires if the guest reads on in order.
 const MAX_BLOCKS: usize = 16 << 10;
 const MIN_READ_AHEAD: usize = 4;
 const MAX_ATTEMPTS: usize = 16;
@@ -31,9 +31,14 @@ pub(super) trait Copies {
     fn discard(&mut self, staged: &[Block]);
 }
 
-/// Adds `wanted` to the snapshot; its array has `length` blocks. `EBUSY`: it keeps changing.
+/// Adds `wanted` to the snapshot; its array has `length` blocks. `EBUSY`: it keeps changing. `ENOMEM`: the guest reads more at random
+/// than a snapshot holds.
 pub(super) fn extend(copies: &mut impl Copies, wanted: Block, length: u32) -> Result<(), i32> {
-    if copies.snapshot().0.len() >= MAX_BLOCKS {
+    let (snapshot, _) = copies.snapshot();
+    if snapshot.len() >= MAX_BLOCKS {
+        if neighbours(&snapshot, wanted) == (false, false) {
+            return Err(libc::ENOMEM);
+        }
         copies.expire();
     }
     for attempt in 0..MAX_ATTEMPTS {
@@ -56,10 +61,15 @@ fn add(copies: &mut impl Copies, blocks: &[Block]) -> Result<bool, i32> {
     Ok(copies.is_current(&all)? && copies.publish(staged, epoch))
 }
 
+/// Whether the snapshot has the previous block, and the next one.
+fn neighbours(snapshot: &Blocks, (object, block): Block) -> (bool, bool) {
+    [block.wrapping_sub(1), block + 1].map(|block| snapshot.contains_key(&(object, block))).into()
+}
+
 /// The blocks to copy for a read of one that the snapshot lacks, in ascending order.
 fn read_ahead(snapshot: &Blocks, (object, wanted): Block, length: u32) -> Vec<Block> {
     let has = |block: u32| snapshot.contains_key(&(object, block));
-    let (is_forward, is_backward) = (has(wanted.wrapping_sub(1)), has(wanted + 1));
+    let (is_forward, is_backward) = neighbours(snapshot, (object, wanted));
     let count = if is_forward || is_backward { snapshot.len() * 2 } else { snapshot.len() / 4 };
     let count = count.max(MIN_READ_AHEAD).min(MAX_BLOCKS - snapshot.len());
     let order: Vec<u32> = if is_backward && !is_forward { (0..=wanted).rev().collect() } else { (wanted..length).collect() };

@@ -1,6 +1,9 @@
 //! write(2) and copy_file_range(2) on files in home's directories.
 
 use std::borrow::Cow;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use fuser::{Errno, ReplyWrite, Request};
@@ -32,7 +35,10 @@ pub(super) fn write(guest: &Arc<Guest>, request: &Request, node: u64, piece: Pie
     }
     let answer = guest.write_behind((node, handle), flags, offset, bytes);
     // The file may be an array that the guest has mapped.
-    guest.shared.home.expire_arrays();
+    let is_elsewhere = || guest.place(node, None).is_ok_and(|place| !Path::new(OsStr::from_bytes(&place.path)).starts_with("/dev/shm"));
+    if guest.shared.home.arrays.get().is_some() && !is_elsewhere() {
+        guest.shared.home.expire_arrays();
+    }
     match answer {
         Answer::Written { waits: true } => {
             let last = lock(&guest.behind).last_by(handle);
