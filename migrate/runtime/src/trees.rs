@@ -98,7 +98,7 @@ pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<O
 /// will see there; `None` if nothing was asked, or if the target is too old for the comparison.
 ///
 /// # Errors
-/// The target cannot be reached, does not answer in time, or fails a comparison although it has answered one before.
+/// The target cannot be reached, does not answer in time, or fails a comparison although it knows them.
 pub async fn compare(
     node: &Node,
     known: &Comparisons,
@@ -110,13 +110,17 @@ pub async fn compare(
         return Ok((stream, None));
     }
     let limit = node.config.connect_timeout();
+    // Each version that agrees on a protocol (ALPN) also compares.
+    let must_answer = stream.get_ref().1.alpn_protocol().is_some();
     match tokio::time::timeout(limit, ask(node, known, &mut stream, target, own)).await {
         Ok(Ok(trees)) => {
             known.answering.borrow_mut().insert(target.to_owned());
             Ok((stream, Some(trees)))
         }
         // Without an answer the process would see the target's files in place of home's. Fail only once: the target may have been downgraded.
-        Ok(Err(error)) if known.answering.borrow_mut().remove(target) => Err(error.context("the nodes cannot compare their directories")),
+        Ok(Err(error)) if known.answering.borrow_mut().remove(target) || must_answer => {
+            Err(error.context("the nodes cannot compare their directories"))
+        }
         Ok(Err(error)) => {
             tracing::debug!("{target} does not compare folders, so none of them are served: {error:#}");
             Ok((node.tls.connect(target, limit).await?, None))
