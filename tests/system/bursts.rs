@@ -88,6 +88,12 @@ fn lab_a_burst_is_placed_and_its_events_are_summed_up() {
     let Some((bed, program)) = boot("burst", 3, &[]) else { return };
     let burst = Burst::start(&bed, "burst", &program);
     await_placements(&bed, 6);
+    eventually("one shim takes several jobs", || {
+        let (shims, placed) = ([1, 2].map(|node| bed.guest_shims(node)), bed.counters(0).placed);
+        await_placements(&bed, placed + 6);
+        let is_same = shims == [1, 2].map(|node| bed.guest_shims(node)) && shims.iter().any(|shims| !shims.is_empty());
+        is_same.then_some(()).ok_or_else(|| format!("{shims:?}"))
+    });
     assert_eq!(burst.finish(), 0);
     let events = |details| match bed.ask(0, &Request::Events(Query { details, limit: 1000, ..Query::default() })) {
         Ok(Reply::Events { events, .. }) => events.into_iter().map(|event| event.what),

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use crate::peer::{Opening, Whom};
 
 const OFFER: &str = "mosix-offer";
+const BURST: &str = "mosix-burst/";
 const GROUP: &str = "mosix-group/";
 
 /// Subject of a stream.
@@ -16,6 +17,8 @@ pub enum Subject {
     Offer,
     /// A group that the node holds or has accepted, or whose home it is.
     Group(u64),
+    /// The node is offered a job that can share a shim with its home's other jobs of this number. An older node takes it in its own shim.
+    Burst(u64),
 }
 
 impl Subject {
@@ -62,6 +65,7 @@ impl fmt::Display for Subject {
         match self {
             Self::Offer => f.write_str(OFFER),
             Self::Group(group) => write!(f, "{GROUP}{group:x}"),
+            Self::Burst(number) => write!(f, "{BURST}{number:x}"),
         }
     }
 }
@@ -77,7 +81,7 @@ impl FromStr for Subject {
         match text.strip_prefix(GROUP) {
             Some(group) => u64::from_str_radix(group, 16).map(Self::Group).map_err(|_| Unknown),
             None if text == OFFER => Ok(Self::Offer),
-            None => Err(Unknown),
+            None => text.strip_prefix(BURST).and_then(|number| u64::from_str_radix(number, 16).ok()).map(Self::Burst).ok_or(Unknown),
         }
     }
 }

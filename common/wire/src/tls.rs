@@ -281,7 +281,10 @@ impl Tls {
         }
         let mut config = self.acceptor.config().clone();
         if self.patience.is_some() && start.client_hello().alpn().is_some_and(|mut protocols| protocols.any(|name| name == RESUMED)) {
-            Arc::make_mut(&mut config).alpn_protocols = vec![RESUMED.into()];
+            let config = Arc::make_mut(&mut config);
+            config.alpn_protocols = vec![RESUMED.into()];
+            // A client that names a subject resumes no TLS session.
+            config.send_tls13_tickets = 0;
         }
         let stream = start.into_stream(config).await.map_err(failed)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);

@@ -221,13 +221,12 @@ fn forget_our_own(group: &mut Group, stubs: &BTreeSet<i32>, is_guest: bool) {
     let is_our_process = |pid: i32| !is_guest && is_our_process(pid);
     let root = group.root.pid;
     let members: BTreeSet<i32> = group.members().map(|member| member.pid).collect();
-    let mut known = BTreeMap::new();
-    let mut is_other = |pid: i32| {
+    // The holders of a terminal or a log have most of their ancestors in common.
+    let (is_our_process, parent_of) = (memoized(is_our_process), memoized(parent_of));
+    let is_other = |pid: i32| {
         members.contains(&pid)
             || stubs.contains(&pid)
-            || *known
-                .entry(pid)
-                .or_insert_with(|| !is_our_process(pid) && !parent_of(pid).is_some_and(is_our_process) && !descends_from(pid, root))
+            || !is_our_process(pid) && !parent_of(pid).is_some_and(&is_our_process) && !descends_from(pid, root, &parent_of)
     };
     for member in group.members_mut() {
         for fd in &mut member.fds {
@@ -238,6 +237,11 @@ fn forget_our_own(group: &mut Group, stubs: &BTreeSet<i32>, is_guest: bool) {
         // A shim holds a semaphore for the guests that use it.
         member.maps.iter_mut().filter(|map| !map.is_servable()).for_each(|map| map.holders.retain(|holder| is_other(*holder)));
     }
+}
+
+fn memoized<T: Copy>(read: impl Fn(i32) -> T) -> impl Fn(i32) -> T {
+    let known = std::cell::RefCell::new(BTreeMap::new());
+    move |pid| *known.borrow_mut().entry(pid).or_insert_with(|| read(pid))
 }
 
 fn is_own_pid_namespace(name: &str) -> bool {
@@ -252,7 +256,7 @@ fn is_our_process(pid: i32) -> bool {
 }
 
 /// Whether a process is `root` or one of its descendants, or has ended.
-fn descends_from(mut pid: i32, root: i32) -> bool {
+fn descends_from(mut pid: i32, root: i32, parent_of: impl Fn(i32) -> Option<i32>) -> bool {
     while pid > 1 && pid != root {
         let Some(parent) = parent_of(pid) else { return true };
         pid = parent;

@@ -1,6 +1,6 @@
 //! Home's end: runs the guest's file operations on the real files.
 
 pub(crate) mod directories;
-mod fanotify_groups;
+pub(crate) mod fanotify_groups;
 pub mod lock_gate;
 pub(crate) mod shared_descriptors;

@@ -118,10 +118,7 @@ pub(crate) fn fanotify() -> io::Result<OwnedFd> {
 
 fn fanotify_group(flags: libc::c_uint) -> io::Result<OwnedFd> {
     // SAFETY: it takes two integers.
-    let fd = unsafe { libc::fanotify_init(flags, 0) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let fd = crate::home::fanotify_groups::create(|| nix::errno::Errno::result(unsafe { libc::fanotify_init(flags, 0) }))?;
     // SAFETY: the descriptor is new, and nobody else's.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

@@ -28,7 +28,7 @@ pub use migration::order::{MoveOrder, Spent};
 pub use migration::rebuild::{receive_body, receive_page_stream};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
-use mosix_eligibility::facts::{self, Facts};
+use mosix_eligibility::facts::{self, Facts, Fingerprint};
 use mosix_eligibility::io_uring;
 use mosix_eligibility::judging::{JudgeError, judge_closely, parent_of};
 use mosix_model::{Features, Figures, NodeId, Request, Terms};
@@ -132,6 +132,8 @@ pub struct Info {
     pub(crate) moving: bool,
     pub(crate) stopped: bool,
     pub(crate) homecoming: migration::rebuild::fallback::History,
+    /// For a job of a burst, which was held at its start: its fingerprint before its plan was made.
+    pub(crate) placed: Option<Fingerprint>,
 }
 
 /// A guest's requests to home.
@@ -379,6 +381,8 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     refuse_moving(home, pid, tree)?;
+    let of_held = move || Hold::find(pid).filter(|hold| hold.is_asleep()).and_then(|_| Fingerprint::of(pid).ok());
+    let placed = tokio::task::spawn_blocking(of_held).await?;
     let (plan, facts) = plan_of(home, pid).await?;
     if !home.node.criu.features().is_ok_and(|criu| criu.io_uring()) && plan.members().any(|member| io_uring::is_used_by(member.pid)) {
         bail!("{} (process {pid}) stays here: it has an io_uring, and this node's CRIU lacks the patch for it", facts.comm);
@@ -410,6 +414,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         moving: false,
         stopped: false,
         homecoming: Default::default(),
+        placed,
     };
     home.node.routes.iter().try_for_each(|routes| routes.add(group)).context("the state directory cannot be written")?;
     let info = Rc::new(Watched::new(info, &home.node.changed));

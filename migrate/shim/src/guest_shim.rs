@@ -1,4 +1,4 @@
-//! Each guest from another home has its own shim, so that a crash affects no other guest.
+//! Each guest from another home has its own shim, so that a crash affects no other guest. The jobs of a burst [share one](crate::burst_shims).
 //!
 //! ```text
 //! home or another node                    node's shim, with the port              guest's shim
@@ -11,7 +11,7 @@
 //! ([`mosix_runtime::routes`]). Guests offered by nodes of an older version run in the node's shim. Guests that have returned home run in the shim of their
 //! session ([`crate::session_shim`]), which is started ([`crate::launch`]) and reached in the same way.
 
-use std::net::TcpStream as StdTcpStream;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,9 @@ use mosix_protocol::local::{Hello, guests_dir};
 use mosix_runtime::Node;
 use mosix_runtime::routes::{self, Routes};
 use mosix_wire::cluster::Identity;
+use rustix::net::{AddressFamily, sockopt};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
@@ -42,9 +43,7 @@ const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 /// Carries a guest until it exits, moves on, or is refused.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited) -> Result<()> {
     let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
-    let offer = StdTcpStream::from(output);
-    offer.set_nonblocking(true)?;
-    let (offer, mut parent) = (TcpStream::from_std(offer)?, UnixStream::from_std(parent)?);
+    let mut parent = UnixStream::from_std(parent)?;
     let (routes, passed) = Routes::bind(guests_dir(&config.state_dir))?;
     let mut node = Node::new((config, edition.clone()), identity, Vec::new(), precopy)?;
     node.routes = Some(routes);
@@ -59,11 +58,7 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     spawn_local(members::watch(node.clone()));
     // The parent may have exited.
     let _ = parent.write_all(READY).await;
-    let serving = {
-        let host = host.clone();
-        // `parent` is closed after the handshake, which tells the node's shim that authentication is over.
-        spawn_local(async move { port::accept(&host, offer, parent).await })
-    };
+    let serving = spawn_local(serve_offers(host.clone(), output, parent));
     let over = async {
         if let Ok(Err(error)) = serving.await {
             tracing::warn!("{error:#}");
@@ -78,6 +73,25 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     shutdown::until(&host, over, orders, retire).await?;
     routes::remove(&node.config.state_dir, std::process::id() as i32);
     shutdown::close_control(&path).await;
+    Ok(())
+}
+
+/// `output` is [`Inherited::output`]. Resolves when no further guest can arrive.
+async fn serve_offers(host: Rc<Host>, output: OwnedFd, parent: UnixStream) -> Result<()> {
+    if sockopt::socket_domain(&output)? != AddressFamily::UNIX {
+        // `parent` is closed after the handshake, which tells the node's shim that authentication is over.
+        return port::accept_passed(&host, output, parent).await;
+    }
+    let offers = UnixStream::from_std(output.into())?;
+    while let Some(offer) = routes::take(&offers).await? {
+        let (host, needed) = (host.clone(), host.node.needed.clone());
+        spawn_local(async move {
+            if let Err(error) = port::accept_passed(&host, offer, ()).await {
+                tracing::warn!("{error:#}");
+            }
+            drop(needed);
+        });
+    }
     Ok(())
 }
 

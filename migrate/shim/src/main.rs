@@ -8,7 +8,7 @@
 //!
 //! | module | duty |
 //! |---|---|
-//! | [`guest_shim`], [`session_shim`], [`network_shim`], [`launch`] | one shim per guest, one per login session, and one for network connections |
+//! | [`guest_shim`], [`burst_shims`], [`session_shim`], [`network_shim`], [`launch`] | one shim per guest or burst, one per login session, and one for network connections |
 //! | [`port`], [`members`] | connections from other nodes |
 //! | [`control`], [`examine`] | orders of `mosixd` |
 //! | [`handover`], [`shutdown`] | replacement by a newer shim; shutdown |
@@ -16,6 +16,7 @@
 //! | [`journal`] | logging under systemd |
 
 mod arguments;
+mod burst_shims;
 mod control;
 mod examine;
 mod guest_shim;

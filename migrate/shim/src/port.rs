@@ -25,6 +25,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_local;
 
+use crate::burst_shims::BurstShims;
 use crate::{handover, launch};
 
 /// Maximum number of concurrent handshakes.
@@ -58,14 +59,15 @@ pub(crate) async fn bind(node: &Node) -> Result<TcpListener> {
 
 /// Accepts streams from members.
 pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
+    let bursts = Rc::new(BurstShims::default());
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((tcp, from)) => {
-                let host = host.clone();
+                let (host, bursts) = (host.clone(), bursts.clone());
                 spawn_local(async move {
-                    if let Err(error) = route(&host, tcp, from, permit).await {
+                    if let Err(error) = route(&host, &bursts, tcp, from, permit).await {
                         tracing::warn!(%from, "{error:#}");
                     }
                 });
@@ -79,7 +81,7 @@ pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
 }
 
 /// Routes a connection to the responsible shim, before the TLS handshake.
-async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
+async fn route(host: &Rc<Host>, bursts: &BurstShims, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
     let limit = host.node.config.connect_timeout();
     if tokio::time::timeout(limit, transport::is_request(&tcp)).await.context("the client sent no greeting")?? {
         return tokio::time::timeout(limit, transport::route(tcp)).await?.context("cannot resume a stream");
@@ -92,6 +94,9 @@ async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedS
     }
     match subject.and_then(|subject| subject.parse().ok()) {
         Some(Subject::Offer) if launch::needs_own_shim(&host.node, from.ip()) => return launch::start(&host.node, tcp).await,
+        Some(Subject::Burst(number)) if launch::needs_own_shim(&host.node, from.ip()) => {
+            return bursts.offer(&host.node, (from.ip(), number), tcp).await;
+        }
         // If passing fails, the group is in this shim or has just ended.
         Some(Subject::Group(group)) if routes::pass(&host.node.config.state_dir, group, tcp.as_fd()).await.is_ok() => return Ok(()),
         _ => {}
@@ -119,7 +124,8 @@ pub(crate) async fn serve_passed(host: Rc<Host>, listener: UnixListener) {
     }
 }
 
-async fn accept_passed(host: &Rc<Host>, connection: OwnedFd, permit: OwnedSemaphorePermit) -> Result<()> {
+/// As [`accept`], for a connection from another shim.
+pub(crate) async fn accept_passed<T>(host: &Rc<Host>, connection: OwnedFd, permit: T) -> Result<()> {
     if sockopt::socket_domain(&connection)? != AddressFamily::UNIX {
         let tcp = std::net::TcpStream::from(connection);
         tcp.set_nonblocking(true)?;
@@ -143,7 +149,7 @@ async fn accept_passed(host: &Rc<Host>, connection: OwnedFd, permit: OwnedSemaph
 }
 
 /// Performs the handshake and serves the connection. `pending` is dropped once authentication has succeeded or failed.
-pub(crate) async fn accept<T>(host: &Rc<Host>, tcp: TcpStream, pending: T) -> Result<()> {
+async fn accept<T>(host: &Rc<Host>, tcp: TcpStream, pending: T) -> Result<()> {
     let opened = open(&host.node, tcp).await;
     drop(pending);
     match opened? {
@@ -185,7 +191,7 @@ async fn dispatch(host: &Rc<Host>, stream: Stream, peer: PeerName, opening: Open
 fn is_elsewhere(host: &Host, opening: &Opening) -> bool {
     match Subject::of(opening) {
         Some(Subject::Group(group)) => !host.guests.borrow().contains_key(&group) && routes::has(&host.node.config.state_dir, group),
-        Some(Subject::Offer) | None => false,
+        Some(Subject::Offer | Subject::Burst(_)) | None => false,
     }
 }
 

@@ -193,6 +193,12 @@ impl Jobs {
         large.peek().is_some() && large.all(|burst| burst.siblings.end_before(work_s))
     }
 
+    /// Whether all undecided jobs are held until a CPU becomes free.
+    pub(super) fn only_waits_for_exits(&self, now: Instant) -> bool {
+        self.count(|job| matches!(job.state, State::New | State::Stopping | State::Leaving(_))) == 0
+            && self.bursts.iter().all(|(kind, burst)| !burst.is_large || self.forecast(kind, now) != Forecast::Unknown)
+    }
+
     pub(super) fn count(&self, is_counted: impl Fn(&Job) -> bool) -> u16 {
         u16::try_from(self.all.values().filter(|job| is_counted(job)).count()).unwrap_or(u16::MAX)
     }

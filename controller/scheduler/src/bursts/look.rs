@@ -9,8 +9,9 @@ use super::jobs::{Job, Kind, State};
 use crate::Scheduler;
 use crate::programs::Program;
 
-/// Interval for the jobs that run at home.
+/// Interval for the jobs that run at home. It grows while they keep computing.
 const INTERVAL: Duration = Duration::from_millis(30);
+const MAX_INTERVAL: Duration = Duration::from_millis(200);
 /// Most programs have ended before this age, and cost no look.
 const MIN_AGE: Duration = Duration::from_millis(5);
 /// A job that has filled this much memory is held at once: hundreds of larger ones would fill the link for too long.
@@ -30,6 +31,9 @@ pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
         let is_due = match job.state {
             // Hundreds of jobs may be waiting for a CPU, and get on only slowly.
             State::New => now >= job.looked + MIN_AGE.max(now.saturating_duration_since(job.started) / 8),
+            State::Home if job.is_awake() => {
+                is_needed && now >= job.looked + (now.saturating_duration_since(job.since) / 4).clamp(INTERVAL, MAX_INTERVAL)
+            }
             State::Home => is_needed && now >= job.looked + INTERVAL,
             _ => false,
         };

@@ -69,6 +69,10 @@ pub async fn run(scheduler: Rc<Scheduler>, events: ProgramEvents, affinity: impl
     loop {
         if placer.holds.borrow().is_empty() && scheduler.jobs.borrow().count(jobs::Job::is_undecided) == 0 {
             events.readable().await?.clear_ready();
+        } else if scheduler.jobs.borrow().only_waits_for_exits(Instant::now())
+            && let Ok(ready) = tokio::time::timeout_at((renewed + RENEWAL).into(), events.readable()).await
+        {
+            ready?.clear_ready();
         }
         let now = Instant::now();
         events.get_mut().for_each(|event| placer.note(event, now));

@@ -114,7 +114,7 @@ impl DeputyTask {
             Some(start) => (None, Some(start.link), start.keys, Some(start.origin)),
             None => {
                 let keys = plan.channels.iter().map(|channel| (channel.id, channel.key.clone())).collect();
-                (Some(Body::new(&home, &plan, group)), None, keys, None)
+                (Some(Body::new(&home, &plan, group, info.borrow().placed.clone())), None, keys, None)
             }
         };
         Self {

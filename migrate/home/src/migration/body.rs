@@ -18,6 +18,7 @@ use mosix_criu::images::processes_in;
 use mosix_criu::images::signals::{Signals, signals};
 use mosix_criu::{Criu, DumpOptions, DumpRequest};
 use mosix_eligibility::eligible::Plan;
+use mosix_eligibility::facts::Fingerprint;
 use mosix_pages::Source;
 use mosix_protocol::agent::Carried;
 use mosix_runtime::attributes;
@@ -43,6 +44,8 @@ use crate::{Event, Home};
 #[derive(Clone)]
 pub(crate) struct Body {
     plan: Plan,
+    /// The plan holds as long as the process has this fingerprint.
+    judged: Option<Fingerprint>,
     stubs: Arc<TreeStubs>,
     pid: i32,
     shell_job: bool,
@@ -62,10 +65,11 @@ pub(crate) struct Body {
 }
 
 impl Body {
-    pub(crate) fn new(home: &Home, plan: &Plan, group: u64) -> Self {
+    pub(crate) fn new(home: &Home, plan: &Plan, group: u64, judged: Option<Fingerprint>) -> Self {
         let node = &home.node;
         Self {
             plan: plan.clone(),
+            judged,
             stubs: Arc::new(TreeStubs::new(home, plan.root.pid)),
             pid: plan.root.pid,
             shell_job: plan.root.sid != plan.root.pid,

@@ -43,13 +43,20 @@ pub(crate) struct Link {
 
 impl Link {
     /// Connects in the background and sends the offer. Messages and the loss of the link are reported to `events`; data may take the
-    /// shortcut.
-    pub(crate) fn open(home: &Rc<Home>, target: String, offer: Offer, events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Self {
+    /// shortcut. `subject` selects the shim of another node.
+    pub(crate) fn open(
+        home: &Rc<Home>,
+        target: String,
+        subject: Subject,
+        offer: Offer,
+        events: mpsc::Sender<Event>,
+        shortcut: Rc<DataPath>,
+    ) -> Self {
         let (messages, queue) = channel();
         let (stamp, lease) = (offer.stamp, offer.lease);
         let home = home.clone();
         tokio::task::spawn_local(async move {
-            let why = match connect(&home, &target, offer).await {
+            let why = match connect(&home, &target, subject, offer).await {
                 Ok(stream) => relay(stream, stamp, lease, queue, &events, &shortcut).await,
                 Err(error) => {
                     home.node.scheduler.tell(FromShim::Unreachable { name: target.clone() });
@@ -88,7 +95,7 @@ impl Link {
     }
 }
 
-async fn connect(home: &Home, target: &str, mut offer: Offer) -> Result<Stream> {
+async fn connect(home: &Home, target: &str, subject: Subject, mut offer: Offer) -> Result<Stream> {
     let node = &home.node;
     let own = trees::own(node, &home.trees, target).await?;
     let started = Instant::now();
@@ -97,7 +104,7 @@ async fn connect(home: &Home, target: &str, mut offer: Offer) -> Result<Stream> 
         // A group that returns home is hosted by this shim.
         (true, Some(_)) => Some(Subject::Group(offer.stamp.group)),
         (true, None) => None,
-        (false, _) => Some(Subject::Offer),
+        (false, _) => Some(subject),
     };
     let stream = match subject {
         Some(subject) => node.tls.connect_about(&subject.to_string(), target, limit).await?,

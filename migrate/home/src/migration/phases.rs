@@ -8,6 +8,7 @@ use mosix_eligibility::eligible::Member;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_protocol::peer::ToHolder;
+use mosix_protocol::subject;
 use mosix_runtime::same_files::{expect, files_of_plan};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::classify;
@@ -71,11 +72,18 @@ impl DeputyTask {
         if self.tell_rebuild(DestinationEvent::Offer) {
             return None;
         }
+        let Member { uid, sid, .. } = self.plan.root;
+        let burst = u64::from(uid) << 32 | u64::from(sid.cast_unsigned());
+        let subject = if self.body.is_some() && self.info.borrow().placed.is_some() {
+            subject::Subject::Burst(burst)
+        } else {
+            subject::Subject::Offer
+        };
         let (Some(offer), Some(migration)) = (self.offer(), &mut self.migration) else {
             return Some(On::Cancel { why: "the move was cancelled".into() }.into());
         };
         migration.progress(format!("asking {destination}"));
-        migration.connect(Link::open(&self.home, destination, offer, self.events.clone(), self.channels.shortcut()));
+        migration.connect(Link::open(&self.home, destination, subject, offer, self.events.clone(), self.channels.shortcut()));
         None
     }
 
@@ -113,7 +121,8 @@ impl DeputyTask {
             self.members.set_cpu_bound(is_cpu_bound(pid));
         }
         let (leaders, is_cpu_bound) = (vec![pgid, sid].into(), self.members.is_cpu_bound());
-        let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, leaders, is_cpu_bound };
+        let siblings = self.info.borrow().placed.as_ref().map(|_| self.plan.root.comm.clone().into_bytes());
+        let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, leaders, is_cpu_bound, siblings };
         tokio::task::spawn_local(report(self.home.clone(), subject, self.events.clone()));
     }
 

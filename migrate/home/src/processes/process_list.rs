@@ -219,6 +219,8 @@ pub(crate) struct Subject {
     pub(crate) leaders: RefCell<Vec<i32>>,
     /// The group is shown only its parent; see [`is_cpu_bound`].
     pub(crate) is_cpu_bound: bool,
+    /// For a job of a burst: the name of the other jobs of its session. They are not shown, because that would take a process for each pair.
+    pub(crate) siblings: Option<Vec<u8>>,
 }
 
 impl Subject {
@@ -229,7 +231,11 @@ impl Subject {
         let is_wanted = |entry: &&Arc<ProcessEntry>| {
             let HomeProcess { pid, uids: [user, ..], .. } = entry.process;
             let is_settled = told.is_empty() || uptime.saturating_sub(entry.started) >= MIN_AGE;
-            (user == self.user && !self.is_cpu_bound || pid == self.parent) && is_settled && !told.contains(&pid) && !is_own(pid)
+            let is_sibling = entry.session == self.session && self.siblings.as_ref() == Some(&entry.process.comm);
+            (user == self.user && !self.is_cpu_bound && !is_sibling || pid == self.parent)
+                && is_settled
+                && !told.contains(&pid)
+                && !is_own(pid)
         };
         let mut begun: Vec<&Arc<ProcessEntry>> = found.all.values().filter(is_wanted).collect();
         // The parent first, then the group's own session, then the oldest processes, which are services.
@@ -391,6 +397,7 @@ mod tests {
             session: 40,
             leaders: RefCell::default(),
             is_cpu_bound: false,
+            siblings: None,
         };
         let few = [entry(9, 0, 9), entry(10, 0, 40), entry(11, 1000, 11), entry(12, 1000, 40), entry(13, 1000, 40)];
         let found = Snapshot { all: few.into_iter().collect(), ..Snapshot::default() };

@@ -29,6 +29,8 @@ use crate::files::open_files;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between scans when one is requested.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
+/// A job of a burst gets its stream after this time, or when its stub is changed: most end sooner.
+const JOB_DELAY: Duration = Duration::from_secs(4);
 /// Initial delay before reconnecting to a holder that has refused or closed a settings stream, as older versions do. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LAST_PAUSE: Duration = Duration::from_secs(3600);
@@ -48,6 +50,7 @@ struct RemoteGroup {
     /// The group's node and move count.
     place: (NodeId, u32),
     is_moving: bool,
+    is_new_job: bool,
     stubs: Vec<i32>,
 }
 
@@ -107,8 +110,12 @@ impl Mirrors {
     fn compare(&self, home: &Rc<Home>, group: u64, away: &RemoteGroup, found: &BTreeMap<i32, Vec<Attribute>>, free: &Cpus) {
         let mut holders = self.holders.borrow_mut();
         if holders.get(&group).is_none_or(|holder| holder.place != away.place) {
+            let known = self.known.borrow();
+            let is_unchanged =
+                |stub| known.get(stub).zip(found.get(stub)).is_some_and(|(mirror, now)| mirror.compare(now, &[]).for_away.is_empty());
+            let can_wait = away.is_new_job && away.stubs.iter().all(is_unchanged);
             // Wait until all of home has recorded the move.
-            if !away.is_moving {
+            if !away.is_moving && !can_wait {
                 holders.insert(group, Subscription::start(home, group, away.place));
             }
             return;
@@ -251,7 +258,8 @@ fn groups_away(home: &Home) -> BTreeMap<u64, RemoteGroup> {
     for (pid, deputy) in home.deputies.borrow().iter() {
         let info = deputy.info.borrow();
         if info.is_stub {
-            let away = || RemoteGroup { place: (info.node, info.moves), is_moving: info.moving, stubs: Vec::new() };
+            let is_new_job = info.placed.is_some() && info.moves <= 1 && info.since.elapsed() < JOB_DELAY;
+            let away = || RemoteGroup { place: (info.node, info.moves), is_moving: info.moving, is_new_job, stubs: Vec::new() };
             groups.entry(info.group).or_insert_with(away).stubs.push(*pid);
         }
     }

@@ -124,6 +124,7 @@ async fn ask(home: &Home, old_group: &OldGroup, stamp: MigrationId, pid: i32) ->
 
 fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
     Info {
+        placed: None,
         group: stamp.group,
         root: part.root.pid,
         node: old_group.node,

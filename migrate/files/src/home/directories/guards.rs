@@ -15,13 +15,14 @@ use std::time::{Duration, Instant};
 
 use mosix_sys::procfs;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::fanotify::{EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response};
+use nix::sys::fanotify::{Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::syscalls::link;
 use crate::holder::call::Call;
 use crate::holder::shared_descriptors::filesystem::process_of;
+use crate::home::fanotify_groups;
 use crate::lock;
 use crate::sys;
 use crate::trees::openers::{FileId, id_of};
@@ -233,7 +234,7 @@ impl Guards {
         // With a full queue the kernel would admit an opener.
         let unlimited = InitFlags::FAN_UNLIMITED_QUEUE | InitFlags::FAN_UNLIMITED_MARKS;
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK | InitFlags::FAN_REPORT_TID | unlimited;
-        let group = Arc::new(Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC | EventFFlags::O_LARGEFILE)?);
+        let group = Arc::new(fanotify_groups::with_files(flags)?);
         let (dropped, alive) = io::pipe()?;
         let (shared, events) = (self.0.clone(), group.clone());
         std::thread::Builder::new().name("guard".into()).spawn(move || keep_gate(&shared, &events, &dropped))?;

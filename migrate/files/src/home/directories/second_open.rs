@@ -15,7 +15,7 @@ use std::thread;
 use mosix_sys::procfs::{self, innermost_pid};
 use mosix_sys::sys::{fd_of, kill};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::fanotify::{EventFFlags, Fanotify, FanotifyEvent, InitFlags, MarkFlags, MaskFlags, Response};
+use nix::sys::fanotify::{Fanotify, FanotifyEvent, InitFlags, MarkFlags, MaskFlags, Response};
 
 use super::guards::{Claimant, answer};
 use super::rivals::Rivals;
@@ -24,6 +24,7 @@ use super::visitor::Visitor;
 use crate::holder::maps;
 use crate::holder::shared_descriptors::filesystem::process_of;
 use crate::holder::shared_descriptors::handles::name_of;
+use crate::home::fanotify_groups;
 use crate::home::lock_gate;
 use crate::protocol::{Lock, Owner};
 use crate::sys;
@@ -139,7 +140,7 @@ fn record_locks(pid: i32, fd: i32) -> Vec<Lock> {
 pub(super) fn watch(held: &Arc<Held>, agent: OwnedFd, files: Vec<ServedFile>) -> io::Result<()> {
     // With a full queue the kernel would admit an opener.
     let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK | InitFlags::FAN_UNLIMITED_QUEUE;
-    let group = Arc::new(Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC | EventFFlags::O_LARGEFILE)?);
+    let group = Arc::new(fanotify_groups::with_files(flags)?);
     for file in files.iter().filter_map(ServedFile::description) {
         group.mark(MarkFlags::FAN_MARK_ADD, MaskFlags::FAN_OPEN_PERM, &file, None::<&str>)?;
     }

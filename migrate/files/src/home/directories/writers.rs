@@ -8,9 +8,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Mutex, Weak};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags, Response};
+use nix::sys::fanotify::{Fanotify, InitFlags, MarkFlags, MaskFlags, Response};
 
 use super::guards::answer;
+use crate::home::fanotify_groups;
 use crate::lock;
 use crate::sys;
 
@@ -40,7 +41,7 @@ pub(super) fn prepare() -> io::Result<Arc<Keeper>> {
     }
     let unlimited = InitFlags::FAN_UNLIMITED_QUEUE | InitFlags::FAN_UNLIMITED_MARKS;
     let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK | unlimited;
-    let group = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC | EventFFlags::O_LARGEFILE)?;
+    let group = fanotify_groups::with_files(flags)?;
     let (gate, (dropped, alive)) = (Arc::new(Gate { group, leased: Mutex::new(()) }), io::pipe()?);
     let keeper = Arc::new(Keeper { gate: gate.clone(), _alive: alive });
     std::thread::Builder::new().name("lease".into()).spawn(move || {

@@ -33,7 +33,7 @@ fn fingerprints(pid: i32) -> Result<Vec<(i32, Fingerprint)>, FactsError> {
 
 impl<'a> StillAsPlanned<'a> {
     pub(super) fn new(body: &'a Body) -> Self {
-        Self { body, seen: Mutex::default() }
+        Self { body, seen: Mutex::new(body.judged.iter().map(|judged| (body.pid, judged.clone())).collect()) }
     }
 
     fn compare(&self, judged: Result<(Plan, Facts), JudgeError>) -> Result<()> {
