@@ -42,6 +42,13 @@ pub(crate) fn inherit(command: &mut Command, fds: Vec<RawFd>) {
     unsafe { command.pre_exec(keep_open) };
 }
 
+/// Whether this process ignores none of the signals that CRIU needs: see [`inherit`].
+pub(crate) fn has_usable_signals() -> bool {
+    let unneeded = [Signal::SIGPIPE, Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT];
+    let needed: u64 = Signal::iterator().filter(|signal| !unneeded.contains(signal)).map(|signal| 1 << (signal as u32 - 1)).sum();
+    mosix_sys::procfs::status(std::process::id().cast_signed()).is_ok_and(|status| status.ignored & needed == 0)
+}
+
 /// The time namespace of a process if that is not the caller's.
 pub(crate) fn other_clocks(pid: i32) -> Option<OwnedFd> {
     let open = |pid: &str| File::open(format!("/proc/{pid}/ns/time")).ok();

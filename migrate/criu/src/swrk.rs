@@ -162,8 +162,10 @@ impl Worker {
         let (ours, theirs) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).map_err(|e| start_error(e.into()))?;
         let mut command = spawn::criu(setup.program);
-        command.arg("swrk").arg(theirs.as_raw_fd().to_string());
-        command.stdin(match setup.stdin {
+        // Preparing the child takes a fork(2), whose cost grows with a shim's guests. A dump needs only the socket, which can be its standard input.
+        let is_plain = setup.inherit.is_empty() && setup.stdin.is_none() && setup.group.is_none() && spawn::has_usable_signals();
+        command.arg("swrk").arg(if is_plain { 0 } else { theirs.as_raw_fd() }.to_string());
+        command.stdin(match setup.stdin.or(is_plain.then(|| theirs.as_fd())) {
             Some(fd) => Stdio::from(fd.try_clone_to_owned().map_err(start_error)?),
             None => Stdio::null(),
         });
@@ -175,9 +177,9 @@ impl Worker {
         if let Some(group) = setup.group {
             command.process_group(group);
         }
-        let mut fds = setup.inherit.to_vec();
-        fds.push(theirs.as_raw_fd());
-        spawn::inherit(&mut command, fds);
+        if !is_plain {
+            spawn::inherit(&mut command, [setup.inherit, &[theirs.as_raw_fd()]].concat());
+        }
         if let Some(clocks) = &setup.clocks {
             spawn::with_clocks(&mut command, clocks);
         }
@@ -371,7 +373,7 @@ mod tests {
     fn the_end_of_a_worker_is_noticed_although_its_children_keep_the_socket() {
         let dir = tempfile::tempdir().unwrap();
         let pid_file = dir.path().join("pid");
-        let path = program(&format!("#!/bin/sh\nsleep 1000 & echo $! >{}\nkill -9 $$\n", pid_file.display()));
+        let path = program(&format!("#!/bin/sh\nexec 9<&0; sleep 1000 & echo $! >{}\nkill -9 $$\n", pid_file.display()));
         let mut worker =
             Worker::start(&WorkerSetup { program: &path, inherit: &[], stdin: None, env: &[], group: None, clocks: None }).unwrap();
         let limit = Duration::from_secs(20);
