@@ -3,7 +3,7 @@
 //! By default, CRIU lets the clocks continue from the time at which the process was stopped. Each move would then put the guest behind home
 //! by the length of the freeze. Instead, the guest gets a time namespace with home's clocks before anything is frozen: home's offer
 //! contains its clock readings, and the target computes the difference to its own clocks. The transit time of the offer is unknown. Home
-//! adds the time that it took to connect, which is longer. So a guest is never behind home, and ahead by a few milliseconds at most. If
+//! adds the time of a recent round trip, which is longer. So a guest is ahead of home, usually by a few milliseconds. If
 //! both nodes run on the same kernel, there is no difference.
 //!
 //! A guest's clocks never go back, even if they are ahead of home's: clocks run at slightly different rates, and CLOCK_MONOTONIC stops

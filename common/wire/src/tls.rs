@@ -139,6 +139,8 @@ pub struct Tls {
     patience: Option<Patience>,
     /// Counts the dropped streams that deliver their last bytes.
     closing: Arc<AtomicUsize>,
+    /// Added to the time limit of a connection once the peer's kernel has accepted it.
+    start_time: Duration,
 }
 
 impl fmt::Debug for Tls {
@@ -164,6 +166,7 @@ impl Tls {
             prepare: Arc::new(|_| ()),
             patience: None,
             closing: Arc::default(),
+            start_time: Duration::ZERO,
         })
     }
 
@@ -177,6 +180,12 @@ impl Tls {
     #[must_use]
     pub fn resuming(self, patience: Patience) -> Self {
         Self { patience: Some(patience), ..self }
+    }
+
+    /// The same for connections whose handshake waits up to `start_time` for a new process on the peer.
+    #[must_use]
+    pub fn awaiting_start(self, start_time: Duration) -> Self {
+        Self { start_time, ..self }
     }
 
     /// Whether a dropped stream still delivers its last bytes. They may be lost if the process ends now.
@@ -226,7 +235,8 @@ impl Tls {
             .await
             .map_err(|_| timed_out(member, timeout))?
             .map_err(|source| TlsError::Unreachable { member: member.to_owned(), address, source })?;
-        timeout_at(deadline, self.client(connector, tcp, member, address)).await.map_err(|_| timed_out(member, timeout))?
+        let handshake = timeout_at(deadline + self.start_time, self.client(connector, tcp, member, address));
+        handshake.await.map_err(|_| timed_out(member, timeout + self.start_time))?
     }
 
     async fn client(&self, connector: &TlsConnector, tcp: TcpStream, member: &str, address: SocketAddr) -> Result<Stream, TlsError> {

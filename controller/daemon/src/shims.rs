@@ -159,6 +159,10 @@ impl Migrator for Shims {
         self.processes().values().filter(|process| process.node != self.node.id()).count() + self.older.away(self.node.identity.name())
     }
 
+    fn is_saving_job(&self) -> bool {
+        !self.pinned.borrow().is_empty()
+    }
+
     fn is_stopping(&self) -> bool {
         self.is_stopping.get()
     }

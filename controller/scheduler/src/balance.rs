@@ -74,8 +74,10 @@ fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
     let tried = recent_refusers(scheduler);
     let mut local = local_state(scheduler, &scheduler.trees());
     let observes = observes(scheduler);
-    if scheduler.balance.get() != Balancing::On && !observes {
-        // Balancing is off: keep only the processes that must leave.
+    // `node drain --all` would have to fetch each process that leaves now.
+    let is_emptied = local.stance == Stance::Evict && scheduler.migrator.is_saving_job();
+    if scheduler.balance.get() != Balancing::On && !observes || is_emptied {
+        // Keep only the processes that must leave.
         let own = scheduler.node.id();
         local.candidates.retain(|candidate| local.stance == Stance::Drain || candidate.home != own);
     }

@@ -41,6 +41,11 @@ pub trait Migrator {
     /// Number of this home's processes that are away, including those that daemons of version 0.1.0 carry.
     fn away(&self) -> usize;
 
+    /// Whether a job is being parked or handed over.
+    fn is_saving_job(&self) -> bool {
+        false
+    }
+
     /// Whether the node is shutting down, so that no move may start.
     fn is_stopping(&self) -> bool;
 }

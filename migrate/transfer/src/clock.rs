@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_criu::images::file::{Image, Kind};
@@ -12,17 +12,16 @@ use mosix_protocol::agent::ClockOffsets;
 use mosix_protocol::clock::read_ns;
 use nix::time::ClockId;
 
-/// Longest wait. Delays do not explain a larger difference from the clocks that home announced.
-const MAX_WAIT: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_micros(200);
+/// Longest wait in an ordinary move. Delays do not explain a larger difference from the clocks that home announced.
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(1);
 const NS_PER_S: i64 = 1_000_000_000;
 
 /// Removes CRIU's record of the clocks from the images in `dir`, so that CRIU leaves the time namespace as it is. Then waits until the
 /// clocks of a process with these offsets do not go backwards.
 ///
 /// # Errors
-/// The clocks would go back by more than delays explain, or the image cannot be read.
-pub(crate) fn settle(dir: &Path, offsets: ClockOffsets) -> Result<()> {
+/// That would take longer than `patience`, or the image cannot be read.
+pub fn settle(dir: &Path, offsets: ClockOffsets, patience: Duration) -> Result<()> {
     let path = dir.join("timens-0.img");
     let then: Timens = match Image::open(&path, Kind::Timens) {
         Ok(image) => image.only()?,
@@ -30,16 +29,11 @@ pub(crate) fn settle(dir: &Path, offsets: ClockOffsets) -> Result<()> {
         Err(error) => return Err(error.into()),
     };
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-    let deadline = Instant::now() + MAX_WAIT;
-    while behind_ns(&then, offsets) > 0 {
-        if Instant::now() > deadline {
-            bail!(
-                "the clocks of the process would go back by {} ms: the nodes' clocks differ from what home reported",
-                behind_ns(&then, offsets) / 1_000_000
-            );
-        }
-        std::thread::sleep(PAUSE);
+    let wait = Duration::from_nanos(behind_ns(&then, offsets).try_into().unwrap_or(0));
+    if wait > patience {
+        bail!("the clocks of the process would go back by {} ms, because they have run ahead of those of its home", wait.as_millis());
     }
+    std::thread::sleep(wait);
     Ok(())
 }
 
@@ -74,13 +68,16 @@ mod tests {
             then
         };
         let then = write(5_000_000);
-        settle(dir.path(), ClockOffsets::default()).unwrap();
+        settle(dir.path(), ClockOffsets::default(), MAX_WAIT).unwrap();
         assert!(behind_ns(&then, ClockOffsets::default()) <= 0 && !dir.path().join("timens-0.img").exists());
         // Nothing is left to do.
-        settle(dir.path(), ClockOffsets::default()).unwrap();
+        settle(dir.path(), ClockOffsets::default(), MAX_WAIT).unwrap();
         write(60 * NS_PER_S);
-        assert!(settle(dir.path(), ClockOffsets::default()).unwrap_err().to_string().contains("go back"));
+        assert!(settle(dir.path(), ClockOffsets::default(), MAX_WAIT).unwrap_err().to_string().contains("go back"));
         write(60 * NS_PER_S);
-        settle(dir.path(), ClockOffsets { monotonic_ns: 61 * NS_PER_S, boottime_ns: 61 * NS_PER_S }).unwrap();
+        settle(dir.path(), ClockOffsets { monotonic_ns: 61 * NS_PER_S, boottime_ns: 61 * NS_PER_S }, MAX_WAIT).unwrap();
+        let then = write(NS_PER_S * 3 / 2);
+        settle(dir.path(), ClockOffsets::default(), 2 * MAX_WAIT).unwrap();
+        assert!(behind_ns(&then, ClockOffsets::default()) <= 0);
     }
 }

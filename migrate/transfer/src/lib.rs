@@ -21,7 +21,7 @@
 //! sent in the blackout.
 
 pub mod checkpoint;
-mod clock;
+pub mod clock;
 mod cpu_limit;
 mod descriptors;
 pub mod downtime_limits;

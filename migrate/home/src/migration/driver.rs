@@ -162,9 +162,9 @@ impl DeputyTask {
         let (stamp, state) = (self.machine.migration_id(), self.machine.state());
         let config = &self.node.config;
         let limit = match state {
-            State::Offered => config.connect_timeout() * 2,
             State::Accepted => config.move_timeout() + config.copy_timeout(),
-            State::Frozen | State::Prepared => config.move_timeout(),
+            // A silent destination fails earlier, by the limits of its link.
+            State::Offered | State::Frozen | State::Prepared => config.move_timeout(),
             State::Committed | State::InDoubt | State::Aborting | State::Thawing | State::Discarding => config.connect_timeout(),
             // Releasing is done by this shim, which reports its end without a timeout. The destination limits a post-copy.
             State::Running | State::Releasing | State::Filling | State::Done | State::Lost | State::Ended => return,

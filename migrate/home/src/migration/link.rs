@@ -20,6 +20,9 @@ use crate::Event;
 use crate::Home;
 use crate::channels::data_path::DataPath;
 
+/// A node that has accepted the connection gets this many times `timing.connect_ms` to start a shim.
+const SHIM_START_FACTOR: u32 = 3;
+
 /// Event of a link.
 #[derive(Debug)]
 pub enum LinkNews {
@@ -107,12 +110,16 @@ async fn connect(home: &Home, target: &str, subject: Subject, mut offer: Offer) 
         (false, _) => Some(subject),
     };
     let stream = match subject {
-        Some(subject) => node.tls.connect_about(&subject.to_string(), target, limit).await?,
+        Some(subject) => {
+            node.tls.clone().awaiting_start(limit * SHIM_START_FACTOR).connect_about(&subject.to_string(), target, limit).await?
+        }
         None => node.tls.connect(target, limit).await?,
     };
     let connecting = started.elapsed();
     let (mut stream, trees) = trees::compare(node, &home.trees, target, stream, own).await?;
-    offer.clocks = offer.clocks.again().after(connecting);
+    // Connecting includes the start of a shim, which can take seconds on a busy node. The comparison is a round trip, too.
+    let round_trip = if trees.is_some() { connecting.min(started.elapsed() - connecting) } else { connecting };
+    offer.clocks = offer.clocks.again().after(round_trip);
     let offer = Box::new(offer);
     match trees {
         Some(trees) => frame::write_frame(&mut stream, &AfterTrees::Offer(offer, trees)).await?,

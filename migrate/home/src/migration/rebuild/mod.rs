@@ -227,19 +227,23 @@ impl DeputyTask {
         // A guest at home can start a set-user-ID program, whose memory must not appear in a user's stub.
         let may_fill = self.plan.root.uid == 0 || !self.info.borrow().homecoming.was_guest;
         let (stubs, root) = (if may_fill { self.members.alive().clone() } else { Default::default() }, self.plan.root.pid);
-        let node = self.node.clone();
-        let received = self.rebuild_mut().context("the move has ended")?.transfer.start(&node, stream, root, stubs)?;
+        let (node, is_optional) = (self.node.clone(), self.is_rebuild_optional());
+        let received = self.rebuild_mut().context("the move has ended")?.transfer.start(&node, stream, root, stubs, is_optional)?;
         self.later(async move { RebuildEvent::Received(received.await) });
         Ok(())
+    }
+
+    /// False if somebody has ordered it for a guest at home, as a drain does. Then it is worth a long downtime.
+    fn is_rebuild_optional(&self) -> bool {
+        self.info.borrow().node != self.node.id() || self.order().is_some_and(|order| order.is_retry)
     }
 
     /// A rebuilt process must not depend on a shim, so it needs all its pages before it runs. The rebuild fails in favour of a guest, unless
     /// somebody has ordered it for a guest at home, or that could not use post-copy either.
     fn refuse_post_copy(&self, peer: &str, mut stream: Stream) -> Result<()> {
         let from = self.info.borrow().node;
-        let is_optional = from != self.node.id() || self.order().is_some_and(|order| order.is_retry);
         let supported = self.node.check_post_copy();
-        if is_optional && supported.is_ok() && peer == self.node.name_of(from) {
+        if self.is_rebuild_optional() && supported.is_ok() && peer == self.node.name_of(from) {
             anyhow::bail!(MoveError::transient("it writes so fast that a rebuild would exceed moving.max_freeze_ms"));
         }
         let why = supported.err().map_or_else(|| "a rebuild needs all pages".to_owned(), |error| format!("{error:#}"));

@@ -77,13 +77,14 @@ impl Transfer {
         if self.mode == MemoryMode::Images { Ok(()) } else { make_stores(self.dir.path()).map(drop) }
     }
 
-    /// Starts the thread. Only `stubs` get windows.
+    /// Starts the thread. Only `stubs` get windows. Unless the rebuild `is_optional`, it waits longer for clocks that have run ahead.
     pub(super) fn start(
         &mut self,
         node: &Node,
         stream: Stream,
         root: i32,
         stubs: BTreeSet<i32>,
+        is_optional: bool,
     ) -> Result<impl Future<Output = Result<Carried, MoveError>> + use<>> {
         ensure!(self.thread.is_none(), "the source has connected a second time");
         let mut limit_bytes = memory_bytes("MemAvailable").max(64 << 20);
@@ -95,11 +96,16 @@ impl Transfer {
         let pages = (self.mode != MemoryMode::Images).then(|| PageTarget::new(dir.path(), windows));
         let stream = BlockingStream::new(stream, node.config.move_timeout())?;
         self.thread = Some((stream.breaker()?, ended));
+        let patience = node.config.move_timeout() / 2;
         let received = in_thread(move || {
             let _alive = alive;
             let carried = receive(stream, dir.path(), pages, limit_bytes)?;
             FailPoint::Received.reach();
-            adapt(dir.path(), Lead::at_home(root)?.offsets()).map(|()| carried)
+            let clocks = Lead::at_home(root)?.offsets();
+            if !is_optional {
+                mosix_transfer::clock::settle(dir.path(), clocks, patience)?;
+            }
+            adapt(dir.path(), clocks).map(|()| carried)
         });
         Ok(async { received.await.map_err(anyhow::Error::from).flatten().map_err(|error| classify(&error)) })
     }
