@@ -63,9 +63,28 @@ fn has_rings() -> bool {
     has_rings
 }
 
+/// Moves a process, whose rings must not keep it from being rebuilt at home.
+fn move_to(bed: &Bed, pid: i32, node: &str) {
+    let has_yama = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").is_ok_and(|scope| scope.trim() != "0");
+    let refusal = bed.must_move(pid, node).not_rebuilt;
+    assert_eq!(refusal.filter(|why| !has_yama && !why.contains("max_freeze_ms")), None);
+}
+
+#[test]
+fn lab_idle_rings_are_rebuilt_at_home() {
+    let Some(bed) = has_rings().then(|| Bed::boot("ringhome", 2, false)).flatten() else { return };
+    let mut program = Program::with_rings(&bed);
+    for node in ["node2", "node1", "node2", "node1"] {
+        program.run("begin");
+        move_to(&bed, program.child.pid(), node);
+        ["end", "many"].into_iter().for_each(|order| program.run(order));
+    }
+}
+
 #[test]
 fn lab_idle_rings_move_and_other_operations_run_at_home() {
-    let Some(bed) = has_rings().then(|| Bed::boot("rings", 3, false)).flatten() else { return };
+    // Only a guest can leave with a worker thread.
+    let Some(bed) = has_rings().then(|| Bed::boot_with("rings", 3, false, &["moving.rebuild=false"])).flatten() else { return };
     let mut program = Program::with_rings(&bed);
     let pid = program.child.pid();
     for node in ["node2", "node3", "node1", "node2"] {
@@ -133,7 +152,7 @@ fn lab_node_js_moves_with_its_rings() {
     let mut program = Program::start(&bed, vec![node.into(), "-e".into(), NODE.into()]);
     assert_eq!(program.ask("1"), "1");
     for (node, sum) in [("node2", "11"), ("node3", "21"), ("node1", "31"), ("node2", "41")] {
-        bed.must_move(program.child.pid(), node);
+        move_to(&bed, program.child.pid(), node);
         assert_eq!((program.ask("10"), bed.place_of(program.child.pid())), (sum.into(), node.into()));
     }
 }

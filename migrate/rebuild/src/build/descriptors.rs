@@ -4,9 +4,12 @@
 //! have no other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::IoSlice;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -58,10 +61,15 @@ impl Table {
         let targets: BTreeSet<i32> = process.descriptors.iter().map(|descriptor| descriptor.fd).collect();
         let limit = self.raise_limit(stub, &own)?;
         ensure!(targets.last().is_none_or(|last| (*last as u64) < limit), "it has a descriptor above its limit");
-        let received = pass(stub, &missing.iter().map(|key| Ok(files.get(*key)?.as_raw_fd())).collect::<Result<Vec<_>>>()?)?;
+        let is_ring = |key: &Key| matches!(key, Key::File(id) if tree.file(*id).is_ok_and(|file| file.uring.is_some()));
+        let (rings, others): (Vec<Key>, Vec<Key>) = missing.into_iter().partition(is_ring);
+        let mut received = pass(stub, &others.iter().map(|key| Ok(files.get(*key)?.as_raw_fd())).collect::<Result<Vec<_>>>()?)?;
+        for ring in &rings {
+            received.push(pass_ring(stub, process, files.get(*ring)?).context("the stub cannot take its io_uring")?);
+        }
         let taken: BTreeSet<i32> = own.iter().chain(&targets).chain(&received).copied().collect();
         let mut spare = (0..).filter(|fd| !taken.contains(fd));
-        for (key, mut fd) in missing.into_iter().zip(received) {
+        for (key, mut fd) in others.into_iter().chain(rings).zip(received) {
             if targets.contains(&fd) {
                 let old = std::mem::replace(&mut fd, spare.next().unwrap_or(i32::MAX));
                 stub.queue(syscall!(SYS_dup3, old, fd, 0))?;
@@ -152,6 +160,20 @@ fn pass(stub: &mut Thread, ours: &[i32]) -> Result<Vec<i32>> {
     }
     pair.into_iter().try_for_each(|fd| stub.queue(syscall!(SYS_close, fd)))?;
     Ok(received)
+}
+
+/// A Unix socket carries no io_uring. So the stub takes it by pidfd_getfd(2) from a process of its user, which Yama can forbid.
+fn pass_ring(stub: &mut Thread, process: &Process, ring: &File) -> Result<i32> {
+    let (user, mut command) = (&process.leader.thread.credentials, Command::new("/bin/cat"));
+    command.env_clear().current_dir("/").uid(user.fsuid).gid(user.fsgid);
+    // It waits for its input, and so ends with this process.
+    let mut lender = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(ring.try_clone()?).spawn()?;
+    let taken = stub.call(syscall!(SYS_pidfd_open, lender.id(), 0)).and_then(|pidfd| {
+        let fd = stub.call(syscall!(SYS_pidfd_getfd, pidfd, libc::STDERR_FILENO, 0))?;
+        stub.queue(syscall!(SYS_close, pidfd)).map(|()| fd as i32)
+    });
+    let _ = lender.kill().and_then(|()| lender.wait());
+    taken
 }
 
 /// The process must do this itself: a signalfd in a set reports the signals of the process that has added it.
