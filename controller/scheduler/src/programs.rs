@@ -3,6 +3,7 @@
 //! An entry lasts for [`LIFETIME`], which doubles each time the slowdown is seen again. After that, a process of the program may try again.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use mosix_probe::Comm;
@@ -32,7 +33,7 @@ impl Program {
         let script = script_of(&arguments);
         // Many projects have a `main.py`.
         let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok().filter(|_| !script.is_empty() && !script.starts_with('/'));
-        Self { comm, script: directory.map_or(script.clone(), |directory| format!("{}/{script}", directory.display())) }
+        Self { comm, script: directory.map_or(script.clone(), |directory| within(&directory, &script)) }
     }
 
     pub(crate) fn comm(&self) -> Comm {
@@ -57,6 +58,15 @@ fn script_of(arguments: &[u8]) -> String {
     }
     script.truncate(MAX_SCRIPT_BYTES);
     String::from_utf8_lossy(&script).into_owned()
+}
+
+/// Names a script that is run in `directory`, without asking a file server. The jobs of a sweep call one script from many directories.
+fn within(mut directory: &Path, script: &str) -> String {
+    let (options, mut path) = script.rsplit_once(' ').filter(|_| script.starts_with('-')).unwrap_or(("", script));
+    while let Some(rest) = path.strip_prefix("../") {
+        (directory, path) = (directory.parent().unwrap_or(directory), rest);
+    }
+    format!("{options} {}", directory.join(path).display())
 }
 
 /// The slowdown measured for a process away from home.
@@ -126,6 +136,12 @@ mod tests {
         assert_eq!(script_of(&[b'x'; 9000]), "");
         assert_eq!(script_of(&[&b"awk\0"[..], &[b'x'; 9000]].concat()).len(), MAX_SCRIPT_BYTES);
         assert_eq!(Program::of(std::process::id(), "gzip".into()), program("gzip", ""));
+    }
+
+    #[test]
+    fn one_script_is_one_program_from_any_directory() {
+        let is_same = |script| within("/runs/1".as_ref(), script) == within("/runs/2".as_ref(), script);
+        assert_eq!(["../a.py", "-u ../../a.py", "-u /a.py", "a.py", "-m a"].map(is_same), [true, true, true, false, false]);
     }
 
     #[test]
