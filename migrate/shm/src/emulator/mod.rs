@@ -8,13 +8,18 @@ mod arithmetic;
 #[cfg(test)]
 mod tests;
 
-use iced_x86::{Decoder, DecoderOptions, Instruction, Mnemonic, OpKind, Register};
+use iced_x86::{Decoder, DecoderOptions, EncodingKind, Instruction, Mnemonic, OpKind, Register};
 use mosix_files::memory::CELL_BYTES;
 
 use arithmetic::{Operation, STATUS, ZERO, compute, holds, keep_carry, mask, sign_extend};
 
 /// Maximum number of instructions in a run.
 const MAX_INSTRUCTIONS: usize = 24;
+/// Further moves that are emulated only as stores: those of a short memcpy(3) or memset(3), and of a complex number.
+const VECTOR_STORES: [Mnemonic; 10] = {
+    use Mnemonic::{Movaps, Movdqu, Movupd, Movups, Vmovd, Vmovdqu, Vmovq, Vmovsd, Vmovss, Vmovups};
+    [Movaps, Movdqu, Movupd, Movups, Vmovd, Vmovdqu, Vmovq, Vmovsd, Vmovss, Vmovups]
+};
 
 /// The registers of a thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -165,8 +170,14 @@ impl Run {
     /// Loads and stores of one number by an SSE register.
     fn step_vector(&mut self, instruction: &Instruction) -> Option<()> {
         let is_move = matches!(instruction.mnemonic(), Mnemonic::Movss | Mnemonic::Movsd | Mnemonic::Movd | Mnemonic::Movq);
+        // Loads of AVX also clear the upper half of their register. AVX-512 has masks, and more registers.
+        let is_store = instruction.encoding() != EncodingKind::EVEX && (is_move || VECTOR_STORES.contains(&instruction.mnemonic()));
         match (instruction.op0_kind(), instruction.op1_kind()) {
-            (OpKind::Memory, _) if is_move => return self.store(instruction, 0, self.cpu.vector as u64),
+            (OpKind::Memory, _) if is_store && instruction.memory_size().size() as u64 == CELL_BYTES => {
+                self.cpu.address(instruction, 0).filter(|address| *address == self.cell)?;
+                (self.contents, self.written, self.accesses) = (self.cpu.vector, u128::MAX, self.accesses + 1);
+            }
+            (OpKind::Memory, _) if is_store => return self.store(instruction, 0, self.cpu.vector as u64),
             (_, OpKind::Memory) if is_move => self.cpu.vector = self.load(instruction, 1)?.into(),
             (_, OpKind::Memory) if instruction.mnemonic() == Mnemonic::Cvtss2sd => {
                 let number = f64::from(f32::from_bits(self.load(instruction, 1)? as u32));

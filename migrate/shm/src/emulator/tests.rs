@@ -71,8 +71,15 @@ proptest! {
             both!(before, "lock cmpxchg [rdi], rdx"), both!(before, "lock cmpxchg [rdi], edx"), both!(before, "lock cmpxchg [rdi], dl"),
             both!(before, "movsd xmm0, [rdi + 8]"), both!(before, "movsd [rdi], xmm0"), both!(before, "movss xmm0, [rdi + 4]"),
             both!(before, "movss [rdi], xmm0"), both!(before, "movq xmm0, qword ptr [rdi]"), both!(before, "movd dword ptr [rdi], xmm0"),
-            both!(before, "cvtss2sd xmm0, dword ptr [rdi]"),
+            both!(before, "cvtss2sd xmm0, dword ptr [rdi]"), both!(before, "movups [rdi], xmm0"), both!(before, "movdqu [rdi], xmm0"),
         ] {
+            prop_assert_eq!(real, emulated, "{}", instruction);
+        }
+        let with_avx = || [
+            both!(before, "vmovq qword ptr [rdi + 8], xmm0"), both!(before, "vmovd dword ptr [rdi + 4], xmm0"),
+            both!(before, "vmovsd qword ptr [rdi], xmm0"), both!(before, "vmovss dword ptr [rdi], xmm0"), both!(before, "vmovdqu [rdi], xmm0"),
+        ];
+        for (instruction, real, emulated) in is_x86_feature_detected!("avx").then(with_avx).into_iter().flatten() {
             prop_assert_eq!(real, emulated, "{}", instruction);
         }
         // These leave the adjust flag undefined.
