@@ -64,6 +64,39 @@ fn lab_a_signal_during_a_rebuild_interrupts_a_wait() {
     bed.assert_nothing_left();
 }
 
+/// Changes the ELF flags of its vDSO at SIGUSR1, which then looks like that of another kernel.
+const OTHER_VDSO: &str = r#"
+import ctypes, signal
+libc = ctypes.CDLL(None)
+libc.getauxval.restype = ctypes.c_ulong
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+for step in range(5):
+    before = time.monotonic()
+    print(f"step{step}", flush=True)
+    signal.sigwait([signal.SIGUSR1])
+    assert 0 < time.monotonic() - before < 999 and abs(libc.time(None) - time.time()) < 99 and libc.sched_getcpu() >= 0
+    assert time.clock_getres(time.CLOCK_MONOTONIC) > 0
+    if step % 2 == 0:
+        with open("/proc/self/mem", "r+b", 0) as memory:
+            os.pwrite(memory.fileno(), b"x", libc.getauxval(33) + 48)
+"#;
+
+#[test]
+fn lab_a_program_with_the_vdso_of_another_kernel_is_rebuilt_and_leaves_again() {
+    let Some(bed) = Bed::boot("r-vdso", 3, false) else { return };
+    crate::home_trees::separate(&bed);
+    let program = Program::start(&bed, "vdso", OTHER_VDSO);
+    let pid = program.child.pid();
+    for (step, node) in ["node2", "node1", "node3", "node1", "node2"].into_iter().enumerate() {
+        program.reaches(&format!("step{step}"));
+        assert_eq!(bed.must_move(pid, node).not_rebuilt, None);
+        let (_, maps) = crate::forks::at_home(&bed, &format!("grep vdso /proc/{pid}/maps"));
+        assert!(node != "node1" || !maps.starts_with("7f"), "home's vDSO is not behind a proxy: {maps}");
+        bed.signal(pid, "USR1");
+    }
+    program.succeeds();
+}
+
 /// Runs `fault` at each point of a rebuild, and then `repair`. The process must survive from the point `safe` on, and never run twice.
 fn matrix(name: &str, safe: FailPoint, fault: fn(&Bed), repair: fn(&mut Bed)) {
     use FailPoint::{Committed, Copied, Dumped, Received, Restored, Running};

@@ -38,7 +38,7 @@ impl Builder<'_> {
     pub(super) fn build(mut self) -> Result<()> {
         let process = self.process;
         let pages = Pages::open(self.prepared, process)?;
-        let vdso = Vdso::compare(process, &self.memory, |vma| pages.read(vma.start..vma.end))?;
+        let vdso = Vdso::compare(process, |vma| pages.read(vma.start..vma.end))?;
         let (rings, others): (Vec<&Vma>, Vec<&Vma>) = process.mappings().partition(|vma| vma.status & status::URING != 0);
         let (kept, new): (Vec<&Vma>, Vec<&Vma>) = others.into_iter().partition(|vma| self.is_in_window(vma));
         let rescued = new.iter().flat_map(|vma| in_windows(&process.pages, vma)).map(|range| {
@@ -64,9 +64,10 @@ impl Builder<'_> {
         self.unmap_except(&staying)?;
         kept.iter().try_for_each(|vma| self.trim(vma))?;
         new.iter().filter(|vma| stack.is_none_or(|stack| stack.start != vma.start)).try_for_each(|vma| self.map(vma, vma.start))?;
+        vdso.proxy.iter().try_for_each(|vma| self.map(vma, vma.start))?;
         kept.iter().chain(&new).try_for_each(|vma| self.advise(vma))?;
         self.leader.flush()?;
-        rescued.iter().try_for_each(|(start, bytes)| self.write(*start, bytes))?;
+        rescued.iter().chain(&vdso.contents).try_for_each(|(start, bytes)| self.write(*start, bytes))?;
         kept.iter().chain(&new).try_for_each(|vma| pages.for_each(vma.start..vma.end, |start, bytes| self.write(start, bytes)))?;
         self.map_rings(&rings)?;
         for guard in process.mm.vmas.iter().filter(|vma| vma.status & status::GUARD != 0) {
