@@ -53,6 +53,11 @@ fn lab_a_job_that_shares_a_file_offset_is_not_parked() {
 }
 
 #[test]
+fn lab_a_directory_is_not_taken_while_it_is_read_and_comes_back_without_deleted_files() {
+    run("deletes");
+}
+
+#[test]
 fn lab_a_parked_job_does_not_resume_in_the_directory_of_another_user() {
     run("substituted");
 }

@@ -103,6 +103,26 @@ take() {
     counted copy/*/out
 }
 
+# Reads a directory until SIGUSR2, and then deletes a file at SIGUSR1.
+deletes() {
+    echo undo >journal
+    echo old >'kept é'
+    filed out perl -e '$| = 1; opendir D, "."; readdir D; $SIG{USR2} = sub { closedir D; print "closed\n" };
+        $SIG{USR1} = sub { exit 7 * unlink "journal" }; print "up\n"; sleep 1 while 1'
+    await grep up out
+    refused 'is reading the directory' mosixctl handover $! node2 --take .
+    kill -USR2 $!
+    await grep closed out
+    mosixctl handover $! node2 --take .
+    echo new >added
+    kill -USR1 $!
+    exits 7 wait $!
+    mosixctl fetch node1-2
+    cat added 'kept é'
+    exits 1 test -e journal
+    [ "$(tar -xOf deleted-by-node1-2.tar)" = undo ]
+}
+
 # A loop of short commands, whose temporary directory is deleted as by a boot.
 temporary() {
     piped job bash -c 'dir=$(mktemp -d); echo 7 >$dir/code; echo $dir; until [ -e $dir/end ]; do now=$(date); done; read code <$dir/code; rm -r $dir; exit $code'

@@ -1,8 +1,11 @@
 //! `mosixctl fetch`: copies the directories of `handover --take` back.
 
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Seek, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -29,7 +32,12 @@ pub(super) fn fetch(job: &mut Remote, below: Option<&Path>) -> Result<Vec<PathBu
             std::fs::create_dir_all(&place).with_context(|| format!("cannot create {}", place.display()))?;
             std::os::unix::fs::lchown(&place, Some(row.uid), None)?;
         }
-        unpack(&parts, owner, &place, &local_edits(&parts, owner, &place, time_ms.cast_signed())?)?;
+        let (changed, unchanged) = local_files(&place, time_ms.cast_signed())?;
+        let edits = local_edits(&parts, owner, &place, changed, time_ms.cast_signed())?;
+        unpack(&parts, owner, &place, &edits)?;
+        let bin = place.join(format!("deleted-by-{}.tar", job.name));
+        let removed = remove_deleted(&parts, owner, &place, &unchanged, &bin);
+        removed.with_context(|| format!("cannot move the files that the job has deleted into {}", bin.display()))?;
         places.push(place);
     }
     Ok(places)
@@ -43,9 +51,30 @@ fn unpack(mut parts: &File, owner: Owner, place: &Path, except: &[PathBuf]) -> R
     archive::finish(tar).with_context(|| format!("cannot unpack {}", place.display()))
 }
 
+/// Moves the `unchanged` files that the archive lacks into the new archive `bin`. An old journal would make SQLite undo the job's transaction.
+fn remove_deleted(mut parts: &File, owner: Owner, place: &Path, unchanged: &[PathBuf], bin: &Path) -> Result<()> {
+    parts.rewind()?;
+    let listed = archive::tar(owner, place).args(["--list", "--quoting-style=literal"]).stdin(parts.try_clone()?).output()?;
+    ensure!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr).trim_end());
+    let kept: BTreeSet<&[u8]> = listed.stdout.split(|byte| *byte == b'\n').map(|name| name.strip_suffix(b"/").unwrap_or(name)).collect();
+    let names = unchanged.iter().map(|name| name.as_os_str().as_bytes());
+    // The job may have replaced a directory, too.
+    let exists = |name: &[u8]| place.join(OsStr::from_bytes(name)).symlink_metadata().is_ok();
+    let deleted: Vec<&[u8]> = names.filter(|name| !kept.contains(name) && !name.contains(&b'\n') && exists(name)).collect();
+    if deleted.is_empty() {
+        return Ok(());
+    }
+    let (mut list, bin) = (tempfile::tempfile_in(spool())?, File::options().write(true).create_new(true).mode(0o600).open(bin)?);
+    std::os::unix::fs::fchown(&bin, Some(owner.0), None)?;
+    list.write_all(&deleted.join(&0)).and_then(|()| list.rewind())?;
+    let mut tar = archive::tar(owner, place);
+    tar.args(["--create", "--sparse", "--remove-files", "--no-recursion", "--null", "--files-from=-"]).stdin(list).stdout(bin);
+    archive::finish(tar)
+}
+
 /// The files of the archive that have changed only here. Fails if one has changed on both sides.
-fn local_edits(parts: &File, owner: Owner, place: &Path, since_ms: i64) -> Result<Vec<PathBuf>> {
-    let (changed, mut edits) = (changed_files(place, since_ms)?, Vec::new());
+fn local_edits(parts: &File, owner: Owner, place: &Path, changed: Vec<PathBuf>, since_ms: i64) -> Result<Vec<PathBuf>> {
+    let mut edits = Vec::new();
     if changed.is_empty() {
         return Ok(edits);
     }
@@ -87,9 +116,9 @@ fn download(job: &mut Remote, dir: &Path) -> Result<File> {
     }
 }
 
-/// By their names in an archive of `top`.
-fn changed_files(top: &Path, since_ms: i64) -> Result<Vec<PathBuf>> {
-    let (mut dirs, mut changed) = (vec![PathBuf::from(".")], Vec::new());
+/// The files that have changed, and the others, by their names in an archive of `top`.
+fn local_files(top: &Path, since_ms: i64) -> Result<(Vec<PathBuf>, Vec<PathBuf>)> {
+    let (mut dirs, mut changed, mut unchanged) = (vec![PathBuf::from(".")], Vec::new(), Vec::new());
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(top.join(&dir)).with_context(|| format!("cannot read {}", top.join(&dir).display()))? {
             let (name, found) = entry.and_then(|entry| Ok((dir.join(entry.file_name()), entry.metadata()?)))?;
@@ -97,8 +126,10 @@ fn changed_files(top: &Path, since_ms: i64) -> Result<Vec<PathBuf>> {
                 dirs.push(name);
             } else if ms(found.ctime(), found.ctime_nsec()) > since_ms {
                 changed.push(name);
+            } else if found.is_file() || found.is_symlink() {
+                unchanged.push(name);
             }
         }
     }
-    Ok(changed)
+    Ok((changed, unchanged))
 }

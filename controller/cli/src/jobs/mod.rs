@@ -77,7 +77,7 @@ pub(crate) enum Command {
     },
     /// Copy the directories that a job has taken along to this node
     ///
-    /// The command deletes nothing, and refuses if a file has changed both here and in the job.
+    /// Files that the job has deleted are moved into an archive. The command refuses if a file has changed both here and in the job.
     Fetch {
         #[command(flatten)]
         which: Which,

@@ -73,6 +73,7 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout
     external::prepare(&dir, &layout.external())?;
     save_streams(folder, &dir, &layout)?;
     for (index, path) in order.take.clone().unwrap_or_else(|| layout.volatile()).iter().enumerate() {
+        expect_no_walk(&freezer.members(), path)?;
         let archive = Archive::of(path)?;
         room -= archive.pack((layout.uid, layout.gid), &archive::file_in(&dir, index), room)?;
         layout.archives.push(archive);
@@ -90,6 +91,18 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout
     frozen.processes = mosix_transfer::checkpoint::complete(&dir, &folder.images(), known)?.processes.len();
     frozen.store(folder)?;
     Ok(layout)
+}
+
+/// Fails if a process has begun to read a directory below `top`. A copy has other offsets and another order, so it would skip or repeat names.
+fn expect_no_walk(pids: &[i32], top: &Path) -> Result<()> {
+    for (pid, fd) in pids.iter().flat_map(|pid| procfs::fds(pid).unwrap_or_default().into_iter().map(move |fd| (pid, fd))) {
+        let Some(dir) = fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok().filter(|path| path.starts_with(top) && path.is_dir()) else {
+            continue;
+        };
+        let has_begun = procfs::field(&procfs::fdinfo(pid, fd)?, "pos") != Some("0");
+        ensure!(!has_begun, "it is reading the directory {}, and could not continue in a copy: try again later", dir.display());
+    }
+    Ok(())
 }
 
 impl Order {
