@@ -106,6 +106,8 @@ take() {
 # Reads a directory until SIGUSR2, and then deletes a file at SIGUSR1.
 deletes() {
     echo undo >journal
+    install -d -o 4242 before
+    echo old >before/data
     echo old >'kept é'
     filed out perl -e '$| = 1; opendir D, "."; readdir D; $SIG{USR2} = sub { closedir D; print "closed\n" };
         $SIG{USR1} = sub { exit 7 * unlink "journal" }; print "up\n"; sleep 1 while 1'
@@ -115,10 +117,11 @@ deletes() {
     await grep closed out
     mosixctl handover $! node2 --take .
     echo new >added
+    mv before renamed
     kill -USR1 $!
     exits 7 wait $!
     mosixctl fetch node1-2
-    cat added 'kept é'
+    cat added renamed/data 'kept é'
     exits 1 test -e journal
     [ "$(tar -xOf deleted-by-node1-2.tar)" = undo ]
 }

@@ -57,7 +57,9 @@ fn remove_deleted(mut parts: &File, owner: Owner, place: &Path, unchanged: &[Pat
     let listed = archive::tar(owner, place).args(["--list", "--quoting-style=literal"]).stdin(parts.try_clone()?).output()?;
     ensure!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr).trim_end());
     let kept: BTreeSet<&[u8]> = listed.stdout.split(|byte| *byte == b'\n').map(|name| name.strip_suffix(b"/").unwrap_or(name)).collect();
-    let names = unchanged.iter().map(|name| name.as_os_str().as_bytes());
+    // A directory that the archive lacks may have been moved here, which does not change the ctime of its files.
+    let is_in_known_dir = |name: &&PathBuf| name.parent().is_some_and(|dir| kept.contains(dir.as_os_str().as_bytes()));
+    let names = unchanged.iter().filter(is_in_known_dir).map(|name| name.as_os_str().as_bytes());
     // The job may have replaced a directory, too.
     let exists = |name: &[u8]| place.join(OsStr::from_bytes(name)).symlink_metadata().is_ok();
     let deleted: Vec<&[u8]> = names.filter(|name| !kept.contains(name) && !name.contains(&b'\n') && exists(name)).collect();
