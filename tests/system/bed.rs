@@ -327,7 +327,7 @@ impl Bed {
     pub(crate) fn assert_nothing_left(&self) {
         eventually("everything of the moves is gone", || {
             let left = self.remains();
-            if left.is_empty() { Ok(()) } else { Err(format!("left: {left:?}")) }
+            if left.is_empty() { Ok(()) } else { Err(format!("left: {left:?}; last complaints: {:?}", self.complaints())) }
         });
     }
 
@@ -358,6 +358,13 @@ impl Bed {
     pub(crate) fn freezers(&self, node: usize) -> Vec<String> {
         let cgroup = self.node(node).cgroup_v2_path.as_ref().expect("cgroup v2 was found");
         ["mosix", "mosix-home"].iter().flat_map(|root| folders(&cgroup.join(root))).filter(|group| !group.ends_with("/shims")).collect()
+    }
+
+    /// The last warnings, errors and panics of each node. The summary of a test run shows no logs.
+    fn complaints(&self) -> Vec<String> {
+        let is_complaint = |line: &&str| ["WARN", "ERROR", "panicked", "mosix-agent:"].iter().any(|word| line.contains(word));
+        let logs = (0..self.lab.nodes().len()).filter_map(|node| fs::read_to_string(self.cluster.log(node)?).ok());
+        logs.flat_map(|log| log.lines().rev().filter(is_complaint).take(2).map(str::to_owned).collect::<Vec<_>>()).collect()
     }
 
     fn show_logs(&self) {
