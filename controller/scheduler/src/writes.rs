@@ -15,7 +15,7 @@ use mosix_probe::ProcessSample;
 use mosix_wire::control::{MemoryMode, MemoryRow};
 use rand::RngCore;
 
-use super::{Scheduler, measure};
+use super::{Scheduler, bursts, measure};
 use crate::pace;
 
 /// Interval between measurements.
@@ -82,7 +82,7 @@ fn next(scheduler: &Scheduler) -> Option<(u32, u64)> {
         return None;
     }
     let sample = scheduler.measured.sample.borrow();
-    let eligible = sample.processes.iter().filter(|process| is_measured(scheduler, process));
+    let eligible = sample.processes.iter().filter(|process| is_measured(scheduler, process) && !bursts::is_young_job(scheduler, process));
     scheduler.measured.writes.borrow_mut().next(&sample.processes, eligible, Instant::now())
 }
 

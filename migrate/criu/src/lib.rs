@@ -173,12 +173,13 @@ impl Criu {
             pid: Some(request.pid),
             leave_running: Some(true),
             external: request.external.to_vec(),
-            ..options.complete(common_options(&images, request.shell_job, log))
+            ..options.complete(common_options(libc::STDOUT_FILENO, request.shell_job, log))
         };
         let mut worker = Worker::start(&WorkerSetup {
             program: &self.path,
-            inherit: &[images.as_raw_fd()],
+            inherit: &[],
             stdin: None,
+            stdout: Some(images.into()),
             env: &options.env(),
             group: None,
             clocks: spawn::other_clocks(request.pid),
@@ -194,8 +195,15 @@ impl Criu {
     /// # Errors
     /// The program cannot run.
     pub fn kernel_features(&self, deadline: Duration) -> Result<rpc::CriuFeatures, CriuError> {
-        let mut worker =
-            Worker::start(&WorkerSetup { program: &self.path, inherit: &[], stdin: None, env: &[], group: None, clocks: None })?;
+        let mut worker = Worker::start(&WorkerSetup {
+            program: &self.path,
+            inherit: &[],
+            stdin: None,
+            stdout: None,
+            env: &[],
+            group: None,
+            clocks: None,
+        })?;
         worker.ask_features(rpc::CriuFeatures { mem_track: Some(true), lazy_pages: Some(true), pidfd_store: Some(true) })?;
         let response = worker.finish(std::time::Instant::now() + deadline, deadline, &mut |_| Reply::Continue)?;
         response.features.ok_or_else(|| CriuError::Protocol("a feature check without features".into()))
@@ -230,6 +238,7 @@ impl Criu {
             program: &self.path,
             inherit: &raw,
             stdin: request.terminal,
+            stdout: None,
             env: &options.env(),
             group: options.group,
             clocks: None,
@@ -259,6 +268,7 @@ impl Criu {
             program: &self.path,
             inherit: &raw,
             stdin: request.terminal,
+            stdout: None,
             env: &env,
             group: options.group,
             clocks: None,
@@ -311,7 +321,7 @@ fn restore_options(request: &RestoreRequest<'_>, images: &File, options: &Restor
         lazy_pages: options.lazy_pages.then_some(true),
         tcp_established: options.tcp_established.then_some(true),
         file_locks: options.file_locks.then_some(true),
-        ..common_options(images, request.shell_job, RESTORE_LOG)
+        ..common_options(images.as_raw_fd(), request.shell_job, RESTORE_LOG)
     }
 }
 
@@ -320,12 +330,12 @@ fn open_images(what: &'static str, dir: &Path) -> Result<File, CriuError> {
     File::open(dir).map_err(|error| CriuError::Refused { what, reason: format!("{}: {error}", dir.display()) })
 }
 
-/// Options that both requests share; the worker must inherit `images`. Cgroups and the network are the caller's business.
-fn common_options(images: &File, shell_job: bool, log: &str) -> rpc::CriuOpts {
+/// Options that both requests share; `images` is the worker's descriptor of the image directory. Cgroups and the network are the caller's business.
+fn common_options(images: RawFd, shell_job: bool, log: &str) -> rpc::CriuOpts {
     rpc::CriuOpts {
         images_dir_fd: -1,
         // CRIU 4.1.1 accepts only a symbolic link here. Its other way, `images_dir_fd`, is a descriptor of ours and needs our pid.
-        images_dir: Some(format!("/proc/self/fd/{}", images.as_raw_fd())),
+        images_dir: Some(format!("/proc/self/fd/{images}")),
         log_file: Some(log.to_owned()),
         // Warnings and errors: level 4 costs 4-20 ms of the blackout.
         log_level: Some(2),

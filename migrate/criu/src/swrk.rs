@@ -133,6 +133,8 @@ pub(crate) struct WorkerSetup<'a> {
     pub(crate) program: &'a Path,
     pub(crate) inherit: &'a [RawFd],
     pub(crate) stdin: Option<BorrowedFd<'a>>,
+    /// A descriptor that the worker gets as number 1, which needs no fork(2). CRIU writes only to its log.
+    pub(crate) stdout: Option<OwnedFd>,
     /// Switches of our patches: one worker serves one request, so they are its environment.
     pub(crate) env: &'a [(&'static str, OsString)],
     /// Process group to join, which a restored root inherits.
@@ -162,14 +164,15 @@ impl Worker {
         let (ours, theirs) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).map_err(|e| start_error(e.into()))?;
         let mut command = spawn::criu(setup.program);
-        // Preparing the child takes a fork(2), whose cost grows with a shim's guests. A dump needs only the socket, which can be its standard input.
+        // Preparing the child takes a fork(2), whose cost grows with a shim's guests. A dump gets its socket as standard input instead.
         let is_plain = setup.inherit.is_empty() && setup.stdin.is_none() && setup.group.is_none() && spawn::has_usable_signals();
         command.arg("swrk").arg(if is_plain { 0 } else { theirs.as_raw_fd() }.to_string());
         command.stdin(match setup.stdin.or(is_plain.then(|| theirs.as_fd())) {
             Some(fd) => Stdio::from(fd.try_clone_to_owned().map_err(start_error)?),
             None => Stdio::null(),
         });
-        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let stdout = setup.stdout.as_ref().map(OwnedFd::try_clone).transpose().map_err(start_error)?;
+        command.stdout(stdout.map_or_else(Stdio::null, Stdio::from)).stderr(Stdio::null());
         for name in SWITCHES {
             command.env_remove(name);
         }
@@ -351,9 +354,16 @@ mod tests {
 
     #[test]
     fn a_worker_that_dies_at_once_is_an_error() {
-        let mut worker =
-            Worker::start(&WorkerSetup { program: Path::new("/bin/true"), inherit: &[], stdin: None, env: &[], group: None, clocks: None })
-                .unwrap();
+        let mut worker = Worker::start(&WorkerSetup {
+            program: Path::new("/bin/true"),
+            inherit: &[],
+            stdin: None,
+            stdout: None,
+            env: &[],
+            group: None,
+            clocks: None,
+        })
+        .unwrap();
         let error =
             worker.run(rpc::CriuReqType::Version, rpc::CriuOpts::default(), Duration::from_secs(5), &mut |_| Reply::Continue).unwrap_err();
         assert!(matches!(error, CriuError::Lost(_)), "{error}");
@@ -375,7 +385,8 @@ mod tests {
         let pid_file = dir.path().join("pid");
         let path = program(&format!("#!/bin/sh\nexec 9<&0; sleep 1000 & echo $! >{}\nkill -9 $$\n", pid_file.display()));
         let mut worker =
-            Worker::start(&WorkerSetup { program: &path, inherit: &[], stdin: None, env: &[], group: None, clocks: None }).unwrap();
+            Worker::start(&WorkerSetup { program: &path, inherit: &[], stdin: None, stdout: None, env: &[], group: None, clocks: None })
+                .unwrap();
         let limit = Duration::from_secs(20);
         let result = worker.run(rpc::CriuReqType::Version, rpc::CriuOpts::default(), limit, &mut |_| Reply::Continue);
         let child: i32 = std::fs::read_to_string(&pid_file).unwrap().trim().parse().unwrap();
@@ -388,7 +399,8 @@ mod tests {
     fn a_silent_worker_meets_the_deadline() {
         let path = program("#!/bin/sh\nexec sleep 30\n");
         let mut worker =
-            Worker::start(&WorkerSetup { program: &path, inherit: &[], stdin: None, env: &[], group: None, clocks: None }).unwrap();
+            Worker::start(&WorkerSetup { program: &path, inherit: &[], stdin: None, stdout: None, env: &[], group: None, clocks: None })
+                .unwrap();
         let error = worker
             .run(rpc::CriuReqType::Version, rpc::CriuOpts::default(), Duration::from_millis(50), &mut |_| Reply::Continue)
             .unwrap_err();

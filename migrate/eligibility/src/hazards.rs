@@ -21,6 +21,13 @@ pub fn hazards(plan: &Plan) -> Vec<String> {
     [filtered, of_channels, of_streams].into_iter().flatten().collect()
 }
 
+/// Whether a process has no children, sockets, locks or non-blocking descriptors. It then has no [`hazards`], whatever it shares.
+#[must_use]
+pub fn is_plain(facts: &Facts) -> bool {
+    facts.children.is_empty()
+        && facts.fds.iter().all(|fd| fd.mode & libc::S_IFMT != libc::S_IFSOCK && fd.flags & libc::O_NONBLOCK == 0 && fd.locks.is_empty())
+}
+
 /// Whether the process runs Node.js, which is known to make its standard streams blocking again at its exit.
 #[must_use]
 pub fn is_node_js(pid: i32) -> bool {

@@ -12,6 +12,11 @@ pub fn with_orphans(pid: i32) -> Result<Vec<i32>, FactsError> {
     /// A guest's parent and session leader stand between it and init.
     const MAX_DEPTH: usize = 3;
     let mut pids = descendants(pid)?;
+    let levels =
+        procfs::leader_text(pid, "status").ok().and_then(|status| Some(procfs::list::<i32>(procfs::field(&status, "NSpid")?).count()));
+    if levels == Some(1) {
+        return Ok(pids);
+    }
     let parent = |pid: &i32| procfs::status(*pid).ok().map(|status| status.ppid);
     let is_init = |ancestor: &i32| *ancestor != 1 && procfs::innermost_pid(*ancestor) == Some(1);
     let Some(init) = std::iter::successors(parent(&pid), parent).take(MAX_DEPTH).find(is_init) else { return Ok(pids) };

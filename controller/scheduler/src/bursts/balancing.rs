@@ -1,6 +1,7 @@
 //! Keeps balancing from moving jobs that end too soon for a move to pay, or whose loads placement is still evening out.
 
 use mosix_policy::{Candidate, Local, Stance};
+use mosix_probe::ProcessSample;
 
 use super::jobs::State;
 use crate::Scheduler;
@@ -9,6 +10,15 @@ use crate::Scheduler;
 const LONG_WORK_S: f64 = 3.0;
 /// Jobs with less work than this, in the same unit, end about when their memory has been copied.
 const SHORT_WORK_S: f64 = 0.7;
+
+/// Whether a process belongs to a burst that is being placed, and may well end before it could be moved.
+pub(crate) fn is_young_job(scheduler: &Scheduler, process: &ProcessSample) -> bool {
+    let (jobs, pid) = (scheduler.jobs.borrow(), process.pid.cast_signed());
+    let is_placed = || scheduler.migrator.guests().values().any(|guest| guest.outer_pid == Some(pid) && guest.work_before_s == 0.0);
+    let burst = jobs.all.get(&pid).and_then(|job| jobs.bursts.get(job.kind.as_ref()?));
+    process.cpu_ns as f64 / 1e9 * scheduler.speed() < SHORT_WORK_S * scheduler.params.period_s
+        && (burst.is_some_and(|burst| burst.placed > 0) || is_placed())
+}
 
 /// Removes the young jobs of bursts from the candidates.
 pub(crate) fn leave_out_jobs(scheduler: &Scheduler, local: &mut Local) {

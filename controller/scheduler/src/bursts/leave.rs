@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use mosix_eligibility::eligible::{AutoRules, ChannelKind, Plan, automatic};
-use mosix_eligibility::facts::has_semaphores;
-use mosix_eligibility::hazards::hazards;
+use mosix_eligibility::facts::{alone, has_semaphores};
+use mosix_eligibility::hazards::{hazards, is_plain};
 use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{NodeId, Pace, Request};
 use mosix_protocol::local::Cause;
@@ -88,14 +88,19 @@ fn bar(scheduler: &Scheduler, kind: &Kind) {
 
 /// Why the job should stay. It has opened little so far, so its most advanced sibling is examined, too.
 async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String> {
+    let examined = scheduler.jobs.borrow().bursts.get(kind).and_then(|burst| burst.examined);
+    let is_due = examined.is_none_or(|at| at.elapsed() >= EXAMINATION_LIFETIME);
     let sibling = {
         let jobs = scheduler.jobs.borrow();
-        let is_due = jobs.bursts.get(kind).and_then(|burst| burst.examined).is_none_or(|at| at.elapsed() >= EXAMINATION_LIFETIME);
         jobs.at_home(kind).max_by(|(_, a), (_, b)| a.total_s.total_cmp(&b.total_s)).map(|(pid, _)| *pid).filter(|_| is_due)
     };
     let (rules, cpus, stubs) =
         (AutoRules { min_age_ms: 0, ..scheduler.node.config.automatic.clone() }, scheduler.free_cpus(), scheduler.stubs());
     let examination = spawn_blocking(move || {
+        // This saves a scan of all processes. The shim still judges whether the job can move at all.
+        if !is_due && alone(pid).is_ok_and(|facts| is_plain(&facts) && automatic(&facts, &rules, cpus).is_empty()) && !has_semaphores(pid) {
+            return None;
+        }
         let of_sibling = sibling.and_then(|sibling| {
             match obstacle(sibling, &rules, cpus, &stubs) {
                 Err(JudgeError::Stays { is_transient: false, is_brief: false, reasons, .. }) => Some(reasons),

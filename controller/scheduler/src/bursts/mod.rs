@@ -29,7 +29,7 @@ use mosix_sys::hold::{Hold, RENEWAL};
 use mosix_sys::procfs::Stat;
 use tokio::task::{spawn_blocking, spawn_local};
 
-pub(crate) use self::balancing::leave_out_jobs;
+pub(crate) use self::balancing::{is_young_job, leave_out_jobs};
 pub(crate) use self::jobs::Jobs;
 use self::jobs::{Kind, State};
 pub(crate) use self::look::{heard, sampled};

@@ -320,8 +320,11 @@ pub fn descriptor_key(pid: i32, fd: i32) -> Option<String> {
     Some(format!("file[{:x}:{:x}]", procfs::number::<u64>(&info, "mnt_id")?, procfs::number::<u64>(&info, "ino")?))
 }
 
-/// What the process itself tells, and nobody else.
-fn alone(pid: i32) -> Result<Facts, FactsError> {
+/// What the process itself tells. Unlike [`collect`] this scans no other process, so nothing is known of what it shares.
+///
+/// # Errors
+/// As [`collect`].
+pub fn alone(pid: i32) -> Result<Facts, FactsError> {
     let proc = Proc { pid };
     let mut facts = read_stat(&proc)?;
     if is_alive(&facts) {

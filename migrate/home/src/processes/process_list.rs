@@ -87,10 +87,10 @@ struct ProcessEntry {
 }
 
 impl Processes {
-    /// Returns the last snapshot if the next scan is not due, unless it `must_be_new`.
-    async fn scan(&self, state_dir: &Path, must_be_new: bool) -> Arc<Snapshot> {
+    /// Returns the last snapshot if the next scan is not due, and it `suffices`.
+    async fn scan(&self, state_dir: &Path, suffices: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
         let mut last = self.last.lock().await;
-        if let Some(scan) = last.as_ref().filter(|scan| !must_be_new && Instant::now() < scan.next) {
+        if let Some(scan) = last.as_ref().filter(|scan| Instant::now() < scan.next && suffices(&scan.found)) {
             return scan.found.clone();
         }
         let before = last.take().map(|scan| scan.found).unwrap_or_default();
@@ -117,7 +117,7 @@ fn changes(home: &Rc<Home>) -> watch::Receiver<Arc<Snapshot>> {
         spawn_local(async move {
             let Processes { changes, is_watched, .. } = &home.processes;
             while changes.receiver_count() > 0 {
-                let found = home.processes.scan(&home.node.config.state_dir, false).await;
+                let found = home.processes.scan(&home.node.config.state_dir, |_| true).await;
                 changes.send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, found.clone()), &found));
                 tokio::time::sleep(INTERVAL).await;
             }
@@ -279,9 +279,10 @@ async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Stre
 }
 
 async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>, must_be_new: bool) -> ProcessNews {
-    let found = home.processes.scan(&home.node.config.state_dir, must_be_new).await;
-    let deputies = home.deputies.borrow();
-    let is_own = |pid: i32| deputies.get(&pid).is_some_and(|deputy| deputy.info.borrow().group == subject.stamp.group);
+    let is_own = |pid: i32| home.deputies.borrow().get(&pid).is_some_and(|deputy| deputy.info.borrow().group == subject.stamp.group);
+    // A held job has hardly run, so any scan since its start serves it: one for a whole batch.
+    let has_job = |found: &Snapshot| subject.siblings.is_some() && found.all.keys().copied().any(is_own);
+    let found = home.processes.scan(&home.node.config.state_dir, |found| !must_be_new || has_job(found)).await;
     let mut news = subject.news(&found, told, is_own);
     // The scan may be older than a leader.
     news.ended.extend(subject.leaders.borrow_mut().extract_if(.., |pid| !found.all.contains_key(pid) && has_ended(*pid)));

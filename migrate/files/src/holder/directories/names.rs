@@ -159,7 +159,9 @@ impl Names {
             Some(Link::Absent) => Known::Absent,
             Some(Link::Changed(_)) => Known::AskName,
             None if known.is_complete => Known::Absent,
-            None if known.names.is_empty() && (known.watch != 0 || known.is_left) => Known::AskFolder,
+            None if known.names.is_empty() && known.is_left => Known::AskFolder,
+            // Most directories are only passed through, so the listing waits for a second name.
+            None if known.names.len() == 1 && known.watch != 0 => Known::AskFolder,
             None => Known::AskName,
         }
     }

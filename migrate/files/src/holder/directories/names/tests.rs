@@ -30,7 +30,9 @@ fn change(number: u64, watch: u32, name: &str, is_renamed: bool) -> News {
 fn names() -> Names {
     let mut names = Names::default();
     names.learn(ROOT, b"/home", as_of(0), attributes(HOME, libc::S_IFDIR, 1));
-    assert_eq!(names.find(HOME, b"a"), Known::AskFolder);
+    assert_eq!(names.find(HOME, b"a"), Known::AskName);
+    names.learn(HOME, b"a", as_of(0), file(20));
+    assert_eq!(names.find(HOME, b"b"), Known::AskFolder);
     let all = Arc::new(vec![named("a", file(20)), named("b", file(21))]);
     names.list(HOME, as_of(0), attributes(HOME, libc::S_IFDIR, 1), &all);
     names.complete(HOME, as_of(0), &all);
@@ -201,13 +203,13 @@ fn names_are_asked_for_again_when_others_may_look_for_them() {
     // By the guest itself, and by others.
     let mut own = names();
     assert_eq!(own.reopen_folder(HOME), all());
-    assert_eq!(own.find(HOME, b"a"), Known::AskFolder);
+    assert_eq!(own.find(HOME, b"a"), Known::AskName);
     assert_eq!(own.reopen_folder(HOME), [].into(), "only once");
     let mut others = names();
     let mut expected = all();
     expected.insert(Task::Attributes(HOME));
     assert_eq!(others.apply(change(1, 1, "", false)), expected);
-    assert_eq!(others.find(HOME, b"c"), Known::AskFolder);
+    assert_eq!(others.find(HOME, b"c"), Known::AskName);
 }
 
 #[test]
