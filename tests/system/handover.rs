@@ -80,6 +80,11 @@ fn lab_a_drain_succeeds_only_if_a_reboot_loses_no_job() {
     run("drain");
 }
 
+#[test]
+fn lab_a_drain_saves_the_temporary_results_of_an_ended_job() {
+    run("results");
+}
+
 /// Kills a node's daemon and shims at each point. Afterwards exactly one copy runs, and its output is complete.
 fn matrix(verb: &str, victim: usize, points: &[FailPoint]) {
     let Some(mut bed) = steps::are_enabled().then(|| Bed::boot(&format!("{verb}{victim}"), 2, false)).flatten() else { return };

@@ -262,6 +262,26 @@ drain() {
     await counted free.out
 }
 
+# The only copy of an ended job's results is in /tmp, and is deleted as by a boot.
+results() {
+    local dir=$("${user[@]}" mktemp -d -p /tmp)
+    piped job env -C "$dir" perl -e 'END { open F, ">result"; print F 42 }' -e "$counter"
+    grows job.out
+    mosixctl handover $! node2 --take "$dir"
+    kill $!
+    rm -r "$dir"
+    mosixctl handover node1-1 node1
+    mosixctl kill -s usr1 node1-1
+    exits 7 mosixctl wait node1-1
+    await exits 1 pgrep mosix-keeper
+    mosixctl node drain --all >drained
+    grep 'node1-1.* is kept with the directories' drained
+    rm -r "$dir"
+    mosixctl node open
+    await grep -x 42 "$dir/result"
+    rm -r "$dir"
+}
+
 # The test injects a fault while the command in the arguments runs, and creates `repaired` afterwards.
 faulty() {
     piped job perl -e "$counter"

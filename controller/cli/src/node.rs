@@ -183,6 +183,7 @@ impl Drain<'_> {
                     let what = match row.state {
                         JobState::Running => format!("handed over to {}", row.home),
                         JobState::Parked => "parked".into(),
+                        JobState::Ended => "kept with the directories that a boot would delete".into(),
                         _ => "brought home".into(),
                     };
                     self.report.saved.push(row);

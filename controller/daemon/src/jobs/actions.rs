@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use mosix_keeper::archive::Archive;
 use mosix_keeper::keep::{self, Request};
+use mosix_keeper::results::Results;
 use mosix_keeper::scope::Table;
 use mosix_keeper::store::output::{Log, delivered, set_delivered};
 use mosix_keeper::store::{Ledger, State};
@@ -141,6 +142,8 @@ async fn fetch(jobs: &Jobs, job: Job, dir: PathBuf, offset: u64, token: u64) -> 
         let spool = job.folder.0.join("fetch");
         let path = spool.join(token.to_string());
         if offset == 0 {
+            let is_incomplete = Results::load(&job.folder)?.is_some_and(|results| results.has_rebooted());
+            ensure!(!is_incomplete, "the job's directories are not restored yet after a reboot: try again, or see the log of its mosixd");
             let _ = std::fs::remove_dir_all(&spool);
             std::fs::create_dir(&spool)?;
             Archive::of(&dir)?

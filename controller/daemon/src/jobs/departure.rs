@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use mosix_keeper::Task;
 use mosix_keeper::layout::Layout;
+use mosix_keeper::results::Results;
 use mosix_keeper::save::{Frozen, Order};
 use mosix_keeper::store::{self, Ledger, Record, State};
 use mosix_sys::fail_point::FailPoint;
@@ -52,6 +53,12 @@ pub(crate) async fn save(jobs: &Jobs, caller: Caller, subject: Subject, goal: Go
     if let Some(name) = name {
         let claim = jobs.claim(&name)?;
         let Some(job) = actions::find(jobs, caller, &name).await? else { return Ok(Answer::Absent) };
+        if caller.uid == 0
+            && departure.goal == (Goal::Park { until_boot: true })
+            && blocking(&job, |job| Ok(job.has_results_at_risk())).await?
+        {
+            return save_results(jobs, job, dry_run).await;
+        }
         processes = match (job.state(), job.keeper()) {
             (State::Running, Some(keeper)) => Some(Processes::find(caller, Anchor::Keeper(keeper)).await?),
             (State::Parked, _) => None,
@@ -66,6 +73,17 @@ pub(crate) async fn save(jobs: &Jobs, caller: Caller, subject: Subject, goal: Go
     };
     jobs.due.notify_one();
     result.map(|row| Answer::Job(row.into()))
+}
+
+/// What a drain does with a job that has ended.
+async fn save_results(jobs: &Jobs, job: Job, dry_run: bool) -> Result<Answer> {
+    let row = JobRow { state: JobState::Ended, ..list::row(jobs, &job).await? };
+    let saving = blocking(&jobs.disk, move |disk| {
+        disk.expect_persistent()?;
+        if dry_run { Ok(()) } else { Results::save(&job.folder, &job.record, disk.room(0)?) }
+    });
+    saving.await.context("a boot would delete its directories; use `mosixctl fetch`, then `mosixctl jobs --remove`")?;
+    Ok(Answer::Job(row.into()))
 }
 
 impl Departure<'_> {

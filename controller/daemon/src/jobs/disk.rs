@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use mosix_config::Config;
+use mosix_keeper::results::Results;
 use mosix_keeper::store::{self, Folder, HISTORY, Ledger, Record, State};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -115,6 +116,11 @@ impl Job {
     /// Whether this node answers for it.
     pub(super) fn is_here(&self) -> bool {
         matches!(self.state(), State::Running | State::Parked | State::Leaving(_))
+    }
+
+    /// Whether it has ended, and a reboot would delete a directory that it has taken along. May wait for a disk.
+    pub(super) fn has_results_at_risk(&self) -> bool {
+        *self.state() == State::Running && self.keeper().is_none() && Results::are_at_risk(&self.folder, &self.record)
     }
 
     /// PID of its keeper.

@@ -66,9 +66,10 @@ pub(super) fn located(jobs: &Jobs, row: JobRow) -> JobRow {
     JobRow { home: jobs.node.config.name.clone(), node: jobs.node.name_of(node), ..row }
 }
 
-async fn named(jobs: &Jobs, caller: Caller, is_listed: impl Fn(&Job) -> bool) -> Result<Vec<JobRow>> {
+async fn named(jobs: &Jobs, caller: Caller, is_listed: fn(&Job) -> bool) -> Result<Vec<JobRow>> {
     let mut rows = Vec::new();
-    for job in blocking(&jobs.disk, |disk| Ok(disk.all())).await?.iter().filter(|job| is_listed(job) && caller.may_use(job.record.uid)) {
+    let listed: Vec<Job> = blocking(&jobs.disk, move |disk| Ok(disk.all().into_iter().filter(is_listed).collect())).await?;
+    for job in listed.iter().filter(|job| caller.may_use(job.record.uid)) {
         rows.push(row(jobs, job).await?);
     }
     Ok(rows)
@@ -102,6 +103,7 @@ pub(crate) async fn survey(jobs: &Jobs, caller: Caller, lent_bytes: u64) -> Resu
     // An arriving job may have been accepted just before the node was closed.
     let recorded = named(jobs, caller, |job| job.is_here() || *job.state() == State::Arriving).await?;
     own.extend(recorded.into_iter().filter(|row| row.pid.is_some() || row.state == JobState::Moving && row.note.is_none()));
+    own.extend(named(jobs, caller, Job::has_results_at_risk).await?.into_iter().filter(|row| row.state != JobState::Moving));
     let guests = jobs.shims.guests();
     let guests = guests.values().filter(|guest| guest.home != *home).map(|guest| JobRow {
         uid: guest.outer_pid.and_then(|pid| jobs.shims.owner(pid)).unwrap_or(0),

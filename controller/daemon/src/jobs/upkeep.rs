@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Result;
+use mosix_keeper::results::Results;
 use mosix_keeper::save::Frozen;
 use mosix_keeper::store::{self, State};
 use mosix_policy::Stance;
@@ -43,6 +44,11 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool) -> Result<()> {
     let is_due = |job: &Job| {
         jobs.rules.ordered() == Stance::Open && job.record.resumes_after.as_ref().is_some_and(|boot| has_opened || *boot != store::boot())
     };
+    if let Some(results) = Results::load(&job.folder)?.filter(|results| has_opened || results.has_rebooted()) {
+        let _claim = jobs.claim(&name)?;
+        let restored = blocking(&job, |job| results.restore(&job.folder, &job.record)).await;
+        return restored.inspect_err(|error| tracing::warn!("cannot restore the directories of job {name}: {error:#}"));
+    }
     let has_work = match job.state() {
         State::New | State::Arriving | State::Leaving(_) => true,
         State::Parked => is_due(&job),

@@ -155,9 +155,18 @@ impl Layout {
     }
 }
 
+/// Whether a reboot deletes this file or directory.
+pub(crate) fn is_volatile(path: &Path) -> bool {
+    VOLATILE.iter().any(|dir| path.starts_with(dir)) || is_on_tmpfs(path)
+}
+
+fn is_on_tmpfs(path: &Path) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC)
+}
+
 /// The mount point of the tmpfs that has this file, unless that is the root of a diskless node.
 fn memory_mount(file: &UsedFile) -> Option<&Path> {
-    let is_tmpfs = rustix::fs::statfs(&file.path).is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC);
+    let is_tmpfs = is_on_tmpfs(&file.path);
     let is_inside = |dir: &&Path| is_tmpfs && fs::metadata(dir).is_ok_and(|found| found.dev() == file.id.0);
     file.path.ancestors().take_while(is_inside).last().filter(|mount| mount.parent().is_some())
 }

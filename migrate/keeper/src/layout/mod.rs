@@ -18,6 +18,7 @@ use mosix_sys::sys::fd_of;
 use mosix_wire::jobs::Stream;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::files::is_volatile;
 use crate::rights::Rights;
 use crate::store::{Folder, load};
 

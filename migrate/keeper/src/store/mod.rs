@@ -7,6 +7,7 @@
 //! | `output`, `delivered` | the keeper, `mosixd` | [`output`] |
 //! | `frozen.json` | [`crate::save`] | the original, until it is settled |
 //! | `images/` | the same | a checkpoint, with the job's layout, unread input and archives |
+//! | `results/` | `mosixd` | [`crate::results`] |
 //! | `keeper.sock`, `keeper.lock`, `save.lock` | | |
 
 pub mod output;

@@ -1,0 +1,68 @@
+//! Keeps the taken directories of an ended job over a reboot, which empties `/tmp` and each tmpfs. They may be the only copy of its results.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::{Archive, file_in};
+use crate::layout::is_volatile;
+use crate::store::{self, Folder, Record};
+
+/// Written last, and removed first.
+const INDEX: &str = "results/index.json";
+
+/// Directories that are saved in a job's directory.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Results {
+    /// The [`store::boot`] in which they were saved.
+    boot: String,
+    archives: Vec<Archive>,
+}
+
+impl Results {
+    /// Whether a reboot would delete one of the job's directories.
+    pub fn are_at_risk(folder: &Folder, record: &Record) -> bool {
+        !folder.0.join(INDEX).exists() && volatile(record).next().is_some()
+    }
+
+    /// Saves those directories in at most `room` bytes. Returns when they are on disk.
+    pub fn save(folder: &Folder, record: &Record, mut room: u64) -> Result<()> {
+        let (dir, archives) = (dir_of(folder), volatile(record).map(Archive::of).collect::<Result<Vec<_>>>()?);
+        fs::create_dir_all(&dir)?;
+        for (index, archive) in archives.iter().enumerate() {
+            room -= archive.pack((record.uid, record.gid), &file_in(&dir, index), room).inspect_err(|_| _ = fs::remove_dir_all(&dir))?;
+        }
+        rustix::fs::syncfs(File::open(&dir)?)?;
+        store::store(&folder.0.join(INDEX), &Self { boot: store::boot(), archives })
+    }
+
+    /// `None` if nothing is saved.
+    pub fn load(folder: &Folder) -> Result<Option<Self>> {
+        store::load(&folder.0.join(INDEX))
+    }
+
+    /// Whether the machine has rebooted since they were saved.
+    pub fn has_rebooted(&self) -> bool {
+        self.boot != store::boot()
+    }
+
+    /// Puts the missing files back, and deletes the archives.
+    pub fn restore(self, folder: &Folder, record: &Record) -> Result<()> {
+        let dir = dir_of(folder);
+        for (index, archive) in self.archives.iter().enumerate() {
+            archive.unpack((record.uid, record.gid), &file_in(&dir, index), self.has_rebooted())?;
+        }
+        fs::remove_file(folder.0.join(INDEX))?;
+        Ok(fs::remove_dir_all(dir)?)
+    }
+}
+
+fn dir_of(folder: &Folder) -> PathBuf {
+    folder.0.join("results")
+}
+
+fn volatile(record: &Record) -> impl Iterator<Item = &Path> {
+    record.taken.iter().map(|taken| taken.dir.as_path()).filter(|dir| dir.is_dir() && is_volatile(dir))
+}
