@@ -5,13 +5,17 @@ use mosix_lab::Exec;
 use crate::bed::Bed;
 use crate::scenario::Scenario;
 
-/// Gives a node its own `/usr` and `/etc`, with another build of a library, another program, and another name for the user.
-const DIVERGE: &str = r#"
+/// Gives a node its own `/usr` and `/etc`.
+const OVERLAYS: &str = r#"
 mkdir /run/own && cd /run/own
 for tree in usr etc; do
     mkdir $tree $tree.work
     mount -t overlay overlay -o lowerdir=/$tree,upperdir=$tree,workdir=$tree.work /$tree
 done
+"#;
+
+/// Another build of a library, another program, and another name for the user.
+const DIVERGE: &str = r#"
 hostname >>"$(ldd /usr/bin/perl | awk '/libm.so/ { print $3 }')"
 cp /usr/bin/id /usr/bin/only-$(hostname)
 echo "user-of-$(hostname):x:4242:4242::/:/bin/sh" >>/etc/passwd
@@ -32,13 +36,32 @@ visit() {
     done
     kill $!
 }
+
+unpackaged() {
+    echo 'print "found\n"' >/usr/share/perl5/OnlyHome.pm
+    piped job perl -e '$| = 1; $SIG{USR1} = sub { require OnlyHome; exit 7 }; print "\n"; sleep 1 while 1'
+    await test -s job.out
+    mosixctl migrate $! node2
+    kill -USR1 $!
+    exits 7 wait $!
+    await grep found job.out
+}
 "#;
 
 #[test]
 fn lab_a_guest_has_the_programs_libraries_and_users_of_its_home() {
+    run("visit", DIVERGE);
+}
+
+#[test]
+fn lab_a_guest_finds_a_module_that_belongs_to_no_package() {
+    run("unpackaged", "mkdir -p /usr/share/perl5");
+}
+
+fn run(scenario: &str, changes: &str) {
     let diverge = |lab: &mosix_lab::Lab| {
         for node in &lab.nodes()[..2] {
-            let (status, said) = node.output(Exec::new(["sh", "-ec", DIVERGE]).throttled(false)).unwrap();
+            let (status, said) = node.output(Exec::new(["sh", "-ec", &[OVERLAYS, changes].concat()]).throttled(false)).unwrap();
             assert!(status.success(), "{said}");
         }
         Vec::new()
@@ -46,10 +69,10 @@ fn lab_a_guest_has_the_programs_libraries_and_users_of_its_home() {
     if !std::fs::read_to_string("/proc/filesystems").unwrap().contains("overlay") {
         return println!("skipped: no overlay file system");
     }
-    let Some(bed) = Bed::boot_prepared("software", 3, false, diverge) else { return };
+    let Some(bed) = Bed::boot_prepared(scenario, 3, false, diverge) else { return };
     if !mosix_criu::Criu::at(pvm_bench::cluster::find_criu().unwrap()).is_static() {
         return println!("skipped: an unpatched CRIU needs the libraries of its node");
     }
-    Scenario::start(&bed, "visit", SCRIPT, &["visit"]).finish();
+    Scenario::start(&bed, scenario, SCRIPT, &[scenario]).finish();
     bed.assert_nothing_left();
 }

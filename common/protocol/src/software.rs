@@ -1,5 +1,7 @@
 //! Identifies the software in a node's `/usr`. A guest gets home's `/usr` where the holder's digest differs.
 
+pub mod names;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -27,11 +29,14 @@ pub fn digest(state_dir: &Path) -> String {
     if let Some(known) = fs::read_to_string(&cache).unwrap_or_default().strip_prefix(&versions).and_then(|rest| rest.strip_suffix('\n')) {
         return known.to_owned();
     }
-    let hash = Sha256::digest(format!("{:?}", inventory()));
-    let digest = format!("{:032x}", hash.iter().take(16).fold(0_u128, |all, byte| all << 8 | u128::from(*byte)));
+    let digest = short_hex(&Sha256::digest(format!("{:?}", inventory())));
     // Without the cache it is computed again.
     let _ = fs::write(cache, format!("{versions}{digest}\n"));
     digest
+}
+
+fn short_hex(hash: &[u8]) -> String {
+    format!("{:032x}", hash.iter().take(16).fold(0_u128, |all, byte| all << 8 | u128::from(*byte)))
 }
 
 fn inventory() -> BTreeSet<String> {

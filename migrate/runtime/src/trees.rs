@@ -6,6 +6,7 @@
 
 mod marks;
 mod select;
+mod software;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,6 @@ use anyhow::{Context, Result, bail};
 use mosix_config::Files;
 use mosix_protocol::agent::Tree;
 use mosix_protocol::peer::{AfterTrees, MAX_MESSAGE_BYTES, Offer, Opening, TreeMark};
-use mosix_protocol::software;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::sync::Mutex;
@@ -27,6 +27,7 @@ use tokio::task::spawn_blocking;
 use crate::Node;
 use marks::Scan;
 use select::Finding;
+use software::Software;
 
 /// Maximum number of compared trees, including the mounts within them.
 const MAX_COMPARED: usize = 128;
@@ -112,7 +113,7 @@ pub async fn compare(
     let limit = node.config.connect_timeout();
     // Each version that agrees on a protocol (ALPN) also compares.
     let must_answer = stream.get_ref().1.alpn_protocol().is_some();
-    match tokio::time::timeout(limit, ask(node, known, &mut stream, target, own)).await {
+    match tokio::time::timeout(limit + 2 * Software::of(node).patience, ask(node, known, &mut stream, target, own)).await {
         Ok(Ok(trees)) => {
             known.answering.borrow_mut().insert(target.to_owned());
             Ok((stream, Some(trees)))
@@ -155,7 +156,7 @@ async fn ask(node: &Node, known: &Comparisons, stream: &mut Stream, target: &str
         return Ok(select::without_root(&mountable.map(finding).chain(shared).collect()));
     };
     let mut findings: BTreeMap<PathBuf, Finding> = pairs.iter().map(finding).chain(decided).collect();
-    if findings.get(Path::new("/usr")) == Some(&Finding::Different) && has_other_software(node, stream).await? {
+    if findings.get(Path::new("/usr")) == Some(&Finding::Different) && Software::of(node).differs(stream).await? {
         select::serve_system(&mut findings);
     }
     let trees = select::with_root(findings.clone(), &mounts);
@@ -166,18 +167,6 @@ async fn ask(node: &Node, known: &Comparisons, stream: &mut Stream, target: &str
         .into_iter()
         .filter(|(path, finding)| matches!(finding, Finding::SameBelow | Finding::OtherSoftware) || path == Path::new("/usr/local"));
     Ok(select::with_root(essential.collect(), &[]))
-}
-
-/// With home's digest behind it, the name of a probe file that a node claims to see if its guests need home's `/usr`. An older node, which
-/// could not restore them there, sees no such file.
-const OTHER_SOFTWARE: &str = "software-other-than-";
-
-async fn has_other_software(node: &Node, stream: &mut Stream) -> Result<bool> {
-    let state_dir = node.config.state_dir.clone();
-    let digest = spawn_blocking(move || software::digest(&state_dir)).await?;
-    frame::write_frame(stream, &AfterTrees::Files(vec![format!("{OTHER_SOFTWARE}{digest}")])).await?;
-    let seen: Vec<bool> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
-    Ok(seen == [true])
 }
 
 /// Settles by probe files what the marks leave open.
@@ -260,11 +249,9 @@ pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) ->
         match next.context("no offer after a comparison of directories")?? {
             AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
             AfterTrees::Files(files) => {
-                let (criu, state_dir) = (node.criu.clone(), node.config.state_dir.clone());
-                let is_there = move |file: &String| match file.strip_prefix(OTHER_SOFTWARE) {
-                    Some(digest) => criu.is_static() && digest != software::digest(&state_dir),
-                    None => is_probe(file) && fs::symlink_metadata(file).is_ok(),
-                };
+                let own = Software::of(node);
+                let is_there =
+                    move |file: &String| own.answer(file).unwrap_or_else(|| is_probe(file) && fs::symlink_metadata(file).is_ok());
                 let scan = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
                 frame::write_frame(stream, &scan.await?).await?;
             }

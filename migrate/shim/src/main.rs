@@ -153,6 +153,7 @@ async fn keep_a_thread() {
 
 async fn run(config: Config, identity: Identity) -> Result<()> {
     std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
+    index_software(&config);
     let cgroups = config.cgroup_roots()?;
     let found = recover::Leftovers::list(&cgroups, &config)?;
     let predecessors = predecessors::find(&config.state_dir);
@@ -279,6 +280,14 @@ async fn keep_pids_free(home: Rc<Home>) {
     loop {
         pace::sleep(home.node.config.period()).await;
         home.numbers.borrow().leave_room();
+    }
+}
+
+/// Starts the first scan of `/usr`, which would take too long in a move. Nodes in containers, which see no kernel threads, usually share
+/// that directory and never need it.
+fn index_software(config: &Config) {
+    if config.files.serves_all() && mosix_sys::procfs::Stat::read(2).is_ok_and(|stat| stat.is_kernel_thread()) {
+        mosix_protocol::software::names::digest(&config.state_dir, Duration::ZERO);
     }
 }
 

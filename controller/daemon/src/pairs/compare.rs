@@ -180,7 +180,8 @@ fn datagrams(hearing: Hearing, way: Way, port: u16) -> Option<Problem> {
 
 /// Of another release everything differs: that alone is told.
 fn software(question: &Question, own: &Facts, theirs: &Facts) -> Option<Problem> {
-    if own.software.as_ref().zip(theirs.software.as_ref()).is_some_and(|(own, theirs)| own != theirs) {
+    let differ = |own: &Option<String>, theirs: &Option<String>| own.is_some() && theirs.is_some() && own != theirs;
+    if differ(&own.software, &theirs.software) || differ(&own.software_names, &theirs.software_names) {
         return Some(Problem::OtherSoftware(theirs.release.clone()));
     }
     if own.release != theirs.release {

@@ -83,6 +83,8 @@ pub(super) struct Facts {
     pub(super) release: String,
     /// Digest of its packages; `None` if its guests cannot have the `/usr` of their home.
     pub(super) software: Option<String>,
+    /// Digest of the names in its `/usr`, if that is known in time.
+    pub(super) software_names: Option<String>,
     /// Package version of the C library, which older nodes compare. Empty without dpkg.
     pub(super) libc: String,
     /// The kernel is told the right time, e.g. by NTP.
@@ -137,6 +139,7 @@ impl Facts {
             files: question.files.iter().map(|file| version(file)).collect(),
             home_trees,
             software,
+            software_names: None,
             late_mounts: Mount::all().iter().filter(|mount| mount.is_late()).map(|mount| mount.path.clone()).collect(),
         }
     }

@@ -29,6 +29,7 @@ use facts::{Facts, Question, wall_ns};
 use mosix_eligibility::facts::Mount;
 use mosix_policy::{NodeId, Standing};
 use mosix_protocol::peer::Opening;
+use mosix_protocol::software::names;
 use mosix_scheduler::birth;
 use mosix_scheduler::datagrams::Hearing;
 use mosix_wire::cluster::Member;
@@ -96,7 +97,7 @@ pub(crate) async fn examine(pairs: &Rc<Pairs>, only: Option<&str>) -> Result<Vec
         let temporary = trees::temporary(std::env::var("TMPDIR").ok(), &environment);
         let there = served(&config).iter().filter(|tree| std::path::Path::new(tree).is_dir()).cloned().collect::<Vec<_>>();
         let question = Question::new(0, trees::shared(&Mount::all(), &temporary, &there), config.automatic.min_uid);
-        let facts = Facts::gather(&question, served(&config), software(&config));
+        let facts = gather(&question, &config);
         (question, facts)
     });
     let Some((question, facts)) = gathering.await else {
@@ -311,7 +312,7 @@ async fn reply(pairs: &Rc<Pairs>, asker: NodeId, stream: &mut (impl AsyncRead + 
             written
         });
         let (asked, config) = (question.clone(), pairs.node.config.clone());
-        let (written, facts) = tokio::join!(written, pairs.helper(move || Facts::gather(&asked, served(&config), software(&config))));
+        let (written, facts) = tokio::join!(written, pairs.helper(move || gather(&asked, &config)));
         say(stream, &Answer { facts, came_ns, answered_ns: wall_ns(), written }).await?;
         hear::<bool>(stream).await?;
         let sights = pairs.in_each(&question, |question, tree| {
@@ -330,6 +331,15 @@ async fn reply(pairs: &Rc<Pairs>, asker: NodeId, stream: &mut (impl AsyncRead + 
 /// Folders that processes of this home see wherever they run.
 fn served(config: &mosix_config::Config) -> Vec<String> {
     config.files.home_trees.iter().filter_map(|tree| tree.to_str().map(str::to_owned)).collect()
+}
+
+/// The facts of this node. Blocks.
+fn gather(question: &Question, config: &mosix_config::Config) -> Facts {
+    const PATIENCE: Duration = Duration::from_secs(1);
+    let software = software(config);
+    let has_index = software.is_some() && names::is_indexed(&config.state_dir);
+    let software_names = has_index.then(|| names::digest(&config.state_dir, PATIENCE)).flatten();
+    Facts { software_names, ..Facts::gather(question, served(config), software) }
 }
 
 /// See [`Facts::software`].

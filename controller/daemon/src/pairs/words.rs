@@ -96,7 +96,9 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
         Problem::OtherSoftware(theirs) => (
             "software",
             Health::Good,
-            format!("{nodes}: has other packages than {own} ({theirs}), so guests in both directions use the /usr of their home node"),
+            format!(
+                "{nodes}: has {theirs} with other packages or files in /usr than {own}, so guests in both directions use the /usr of their home node"
+            ),
         ),
         Problem::Release(theirs) => (
             "release",
