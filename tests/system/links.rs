@@ -32,3 +32,8 @@ fn lab_a_copy_is_given_up_when_its_node_has_a_free_cpu() {
 fn lab_events_state_the_predicted_and_the_real_gain() {
     run("gain", "1gbit,0.3ms", &[]);
 }
+
+#[test]
+fn lab_bring_includes_a_process_that_is_just_leaving() {
+    run("leaving", "20mbit,2ms", &[]);
+}

@@ -17,6 +17,17 @@ slow() {
     intact $!
 }
 
+leaving() {
+    large job 8 'time.sleep(1)'
+    local job=$!
+    mosixctl migrate $job node2 2>progress &
+    await grep copying progress
+    mosixctl bring
+    wait $!
+    await exits 1 listed node2
+    intact $job
+}
+
 # Two busy processes, of which only the job may leave.
 crowd() {
     piped rival perl -e '1 while 1'

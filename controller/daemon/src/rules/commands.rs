@@ -214,9 +214,9 @@ pub(crate) async fn bring(rules: &Rc<Rules>, uid: u32, progress: mpsc::Unbounded
     let away: Vec<i32> = {
         let processes = rules.shims.processes();
         let is_away = |pid: i32| {
-            processes
-                .get(&pid)
-                .is_some_and(|process| process.root == pid && process.node != rules.node.id() && (uid == 0 || uid == process.uid))
+            processes.get(&pid).is_some_and(|process| {
+                process.root == pid && (process.node != rules.node.id() || process.moving) && (uid == 0 || uid == process.uid)
+            })
         };
         processes.keys().copied().filter(|pid| is_away(*pid)).collect()
     };
@@ -252,6 +252,10 @@ pub(crate) async fn bring(rules: &Rc<Rules>, uid: u32, progress: mpsc::Unbounded
 /// One that ends meanwhile needs no call.
 async fn call_back(rules: &Rules, pid: i32) -> Result<(), String> {
     let is_here = || rules.shims.processes().get(&pid).is_none_or(|process| process.node == rules.node.id());
+    // A move under way would take it away again, or leave it where the rule keeps it.
+    while rules.shims.processes().get(&pid).is_some_and(|process| process.moving) {
+        tokio::time::sleep(PAUSE).await;
+    }
     let mut tries = 0;
     while !is_here() {
         let request = moves::request(&rules.scheduler, pid);
