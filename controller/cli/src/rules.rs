@@ -71,7 +71,7 @@ pub(crate) struct Terms {
     #[arg(long, value_name = "TIMES", value_parser = values::week_times)]
     welcome: Option<String>,
     /// Evict guests until keyboard, mouse and console have been idle this long; 0 disables this
-    #[arg(long, value_name = "MINUTES")]
+    #[arg(long, value_name = "MINUTES", value_parser = values::minutes)]
     idle_min: Option<u64>,
     /// First reset all limits to those in `mosixd.toml`
     #[arg(long)]

@@ -27,6 +27,12 @@ pub(crate) fn interval_s(text: &str) -> Result<u64, String> {
     seconds.ok_or_else(|| "give a time like `10min`, `1h 30m` or `1d`, at least a second".to_owned())
 }
 
+/// Whole minutes, as a number or with units.
+pub(crate) fn minutes(text: &str) -> Result<u64, String> {
+    let with_units = || interval_s(text).ok().filter(|seconds| seconds % 60 == 0).map(|seconds| seconds / 60);
+    text.parse().ok().or_else(with_units).ok_or_else(|| "give whole minutes, like `15`, `15min` or `1h`".to_owned())
+}
+
 /// A size in MiB. All units are binary.
 pub(crate) fn mebibytes(text: &str) -> Result<u64, String> {
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
@@ -81,6 +87,9 @@ pub(crate) fn names_of(who: String) -> BTreeSet<String> {
 
 /// A PID, or the name or path of a program, in a rule.
 pub(crate) fn pid_or_program(text: &str) -> Result<String, String> {
+    if text.trim_end_matches('*').contains('*') || text.contains('/') && text.ends_with('*') {
+        return Err("`*` works only at the end of a program's name, as in `sim*`; let the shell expand a path".to_owned());
+    }
     if let Some((_, name)) = text.rsplit_once('/') {
         check_program(text, name)?;
     }
@@ -97,13 +106,15 @@ pub(crate) fn week_times(text: &str) -> Result<String, String> {
     }
     let entries: Vec<&str> = text.split(',').collect();
     for pair in entries.windows(2) {
-        // `Sat,Sun 17:00-17:30` looks like a list of days with one time, but means all of Saturday.
-        if let [days, next] = pair
-            && !days.contains(':')
-            && next.contains(':')
-            && !next.starts_with(' ')
-        {
-            return Err(format!("`{}` has no time and would mean the whole day: give it one, or put whole days last", days.trim()));
+        let (before, next) = (pair[0].trim(), pair[1].trim());
+        let has_days = |entry: &str| entry.starts_with(char::is_alphabetic);
+        if has_days(before) && next.starts_with(|first: char| first.is_ascii_digit()) {
+            return Err(format!("`{next}` has no days and would mean every day: name its days before it, without a comma"));
+        }
+        // `Sat, Sun 17:00-17:30` looks like a list of days with one time, but means all of Saturday.
+        let continues_list = !pair[1].starts_with(' ') || next.split(' ').next().is_some_and(|days| !days.contains('-'));
+        if !before.contains(':') && next.contains(':') && continues_list {
+            return Err(format!("`{before}` has no time and would mean the whole day: give it one, or put whole days last"));
         }
     }
     let shorten = |word: &str| {
@@ -120,6 +131,7 @@ mod tests {
     #[test]
     fn intervals_have_units_up_to_weeks() {
         assert_eq!(["10min", "1h 30m", "90s", "1d", "1w"].map(|text| interval_s(text).unwrap()), [600, 5400, 90, 86_400, 604_800]);
+        assert_eq!(["0", "15", "1h", "90s"].map(|text| minutes(text).ok()), [Some(0), Some(15), Some(60), None]);
         assert!(["", "10", "0s", "-5s", "soon", "1 month"].iter().all(|text| interval_s(text).is_err()));
     }
 
@@ -135,6 +147,7 @@ mod tests {
         assert!(names_of(pid_or_program(&shell).unwrap()).contains("sh"));
         assert!(interval_s("1,000s").unwrap_err().contains("ambiguous"));
         assert!(pid_or_program("/nowhere/ffmpeg").unwrap_err().ends_with("use `ffmpeg`"));
+        assert!(["*sim", "/opt/sim/*"].iter().all(|text| pid_or_program(text).unwrap_err().contains("only at the end")));
         assert!(pid_or_program("60,61").unwrap_err().contains("without commas"));
         assert!(["60", "ffmpeg*", "a,b"].iter().all(|text| pid_or_program(text).as_deref() == Ok(*text)));
     }
@@ -155,5 +168,10 @@ mod tests {
         assert_eq!(week_times("Monday-friday 19:00-07:00,Saturday, Sun").unwrap(), "Mon-fri 19:00-07:00,Sat, Sun");
         assert_eq!(week_times("Sat, Sun, Mon-Fri 19:00-07:00").unwrap(), "Sat, Sun, Mon-Fri 19:00-07:00");
         assert!(week_times("Sat,Sun 17:00-17:30").unwrap_err().starts_with("`Sat` has no time"));
+        assert!(week_times("Thu, Fri 19:00-20:00").unwrap_err().starts_with("`Thu` has no time"));
+        assert!(
+            ["Mon-Fri, 19:00-07:00", "Mon 8:00-12:00, 14:00-18:00"].iter().all(|text| week_times(text).unwrap_err().contains("every day"))
+        );
+        assert!(week_times("8:00-12:00, 14:00-18:00, Sun").is_ok());
     }
 }

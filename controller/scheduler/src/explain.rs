@@ -96,10 +96,16 @@ fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, expla
         return format!("{verb} move it to {}: {why}", scheduler.node.name_of(action.target));
     }
     let why = match (explanation.left_out.first(), explanation.conclusion, explanation.rows.first()) {
+        _ if candidate.in_flight => return "waits, because it is being moved".to_owned(),
         _ if candidate.affinity.stays => "a `stay` rule applies".to_owned(),
         (Some((why, _)), ..) => why.to_string(),
-        (_, Conclusion::DoesNotPay { .. }, Some(row)) => {
-            format!("a move to {} would gain {:.1} s and cost {:.1} s", scheduler.node.name_of(row.target), row.gain_s, row.cost_s)
+        (_, Conclusion::DoesNotPay { factor }, Some(row)) => {
+            format!(
+                "a move to {} would gain {:.1} s, less than {factor} times its cost of {:.1} s",
+                scheduler.node.name_of(row.target),
+                row.gain_s,
+                row.cost_s
+            )
         }
         (_, Conclusion::Rest, _) => "no move would make it finish sooner".to_owned(),
         _ => explanation.outcome(&|id| scheduler.node.name_of(id)),

@@ -1,6 +1,6 @@
 //! Points in time, as people write and read them.
 
-use jiff::civil::{DateTime, Time};
+use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, Zoned};
 
@@ -14,21 +14,32 @@ fn parse_at(text: &str, now: &Zoned) -> Result<u64, String> {
     if !text.contains(':') {
         crate::values::refuse_grouped_digits(text)?;
     }
+    // `20261222` is a date.
+    if (1..8).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err("a bare number is ambiguous: add a unit (`10min`), or give a time (`10:00`) or date (`2026-12-22`)".to_owned());
+    }
     let zone = || now.time_zone().clone();
     // `2h`, `-2h` and `2 hours ago` all mean the past.
     let ago = || now.checked_sub(text.parse::<Span>().ok()?.abs()).ok();
     let time_of_day = |text: &str| format!("{}{text}", if text.find(':') == Some(1) { "0" } else { "" }).parse::<Time>().ok();
     let day = || {
         let (name, time) = text.split_once(' ').unwrap_or((text, "0:00"));
+        let time = time_of_day(time.trim())?;
+        if let Ok(date) = name.parse::<Date>() {
+            return date.to_datetime(time).to_zoned(zone()).ok();
+        }
         let days_ago = match name.to_ascii_lowercase().as_str() {
             "today" => 0,
             "yesterday" => 1,
             name => {
                 let (_, weekday) = crate::values::DAYS.iter().zip(0..).find(|(day, _)| name.len() >= 3 && day.starts_with(name))?;
-                (now.weekday().to_monday_zero_offset() + 7 - weekday) % 7
+                match (now.weekday().to_monday_zero_offset() + 7 - weekday) % 7 {
+                    0 if time > now.time() => 7,
+                    days => days,
+                }
             }
         };
-        now.date().checked_sub(Span::new().days(days_ago)).ok()?.to_datetime(time_of_day(time.trim())?).to_zoned(zone()).ok()
+        now.date().checked_sub(Span::new().days(days_ago)).ok()?.to_datetime(time).to_zoned(zone()).ok()
     };
     let last_time_of_day = || {
         let today = now.date().to_datetime(time_of_day(text)?).to_zoned(zone()).ok()?;
@@ -92,11 +103,13 @@ mod tests {
             ("2026-12-22T10:00", 2.0),
             ("2026-12-22 10:00", 2.0),
             ("2026-12-22", 12.0),
+            ("2026-12-22 3:30", 8.5),
+            ("Tuesday 13:00", 167.0),
             ("2026-12-22T10:00:00Z", 2.0),
         ] {
             assert_eq!(hours_ago(text), hours, "{text}");
         }
-        for nonsense in ["", "soon", "1", "25:00", "2026-12-23"] {
+        for nonsense in ["", "soon", "1", "10", "2026", "25:00", "2026-12-23"] {
             assert!(parse_at(nonsense, &now).is_err(), "{nonsense}");
         }
     }
