@@ -103,15 +103,19 @@ impl Hosts {
         rows(self.site.cpus())
     }
 
-    /// Moves a small process from here to each other host, and returns the longest time. A host that refuses is left out.
+    /// Moves a small process from here to each other host, or else the other way, as from an older CPU. Returns the longest time.
     fn longest_move_s(&mut self) -> Result<f64> {
-        let (mut here, mut longest_s) = (Shell::here()?, 0.0_f64);
-        for name in crate::machines::Machines::names(&self.site).into_iter().skip(1) {
+        let (mut here, mut longest_s, names) = (Shell::here()?, 0.0_f64, crate::machines::Machines::names(&self.site));
+        let send = |from: &mut Shell, to: &str| {
             let script =
-                format!("cd /; sleep 300 >/dev/null 2>&1 & sleep 1; mosixctl --json migrate $! {name}; moved=$?; kill $!; [ $moved = 0 ]");
-            match here.run(&script).and_then(|text| facts::answer::<mosix_wire::control::Moved>(&text)) {
+                format!("cd /; sleep 300 >/dev/null 2>&1 & sleep 1; mosixctl --json migrate $! {to}; moved=$?; kill $!; [ $moved = 0 ]");
+            from.run(&script).and_then(|text| facts::answer::<mosix_wire::control::Moved>(&text))
+        };
+        for name in names.iter().skip(1) {
+            let back = |why| Shell::on(name).ok().and_then(|mut there| send(&mut there, names[0]).ok()).ok_or(why);
+            match send(&mut here, name).or_else(back) {
                 Ok(moved) => {
-                    eprintln!("a move to {name} takes {:.1} s", moved.total_ms / 1000.0);
+                    eprintln!("a move between {} and {name} takes {:.1} s", names[0], moved.total_ms / 1000.0);
                     longest_s = longest_s.max(moved.total_ms / 1000.0);
                 }
                 Err(why) => eprintln!("no move to {name}: {why}"),
