@@ -250,8 +250,7 @@ pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) ->
             AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
             AfterTrees::Files(files) => {
                 let own = Software::of(node);
-                let is_there =
-                    move |file: &String| own.answer(file).unwrap_or_else(|| is_probe(file) && fs::symlink_metadata(file).is_ok());
+                let is_there = move |file: &String| own.answer(file).unwrap_or_else(|| is_probe(file) && is_shared(file));
                 let scan = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
                 frame::write_frame(stream, &scan.await?).await?;
             }
@@ -284,6 +283,11 @@ impl Drop for Probe {
 /// Whether this is the name of a probe file. Members must not be able to test for the existence of other files.
 fn is_probe(file: &str) -> bool {
     Path::new(file).file_name().and_then(std::ffi::OsStr::to_str).is_some_and(|name| name.starts_with(PROBE))
+}
+
+/// An overlay shows the probe files of its lower layer, as on a diskless node, but keeps its own changes.
+fn is_shared(probe: &str) -> bool {
+    nix::sys::statfs::statfs(probe).is_ok_and(|found| found.filesystem_type() != nix::sys::statfs::OVERLAYFS_SUPER_MAGIC)
 }
 
 #[cfg(test)]
