@@ -37,6 +37,22 @@ visit() {
     kill $!
 }
 
+sessions() {
+    sent() { awk '/eth0:/ { print $10 }' /proc/net/dev; }
+    for name in first second; do
+        piped $name setsid perl -e '$| = 1; $SIG{USR1} = sub { print `cksum /usr/bin/python3` }; print "\n"; sleep 1 while 1'
+        await test -s $name.out
+        mosixctl migrate $! node2
+        before=$(sent)
+        kill -USR1 $!
+        await longer $name.out 1
+        grep -x "$(cksum /usr/bin/python3)" $name.out
+        bytes+=($(($(sent) - before)))
+    done
+    ((${bytes[1]} < ${bytes[0]} * 3 / 4))
+    pkill -u 4242 perl
+}
+
 unpackaged() {
     echo 'print "found\n"' >/usr/share/perl5/OnlyHome.pm
     piped job perl -e '$| = 1; $SIG{USR1} = sub { require OnlyHome; exit 7 }; print "\n"; sleep 1 while 1'
@@ -50,17 +66,27 @@ unpackaged() {
 
 #[test]
 fn lab_a_guest_has_the_programs_libraries_and_users_of_its_home() {
-    run("visit", DIVERGE);
+    run("visit", 0..2, DIVERGE);
 }
 
 #[test]
 fn lab_a_guest_finds_a_module_that_belongs_to_no_package() {
-    run("unpackaged", "mkdir -p /usr/share/perl5");
+    run("unpackaged", 0..2, "mkdir -p /usr/share/perl5");
 }
 
-fn run(scenario: &str, changes: &str) {
+/// The holder has overlays on home's own directories, and must not take them for shared ones.
+#[test]
+fn lab_a_file_of_usr_crosses_the_link_once_for_all_sessions() {
+    if !mosix_files::is_local(std::fs::File::open("/usr").unwrap()) {
+        return println!("skipped: the file system of /usr reports no changes, so it is not cached");
+    }
+    run("sessions", 1..2, DIVERGE);
+}
+
+/// `changes` are made in the own `/usr` and `/etc` of these `nodes`.
+fn run(scenario: &str, nodes: std::ops::Range<usize>, changes: &str) {
     let diverge = |lab: &mosix_lab::Lab| {
-        for node in &lab.nodes()[..2] {
+        for node in &lab.nodes()[nodes] {
             let (status, said) = node.output(Exec::new(["sh", "-ec", &[OVERLAYS, changes].concat()]).throttled(false)).unwrap();
             assert!(status.success(), "{said}");
         }

@@ -434,6 +434,9 @@ impl Names {
             number = node.parent;
         }
         parts.reverse();
+        if parts.len() > 1 && parts[0] == b"/" {
+            parts[0] = b"";
+        }
         Some(parts.join(&b'/'))
     }
 
