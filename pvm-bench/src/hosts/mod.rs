@@ -206,10 +206,15 @@ fn row(facts: &Facts, seen: &Status) -> Option<HostRow> {
 
 /// Replaces the hosts' speeds by those of the tasks themselves, so that the ideal does not depend on `mosixd`. Returns the steps per second of the fastest.
 fn measure(hosts: &mut [HostRow], controls: &mut [Control], worker: &Path) -> Result<f64> {
-    for (host, control) in hosts.iter_mut().zip(controls) {
-        let said = control.shell.run(&format!("{} --speed", quoted(worker)));
-        host.speed =
-            said.and_then(|text| text.parse().map_err(|_| format!("its speed is `{text}`"))).map_err(|why| control.shell.bad(&why))?;
+    /// The best turn counts: a login keeps a slow host busy for a while.
+    const TURNS: usize = 3;
+    hosts.iter_mut().for_each(|host| host.speed = 0.0);
+    for _ in 0..TURNS {
+        for (host, control) in hosts.iter_mut().zip(&mut *controls) {
+            let said = control.shell.run(&format!("{} --speed", quoted(worker)));
+            let speed = said.and_then(|text| text.parse().map_err(|_| format!("its speed is `{text}`")));
+            host.speed = host.speed.max(speed.map_err(|why| control.shell.bad(&why))?);
+        }
     }
     let fastest = hosts.iter().map(|host| host.speed).fold(f64::MIN_POSITIVE, f64::max);
     hosts.iter_mut().for_each(|host| host.speed /= fastest);
