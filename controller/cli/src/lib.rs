@@ -83,6 +83,8 @@ enum Command {
     /// `rules` shows the limits. In `--welcome`, a day without a time means the whole day.
     Guests(rules::Terms),
     /// Move a running process to another node
+    ///
+    /// The move continues if this command is interrupted.
     Migrate {
         /// PID on this node, the home of the process
         #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]

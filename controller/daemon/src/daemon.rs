@@ -50,7 +50,7 @@ impl Daemon {
         let rules = Rc::new(Rules::open(&scheduler, &shims, &recorder, orders.stance));
         let checkpoints = Rc::new(Checkpoints::open(&scheduler, &shims));
         Ok(Self {
-            jobs: Rc::new(Jobs::new(&scheduler, &shims, &rules, &checkpoints)),
+            jobs: Rc::new(Jobs::new(&scheduler, &shims, &rules, &checkpoints, &recorder)),
             rules,
             checkpoints,
             membership: Rc::new(Membership::new(&scheduler, &shims)),

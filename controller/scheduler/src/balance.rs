@@ -334,6 +334,7 @@ fn split_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
 pub(crate) fn why_not_candidate(scheduler: &Scheduler, pid: i32) -> Option<&'static str> {
     let trees = scheduler.measured.trees.borrow();
     match trees.get(&Top::Process(pid as u32)) {
+        _ if scheduler.migrator.processes().get(&pid).is_some_and(|process| process.moving) => Some("it is being moved"),
         None if moves_with(scheduler, pid) == pid => Some("it needs less than half a CPU"),
         Some(tree) if tree.has_subtrees => Some("its children move independently, and it stays here as their parent"),
         Some(tree) if is_too_large(scheduler, tree) => Some("copying its memory would take longer than `timing.copy_ms` allows"),

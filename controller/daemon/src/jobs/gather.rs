@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, ensure};
 use mosix_keeper::Place;
 use mosix_keeper::scope::{Table, command};
 use mosix_protocol::local::MoveError;
-use mosix_scheduler::{Migrator as _, moves};
+use mosix_scheduler::{Migrator as _, Recorder as _, moves};
 use mosix_sys::procfs::{Stat, innermost_pid};
 
 use super::{Caller, Jobs, blocking};
@@ -77,7 +77,9 @@ impl Processes {
             forget_ended(jobs);
             jobs.gathered.borrow_mut().extend(start_of(pid).map(|start| (pid, start)));
             if jobs.shims.processes().get(&pid).is_none_or(|process| !process.moving) {
-                let why = match moves::migrate(&jobs.scheduler, pid, jobs.node.id(), moves::request(&jobs.scheduler, pid), None).await {
+                let request = moves::request(&jobs.scheduler, pid);
+                jobs.recorder.because(request.id, "its job is being parked or handed over".to_owned());
+                let why = match moves::migrate(&jobs.scheduler, pid, jobs.node.id(), request, None).await {
                     Ok(moved) if moved.rebuilt => continue,
                     Ok(moved) => moved.not_rebuilt.unwrap_or_default(),
                     Err(error) => error.to_string(),

@@ -31,6 +31,7 @@ use mosix_scheduler::{Node, Scheduler};
 use tokio::sync::{Mutex, Notify};
 
 use crate::checkpoints::Checkpoints;
+use crate::recorder::Recorder;
 use crate::rules::Rules;
 use crate::shims::Shims;
 
@@ -40,6 +41,7 @@ pub(crate) struct Jobs {
     scheduler: Rc<Scheduler>,
     shims: Rc<Shims>,
     rules: Rc<Rules>,
+    recorder: Rc<Recorder>,
     checkpoints: Rc<Checkpoints>,
     disk: Disk,
     /// Only the holder of a job's [`Claim`] changes its record.
@@ -76,12 +78,19 @@ impl Caller {
 }
 
 impl Jobs {
-    pub(crate) fn new(scheduler: &Rc<Scheduler>, shims: &Rc<Shims>, rules: &Rc<Rules>, checkpoints: &Rc<Checkpoints>) -> Self {
+    pub(crate) fn new(
+        scheduler: &Rc<Scheduler>,
+        shims: &Rc<Shims>,
+        rules: &Rc<Rules>,
+        checkpoints: &Rc<Checkpoints>,
+        recorder: &Rc<Recorder>,
+    ) -> Self {
         Self {
             node: scheduler.node.clone(),
             scheduler: scheduler.clone(),
             shims: shims.clone(),
             rules: rules.clone(),
+            recorder: recorder.clone(),
             checkpoints: checkpoints.clone(),
             disk: Disk::new(&scheduler.node.config),
             busy: RefCell::default(),
