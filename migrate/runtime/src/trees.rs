@@ -243,7 +243,7 @@ pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) ->
         paths.iter().map(|path| if path == "/" { root.clone() } else { scan.mark(path) }).collect::<Vec<_>>()
     });
     frame::write_frame(stream, &marks.await?).await?;
-    let limit = node.config.connect_timeout();
+    let limit = node.config.connect_timeout() + Software::of(node).patience;
     loop {
         let next = tokio::time::timeout(limit, frame::read_frame(stream, MAX_MESSAGE_BYTES)).await;
         match next.context("no offer after a comparison of directories")?? {
