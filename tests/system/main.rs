@@ -105,3 +105,4 @@ mod way_home;
 mod wide;
 mod windows;
 mod writes;
+mod yielding;

@@ -29,7 +29,7 @@ use super::habits::ServedFiles;
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
 use super::unfit::{ProcessRef, is_known_to_lack};
-use super::{Scheduler, bursts, constraints, measure, polling, pools, results, usher};
+use super::{Scheduler, bursts, constraints, measure, polling, pools, results, usher, yielding};
 
 /// A process younger than this many periods may leave only once its communication has been measured.
 const IPC_WAIT_PERIODS: f64 = 3.0;
@@ -82,6 +82,7 @@ fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
         local.candidates.retain(|candidate| local.stance == Stance::Drain || candidate.home != own);
     }
     bursts::leave_out_jobs(scheduler, &mut local);
+    yielding::avoid(scheduler, &mut local);
     let lives = |key: u64| scheduler.migrator.guests().contains_key(&key) || Path::new("/proc").join(key.to_string()).exists();
     scheduler.backoff.unfit.borrow_mut().retain(lives);
     let (window, after) = (window_without_failing_nodes(scheduler), RefCell::new(Window::new(scheduler.node.id())));
@@ -123,6 +124,7 @@ fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
 pub(crate) fn preview(scheduler: &Scheduler, key: u64) -> Option<(Candidate, Outcome)> {
     let mut local = local_state(scheduler, &scheduler.trees());
     local.candidates.retain(|candidate| candidate.key == key);
+    yielding::avoid(scheduler, &mut local);
     let window = window_without_failing_nodes(scheduler);
     let window = window.as_ref().unwrap_or(&scheduler.peers.window).borrow();
     let outcome =

@@ -67,6 +67,7 @@ mod troubles;
 mod unfit;
 mod usher;
 pub mod writes;
+mod yielding;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -56,6 +56,7 @@ pub(crate) struct Results {
     trials: BTreeMap<i32, Trial>,
     pub(crate) programs: Programs,
     pub(crate) recalls: Recalls,
+    pub(crate) yielding: crate::yielding::Yielding,
     pub(crate) gains: crate::gains::Gains,
     pub(crate) histories: crate::history::Histories,
 }
@@ -255,7 +256,8 @@ pub(crate) fn heard(scheduler: &Rc<Scheduler>, pid: i32) {
         return;
     }
     let mut results = scheduler.results.borrow_mut();
-    let Some(trial) = results.trials.get_mut(&pid) else { return };
+    let Results { trials, programs, yielding, .. } = &mut *results;
+    let Some(trial) = trials.get_mut(&pid) else { return };
     let there = {
         let processes = scheduler.migrator.processes();
         let Some(process) = processes.get(&pid) else { return };
@@ -272,10 +274,13 @@ pub(crate) fn heard(scheduler: &Rc<Scheduler>, pid: i32) {
     let Some(evaluation) = trial.evaluation.clone() else { return };
     let now = Instant::now();
     let slowdown = Slowdown { kappa: evaluation.judgement.kappa, why: evaluation.why() };
-    trial.slowdown = Some((slowdown.clone(), now + LIFETIME));
-    if evaluation.waits || evaluation.calls_per_s >= FREQUENT_CALLS_PER_S {
-        let program = trial.program.clone();
-        results.programs.learn(program, slowdown, now);
+    let needs_home = evaluation.waits || evaluation.calls_per_s >= FREQUENT_CALLS_PER_S;
+    if needs_home {
+        programs.learn(trial.program.clone(), slowdown.clone(), now);
+    }
+    if needs_home || !scheduler.peers.window.borrow().get(there).is_some_and(|heard| yielding.explains(&heard.record, slowdown.kappa, now))
+    {
+        trial.slowdown = Some((slowdown, now + LIFETIME));
     }
     drop(results);
     recall(scheduler, pid, format!("comes home: {}", evaluation.in_words(&scheduler.node.name_of(there))));
