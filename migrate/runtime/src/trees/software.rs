@@ -56,7 +56,13 @@ impl Software {
 
     fn digest(&self, question: &str) -> Option<String> {
         match question {
-            OTHER_NAMES => software::names::digest(&self.state_dir, self.patience),
+            OTHER_NAMES => software::names::digest(&self.state_dir, self.patience).or_else(|| {
+                tracing::warn!(
+                    "the scan of /usr has failed or takes over {:?}, so this node's software counts as different",
+                    self.patience
+                );
+                None
+            }),
             _ => Some(software::digest(&self.state_dir)),
         }
     }
