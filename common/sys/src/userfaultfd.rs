@@ -200,6 +200,13 @@ pub fn is_one_mapping(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> Op
     }
 }
 
+/// As [`is_one_mapping`], for the pages that hold a range of bytes.
+#[must_use]
+pub fn holds_bytes(uffd: BorrowedFd<'_>, bytes: std::ops::Range<u64>) -> Option<bool> {
+    let start = bytes.start - bytes.start % PAGE_BYTES;
+    is_one_mapping(uffd, start, bytes.end.next_multiple_of(PAGE_BYTES) - start)
+}
+
 /// `UFFDIO_CONTINUE` does nothing to anonymous memory, and its error tells the state.
 fn probe(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> nix::Result<i32> {
     let mut order = ZeroRequest { start, length_bytes, mode: 0, done: 0 };

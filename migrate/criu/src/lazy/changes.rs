@@ -2,6 +2,11 @@
 //!
 //! A thread queues its event after it has released the lock of the address space. Another thread can move memory into the range that has
 //! become free, and report that first. Applied in this order, the late event would discard or move the wrong pages.
+//!
+//! Events name no thread, and growth has no event, so the order is inferred. A *block* is what the program has mapped in one call. It is
+//! taken to keep its start until it is moved or unmapped whole, and no other call concerns it before its move has returned. A thread that
+//! touches grown memory waits until all events are applied. If it makes further calls instead, while another thread has not queued its
+//! event, two histories can have the same events. `tests/change_order.rs` has the model.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -50,99 +55,217 @@ impl Change {
 /// Whether the userfaultfd serves an address; `None` while an event is unread.
 pub type Probe<'a> = &'a dyn Fn(u64) -> Option<bool>;
 
+/// Whether a range of bytes lies within one mapping that the userfaultfd serves; `None` while an event is unread.
+pub type Layout<'a> = &'a dyn Fn(Range<u64>) -> Option<bool>;
+
+/// A change that has been read.
+#[derive(Debug, Clone)]
+struct Event {
+    change: Change,
+    /// The place in the order of reading.
+    number: u64,
+    /// The old range of the whole call. An mremap(2) that moves and shrinks reports the two parts separately.
+    block: Range<u64>,
+    /// For a move: the number of its echo, before which the call has not returned.
+    echo: Option<u64>,
+}
+
+impl Event {
+    /// Whether it begins in the block that `moved` has moved, and was read after that call.
+    fn can_follow(&self, moved: &Self) -> bool {
+        moved.echo < Some(self.number) && moved.change.occupies().is_some_and(|target| target.contains(&self.block.start))
+    }
+
+    /// Whether it is the part that a move has cut off.
+    fn is_tail(&self) -> bool {
+        self.change.vacates().is_some_and(|range| range.start > self.block.start)
+    }
+}
+
 /// The changes of one process that have been read, and not applied.
 #[derive(Debug, Clone, Default)]
 pub struct Changes {
-    /// The pages that were missing at first, at their present addresses. Mappings can be larger, and grow without an event.
+    /// The registered mappings. They grow at their ends without an event, so they can be larger.
     mapped: Missing,
-    pending: VecDeque<Change>,
-    /// mremap(2) reports its old range once more, as unmapped.
-    echoes: Vec<Range<u64>>,
+    pending: VecDeque<Event>,
+    /// mremap(2) reports its old range once more, as unmapped. These echoes are due, each with the number of its move.
+    echoes: Vec<(Range<u64>, u64)>,
+    read: u64,
 }
 
 impl Changes {
-    pub(super) fn new(mapped: Missing) -> Self {
-        Self { mapped, pending: VecDeque::new(), echoes: Vec::new() }
-    }
-
     /// Whether the account of missing pages is current.
     pub fn are_applied(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Adds a mapping that has been registered since the start.
+    /// Adds a registered mapping.
     pub fn add_mapping(&mut self, range: Range<u64>) {
         self.mapped.insert(Piece { start: range.start, length_bytes: range.end - range.start, source: range.start });
     }
 
     /// Takes the next event, and applies it unless it may have overtaken another one.
     pub fn note(&mut self, change: Change, missing: &mut Missing) {
-        if let Change::Unmapped(range) = &change
-            && let Some(echo) = self.echoes.iter().position(|echo| echo == range)
-        {
-            self.echoes.remove(echo);
-            return;
+        self.read += 1;
+        let (number, mut block) = (self.read, change.vacates().cloned().unwrap_or_default());
+        match &change {
+            Change::Moved { from, .. } => {
+                // MREMAP_DONTUNMAP has no echo.
+                self.echoes.drain(..self.echoes.len().saturating_sub(MAX_PENDING));
+                self.echoes.push((from.clone(), number));
+            }
+            Change::Unmapped(range) => {
+                if let Some(index) = self.echoes.iter().position(|(echo, _)| echo == range) {
+                    let (_, moved) = self.echoes.remove(index);
+                    if let Some(moved) = self.pending_mut(moved) {
+                        moved.echo = Some(number);
+                    }
+                    return;
+                }
+                let shrunk = self.echoes.iter().find(|(echo, _)| echo.end == range.start).map(|(_, moved)| *moved);
+                if let Some(moved) = shrunk.and_then(|moved| self.pending_mut(moved)) {
+                    moved.block.end = range.end;
+                    block = moved.block.clone();
+                }
+            }
+            Change::Emptied(_) => {}
         }
-        if let Change::Moved { from, .. } = &change {
-            // MREMAP_DONTUNMAP has no echo.
-            self.echoes.drain(..self.echoes.len().saturating_sub(MAX_PENDING));
-            self.echoes.push(from.clone());
-        }
-        self.pending.push_back(change);
-        // Only a move can overtake.
-        if self.pending[0].occupies().is_none() || self.pending.len() > MAX_PENDING {
+        let order_matters = change.occupies().is_some() || missing.first_within(block.start, block.end).is_some();
+        self.pending.push_back(Event { change, number, block, echo: None });
+        if self.pending.len() == 1 && !order_matters || self.pending.len() > MAX_PENDING {
             self.apply(missing, &|_| Some(false));
         }
     }
 
+    fn pending_mut(&mut self, number: u64) -> Option<&mut Event> {
+        self.pending.iter_mut().rfind(|event| event.number == number)
+    }
+
     /// Applies the changes, unless an event is unread.
-    pub fn apply_if_complete(&mut self, missing: &mut Missing, probe: Probe<'_>) {
-        if self.pending.is_empty() && self.echoes.is_empty() {
-            return;
-        }
-        let address = self.pending.front().and_then(Change::vacates).or(self.echoes.first()).map(|range| range.start);
-        if address.and_then(probe).is_some() {
+    pub fn settle(&mut self, missing: &mut Missing, layout: Layout<'_>) {
+        let mut ranges = self.pending.iter().filter_map(|event| event.change.vacates()).chain(self.echoes.iter().map(|(echo, _)| echo));
+        if ranges.next().cloned().and_then(layout).is_some() {
             self.echoes.clear();
-            self.apply(missing, probe);
+            // An mremap(2) that begins during a probe shows only in the next one.
+            self.apply(missing, &|range| Some(layout(range.clone())? || layout(range)?));
         }
     }
 
-    fn apply(&mut self, missing: &mut Missing, probe: Probe<'_>) {
+    /// As [`Self::settle`], without knowing where one mapping ends and the next begins.
+    #[deprecated = "use `settle`"]
+    pub fn apply_if_complete(&mut self, missing: &mut Missing, probe: Probe<'_>) {
+        self.settle(missing, &|range| probe((range.end - 1) / 4096 * 4096));
+    }
+
+    fn apply(&mut self, missing: &mut Missing, layout: Layout<'_>) {
         // Changes that have been overtaken lie above those that overtook them.
-        let mut stack: Vec<Change> = Vec::new();
-        while let Some(change) = stack.pop().or_else(|| self.pending.pop_front()) {
-            match self.overtaken_by(&change, probe) {
-                Ok(Some(index)) => stack.extend([change].into_iter().chain(self.pending.remove(index))),
+        let mut stack: Vec<Event> = Vec::new();
+        while let Some(event) = stack.pop().or_else(|| self.pending.pop_front()) {
+            match self.made_room_for_move(&event, layout).map(|found| found.or_else(|| self.made_room_for_growth(&event, &stack))) {
+                Ok(Some(index)) => stack.extend([event].into_iter().chain(self.pending.remove(index))),
                 Ok(None) => {
-                    change.apply(missing);
-                    if change.vacates().is_some() {
-                        change.apply(&mut self.mapped);
-                    }
+                    event.change.apply(missing);
+                    event.change.vacates().into_iter().for_each(|range| drop(self.mapped.take(range.start, range.end)));
+                    event.change.occupies().into_iter().for_each(|range| self.add_mapping(range));
                 }
                 Err(Unread) => {
-                    stack.into_iter().chain([change]).for_each(|change| self.pending.push_front(change));
+                    stack.into_iter().chain([event]).for_each(|event| self.pending.push_front(event));
                     return;
                 }
             }
         }
     }
 
-    /// The pending change that has made room for `change`. It concerns an older mapping, and at an address that both share, one more mapping
-    /// has left, or is still there, than has been seen to arrive.
-    fn overtaken_by(&self, change: &Change, probe: Probe<'_>) -> Result<Option<usize>, Unread> {
-        let Some(target) = change.occupies() else { return Ok(None) };
-        for (index, range) in self.pending.iter().enumerate().filter_map(|(index, later)| Some((index, later.vacates()?))) {
-            let address = range.start.max(target.start);
-            if address < range.end.min(target.end) && self.mapped.first_within(range.start, range.end).is_some() {
-                let left = self.pending.iter().filter_map(Change::vacates).filter(|range| range.contains(&address)).count();
-                let arrived = 1 + self.pending.iter().filter_map(Change::occupies).filter(|range| range.contains(&address)).count();
-                if left + usize::from(probe(address).ok_or(Unread)?) > arrived {
-                    return Ok(Some(index));
-                }
+    /// The pending changes that vacate a part of `range`, each with its index and that part.
+    fn vacating(&self, range: &Range<u64>) -> impl Iterator<Item = (usize, &Event, Range<u64>)> {
+        self.pending.iter().enumerate().filter_map(|(index, event)| Some((index, event, overlap(event.change.vacates()?, range)?)))
+    }
+
+    /// Whether the pending change at `index` begins in a block that an earlier pending change has moved.
+    fn follows_move(&self, index: usize) -> bool {
+        let event = &self.pending[index];
+        if event.is_tail() {
+            return self.pending.range(..index).rposition(|head| head.block == event.block).is_some_and(|head| self.follows_move(head));
+        }
+        let start = event.block.start;
+        let has_older = self.mapped.at(start).is_some() && self.vacating(&(start..start + 1)).count() == 1;
+        !has_older && self.pending.range(..index).any(|moved| event.can_follow(moved))
+    }
+
+    /// The pending change that has vacated the target of a move before it.
+    fn made_room_for_move(&self, moved: &Event, layout: Layout<'_>) -> Result<Option<usize>, Unread> {
+        let Some(target) = moved.change.occupies() else { return Ok(None) };
+        let is_mapped = |range: &Range<u64>| self.mapped.first_within(range.start, range.end).is_some();
+        // A block that begins below the target cannot be mistaken for the moved one, so it goes first.
+        for (index, other, shared) in self.vacating(&target) {
+            if other.block.start < target.start
+                && is_mapped(&shared)
+                && !self.follows_move(index)
+                && self.has_extra_mapping(shared.start, layout)?
+            {
+                return Ok(Some(index));
+            }
+        }
+        // What later calls have left of the moved block, and the old range of the last such call.
+        let (mut rest, mut last) = (target.clone(), None);
+        for (index, other, shared) in self.vacating(&target) {
+            let (start, is_concurrent) = (other.block.start, Some(other.number) < moved.echo);
+            let is_later = if other.is_tail() {
+                last == Some(&other.block)
+            } else {
+                let fits = rest.contains(&start) && other.block.end >= rest.end && self.mapped.at(start).is_none();
+                !is_concurrent && fits && !(start == target.start && self.block_outlasts(index, layout)?)
+            };
+            if is_later {
+                (rest.end, last) = (rest.end.min(start), Some(&other.block));
+                continue;
+            }
+            let is_older = is_concurrent || is_mapped(&shared) || rest.contains(&shared.start) && !self.follows_move(index);
+            if is_older && self.has_extra_mapping(shared.start, layout)? {
+                return Ok(Some(index));
             }
         }
         Ok(None)
     }
+
+    /// Whether a block still begins where the pending change at `index` does, although no later move has put one there.
+    fn block_outlasts(&self, index: usize, layout: Layout<'_>) -> Result<bool, Unread> {
+        let start = self.pending[index].block.start;
+        for later in self.pending.range(index + 1..) {
+            match &later.change {
+                Change::Moved { to, .. } if *to == start => return Ok(false),
+                Change::Moved { from, .. } if from.start == start => return Ok(true),
+                _ => {}
+            }
+        }
+        Ok(layout(start..start + 1).ok_or(Unread)? && !layout(start.saturating_sub(1)..start + 1).ok_or(Unread)?)
+    }
+
+    /// Whether more mappings have left `address`, or are still there, than the move at hand and the pending ones have brought.
+    fn has_extra_mapping(&self, address: u64, layout: Layout<'_>) -> Result<bool, Unread> {
+        let left = self.vacating(&(address..address + 1)).count();
+        let arrived = self.pending.iter().filter_map(|event| event.change.occupies()).filter(|range| range.contains(&address)).count();
+        Ok(left + usize::from(layout(address..address + 1).ok_or(Unread)?) > 1 + arrived)
+    }
+
+    /// The pending change of a block over whose place the block of `event` has grown.
+    fn made_room_for_growth(&self, event: &Event, waiting: &[Event]) -> Option<usize> {
+        let range = event.change.vacates()?;
+        let is_older = |index: usize, other: &Event| {
+            let start = other.block.start;
+            let is_block = || other.change.occupies().is_some() || self.mapped.iter().any(|mapping| mapping.start == start);
+            start > event.block.start
+                && start >= range.start
+                && self.mapped.at(start).is_some()
+                && is_block()
+                && !self.pending.range(..index).chain(waiting).any(|moved| other.can_follow(moved))
+        };
+        self.vacating(range).find(|(index, other, _)| is_older(*index, other)).map(|(index, ..)| index)
+    }
+}
+
+fn overlap(one: &Range<u64>, other: &Range<u64>) -> Option<Range<u64>> {
+    Some(one.start.max(other.start)..one.end.min(other.end)).filter(|shared| !shared.is_empty())
 }
 
 /// Another change has begun.
@@ -161,12 +284,13 @@ mod tests {
     fn after(events: &[Change], served: &[Range<u64>]) -> Vec<(u64, u64)> {
         let mut missing = Missing::default();
         [(10, 10), (50, 5)].into_iter().for_each(|(start, length_bytes)| missing.insert(Piece { start, length_bytes, source: start }));
-        let mut changes = Changes::new(missing.clone());
+        let mut changes = Changes::default();
+        missing.iter().for_each(|piece| changes.add_mapping(piece.start..piece.end()));
         for event in events {
             changes.note(event.clone(), &mut missing);
-            changes.apply_if_complete(&mut missing, &|_| None);
+            changes.settle(&mut missing, &|_| None);
         }
-        changes.apply_if_complete(&mut missing, &|address| Some(served.iter().any(|range| range.contains(&address))));
+        changes.settle(&mut missing, &|part| Some(served.iter().any(|range| range.start <= part.start && part.end <= range.end)));
         assert!(changes.are_applied());
         missing.take(0, u64::MAX).iter().rev().map(|piece| (piece.start, piece.source)).collect()
     }
@@ -185,6 +309,18 @@ mod tests {
         assert_eq!(after(&[moved(50..55, 25), Unmapped(50..55), Unmapped(10..30)], &[25..30, 0..0]), [(25, 50)]);
         let moved_on = [moved(50..55, 25), Unmapped(50..55), Unmapped(10..30), moved(25..30, 90), Unmapped(25..30)];
         assert_eq!(after(&moved_on, &[90..95, 0..0]), [(90, 50)]);
+    }
+
+    #[test]
+    fn the_tail_that_a_move_cuts_off_spares_what_has_moved_there() {
+        // The first mapping has grown to 30.
+        let events = [moved(10..20, 70), moved(50..55, 22), Unmapped(50..55), Unmapped(20..30), Unmapped(10..20)];
+        assert_eq!(after(&events, &[22..30, 70..80]), [(22, 50), (70, 10)]);
+    }
+
+    #[test]
+    fn a_mapping_that_grows_over_the_place_of_another_does_not_take_its_pages() {
+        assert_eq!(after(&[Unmapped(10..53), moved(50..55, 70), Unmapped(50..55)], &[70..75, 0..0]), [(70, 50)]);
     }
 
     #[test]

@@ -91,8 +91,8 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(uffd: OwnedFd, origin: Origin, missing: Missing) -> Self {
-        Self { uffd, origin, changes: Changes::new(missing.clone()), missing, faults: BTreeMap::new(), cursor: 0, ended: false }
+    pub(super) fn new(uffd: OwnedFd, origin: Origin, missing: Missing, changes: Changes) -> Self {
+        Self { uffd, origin, changes, missing, faults: BTreeMap::new(), cursor: 0, ended: false }
     }
 
     pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
@@ -141,7 +141,7 @@ impl Memory {
                 Event::Fork(uffd) => {
                     work.report.forks += 1;
                     let (changes, missing) = (self.changes.clone(), self.missing.clone());
-                    children.push(Self { changes, cursor: self.cursor, ..Self::new(uffd, self.origin.clone(), missing) });
+                    children.push(Self { cursor: self.cursor, ..Self::new(uffd, self.origin.clone(), missing, changes) });
                 }
                 Event::Moved { from, to, length_bytes } => {
                     self.changes.note(Change::Moved { from: from..from + length_bytes, to }, &mut self.missing);
@@ -151,7 +151,7 @@ impl Memory {
                 Event::Dropped { start, end } => self.changes.note(Change::Emptied(start..end), &mut self.missing),
             }
         }
-        self.changes.apply_if_complete(&mut self.missing, &|page| userfaultfd::is_registered(self.uffd.as_fd(), page));
+        self.changes.settle(&mut self.missing, &|bytes| userfaultfd::holds_bytes(self.uffd.as_fd(), bytes));
         work.must_retry |= !self.changes.are_applied();
         Ok(())
     }

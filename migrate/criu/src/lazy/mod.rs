@@ -48,7 +48,7 @@
 //!
 //! The mappings of a process that runs may change at any time. The kernel tells of munmap, mremap, madvise and fork, lets the caller wait until that was read, and
 //! refuses to place pages meanwhile. One thread reads everything before it places anything, so the account is right whenever a page is placed.
-//! The events of different threads can overtake each other, which `changes` corrects. Two gaps remain, as in CRIU's own server. MADV_GUARD_INSTALL
+//! The events of different threads can overtake each other, which `changes` corrects as far as they allow. Two more gaps remain, as in CRIU's own server. MADV_GUARD_INSTALL
 //! has no event: if the guard is removed during the fill, the old contents can come back instead of zeros. And a child can miss the pages that
 //! another thread of its parent unmaps during the fork.
 //!
@@ -74,6 +74,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use changes::Changes;
 use memory::{Origin, Store};
 use missing::{Missing, Piece};
 pub use plan::{BIG_PAGES, check_deferred, mark};
@@ -81,8 +82,10 @@ use remote::Remote;
 pub use remote::{MAX_REQUEST_BYTES, PageSource, Request};
 use server::{Expected, Loop};
 
-use crate::images::PAGE_BYTES;
+use crate::images::file::{Image, Kind};
+use crate::images::messages::{Mm, Vma};
 use crate::images::pagemap::Run;
+use crate::images::{PAGE_BYTES, verify};
 
 /// A process with pages that come later. Processes of the images without such pages must be told of, too, with no runs.
 #[derive(Debug, Clone)]
@@ -200,7 +203,8 @@ pub struct Filling {
 pub fn serve(images_dir: &Path, processes: Vec<LazyProcess>, limit: Duration, keep: Option<Keep>) -> Result<Filling, LazyError> {
     let mut expected = Expected::new();
     for process in processes {
-        expected.insert(process.pid, (Origin::Store(Arc::new(Store::open(&process.store)?)), missing_of(&process.runs)));
+        let origin = Origin::Store(Arc::new(Store::open(&process.store)?));
+        expected.insert(process.pid, initial_state(images_dir, process.pid, origin, &process.runs));
     }
     start(images_dir, expected, limit, keep, None)
 }
@@ -216,14 +220,22 @@ pub fn serve_remote(
     limit: Duration,
     keep: Keep,
 ) -> Result<Filling, LazyError> {
-    let expected = processes.iter().map(|(pid, runs)| (*pid, (Origin::Remote(*pid), missing_of(runs)))).collect();
+    let expected = processes.iter().map(|(pid, runs)| (*pid, initial_state(images_dir, *pid, Origin::Remote(*pid), runs))).collect();
     start(images_dir, expected, limit, Some(keep), Some(Remote::new(source)))
 }
 
-fn missing_of(runs: &[Run]) -> Missing {
-    let mut missing = Missing::default();
+fn initial_state(images_dir: &Path, pid: i32, origin: Origin, runs: &[Run]) -> (Origin, Missing, Changes) {
+    let (mut missing, mut changes) = (Missing::default(), Changes::default());
     runs.iter().for_each(|run| missing.insert(Piece { start: run.start, length_bytes: run.pages * PAGE_BYTES, source: run.start }));
-    missing
+    // A zombie has no such image, and CRIU reports one that is damaged.
+    let mm: Mm = Image::open(&images_dir.join(format!("mm-{pid}.img")), Kind::Mm).and_then(|image| image.only()).unwrap_or_default();
+    // The patched CRIU of a post-copy registers only the mappings that miss pages.
+    let is_registered = |vma: &&Vma| match origin {
+        Origin::Store(_) => plan::can_come_later(vma),
+        Origin::Remote(_) => missing.first_within(vma.start, vma.end).is_some(),
+    };
+    verify::mappings(&mm).filter(is_registered).for_each(|vma| changes.add_mapping(vma.start..vma.end));
+    (origin, missing, changes)
 }
 
 fn start(images_dir: &Path, expected: Expected, limit: Duration, keep: Option<Keep>, remote: Option<Remote>) -> Result<Filling, LazyError> {

@@ -42,7 +42,7 @@ pub fn check_deferred(map: &mut PageMap, mm: &Mm) -> Result<(), u64> {
 }
 
 /// CRIU reads the kernel's own mappings (status bits of vsyscall, vdso, vvar) and rings of asynchronous I/O before the start.
-fn can_come_later(vma: &Vma) -> bool {
+pub(super) fn can_come_later(vma: &Vma) -> bool {
     const SPECIAL: u32 = 1 << 2 | 1 << 3 | 1 << 12 | 1 << 13;
     verify::plain_anon(vma) && vma.status & SPECIAL == 0
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::changes::Changes;
 use super::memory::{Memory, Origin, Work};
 use super::missing::Missing;
 use super::remote::Remote;
@@ -16,7 +17,7 @@ use super::socket::{self, Word};
 use super::{Keep, LazyError, Report};
 
 /// What is known of a process before its task appears.
-pub(super) type Expected = HashMap<i32, (Origin, Missing)>;
+pub(super) type Expected = HashMap<i32, (Origin, Missing, Changes)>;
 
 /// Pause before pages are placed again that the kernel has refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
@@ -151,12 +152,12 @@ impl Loop {
         match socket::read(criu)? {
             Word::Task(pid, uffd) => {
                 keep(&mut self.keep, &uffd)?;
-                let (origin, missing) = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
-                self.memories.push(Memory::new(uffd, origin, missing));
+                let (origin, missing, changes) = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
+                self.memories.push(Memory::new(uffd, origin, missing, changes));
             }
             Word::Zombie => {}
             Word::Finished => {
-                let missed = self.expected.iter().find(|(_, (_, missing))| !missing.is_empty());
+                let missed = self.expected.iter().find(|(_, (_, missing, _))| !missing.is_empty());
                 if let Some((pid, _)) = missed {
                     return Err(LazyError::Absent(*pid));
                 }

@@ -156,7 +156,7 @@ impl Space {
         while has_changed && has_work && read.elapsed() < SETTLE_TIME && userfaultfd::is_registered(self.uffd(), HUGE_BYTES).is_none() {
             std::thread::yield_now();
         }
-        self.changes.apply_if_complete(&mut self.far, &|page| userfaultfd::is_registered(self.uffd.as_fd(), page));
+        self.changes.settle(&mut self.far, &|bytes| userfaultfd::holds_bytes(self.uffd.as_fd(), bytes));
         if self.is_inherited && self.changes.are_applied() {
             self.is_inherited = self.forget_unmapped().is_none();
         }
