@@ -26,6 +26,11 @@ impl Now {
     }
 }
 
+/// The CPU time of the calling thread.
+pub(crate) fn thread_cpu_time() -> std::time::Duration {
+    std::time::Duration::from_nanos(clock_ns(ClockId::CLOCK_THREAD_CPUTIME_ID))
+}
+
 fn clock_ns(clock: ClockId) -> u64 {
     // Cannot fail for these clocks; if it did, a period of zero is handled like a first sample.
     clock_gettime(clock).map_or(0, |time| time.tv_sec() as u64 * 1_000_000_000 + time.tv_nsec() as u64)

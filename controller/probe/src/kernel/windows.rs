@@ -6,7 +6,10 @@
 //! of that (`examples/overhead.rs`). A thread of its own opens and closes them, so that nobody waits for the kernel's patching of its own code.
 
 use super::hooks::Hook;
-use crate::{IpcMode, system::Now};
+use crate::{
+    IpcMode,
+    system::{Now, thread_cpu_time},
+};
 use std::{
     os::fd::OwnedFd,
     sync::{
@@ -110,14 +113,14 @@ impl Drop for Watch {
 impl Shared {
     fn run(&self, hooks: &[Hook], open: Duration, every: Duration) {
         loop {
+            let used = thread_cpu_time();
             let links = attach(hooks);
             let from_ns = Now::read().monotonic_ns;
             let stop = self.pause(open, false);
             let to_ns = Now::read().monotonic_ns;
             drop(links);
             self.watched_ns.fetch_add(to_ns.saturating_sub(from_ns), Ordering::Release);
-            let pause = every.saturating_sub(open);
-            let rest = pause.min(open * REST);
+            let (rest, pause) = pauses(open, every, thread_cpu_time().saturating_sub(used));
             if stop || self.pause(rest, false) || self.pause(pause - rest, true) || self.is_stopped_at_rest() {
                 return;
             }
@@ -143,7 +146,25 @@ impl Shared {
     }
 }
 
+/// The shortest and the usual pause after a window. Attaching and detaching can `cost` a second of CPU time on an emulated machine, and then
+/// both grow, so that this takes no larger share of the time than the windows were meant to.
+fn pauses(open: Duration, every: Duration, cost: Duration) -> (Duration, Duration) {
+    let (pause, factor) = (every.saturating_sub(open), cost.div_duration_f64(open.max(Duration::from_millis(1))).max(1.0));
+    (pause.min(open * REST).mul_f64(factor), pause.mul_f64(factor))
+}
+
 /// Attaches all. They were tried at start: one that fails now is missing in this window.
 fn attach(hooks: &[Hook]) -> Vec<OwnedFd> {
     hooks.iter().filter_map(|hook| hook.attach().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expensive_windows_are_rarer() {
+        let ms = Duration::from_millis;
+        assert_eq!([2, 1000].map(|cost| pauses(ms(50), ms(5000), ms(cost))), [(ms(450), ms(4950)), (ms(9000), ms(99_000))]);
+    }
 }
