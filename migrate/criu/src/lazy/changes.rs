@@ -71,6 +71,11 @@ struct Event {
 }
 
 impl Event {
+    /// The addresses that are unmapped afterwards. `MREMAP_DONTUNMAP` leaves none.
+    fn freed(&self) -> Option<&Range<u64>> {
+        self.change.vacates().filter(|_| self.change.occupies().is_none() || self.echo.is_some())
+    }
+
     /// Whether it begins in the block that `moved` has moved, and was read after that call.
     fn can_follow(&self, moved: &Self) -> bool {
         moved.echo < Some(self.number) && moved.change.occupies().is_some_and(|target| target.contains(&self.block.start))
@@ -165,7 +170,7 @@ impl Changes {
                 Ok(Some(index)) => stack.extend([event].into_iter().chain(self.pending.remove(index))),
                 Ok(None) => {
                     event.change.apply(missing);
-                    event.change.vacates().into_iter().for_each(|range| drop(self.mapped.take(range.start, range.end)));
+                    event.freed().into_iter().for_each(|range| drop(self.mapped.take(range.start, range.end)));
                     event.change.occupies().into_iter().for_each(|range| self.add_mapping(range));
                 }
                 Err(Unread) => {
@@ -178,7 +183,7 @@ impl Changes {
 
     /// The pending changes that vacate a part of `range`, each with its index and that part.
     fn vacating(&self, range: &Range<u64>) -> impl Iterator<Item = (usize, &Event, Range<u64>)> {
-        self.pending.iter().enumerate().filter_map(|(index, event)| Some((index, event, overlap(event.change.vacates()?, range)?)))
+        self.pending.iter().enumerate().filter_map(|(index, event)| Some((index, event, overlap(event.freed()?, range)?)))
     }
 
     /// Whether the pending change at `index` begins in a block that an earlier pending change has moved.
@@ -213,7 +218,7 @@ impl Changes {
             let is_later = if other.is_tail() {
                 last == Some(&other.block)
             } else {
-                let fits = rest.contains(&start) && other.block.end >= rest.end && self.mapped.at(start).is_none();
+                let fits = rest.contains(&start) && self.mapped.at(start).is_none();
                 !is_concurrent && fits && !(start == target.start && self.block_outlasts(index, layout)?)
             };
             if is_later {
@@ -248,16 +253,15 @@ impl Changes {
         Ok(left + usize::from(layout(address..address + 1).ok_or(Unread)?) > 1 + arrived)
     }
 
-    /// The pending change of a block over whose place the block of `event` has grown.
+    /// The pending move of a block over whose place the block of `event` has grown.
     fn made_room_for_growth(&self, event: &Event, waiting: &[Event]) -> Option<usize> {
-        let range = event.change.vacates()?;
+        let range = event.freed()?;
         let is_older = |index: usize, other: &Event| {
             let start = other.block.start;
-            let is_block = || other.change.occupies().is_some() || self.mapped.iter().any(|mapping| mapping.start == start);
             start > event.block.start
                 && start >= range.start
                 && self.mapped.at(start).is_some()
-                && is_block()
+                && other.change.occupies().is_some()
                 && !self.pending.range(..index).chain(waiting).any(|moved| other.can_follow(moved))
         };
         self.vacating(range).find(|(index, other, _)| is_older(*index, other)).map(|(index, ..)| index)
@@ -321,6 +325,16 @@ mod tests {
     #[test]
     fn a_mapping_that_grows_over_the_place_of_another_does_not_take_its_pages() {
         assert_eq!(after(&[Unmapped(10..53), moved(50..55, 70), Unmapped(50..55)], &[70..75, 0..0]), [(70, 50)]);
+    }
+
+    #[test]
+    fn a_second_move_follows_the_first_although_its_old_range_is_mapped_afterwards() {
+        let first = [moved(10..20, 55), Unmapped(10..20)];
+        let dont_unmap = [&first[..], &[moved(55..65, 90)]].concat();
+        assert_eq!(after(&dont_unmap, &[50..55, 55..65, 90..100]), [(50, 50), (90, 10)]);
+        // The mapping below then grows into the gap.
+        let head = [&first[..], &[moved(55..58, 90), Unmapped(55..58)]].concat();
+        assert_eq!(after(&head, &[50..58, 58..65, 90..93]), [(50, 50), (58, 13), (90, 10)]);
     }
 
     #[test]
