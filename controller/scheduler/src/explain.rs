@@ -107,6 +107,9 @@ fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, expla
                 row.cost_s
             )
         }
+        (_, Conclusion::Rest, _) if let Some(node) = crate::yielding::avoided(scheduler).first() => {
+            format!("no move would make it finish sooner; on {}, guests yield to that node's own processes", scheduler.node.name_of(*node))
+        }
         (_, Conclusion::Rest, _) => "no move would make it finish sooner".to_owned(),
         _ => explanation.outcome(&|id| scheduler.node.name_of(id)),
     };

@@ -11,7 +11,7 @@ use mosix_wire::cluster::Members;
 use mosix_wire::gossip::{MAX_PAYLOAD_BYTES, Opener, Sealer};
 use tokio::net::UdpSocket;
 
-use super::Scheduler;
+use super::{Scheduler, yielding};
 
 /// Larger datagrams are truncated by the read, and then fail authentication.
 const MAX_DATAGRAM_BYTES: usize = 2048;
@@ -94,7 +94,8 @@ async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sea
     };
     sealer.keep_up();
     let loans = scheduler.peers.loans.borrow().compose(scheduler.node.id(), &mut *scheduler.node.rng.borrow_mut());
-    let mut payloads = (0..=loans.len()).rev().filter_map(|count| postcard::to_stdvec(&(&message, &loans[..count])).ok());
+    let yielding = yielding::compose(scheduler, &message.records);
+    let mut payloads = (0..=loans.len()).rev().filter_map(|count| postcard::to_stdvec(&(&message, &loans[..count], &yielding)).ok());
     let payload = payloads.find(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES).or_else(|| postcard::to_stdvec(&message).ok());
     let sealed = payload.and_then(|bytes| sealer.seal(&bytes).ok());
     let Some(datagram) = sealed else { return tracing::error!("a gossip message did not fit") };
@@ -137,7 +138,13 @@ pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<
         };
         scheduler.log.stats.borrow_mut().gossip_received += 1;
         let is_member = |node: NodeId| members.by_id(node.0).is_some();
-        scheduler.peers.loans.borrow_mut().merge(scheduler.node.id(), postcard::from_bytes(rest).unwrap_or_default(), is_member);
+        let (loans, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        scheduler.peers.loans.borrow_mut().merge(scheduler.node.id(), loans, is_member);
+        if let Ok(yielding) = postcard::from_bytes::<Vec<NodeId>>(rest) {
+            for record in message.records.iter().filter(|record| is_member(record.node)) {
+                scheduler.results.borrow_mut().yielding.announce(record, yielding.contains(&record.node));
+            }
+        }
         let news = scheduler.peers.window.borrow_mut().merge(&scheduler.params, message, scheduler.node.now_s());
         scheduler.save_records();
         if news > 0 {

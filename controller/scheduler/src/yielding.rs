@@ -1,7 +1,7 @@
 //! Nodes on which guests yield to the node's own processes (`node.guest_cpu_weight`).
 //!
-//! The policy expects equal shares. A process that got far less is not to blame, and may leave again: only that node is avoided, and only
-//! while its own processes take all its CPUs.
+//! The policy expects equal shares, so such a node is avoided while its own processes take all its CPUs. Each gossip datagram ends
+//! with the list of its records for which that holds. An older node is noticed by a guest that gets far less than its share.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -14,20 +14,40 @@ use crate::programs::LIFETIME;
 /// A guest with this [`mosix_policy::Judgement::kappa`] gets half of an equal share.
 const MIN_KAPPA: f64 = 1.0;
 
-/// When each was last noticed; at most one entry for each member.
+/// The weight at which a guest gets half of an equal share beside one cgroup with the default of 100.
+const MAX_WEIGHT: u16 = 33;
+
+/// The maps have at most one entry for each member.
 #[derive(Debug, Default)]
-pub(crate) struct Yielding(BTreeMap<NodeId, Instant>);
+pub(crate) struct Yielding {
+    /// When a guest last lost there.
+    noticed: BTreeMap<NodeId, Instant>,
+    /// What gossip says, with the incarnation and sequence number of the record.
+    announced: BTreeMap<NodeId, ((u32, u32), bool)>,
+}
 
 impl Yielding {
+    /// Takes what a datagram says of one of its records.
+    pub(crate) fn announce(&mut self, record: &Record, guests_yield: bool) {
+        let known = self.announced.entry(record.node).or_default();
+        *known = (*known).max(((record.incarnation, record.seq), guests_yield));
+    }
+
+    fn is_announced(&self, node: NodeId) -> bool {
+        self.announced.get(&node).is_some_and(|(_, guests_yield)| *guests_yield)
+    }
+
     /// A guest that does not wait for home is slow on this node. Returns whether the node's own processes explain that.
     pub(crate) fn explains(&mut self, there: &Record, kappa: f64, now: Instant) -> bool {
         let explains = kappa >= MIN_KAPPA && is_taken(there);
-        self.0.extend(explains.then_some((there.node, now)));
+        self.noticed.extend(explains.then_some((there.node, now)));
         explains
     }
 
+    /// Whether a guest would get far less than an equal share there now.
     fn is_avoided(&self, there: &Record, now: Instant) -> bool {
-        is_taken(there) && self.0.get(&there.node).is_some_and(|noticed| now < *noticed + LIFETIME)
+        let is_noticed = self.noticed.get(&there.node).is_some_and(|noticed| now < *noticed + LIFETIME);
+        is_noticed && is_taken(there) || self.is_announced(there.node) && !there.figures().has_free_cpu()
     }
 }
 
@@ -35,13 +55,35 @@ fn is_taken(node: &Record) -> bool {
     node.figures().committed.saturating_sub(node.guests) >= node.cpus
 }
 
+/// The list for a datagram with these records.
+pub(crate) fn compose(scheduler: &Scheduler, records: &[Record]) -> Vec<NodeId> {
+    let yielding = &scheduler.results.borrow().yielding;
+    let guests_yield =
+        |node: &NodeId| if *node == scheduler.node.id() { guests_yield_here(scheduler) } else { yielding.is_announced(*node) };
+    records.iter().map(|record| record.node).filter(guests_yield).collect()
+}
+
+fn guests_yield_here(scheduler: &Scheduler) -> bool {
+    let (config, sample) = (&scheduler.node.config, scheduler.measured.sample.borrow());
+    let own_demand: f64 = sample.processes.iter().filter(|process| !process.nested).map(|process| process.demand).sum();
+    // systemd can enable the `cpu` controller at any time.
+    own_demand.round() >= f64::from(scheduler.cpus())
+        && config.node.guest_cpu_weight <= MAX_WEIGHT
+        && config.cgroup_roots().is_ok_and(|roots| roots.guest_weight_file().is_some())
+}
+
+/// The nodes to avoid now.
+pub(crate) fn avoided(scheduler: &Scheduler) -> Vec<NodeId> {
+    let (results, window, now) = (scheduler.results.borrow(), scheduler.peers.window.borrow(), Instant::now());
+    window.entries().filter(|heard| results.yielding.is_avoided(&heard.record, now)).map(|heard| heard.record.node).collect()
+}
+
 /// Rules those nodes out for the moves that are made for speed.
 pub(crate) fn avoid(scheduler: &Scheduler, local: &mut Local) {
     if local.stance != Stance::Open || !local.figures.memory_within(scheduler.params.usher_limit) {
         return;
     }
-    let (results, window, now) = (scheduler.results.borrow(), scheduler.peers.window.borrow(), Instant::now());
-    for node in window.entries().filter(|heard| results.yielding.is_avoided(&heard.record, now)).map(|heard| heard.record.node) {
+    for node in avoided(scheduler) {
         let plain = local.candidates.iter_mut().filter(|candidate| candidate.home != node && candidate.affinity == Default::default());
         plain.for_each(|candidate| candidate.unfit.push(node));
     }
@@ -70,6 +112,16 @@ mod tests {
             lag_mean_s: 0.1,
             lag_min_s: 0.0,
         }
+    }
+
+    #[test]
+    fn the_newest_gossip_decides_before_any_guest_has_lost() {
+        let (mut yielding, now) = (Yielding::default(), Instant::now());
+        yielding.announce(&node(1, 0), true);
+        assert_eq!([node(1, 0), node(0, 0)].map(|there| yielding.is_avoided(&there, now)), [true, false]);
+        yielding.announce(&Record { seq: 2, ..node(0, 1) }, false);
+        yielding.announce(&node(1, 0), true);
+        assert!(!yielding.is_avoided(&node(0, 1), now));
     }
 
     #[test]

@@ -173,6 +173,7 @@ impl Placer {
         avoided.extend(scheduler.backoff.node_failures.borrow_mut().avoided(now));
         avoided
             .extend(jobs.bursts.get(kind).iter().flat_map(|burst| &burst.unfit).filter(|(_, until)| now < **until).map(|(node, _)| *node));
+        avoided.extend(crate::yielding::avoided(scheduler));
         let is_full = jobs.count(|job| matches!(job.state, State::Leaving(_))) >= max_leaving(scheduler.cpus());
         let window = scheduler.peers.window.borrow();
         let open = window.usable(&scheduler.params, now_s).filter(|heard| !heard.record.closed && !avoided.contains(&heard.record.node));
