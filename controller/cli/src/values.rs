@@ -42,7 +42,11 @@ pub(crate) fn mebibytes(text: &str) -> Result<u64, String> {
         "t" | "tb" | "tib" => Some(1 << 20),
         _ => None,
     };
-    let size = factor.and_then(|factor| number.trim_end().parse::<u64>().ok()?.checked_mul(factor));
+    // `1.500G` may have a separator of thousands.
+    let (whole, fraction) = number.trim_end().split_once('.').unwrap_or((number.trim_end(), ""));
+    let factor = factor.filter(|factor| fraction.is_empty() || *factor > 1 && fraction.len() < 3);
+    let size = factor.and_then(|factor| [whole, fraction].concat().parse::<u64>().ok()?.checked_mul(factor));
+    let size = size.map(|size| size / 10_u64.pow(fraction.len() as u32));
     size.ok_or_else(|| "give a whole number of MiB, or a size like `512M` or `4G`".to_owned())
 }
 
@@ -138,7 +142,8 @@ mod tests {
     #[test]
     fn sizes_have_binary_units() {
         assert_eq!(["0", "150", "512M", "4G", "4 GiB", "1t"].map(|text| mebibytes(text).unwrap()), [0, 150, 512, 4096, 4096, 1 << 20]);
-        assert!(["", "G", "4K", "1.5G", "-1", "99999999999999999T"].iter().all(|text| mebibytes(text).is_err()));
+        assert_eq!(mebibytes("1.5G"), Ok(1536));
+        assert!(["", "G", "4K", "1.500G", "0.5", "-1", "99999999999999999T"].iter().all(|text| mebibytes(text).is_err()));
     }
 
     #[test]
