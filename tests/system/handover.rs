@@ -85,6 +85,17 @@ fn lab_a_drain_saves_the_temporary_results_of_an_ended_job() {
     run("results");
 }
 
+#[test]
+fn lab_fetch_spares_an_unrelated_directory_of_the_same_name() {
+    let Some(bed) = Bed::boot("unrelated", 3, false) else { return };
+    let (dir, mosixctl) = (bed.file("taken"), mosix_lab::find_beside("mosixctl").unwrap());
+    let on_third = |script: &str| bed.node(2).output(bed.script("third", script, &[&dir, &mosixctl])).unwrap().1;
+    on_third(r#"mkdir -p "$1" && echo own >"$1/out" && chown -R 4242 "$1""#);
+    Scenario::start(&bed, "taken", SCRIPT, &["ends_away"]).finish();
+    let said = on_third(r#""$2" fetch node1-1 2>&1; cat "$1/out""#);
+    assert!(said.contains("the directory of node1") && said.trim_end().ends_with("\nown"), "{said}");
+}
+
 /// Kills a node's daemon and shims at each point. Afterwards exactly one copy runs, and its output is complete.
 fn matrix(verb: &str, victim: usize, points: &[FailPoint]) {
     let Some(mut bed) = steps::are_enabled().then(|| Bed::boot(&format!("{verb}{victim}"), 2, false)).flatten() else { return };

@@ -103,6 +103,14 @@ take() {
     counted copy/*/out
 }
 
+ends_away() {
+    filed out perl -e "$counter"
+    grows out
+    mosixctl handover $! node2 --take .
+    kill -USR1 $!
+    exits 7 wait $!
+}
+
 # Reads a directory until SIGUSR2, and then deletes a file at SIGUSR1.
 deletes() {
     echo undo >journal

@@ -206,6 +206,9 @@ pub struct Taken {
     pub dir: PathBuf,
     /// When it was first copied, in ms since 1970.
     pub time_ms: u64,
+    /// The node that has the original; empty if an older release has taken it.
+    #[serde(default)]
+    pub node: String,
 }
 
 /// What a job does.

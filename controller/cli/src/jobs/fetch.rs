@@ -24,7 +24,7 @@ pub(super) fn fetch(job: &mut Remote, below: Option<&Path>) -> Result<Vec<PathBu
     let has_ended = [JobState::Ended, JobState::Lost].contains(&row.state);
     ensure!(has_ended || below.is_some(), "job {} has not ended: wait for it, or make a copy with --to", job.name);
     let (owner, mut places) = ((row.uid, User::from_uid(Uid::from_raw(row.uid))?.map_or(NOGROUP, |user| user.gid.as_raw())), Vec::new());
-    for Taken { dir, time_ms } in &row.taken {
+    for Taken { dir, time_ms, node } in &row.taken {
         let place = below.map_or_else(|| dir.clone(), |below| below.join(dir.file_name().unwrap_or_default()));
         ensure!(below.is_none() || !place.exists(), "{} exists: name another directory", place.display());
         let parts = download(job, dir)?;
@@ -33,6 +33,11 @@ pub(super) fn fetch(job: &mut Remote, below: Option<&Path>) -> Result<Vec<PathBu
             std::os::unix::fs::lchown(&place, Some(row.uid), None)?;
         }
         let (changed, unchanged) = local_files(&place, time_ms.cast_signed())?;
+        ensure!(
+            unchanged.is_empty() || node.is_empty() || *node == job.local_node()?,
+            "{} has files of this node, but the job took the directory of {node}: fetch there, or use `fetch --to`",
+            place.display()
+        );
         let edits = local_edits(&parts, owner, &place, changed, time_ms.cast_signed())?;
         unpack(&parts, owner, &place, &edits)?;
         let bin = place.join(format!("deleted-by-{}.tar", job.name));

@@ -70,6 +70,14 @@ pub(super) struct Remote {
 }
 
 impl Remote {
+    /// The name of the node on which this command runs.
+    pub(super) fn local_node(&self) -> Result<String> {
+        match self.client.ask(&Request::Status)? {
+            Reply::Status(status) => Ok(status.this_node),
+            other => bail!(unexpected(&other)),
+        }
+    }
+
     pub(super) fn new(client: &Client, name: String) -> Self {
         Self { client: client.clone(), name, home: None, exists: false }
     }

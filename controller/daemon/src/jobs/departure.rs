@@ -127,7 +127,8 @@ impl Departure<'_> {
         }
         let target = handover::choose(self.jobs, to.as_deref(), &layout, &layout.archived()).await?;
         if !dry_run {
-            self.job()?.record.taken = layout.archived().into_iter().map(|dir| Taken { dir, time_ms }).collect();
+            self.job()?.record.taken =
+                layout.archived().into_iter().map(|dir| Taken { dir, time_ms, node: self.jobs.node.config.name.clone() }).collect();
             self.commit(Some(&target), &[]).await?;
         }
         Ok(self.outcome(JobRow { uid: record.uid, command: record.command, ..JobRow::default() }, Some(target)))
@@ -184,7 +185,7 @@ impl Departure<'_> {
         }
         for dir in order.take.into_iter().flatten() {
             if job.record.taken.iter().all(|taken| taken.dir != dir) {
-                job.record.taken.push(Taken { dir, time_ms: now_ms() });
+                job.record.taken.push(Taken { dir, time_ms: now_ms(), node: jobs.node.config.name.clone() });
             }
         }
         Ok(target)
