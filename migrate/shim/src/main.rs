@@ -287,6 +287,7 @@ async fn keep_pids_free(home: Rc<Home>) {
 /// that directory and never need it.
 fn index_software(config: &Config) {
     if config.files.serves_all() && mosix_sys::procfs::Stat::read(2).is_ok_and(|stat| stat.is_kernel_thread()) {
+        mosix_protocol::software::names::forget(&config.state_dir);
         mosix_protocol::software::names::digest(&config.state_dir, Duration::ZERO);
     }
 }

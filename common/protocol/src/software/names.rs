@@ -1,10 +1,12 @@
-//! A digest of the file names in `/usr`. It finds what was installed without a package, as by `npm install -g`.
+//! A digest of the files in `/usr`. It finds what was installed without a package, as by `npm install -g`, or edited.
 //!
-//! Only the first scan reads all directories. Later ones read those whose change time differs from the index in `state_dir`.
+//! dpkg and rpm set modification times in whole seconds, so a file with another time was written on this node. Its contents count; of the
+//! others, only name and size. Only the first scan reads all directories. Later ones read those in which the directory itself or such a
+//! file has another change time than in the index in `state_dir`.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -36,15 +38,31 @@ const LAST: &str = "software-names";
 const LIFETIME: Duration = Duration::from_secs(2);
 /// With more, the digest is unknown.
 const MAX_DIRECTORIES: usize = 200_000;
+/// Of larger files only the size counts.
+const MAX_HASHED_BYTES: u64 = 1 << 20;
 
+/// Inode number and change time.
+type Version = (u64, i64, i64);
 type Index = BTreeMap<OsString, Directory>;
 
 #[derive(Serialize, Deserialize)]
 struct Directory {
-    /// Inode number and change time.
-    version: (u64, i64, i64),
+    version: Version,
     digest: [u8; 32],
     subdirectories: Vec<OsString>,
+    /// The paths of the files that were written on this node.
+    written: Vec<(OsString, Version)>,
+}
+
+impl Directory {
+    fn is_current(&self, version: Version) -> bool {
+        let is_unchanged = |(path, known): &(OsString, Version)| fs::symlink_metadata(path).is_ok_and(|found| version_of(&found) == *known);
+        self.version == version && self.written.iter().all(is_unchanged)
+    }
+}
+
+fn version_of(found: &Metadata) -> Version {
+    (found.ino(), found.ctime(), found.ctime_nsec())
 }
 
 /// `None` if it is not known within `patience`. The scan then continues, for a later call.
@@ -57,6 +75,12 @@ pub fn digest(state_dir: &Path, patience: Duration) -> Option<String> {
 /// Whether the first scan is complete.
 pub fn is_indexed(state_dir: &Path) -> bool {
     state_dir.join(INDEX).exists()
+}
+
+/// Makes the next scan read all directories.
+pub fn forget(state_dir: &Path) {
+    // There may be no index yet.
+    let _ = fs::remove_file(state_dir.join(INDEX)).and_then(|()| fs::write(state_dir.join(LAST), ""));
 }
 
 fn update(state_dir: &Path) -> io::Result<String> {
@@ -89,28 +113,41 @@ fn scan(root: &Path, mut known: Index) -> io::Result<Index> {
         if index.len() >= MAX_DIRECTORIES {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
-        let version = (found.ino(), found.ctime(), found.ctime_nsec());
-        let directory = known.remove(&path).filter(|known| known.version == version).map_or_else(|| read(&path, version, &skipped), Ok)?;
+        let version = version_of(&found);
+        let directory = known.remove(&path).filter(|known| known.is_current(version)).map_or_else(|| read(&path, version, &skipped), Ok)?;
         waiting.extend(directory.subdirectories.iter().map(|name| Path::new(&path).join(name).into_os_string()));
         index.insert(path, directory);
     }
     Ok(index)
 }
 
-fn read(path: &OsStr, version: (u64, i64, i64), skipped: &[OsString]) -> io::Result<Directory> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        if !is_ignored(&entry.file_name().to_string_lossy()) && !skipped.contains(&entry.path().into_os_string()) {
-            names.push((entry.file_name(), entry.file_type()?.is_dir()));
+fn read(path: &OsStr, version: Version, skipped: &[OsString]) -> io::Result<Directory> {
+    let mut entries =
+        fs::read_dir(path)?.map(|entry| entry.map(|entry| (entry.file_name(), entry))).collect::<io::Result<BTreeMap<_, _>>>()?;
+    entries.retain(|name, entry| !is_ignored(&name.to_string_lossy()) && !skipped.contains(&entry.path().into_os_string()));
+    let (mut hash, mut subdirectories, mut written) = (Sha256::new(), Vec::new(), Vec::new());
+    for (name, entry) in entries {
+        let kind = entry.file_type()?;
+        hash.update([name.as_encoded_bytes(), &[0, kind.is_dir().into()]].concat());
+        if kind.is_dir() {
+            subdirectories.push(name);
+        } else if kind.is_symlink() {
+            hash.update(fs::read_link(entry.path())?.as_os_str().as_encoded_bytes());
+        } else if kind.is_file() && !is_cache(Path::new(&name)) {
+            let found = entry.metadata()?;
+            hash.update(found.len().to_le_bytes());
+            if found.mtime_nsec() != 0 {
+                hash.update(if found.len() <= MAX_HASHED_BYTES { fs::read(entry.path())? } else { Vec::new() });
+                written.push((entry.path().into_os_string(), version_of(&found)));
+            }
         }
     }
-    names.sort_unstable();
-    let hash = names
-        .iter()
-        .fold(Sha256::new(), |hash, (name, is_dir)| hash.chain_update(name.as_encoded_bytes()).chain_update([0, (*is_dir).into()]));
-    let subdirectories = names.into_iter().filter_map(|(name, is_dir)| is_dir.then_some(name)).collect();
-    Ok(Directory { version, digest: hash.finalize().into(), subdirectories })
+    Ok(Directory { version, digest: hash.finalize().into(), subdirectories, written })
+}
+
+/// Packages generate these on each machine, with different bytes.
+fn is_cache(name: &Path) -> bool {
+    name.extension().is_some_and(|extension| ["cache", "jsa", "pyc"].map(OsStr::new).contains(&extension))
 }
 
 /// Python and fontconfig write their caches when they are first used.
@@ -138,5 +175,18 @@ mod tests {
         let after = digest_of(&scan(root.path(), second).unwrap());
         assert_ne!(after, before);
         assert_eq!(after, digest_of(&scan(root.path(), Index::new()).unwrap()));
+    }
+
+    #[test]
+    fn an_edit_that_keeps_name_and_size_changes_the_digest() {
+        let root = tempfile::tempdir().unwrap();
+        let (mut index, mut digests) = (Index::new(), Vec::new());
+        for text in ["x = 1", "x = 2", "x = 1"] {
+            std::thread::sleep(Duration::from_millis(20));
+            fs::write(root.path().join("own.py"), text).unwrap();
+            index = scan(root.path(), index).unwrap();
+            digests.push(digest_of(&index));
+        }
+        assert!(digests[0] != digests[1] && digests[0] == digests[2]);
     }
 }
