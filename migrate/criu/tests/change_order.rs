@@ -1,5 +1,7 @@
 //! A model of threads that call mremap(2) and munmap(2) at once, and of the order in which a userfaultfd reports that (`mm/mremap.c`).
 
+#![allow(clippy::expect_used, reason = "a test may panic")]
+
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -63,7 +65,7 @@ impl Process {
     }
 
     fn highest_gap(&self, length: u64) -> u64 {
-        self.blocks().map(|block| block.start).chain([TOP]).filter(|end| self.is_free(end - length..*end)).max().unwrap() - length
+        self.blocks().map(|block| block.start).chain([TOP]).filter(|end| self.is_free(end - length..*end)).max().expect("a gap") - length
     }
 
     fn call(&mut self, thread: usize, touches: bool) {
@@ -121,7 +123,7 @@ fn run(seed: u64, threads: usize, touches: bool) {
                 }
             }
         } else if let Some(sender) = queue.pop_front() {
-            let event = process.threads[sender].events.pop_front().unwrap();
+            let event = process.threads[sender].events.pop_front().expect("its event");
             process.threads[sender].is_queued = false;
             log.push(format!("thread {sender}: {event:?}"));
             changes.note(event, &mut account);
