@@ -307,6 +307,21 @@ fn threads_that_went_their_own_way() {
 }
 
 #[test]
+fn an_exiting_thread_is_neither_apart_nor_bound_to_cpus() {
+    let Some(_alone) = alone() else { return };
+    let looks = std::thread::spawn(|| {
+        for _ in 0..500 {
+            let threads = collect(std::process::id().cast_signed()).expect("facts").threads;
+            assert!(threads.iter().all(|thread| !thread.apart && thread.cpus > 0), "{threads:?}");
+        }
+    });
+    while !looks.is_finished() {
+        [(); 4].map(|()| std::thread::spawn(|| ())).into_iter().for_each(|thread| thread.join().unwrap());
+    }
+    looks.join().unwrap();
+}
+
+#[test]
 fn message_queues_and_semaphores_belong_to_the_machine() {
     let Some(_alone) = alone() else { return };
     // SAFETY: plain system calls; the name is a C string, and the attributes may be absent.

@@ -1,5 +1,6 @@
 //! The threads of a process, and what each of them has of its own.
 
+use mosix_sys::procfs::Stat;
 use nix::errno::Errno;
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
@@ -44,10 +45,26 @@ pub(super) fn read(proc: &Proc, leader_status: &str, namespaces: &Namespaces) ->
         };
         thread.cpus = usable_cpus(tid);
         parse::thread_status(&text, &mut thread);
-        thread.apart = tid != proc.pid && is_apart(proc, tid, namespaces)?;
+        if tid != proc.pid {
+            let apart = is_apart(proc, tid, namespaces);
+            // An exiting thread drops its descriptor table and namespaces, and the links of one that has exited give EACCES.
+            let is_ordinary = matches!(apart, Ok(false)) && thread.cpus > 0;
+            if !is_ordinary && is_exiting(proc, tid)? {
+                continue;
+            }
+            thread.apart = apart?;
+        }
         threads.push(thread);
     }
     Ok(threads)
+}
+
+fn is_exiting(proc: &Proc, tid: i32) -> Result<bool, FactsError> {
+    match proc.text(&format!("task/{tid}/stat")) {
+        Ok(text) => Ok(Stat::parse(text).is_none_or(|stat| stat.is_exiting())),
+        Err(FactsError::Gone { .. }) => Ok(true),
+        Err(error) => Err(error),
+    }
 }
 
 /// Whether a thread has another descriptor table, working directory or namespace than its process, which has these `namespaces`.
