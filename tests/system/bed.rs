@@ -360,11 +360,15 @@ impl Bed {
         ["mosix", "mosix-home"].iter().flat_map(|root| folders(&cgroup.join(root))).filter(|group| !group.ends_with("/shims")).collect()
     }
 
-    /// The last warnings, errors and panics of each node. The summary of a test run shows no logs.
+    /// The last warnings, errors and panics of each node, and its last line. The summary of a test run shows no logs.
     fn complaints(&self) -> Vec<String> {
-        let is_complaint = |line: &&str| ["WARN", "ERROR", "panicked", "mosix-agent:"].iter().any(|word| line.contains(word));
-        let logs = (0..self.lab.nodes().len()).filter_map(|node| fs::read_to_string(self.cluster.log(node)?).ok());
-        logs.flat_map(|log| log.lines().rev().filter(is_complaint).take(2).map(str::to_owned).collect::<Vec<_>>()).collect()
+        let words = ["WARN", "ERROR", "panicked", "mosix-agent:", "mosix-shim:"];
+        let of_log = |log: Vec<u8>| {
+            let log = String::from_utf8_lossy(&log);
+            let complaints = log.lines().rev().filter(|line| words.iter().any(|word| line.contains(word))).take(2);
+            complaints.chain(log.lines().next_back()).map(str::to_owned).collect::<Vec<_>>()
+        };
+        (0..self.lab.nodes().len()).rev().filter_map(|node| fs::read(self.cluster.log(node)?).ok()).flat_map(of_log).collect()
     }
 
     fn show_logs(&self) {

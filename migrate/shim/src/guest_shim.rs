@@ -109,10 +109,9 @@ async fn until_unneeded(host: &Host) {
     while shutdown::is_needed(host) || host.asked_until.get().is_some_and(|until| until > Instant::now()) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let (over, groups) = (Instant::now(), routes::groups_of(&node.config.state_dir, std::process::id() as i32));
+    let over = Instant::now();
     // While this process has routes for its groups, the node's shim cleans up after it if it is killed.
-    let is_left = || !recover::leftovers_of(&groups, node.cgroups.all(), recover::GUEST_PREFIX).is_empty();
-    while (node.scheduler.has_news() || is_left()) && over.elapsed() < LINGER_TIMEOUT {
+    while (node.scheduler.has_news() || !recover::remove_guest_freezers(node)) && over.elapsed() < LINGER_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

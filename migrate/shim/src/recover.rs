@@ -13,8 +13,7 @@ use mosix_commit::{MigrationId, Record};
 use mosix_config::{CgroupRoots, Config};
 use mosix_criu::freezer::Freezer;
 use mosix_runtime::cgroups::{remove_in_background, remove_when_empty};
-use mosix_runtime::routes;
-use mosix_runtime::stubs;
+use mosix_runtime::{Node, routes, stubs};
 use mosix_transfer::{files, spill};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -110,6 +109,20 @@ pub(crate) fn remove_unowned_freezers(cgroups: &CgroupRoots, state_dir: &Path) {
     unowned.for_each(|entry| remove_in_background(vec![Freezer::known(entry.path())]));
 }
 
+/// Removes the freezers of the groups that are routed to this shim, whose guests have all ended. Returns whether none is left.
+pub(crate) fn remove_guest_freezers(node: &Node) -> bool {
+    let groups = || routes::groups_of(&node.config.state_dir, std::process::id().cast_signed());
+    let mut left = leftovers_of(&groups(), node.cgroups.all(), GUEST_PREFIX);
+    // A guest may have just returned to another shim, which takes the route before it creates the freezer.
+    left.retain(|dir| leftovers_of(&groups(), node.cgroups.all(), GUEST_PREFIX).contains(dir));
+    for freezer in left.iter().flat_map(|dir| freezers_of(dir)) {
+        if std::fs::remove_dir(freezer.dir()).is_ok() {
+            tracing::warn!("removed {}, which the clean-up of a guest had left", freezer.dir().display());
+        }
+    }
+    left.is_empty()
+}
+
 /// Kills the stubs whose shim died during a stub handoff. Blocks for [`STUB_HANDOFF_TIMEOUT`] if there are any, to tell them from handoffs of running shims.
 pub(crate) fn kill_abandoned_stubs(cgroups: &CgroupRoots) {
     let before = abandoned_stubs();
@@ -133,10 +146,10 @@ fn kill_stub(pid: i32) {
 
 /// Name prefixes of freezers: for frozen processes of this home, and for guests.
 const HOME_PREFIX: &str = "home-";
-pub(crate) const GUEST_PREFIX: &str = "guest-";
+const GUEST_PREFIX: &str = "guest-";
 
 /// The entries of `dirs` (the cgroup roots or the image directory) that belong to these groups and start with `prefix`.
-pub(crate) fn leftovers_of<'a>(groups: &BTreeSet<u64>, dirs: impl IntoIterator<Item = &'a Path>, prefix: &str) -> Vec<PathBuf> {
+fn leftovers_of<'a>(groups: &BTreeSet<u64>, dirs: impl IntoIterator<Item = &'a Path>, prefix: &str) -> Vec<PathBuf> {
     let entries = dirs.into_iter().flat_map(std::fs::read_dir).flatten().flatten();
     let is_left = |name: &str| name.starts_with(prefix) && group_of(name).is_some_and(|group| groups.contains(&group));
     entries.filter(|entry| is_left(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()

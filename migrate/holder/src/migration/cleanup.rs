@@ -1,7 +1,5 @@
 //! End of a guest on this node: it has exited, has moved on, or never arrived.
 
-use std::io::ErrorKind;
-use std::path::Path;
 use std::time::Duration;
 
 use mosix_criu::freezer::{Freezer, WAITING_ROOM};
@@ -16,9 +14,6 @@ use crate::task::GuestTask;
 /// How often, and at what interval, the processes of a cancelled split are moved back to their old group.
 const REJOIN_ATTEMPTS: u32 = 300;
 const REJOIN_PAUSE: Duration = Duration::from_secs(1);
-/// The same for a cgroup that the clean-up has failed to remove.
-const REMOVAL_ATTEMPTS: u32 = 10;
-const REMOVAL_PAUSE: Duration = Duration::from_millis(500);
 
 impl GuestTask {
     /// Ends the agent, and with it the guest.
@@ -72,7 +67,7 @@ impl GuestTask {
         if self.arrival.must_remember_copy() {
             self.group.host.note_never_ran(self.group.stamp, self.links.lease());
         }
-        let (state_dir, cgroup) = (self.group.node().config.state_dir.clone(), freezer.dir().to_owned());
+        let state_dir = self.group.node().config.state_dir.clone();
         let removal = tokio::task::spawn_blocking(move || {
             if is_killed {
                 let _ = freezer.thaw_killed();
@@ -94,7 +89,6 @@ impl GuestTask {
                 network.finish().await;
             }
             let _ = removal.await;
-            remove_leftover(&cgroup).await;
             drop(needed);
         });
         drop(self.links);
@@ -103,17 +97,5 @@ impl GuestTask {
             self.group.host.unregister(self.group.stamp);
         }
         let _ = writer_task.await;
-    }
-}
-
-/// A cgroup that remains would keep this shim for a minute, and itself stay until the node's shim restarts.
-async fn remove_leftover(cgroup: &Path) {
-    for _ in 0..REMOVAL_ATTEMPTS {
-        match std::fs::remove_dir(cgroup) {
-            Ok(()) => return tracing::warn!("{} was removed only at a later attempt", cgroup.display()),
-            Err(error) if error.kind() == ErrorKind::NotFound => return,
-            Err(error) => tracing::warn!("cannot remove {}: {error}", cgroup.display()),
-        }
-        tokio::time::sleep(REMOVAL_PAUSE).await;
     }
 }

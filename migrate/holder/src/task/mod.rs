@@ -72,14 +72,17 @@ pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Off
     }
     // The cgroup of a split-off group is below that of its guest, which therefore remains while the group may return.
     let parent = origin.as_ref().map_or_else(|| host.node.cgroup_for(&home), Origin::parent_cgroup);
-    let freezer = match Freezer::create(parent.join(format!("guest-{:x}-{}", stamp.group, stamp.epoch))) {
-        Ok(freezer) => freezer,
-        Err(error) => return tracing::error!("cannot accept guests: {error}"),
-    };
+    let freezer = Freezer::known(parent.join(format!("guest-{:x}-{}", stamp.group, stamp.epoch)));
     let (events, mut queue) = mpsc::channel(QUEUE);
     let (to_home, outgoing) = channel();
     let (source, links) = (offer.source.clone(), Links::new(to_home, offer.lease.checked()));
     let mut task = GuestTask::new(GuestGroup::new(host, home, offer, clocks, freezer), source, trees, links, events.clone());
+    // After the registration: a shim that still has the group's route would take the cgroup for a leftover.
+    let cgroup = task.group.freezer.dir();
+    if let Err(error) = if origin.is_some() { Freezer::create_child(cgroup) } else { Freezer::create(cgroup) } {
+        task.group.host.unregister(stamp);
+        return tracing::error!("cannot accept a guest: {error}");
+    }
     let (reader, writer) = tokio::io::split(stream);
     let writer_task = outgoing.write(writer, FromHolder::Beat, task.links.lease().beat());
     // The loss of the stream is noticed when reading.
