@@ -244,6 +244,10 @@ impl Shared<'_> {
         argv.extend(["--images-dir".into(), images.as_os_str().to_owned(), "--log-file".into(), log.clone().into(), "-v4".into()]);
         // Else it takes iptables; nobody sends anything that could come in between.
         argv.extend(["--network-lock", "skip"].map(OsString::from));
+        // A test in the root of a hierarchy would be restored with all cgroups of the machine, even those removed since the dump.
+        if !["opts", "dopts", "ropts"].iter().any(|key| test.desc.words(key).any(|word| word.contains("cgroup"))) {
+            argv.push("--manage-cgroups=ignore".into());
+        }
         argv.extend(arguments.iter().map(OsString::from));
         let own = if action == "dump" { "dopts" } else { "ropts" };
         argv.extend(test.desc.words("opts").chain(test.desc.words(own)).map(OsString::from));

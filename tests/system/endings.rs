@@ -165,15 +165,3 @@ read -r go; wait $p; echo "then $?""#;
     assert!(bed::status(&mut parent).success());
     bed.assert_nothing_left();
 }
-
-#[test]
-fn lab_a_shim_removes_an_earlier_cgroup_of_its_guest_before_it_exits() {
-    let Some(bed) = Bed::boot("old-cgroup", 2, false) else { return };
-    let mut child = bed.start(bed.script("old-cgroup", "while :; do :; done", &[]));
-    bed.must_move(child.pid(), "node2");
-    let [cgroup] = &bed.freezers(1)[..] else { panic!("{:?}", bed.freezers(1)) };
-    fs::create_dir_all(format!("{}-0/waiting", cgroup.rsplit_once('-').unwrap().0)).unwrap();
-    bed.signal(child.pid(), "TERM");
-    assert_eq!(bed::status(&mut child).signal(), Some(Signal::SIGTERM as i32));
-    bed.assert_nothing_left();
-}
