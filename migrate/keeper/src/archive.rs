@@ -13,6 +13,14 @@ use rustix::fs::{Mode, OFlags, fchmod, mkdirat, open, openat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+/// Other jobs may be writing to a directory while it is packed.
+const PACK_ATTEMPTS: u32 = 8;
+
+/// Exit status 1 of tar, with its message: the archive is no exact copy.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; stop the process that writes there, or try again")]
+struct FileChanged(String);
+
 /// User and group.
 pub type Owner = (u32, u32);
 
@@ -48,6 +56,16 @@ impl Archive {
 
     /// Writes the archive, unless it would exceed `limit` bytes. Returns its size.
     pub fn pack(&self, owner: Owner, to: &Path, limit: u64) -> Result<u64> {
+        for _ in 1..PACK_ATTEMPTS {
+            match self.pack_once(owner, to, limit) {
+                Err(error) if error.is::<FileChanged>() => {}
+                result => return result,
+            }
+        }
+        self.pack_once(owner, to, limit)
+    }
+
+    fn pack_once(&self, owner: Owner, to: &Path, limit: u64) -> Result<u64> {
         use std::io::Read;
         let (dir, name) = self.place();
         let ((reader, writer), mut command, mut file) = (std::io::pipe()?, tar(owner, dir), File::create(to)?);
@@ -140,7 +158,9 @@ pub fn tar(owner: Owner, dir: &Path) -> Command {
 /// Runs tar to its end.
 pub fn finish(mut tar: Command) -> Result<()> {
     let output = tar.output().context("cannot run tar there")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("tar has failed"));
+    let message = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("tar has failed").to_owned();
+    ensure!(output.status.code() != Some(1), FileChanged(message));
+    ensure!(output.status.success(), message);
     Ok(())
 }
 
@@ -149,6 +169,28 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
+
+    #[test]
+    fn a_directory_is_packed_again_if_a_file_changes_meanwhile() {
+        use std::io::{Read, Write};
+        let (top, owner) = (tempfile::tempdir().unwrap(), (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw()));
+        let (dir, log, packed) = (top.path().join("run"), top.path().join("run/log"), top.path().join("packed"));
+        fs::create_dir(&dir).and_then(|()| fs::write(&log, vec![1; 4 << 20])).unwrap();
+        // The first attempt writes to a pipe, which holds it up in the middle of the file.
+        nix::unistd::mkfifo(&packed, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let archive = Archive::of(&dir).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| archive.pack(owner, &packed, 8 << 20).unwrap());
+            let mut pipe = File::open(&packed).unwrap();
+            pipe.read_exact(&mut vec![0; 1 << 20]).unwrap();
+            File::options().append(true).open(&log).unwrap().write_all(b"more").unwrap();
+            fs::remove_file(&packed).unwrap();
+            std::io::copy(&mut pipe, &mut std::io::sink()).unwrap();
+        });
+        fs::remove_dir_all(&dir).unwrap();
+        archive.unpack(owner, &packed, true).unwrap();
+        assert!(fs::read(&log).unwrap().ends_with(b"\x01more"));
+    }
 
     #[test]
     fn after_a_reboot_the_newest_archive_of_a_shared_directory_wins() {
