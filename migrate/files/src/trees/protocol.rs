@@ -157,8 +157,11 @@ pub const USER_CALLS: u64 = 11;
 /// The same if it also knows `What::Cached`.
 pub const NODE_CACHE: u64 = 12;
 
+/// The same if it also knows [`Call::CloseUncached`].
+pub const UNCACHED_CLOSE: u64 = 13;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = NODE_CACHE;
+pub const ABILITIES: u64 = UNCACHED_CLOSE;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;
@@ -419,6 +422,8 @@ pub enum Call {
     Groups(Vec<u32>),
     /// [`Done::Nothing`](crate::protocol::Done::Nothing) if the served description that the [`Ask`](crate::Ask) names is of this inode.
     IsServed(Inode),
+    /// As [`Call::Close`], after the first open of a file whose contents the guest does not keep.
+    CloseUncached(u64),
 }
 
 /// How the kernel that has a file finds it without a name, as long as it is open.

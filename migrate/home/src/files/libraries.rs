@@ -31,7 +31,7 @@ impl Libraries {
                 handle
             }
             Call::Read { handle, .. } => handle,
-            Call::Close(handle) | Call::Create { handle, .. } => return drop(self.open.remove(handle)),
+            Call::Close(handle) | Call::CloseUncached(handle) | Call::Create { handle, .. } => return drop(self.open.remove(handle)),
             _ => return,
         };
         if let Some(path) = self.open.get(handle) {

@@ -17,7 +17,7 @@ impl SystemFiles {
         match call {
             Call::Open { file, handle, .. } => file.path.starts_with(b"/usr/") && self.0.len() < MAX_OPEN && self.0.insert(*handle),
             Call::Read { handle, .. } => self.0.contains(handle),
-            Call::Close(handle) => {
+            Call::Close(handle) | Call::CloseUncached(handle) => {
                 self.0.remove(handle);
                 false
             }

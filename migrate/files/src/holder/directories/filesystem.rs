@@ -35,7 +35,7 @@ use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
 use crate::trees::nameless::NEXT_TMPFILE;
-use crate::trees::protocol::{Attributes, Call, Changes, EXECUTES, New, REOPENS, Reference, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, EXECUTES, New, REOPENS, Reference, UNCACHED_CLOSE, Value};
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 11] = [
@@ -314,7 +314,8 @@ impl Filesystem for TreeSystem {
         let (file, handle) = (some!(self.0.place(node.0, None), reply), self.0.new_handle());
         let changed = if flags.0 & libc::O_TRUNC != 0 { vec![node.0] } else { Vec::new() };
         let (user, tid, executes) = (self.0.user(request), request.pid(), flags.0 & EXECUTES != 0);
-        let names = lock(&self.0.names);
+        let mut names = lock(&self.0.names);
+        names.count_open(node.0);
         let (reads, is_new) = (flags.0 & !IGNORED == libc::O_RDONLY, names.is_new(node.0));
         let is_known = reads && self.0.trusts(user) && names.reopens(node.0, user.uid);
         drop(names);
@@ -475,10 +476,14 @@ impl Filesystem for TreeSystem {
     ) {
         self.0.long_writes.release(handle.0);
         let file = self.0.remove(handle.0);
-        lock(&self.0.names).close(node.0, handle.0, file.is_some_and(|file| file.is_cached));
+        let may_drop = file.is_some_and(|file| !file.is_written) && self.0.home_can(UNCACHED_CLOSE);
+        let mut names = lock(&self.0.names);
+        names.close(node.0, handle.0, file.is_some_and(|file| file.is_cached));
+        let call = if may_drop && names.drop_if_contended(node.0) { Call::CloseUncached(handle.0) } else { Call::Close(handle.0) };
+        drop(names);
         reply.ok();
         let (guest, user) = (self.0.clone(), self.0.user(request));
-        self.0.when_open(handle.0, move || guest.close(user, handle.0));
+        self.0.when_open(handle.0, move || guest.close(user, handle.0, call));
     }
 
     fn fsync(&self, request: &Request, node: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {

@@ -89,6 +89,8 @@ pub(super) struct Names {
     spare: u64,
     /// Counts the beginnings and ends of the guest's own changes.
     now: u64,
+    /// Counts the closed files whose contents home has made the guest drop.
+    dropped: u64,
 }
 
 #[derive(Debug, Default)]
@@ -111,6 +113,8 @@ struct Node {
     /// Open files, and how many of them the kernel caches.
     handles: Vec<u64>,
     caching: usize,
+    /// Counts the opens that have begun.
+    opens: u64,
     /// The kernel may have contents, and they are right.
     is_clean: bool,
     /// The kernel may have an old size.
@@ -496,6 +500,11 @@ impl Names {
             });
         }
         idle.into_iter().for_each(|number| self.forget(number));
+    }
+
+    /// The guest begins to open a file, perhaps while another thread handles its last close.
+    pub(super) fn count_open(&mut self, node: u64) {
+        self.nodes.entry(node).and_modify(|node| node.opens += 1);
     }
 
     /// The guest has opened a file; the kernel caches it if home reports changes. Returns whether what the kernel has of it is still right.

@@ -144,12 +144,12 @@ impl Guest {
     }
 
     /// The guest has closed a file: home does so when it has done all that came before.
-    pub(super) fn close(self: &Arc<Self>, user: User, handle: u64) {
+    pub(super) fn close(self: &Arc<Self>, user: User, handle: u64, call: Call) {
         let last = lock(&self.behind).close(handle);
         let guest = self.clone();
         self.store_then(last, move || {
             lock(&guest.behind).remove(handle);
-            guest.call(user, Call::Close(handle), move |guest, _, _| {
+            guest.call(user, call, move |guest, _, _| {
                 let waiting = guest.with_behind(|behind| behind.closing.closed(handle));
                 waiting.into_iter().for_each(|then| then());
             });
@@ -187,6 +187,7 @@ impl Guest {
             | Call::Refer(_)
             | Call::Reopen { .. }
             | Call::Close(_)
+            | Call::CloseUncached(_)
             | Call::Space(_)
             | Call::Check(_)
             | Call::Await(_) => return 0,

@@ -101,7 +101,7 @@ impl Calls {
 
     pub(super) fn close(&self) {
         let handles: Vec<u64> = lock(&self.handles).keys().copied().collect();
-        handles.into_iter().for_each(|handle| self.close_one(handle));
+        handles.into_iter().for_each(|handle| self.close_one(handle, Watch::release));
         lock(&self.lockers).clear();
         *lock(&self.kept) = Kept::default();
         self.watch.close();
@@ -255,7 +255,11 @@ impl Calls {
                 self.opened(with_umask(umask, || openat(CWD, link(&folder), flags, Mode::from_raw_mode(mode)))?, (handle, false))
             }
             Call::Close(handle) => {
-                self.close_one(handle);
+                self.close_one(handle, Watch::release);
+                Ok(Value::Nothing)
+            }
+            Call::CloseUncached(handle) => {
+                self.close_one(handle, Watch::release_uncached);
                 Ok(Value::Nothing)
             }
             Call::Read { handle, offset, bytes } => read(&*self.handle(handle)?, offset, bytes.min(CHUNK_BYTES)).map(Value::Bytes),
@@ -566,10 +570,10 @@ impl Calls {
         result
     }
 
-    fn close_one(&self, handle: u64) {
+    fn close_one(&self, handle: u64, release: fn(&Watch, BorrowedFd<'_>)) {
         let file = lock(&self.handles).remove(&handle);
         if let Some(file) = file {
-            self.watch.release(file.as_fd());
+            release(&self.watch, file.as_fd());
             self.held.remove(&file);
             if !self.held.guards.is_empty()
                 && let Ok(id) = id_of(&*file)

@@ -105,6 +105,8 @@ struct Object {
     inode: Inode,
     /// How often the guest has it open; a folder stays.
     opens: u32,
+    /// The guest has opened it more than once since it was marked.
+    is_reopened: bool,
     is_folder: bool,
     /// Changes in it since the guest looked at it.
     unseen: u32,
@@ -173,7 +175,7 @@ impl Watch {
             if object.inode.device != inode.device {
                 return None;
             }
-            (object.opens, object.unseen) = (object.opens + 1, 0);
+            (object.opens, object.is_reopened, object.unseen) = (object.opens + 1, true, 0);
             return Some((object.number, handle));
         }
         if known.objects.len() >= MAX_OBJECTS {
@@ -183,9 +185,10 @@ impl Watch {
         let number = known.linked.get(&handle).copied().unwrap_or_else(|| known.next_number());
         let left = known.left.remove(&handle).filter(|left| left.at.elapsed() < RETURN);
         let max_unseen = left.map_or(MAX_UNSEEN, |left| left.max_unseen.saturating_mul(2).min(MOST_UNSEEN));
-        known
-            .objects
-            .insert(handle.clone(), Object { number, inode, opens: 1, is_folder, unseen: 0, max_unseen, stores: Stores::default() });
+        known.objects.insert(
+            handle.clone(),
+            Object { number, inode, opens: 1, is_reopened: false, is_folder, unseen: 0, max_unseen, stores: Stores::default() },
+        );
         Some((number, handle))
     }
 
@@ -223,6 +226,24 @@ impl Watch {
             _ => {
                 let number = self.unmark(&mut known, &handle, file);
                 number.into_iter().for_each(|number| known.log.add(number, b"", false, true));
+            }
+        }
+    }
+
+    /// The same if the guest has dropped the contents: the file is then watched as before its open.
+    pub(super) fn release_uncached(&self, file: BorrowedFd<'_>) {
+        let (Ok(handle), Ok(found)) = (key(file), look_at(file)) else { return };
+        let mut known = lock(&self.known);
+        let is_linked = known.linked.contains_key(&handle);
+        // A second open, whose contents the guest keeps, may have overtaken this call.
+        match known.objects.get_mut(&handle).filter(|object| object.inode == inode(&found) && !object.is_reopened) {
+            Some(object) if is_linked && !object.stores.is_possible() => {
+                object.opens = 0;
+                self.unmark(&mut known, &handle, file);
+            }
+            _ => {
+                drop(known);
+                self.release(file);
             }
         }
     }
@@ -588,6 +609,27 @@ mod tests {
         own.folder(open(dir.path()).as_fd());
         fs::write(dir.path().join("by this thread"), "").unwrap();
         assert_eq!(own.newest(), 0);
+    }
+
+    #[test]
+    fn other_readers_are_reported_only_if_the_guest_may_have_the_contents() {
+        for is_reopened in [false, true] {
+            // An empty file needs no lease, which another test could break.
+            let (named, watch) = (tempfile::NamedTempFile::new().unwrap().into_temp_path(), Watch::new(vec![]));
+            let file = Arc::new(File::open(&named).unwrap());
+            let Some(system) = watch.system(file.as_fd()) else { return println!("skipped: no fanotify") };
+            assert_eq!(watch.links(system, file.as_fd(), c""), watch.file(&file));
+            if is_reopened {
+                watch.file(&file);
+                watch.release(file.as_fd());
+            }
+            watch.release_uncached(file.as_fd());
+            fs::read(&named).unwrap();
+            let reported = watch.newest();
+            assert_eq!(reported > 0, is_reopened);
+            drop(named);
+            assert!(watch.newest() > reported, "its link count is still watched");
+        }
     }
 
     #[test]

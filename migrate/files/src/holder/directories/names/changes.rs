@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{Link, Names, Task};
-use crate::trees::protocol::{Attributes, Inode, News};
+use crate::trees::protocol::{Attributes, Inode, MAX_CONTENTS_BYTES, News};
+
+/// With this many [dropped](Names::dropped) files, other processes evidently use the same files as the guest.
+const CONTENDED: u64 = 4;
 
 impl Names {
     /// Takes in changes by others.
@@ -43,12 +46,25 @@ impl Names {
         if is_written && node.caching > 0 {
             tasks.insert(Task::Contents(number));
         } else if node.lookups > 0 {
+            self.dropped += u64::from(node.is_clean && is_written);
             node.is_clean &= !is_written;
             node.has_old_size |= is_written;
             tasks.insert(Task::Attributes(number));
             // A write with `O_APPEND` takes its new position from the size that the kernel knows.
             tasks.extend((is_written && !node.handles.is_empty()).then_some(Task::Size(number)));
         }
+    }
+
+    /// Drops the contents of a small file after its first close, if others are likely to open it next, as compilers do with headers. Home would
+    /// have to report that, since they could map it. Returns whether they were dropped.
+    pub(in crate::holder::directories) fn drop_if_contended(&mut self, number: u64) -> bool {
+        let Some(node) = self.nodes.get_mut(&number).filter(|node| node.opens == 1 && node.handles.is_empty() && self.dropped >= CONTENDED)
+        else {
+            return false;
+        };
+        let is_small = node.attributes.is_some_and(|attributes| attributes.size <= MAX_CONTENTS_BYTES as u64);
+        node.is_clean &= !is_small;
+        is_small
     }
 
     /// What the kernel must forget before it reads from this file, which has just been opened.

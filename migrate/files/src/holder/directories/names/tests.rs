@@ -102,6 +102,28 @@ fn contents_are_kept_until_somebody_else_writes() {
 }
 
 #[test]
+fn among_other_readers_a_file_is_kept_from_its_second_open() {
+    let mut names = names();
+    for round in 1..=4 {
+        names.count_open(20);
+        names.open(20, round, true);
+        names.learn(HOME, b"a", as_of(round - 1), file(20));
+        names.close(20, round, true);
+        assert!(!names.drop_if_contended(20));
+        names.apply(change(round, 1, "a", false));
+    }
+    names.learn(HOME, b"header", as_of(4), file(77));
+    names.hold(77);
+    let rounds = [5, 6, 7].map(|handle| {
+        names.count_open(77);
+        let was_kept = names.open(77, handle, true);
+        names.close(77, handle, true);
+        (was_kept, names.drop_if_contended(77))
+    });
+    assert_eq!(rounds, [(false, true), (false, false), (true, false)]);
+}
+
+#[test]
 fn own_changes_need_no_questions() {
     let mut names = names();
     names.rename((HOME, b"a"), (HOME, b"b"), as_of(0), false);
