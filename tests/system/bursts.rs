@@ -3,14 +3,17 @@
 use std::fs;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use mosix_lab::Child;
 use mosix_wire::control::{Reply, Request};
 use mosix_wire::events::{PLACED, Query, What};
 use nix::sys::signal::Signal;
+use pvm_bench::resets;
 
 use crate::bed::{self, Bed, eventually};
 use crate::processes;
+use crate::resets::PORT;
 use crate::steps::{self, FailPoint, Route};
 
 /// Computes for 0.3 s or until the file `stop` exists. Then it prints whether it has kept its identity, and appends a line to a file of its own.
@@ -103,6 +106,31 @@ fn lab_a_burst_is_placed_and_its_events_are_summed_up() {
     assert!(events(true).any(is_placement) && !events(false).any(is_placement));
     let is_summary = |what: &What| matches!(what, What::Decision { text, .. } if text.ends_with(" x job"));
     eventually("a summary is logged", || events(false).find(is_summary).ok_or_else(|| "none".into()));
+    bed.assert_nothing_left();
+}
+
+/// The established connections to the cluster's port that a node has opened, or accepted.
+fn connections(bed: &Bed, node: usize) -> usize {
+    let table = fs::read_to_string(format!("/proc/{}/net/tcp", bed.daemon(node))).unwrap();
+    let is_counted = |line: &&str| line.contains(&format!(":{PORT:04X} ")) && line.split_whitespace().nth(3) == Some("01");
+    table.lines().filter(is_counted).count()
+}
+
+#[test]
+fn lab_placed_jobs_share_one_connection_which_outlives_resets() {
+    let Some((bed, _)) = boot("shared", 2, &["timing.lease_ms=60000"]) else { return };
+    let burst = Burst::start(&bed, "shared", &bed.compile("longer", &JOB.replace("0.3", "0.6"), &[]));
+    await_placements(&bed, 2);
+    eventually("the guests have one connection", || {
+        let guests = bed.places("shared").iter().filter(|node| *node == "node2").count();
+        let (shims, connections) = (bed.guest_shims(1).len(), connections(&bed, 1));
+        (guests >= 2 && shims == 1 && connections == 1).then_some(()).ok_or_else(|| format!("{guests}, {shims}, {connections}"))
+    });
+    if resets::reset(bed.node(0)) == 0 {
+        println!("skipped: resets need a kernel with CONFIG_INET_DIAG_DESTROY");
+    }
+    resets::during(&bed.lab, Some(Duration::from_millis(150)), || await_placements(&bed, bed.counters(0).placed + 3));
+    assert_eq!(burst.finish(), 0);
     bed.assert_nothing_left();
 }
 

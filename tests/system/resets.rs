@@ -12,7 +12,7 @@ use crate::job::{End, Job};
 
 const NODES: usize = 3;
 const LEASE: &str = "timing.lease_ms=60000";
-const PORT: u16 = 7660;
+pub(crate) const PORT: u16 = 7660;
 
 fn run(bed: &Bed, node: usize, script: &str) -> String {
     let (status, said) = bed.node(node).output(Exec::new(["sh", "-ec", script]).throttled(false)).unwrap();

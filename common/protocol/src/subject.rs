@@ -17,7 +17,7 @@ pub enum Subject {
     Offer,
     /// A group that the node holds or has accepted, or whose home it is.
     Group(u64),
-    /// The node is offered a job that can share a shim with its home's other jobs of this number. An older node takes it in its own shim.
+    /// The node is offered jobs of the burst with this number.
     Burst(u64),
 }
 
@@ -25,7 +25,7 @@ impl Subject {
     /// That of a stream with this first message; `None` if it is for the node's shim or for `mosixd`.
     pub fn of(opening: &Opening) -> Option<Self> {
         let group = match opening {
-            Opening::Offer(_) | Opening::Trees(_) => return Some(Self::Offer),
+            Opening::Offer(_) | Opening::Trees(_) | Opening::Shared | Opening::SharedOffer { .. } => return Some(Self::Offer),
             Opening::Body { stamp }
             | Opening::PostCopy { stamp, .. }
             | Opening::Tunnel { stamp }

@@ -190,11 +190,11 @@ impl Guest {
 ///
 /// # Errors
 /// The limit of guests is reached.
-pub async fn take(host: &Rc<Host>, stream: Stream, home: String, offer: Offer, trees: Vec<Tree>) -> Result<()> {
+pub async fn take(host: &Rc<Host>, stream: impl Connection + 'static, home: String, offer: Offer, trees: Vec<Tree>) -> Result<()> {
     if host.guests.borrow().len() >= MAX_GUESTS {
         bail!("limit of {MAX_GUESTS} guests reached");
     }
-    task::run(host.clone(), stream, home, offer, trees, None).await;
+    task::run(host.clone(), Box::new(stream), home, offer, trees, None).await;
     Ok(())
 }
 

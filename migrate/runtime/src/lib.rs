@@ -5,7 +5,7 @@
 //! | modules | duty |
 //! |---|---|
 //! | [`Node`], [`scheduler`], [`watched`] | configuration and identity; admission by `mosixd`, and the state that it mirrors |
-//! | [`routes`], [`predecessors`], [`trust`] | other shims of this node; trusted links |
+//! | [`routes`], [`predecessors`], [`trust`], [`shared_connections`] | other shims of this node; links to other nodes |
 //! | [`same_files`], [`trees`] | which of a process's files another node has, and which home must serve |
 //! | [`agent`], [`stubs`], [`signal_queue`], [`cgroups`], [`attributes`] | agents, stubs and their settings |
 //! | [`reliable_pipe`], [`shortcut`], [`unread`] | the data path |
@@ -21,6 +21,7 @@ pub mod reliable_pipe;
 pub mod routes;
 pub mod same_files;
 pub mod scheduler;
+pub mod shared_connections;
 pub mod shortcut;
 pub mod signal_queue;
 pub mod stubs;
@@ -61,6 +62,7 @@ use tokio::task::spawn_blocking;
 use crate::predecessors::Predecessor;
 use crate::routes::Routes;
 use crate::scheduler::Scheduler;
+use crate::shared_connections::SharedConnections;
 use crate::trust::Links;
 
 /// Node numbers are the top 16 bits of group numbers.
@@ -80,6 +82,8 @@ pub struct Node {
     pub identity: Identity,
     /// TLS settings for connections to and from members.
     pub tls: Tls,
+    /// Connections that the jobs of bursts share.
+    pub shared_connections: SharedConnections,
     /// Links on which guest traffic may be unencrypted.
     pub links: Links,
     /// The CRIU executable.
@@ -163,6 +167,7 @@ impl Node {
         mosix_files::lock_gate::join(&gate).with_context(|| format!("cannot open {}", gate.display()))?;
         Ok(Self {
             tls,
+            shared_connections: SharedConnections::new(),
             haste: Haste::default(),
             downtime_limits: DowntimeLimits::default(),
             links: Links::new(&config.moving.trusted, &identity)?,

@@ -34,6 +34,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use self::contents::{Proof, Prover, version};
 use crate::Node;
 use crate::agent::init_of;
+use crate::shared_connections::{self, Connection};
 
 /// Maximum number of files in one answer.
 const MAX_MISMATCHES: usize = 16;
@@ -137,15 +138,20 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
     bail!(why)
 }
 
-async fn ask_to_compare(node: &Node, target: &str, stamp: MigrationId, needed: &Needed) -> Result<(Stream, Findings)> {
+async fn ask_to_compare(node: &Node, target: &str, stamp: MigrationId, needed: &Needed) -> Result<(Box<dyn Connection>, Findings)> {
     let limit = node.config.connect_timeout();
-    let mut stream = open(&node.tls, target, limit, &Opening::CompareFiles { stamp, files: needed.files.clone() }).await?;
+    let mut stream = shared_connections::open(node, target, &Opening::CompareFiles { stamp, files: needed.files.clone() }).await?;
     let findings = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??;
     Ok((stream, findings))
 }
 
 /// Those of the doubtful files whose proofs differ, with reasons for users.
-async fn other_contents(node: &Node, mut stream: Stream, needed: Needed, doubtful: Vec<usize>) -> Result<Vec<(NamedFile, String)>> {
+async fn other_contents(
+    node: &Node,
+    mut stream: Box<dyn Connection>,
+    needed: Needed,
+    doubtful: Vec<usize>,
+) -> Result<Vec<(NamedFile, String)>> {
     if doubtful.is_empty() {
         return Ok(Vec::new());
     }
@@ -216,7 +222,12 @@ pub async fn answer(mut stream: Stream, files: Vec<NamedFile>, agent: Option<i32
 ///
 /// # Errors
 /// A helper thread fails, or an answer cannot be sent.
-pub async fn compare(node: &Node, mut stream: Stream, files: Vec<(NamedFile, Option<FileVersion>)>, agent: Option<i32>) -> Result<()> {
+pub async fn compare(
+    node: &Node,
+    mut stream: impl Connection,
+    files: Vec<(NamedFile, Option<FileVersion>)>,
+    agent: Option<i32>,
+) -> Result<()> {
     let (findings, paths) = spawn_blocking(move || look_up(files, &root_of(agent))).await?;
     frame::write_frame(&mut stream, &findings).await?;
     if !paths.is_empty() {

@@ -25,6 +25,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::Node;
+use crate::shared_connections::{Connection, Substream};
 use marks::Scan;
 use select::Finding;
 use software::Software;
@@ -110,13 +111,42 @@ pub async fn compare(
     if own.is_empty() {
         return Ok((stream, None));
     }
-    let limit = node.config.connect_timeout();
     // Each version that agrees on a protocol (ALPN) also compares.
     let must_answer = stream.get_ref().1.alpn_protocol().is_some();
-    match tokio::time::timeout(limit + 2 * Software::of(node).patience, ask(node, known, &mut stream, target, own)).await {
+    match ask_in_time(node, known, &mut stream, target, own, must_answer).await? {
+        None => Ok((node.tls.connect(target, node.config.connect_timeout()).await?, None)),
+        trees => Ok((stream, trees)),
+    }
+}
+
+/// As [`compare`], on a shared connection.
+///
+/// # Errors
+/// The target does not answer in time, or fails a comparison.
+pub async fn compare_shared(
+    node: &Node,
+    known: &Comparisons,
+    target: &str,
+    stream: &mut Substream,
+    own: Vec<OwnTree>,
+) -> Result<Option<Vec<Tree>>> {
+    if own.is_empty() { Ok(None) } else { ask_in_time(node, known, stream, target, own, true).await }
+}
+
+/// `None`: the target is too old, and has closed the stream.
+async fn ask_in_time(
+    node: &Node,
+    known: &Comparisons,
+    stream: &mut impl Connection,
+    target: &str,
+    own: Vec<OwnTree>,
+    must_answer: bool,
+) -> Result<Option<Vec<Tree>>> {
+    let limit = node.config.connect_timeout() + 2 * Software::of(node).patience;
+    match tokio::time::timeout(limit, ask(node, known, stream, target, own)).await {
         Ok(Ok(trees)) => {
             known.answering.borrow_mut().insert(target.to_owned());
-            Ok((stream, Some(trees)))
+            Ok(Some(trees))
         }
         // Without an answer the process would see the target's files in place of home's. Fail only once: the target may have been downgraded.
         Ok(Err(error)) if known.answering.borrow_mut().remove(target) || must_answer => {
@@ -124,13 +154,13 @@ pub async fn compare(
         }
         Ok(Err(error)) => {
             tracing::debug!("{target} does not compare folders, so none of them are served: {error:#}");
-            Ok((node.tls.connect(target, limit).await?, None))
+            Ok(None)
         }
         Err(_) => bail!("{target} did not report its directories in time"),
     }
 }
 
-async fn ask(node: &Node, known: &Comparisons, stream: &mut Stream, target: &str, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
+async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, target: &str, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
     let (compared, decided): (Vec<OwnTree>, Vec<OwnTree>) = own.into_iter().partition(|tree| tree.decided.is_none());
     frame::write_frame(stream, &Opening::Trees(compared.iter().map(|tree| tree.path.clone()).collect())).await?;
     let marks: Vec<TreeMark> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
@@ -170,7 +200,7 @@ async fn ask(node: &Node, known: &Comparisons, stream: &mut Stream, target: &str
 }
 
 /// Settles by probe files what the marks leave open.
-async fn probe(known: &Comparisons, stream: &mut Stream, pairs: &[(OwnTree, TreeMark)]) -> Result<()> {
+async fn probe(known: &Comparisons, stream: &mut impl Connection, pairs: &[(OwnTree, TreeMark)]) -> Result<()> {
     let open: Vec<_> = pairs.iter().filter(|(own, theirs)| known.is_same(&own.mark, theirs).is_none()).collect();
     if !open.is_empty() {
         let probes: Vec<Probe> = open.iter().map(|(own, _)| Probe::new(&own.path)).collect();
@@ -234,7 +264,7 @@ fn top_level() -> Vec<String> {
 ///
 /// # Errors
 /// The stream fails, or the member's next message does not arrive in time.
-pub async fn answer(node: &Node, stream: &mut Stream, mut paths: Vec<String>) -> Result<(Offer, Vec<Tree>)> {
+pub async fn answer(node: &Node, stream: &mut impl Connection, mut paths: Vec<String>) -> Result<(Offer, Vec<Tree>)> {
     paths.truncate(MAX_COMPARED);
     let marks = spawn_blocking(move || {
         let mut scan = Scan::new();

@@ -1,4 +1,4 @@
-//! Each guest from another home has its own shim, so that a crash affects no other guest. The jobs of a burst [share one](crate::burst_shims).
+//! Each guest from another home has its own shim, so that a crash affects no other guest. The jobs of a burst [share one](mosix_runtime::shared_connections).
 //!
 //! ```text
 //! home or another node                    node's shim, with the port              guest's shim
@@ -11,7 +11,6 @@
 //! ([`mosix_runtime::routes`]). Guests offered by nodes of an older version run in the node's shim. Guests that have returned home run in the shim of their
 //! session ([`crate::session_shim`]), which is started ([`crate::launch`]) and reached in the same way.
 
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -23,7 +22,6 @@ use mosix_protocol::local::{Hello, guests_dir};
 use mosix_runtime::Node;
 use mosix_runtime::routes::{self, Routes};
 use mosix_wire::cluster::Identity;
-use rustix::net::{AddressFamily, sockopt};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -31,7 +29,7 @@ use tokio::task::spawn_local;
 
 use crate::control::Control;
 use crate::launch::{Inherited, READY, Start};
-use crate::{members, port, recover, shutdown};
+use crate::{group_streams, members, port, recover, shutdown};
 
 /// Interval at which the shim checks whether the guest and its leftovers are gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -55,10 +53,13 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     let path = control.path.clone();
     spawn_local(control.serve(host.clone()));
     spawn_local(port::serve_passed(host.clone(), passed));
+    spawn_local(group_streams::serve_shared(host.clone()));
     spawn_local(members::watch(node.clone()));
     // The parent may have exited.
     let _ = parent.write_all(READY).await;
-    let serving = spawn_local(serve_offers(host.clone(), output, parent));
+    let offered = host.clone();
+    // `parent` is closed after the handshake, which tells the node's shim that authentication is over.
+    let serving = spawn_local(async move { port::accept_passed(&offered, output, parent).await });
     let over = async {
         if let Ok(Err(error)) = serving.await {
             tracing::warn!("{error:#}");
@@ -73,25 +74,6 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     shutdown::until(&host, over, orders, retire).await?;
     routes::remove(&node.config.state_dir, std::process::id() as i32);
     shutdown::close_control(&path).await;
-    Ok(())
-}
-
-/// `output` is [`Inherited::output`]. Resolves when no further guest can arrive.
-async fn serve_offers(host: Rc<Host>, output: OwnedFd, parent: UnixStream) -> Result<()> {
-    if sockopt::socket_domain(&output)? != AddressFamily::UNIX {
-        // `parent` is closed after the handshake, which tells the node's shim that authentication is over.
-        return port::accept_passed(&host, output, parent).await;
-    }
-    let offers = UnixStream::from_std(output.into())?;
-    while let Some(offer) = routes::take(&offers).await? {
-        let (host, needed) = (host.clone(), host.node.needed.clone());
-        spawn_local(async move {
-            if let Err(error) = port::accept_passed(&host, offer, ()).await {
-                tracing::warn!("{error:#}");
-            }
-            drop(needed);
-        });
-    }
     Ok(())
 }
 
@@ -111,7 +93,7 @@ async fn until_unneeded(host: &Host) {
     }
     let over = Instant::now();
     // While this process has routes for its groups, the node's shim cleans up after it if it is killed.
-    while (node.scheduler.has_news() || !recover::remove_guest_freezers(node)) && over.elapsed() < LINGER_TIMEOUT {
+    while (node.scheduler.has_news() || recover::has_guest_freezers(node)) && over.elapsed() < LINGER_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

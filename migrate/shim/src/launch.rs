@@ -46,8 +46,7 @@ pub(crate) struct Inherited {
     pub(crate) start: Start,
     /// Connection to the node's shim.
     pub(crate) parent: StdUnixStream,
-    /// The original standard output: for a guest's shim the connection with the offer, or the socket of [`start_for_burst`]; the
-    /// listening socket for the network shim.
+    /// The original standard output: for a guest's shim the connection with the offer; the listening socket for the network shim.
     pub(crate) output: OwnedFd,
 }
 
@@ -89,18 +88,6 @@ pub(crate) async fn start(node: &Rc<Node>, offer: TcpStream) -> Result<()> {
         let _ = parent.read(&mut [0]).await;
     }
     Ok(())
-}
-
-/// Starts a shim for several guests, and returns the socket by which it takes the connections with their offers.
-///
-/// # Errors
-/// The shim cannot be started.
-pub(crate) async fn start_for_burst(node: &Rc<Node>) -> Result<UnixStream> {
-    let (ours, theirs) = UnixStream::pair().context("cannot create a socket pair")?;
-    let (pid, _) =
-        spawn(node, &["--guest"], OwnedFd::from(theirs.into_std()?).into()).await?.context("its mosix-shim exited immediately")?;
-    node.scheduler.tell(FromShim::Started { pid });
-    Ok(ours)
 }
 
 /// Starts a shim for the processes of a login session. Returns its pid, or `None` if none can be started.

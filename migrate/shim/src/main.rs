@@ -8,17 +8,17 @@
 //!
 //! | module | duty |
 //! |---|---|
-//! | [`guest_shim`], [`burst_shims`], [`session_shim`], [`network_shim`], [`launch`] | one shim per guest or burst, one per login session, and one for network connections |
-//! | [`port`], [`members`] | connections from other nodes |
+//! | [`guest_shim`], [`session_shim`], [`network_shim`], [`launch`] | one shim per guest or burst, one per login session, and one for network connections |
+//! | [`port`], [`group_streams`], [`members`] | connections from other nodes |
 //! | [`control`], [`examine`] | orders of `mosixd` |
 //! | [`handover`], [`shutdown`] | replacement by a newer shim; shutdown |
 //! | [`recover`] | clean-up after a crash |
 //! | [`journal`] | logging under systemd |
 
 mod arguments;
-mod burst_shims;
 mod control;
 mod examine;
+mod group_streams;
 mod guest_shim;
 mod handover;
 mod journal;
@@ -183,6 +183,7 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     let mut port = Some(spawn_local(port::serve(host.clone(), listener)));
     spawn_local(control.serve(host.clone()));
     spawn_local(handover::watch(node.clone()));
+    spawn_local(group_streams::serve_shared(host.clone()));
     spawn_local(members::watch(node.clone()));
     spawn_local(mosix_runtime::find_precopy_later(node.clone()));
     spawn_local(keep_pids_free(home.clone()));

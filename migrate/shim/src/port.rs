@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_holder::Host;
-use mosix_protocol::agent::Tree;
 use mosix_protocol::local::{FromShim, Introduction};
-use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
+use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_protocol::streams::{self, ACCEPT_PAUSE};
 use mosix_protocol::subject::Subject;
 use mosix_protocol::{keepalive, paging};
-use mosix_runtime::{Node, routes, same_files, trees};
+use mosix_runtime::{Node, routes, same_files, shared_connections};
 use mosix_wire::join::Joining;
 use mosix_wire::tls::{Accepted, PeerName, Stream};
 use mosix_wire::{frame, subject, transport};
@@ -25,8 +24,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_local;
 
-use crate::burst_shims::BurstShims;
-use crate::{handover, launch};
+use crate::{group_streams, handover, launch};
 
 /// Maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 64;
@@ -59,15 +57,14 @@ pub(crate) async fn bind(node: &Node) -> Result<TcpListener> {
 
 /// Accepts streams from members.
 pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
-    let bursts = Rc::new(BurstShims::default());
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((tcp, from)) => {
-                let (host, bursts) = (host.clone(), bursts.clone());
+                let host = host.clone();
                 spawn_local(async move {
-                    if let Err(error) = route(&host, &bursts, tcp, from, permit).await {
+                    if let Err(error) = route(&host, tcp, from, permit).await {
                         tracing::warn!(%from, "{error:#}");
                     }
                 });
@@ -81,7 +78,7 @@ pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
 }
 
 /// Routes a connection to the responsible shim, before the TLS handshake.
-async fn route(host: &Rc<Host>, bursts: &BurstShims, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
+async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
     let limit = host.node.config.connect_timeout();
     if tokio::time::timeout(limit, transport::is_request(&tcp)).await.context("the client sent no greeting")?? {
         return tokio::time::timeout(limit, transport::route(tcp)).await?.context("cannot resume a stream");
@@ -93,9 +90,8 @@ async fn route(host: &Rc<Host>, bursts: &BurstShims, tcp: TcpStream, from: Socke
         return Ok(transport::pass_descriptor(&lender, tcp.as_fd()).await?);
     }
     match subject.and_then(|subject| subject.parse().ok()) {
-        Some(Subject::Offer) if launch::needs_own_shim(&host.node, from.ip()) => return launch::start(&host.node, tcp).await,
-        Some(Subject::Burst(number)) if launch::needs_own_shim(&host.node, from.ip()) => {
-            return bursts.offer(&host.node, (from.ip(), number), tcp).await;
+        Some(Subject::Offer | Subject::Burst(_)) if launch::needs_own_shim(&host.node, from.ip()) => {
+            return launch::start(&host.node, tcp).await;
         }
         // If passing fails, the group is in this shim or has just ended.
         Some(Subject::Group(group)) if routes::pass(&host.node.config.state_dir, group, tcp.as_fd()).await.is_ok() => return Ok(()),
@@ -170,9 +166,7 @@ async fn open(node: &Node, tcp: TcpStream) -> Result<Opened> {
         Accepted::Member(stream, peer) => (stream, peer),
         Accepted::Joining(joining) => return Ok(Opened::Joining(joining)),
     };
-    let opening = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES))
-        .await
-        .context("timed out waiting for the opening message")??;
+    let opening = group_streams::read_opening(node, &mut stream).await?;
     Ok(Opened::Member(stream, peer, opening))
 }
 
@@ -205,22 +199,25 @@ async fn relay(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName,
     Ok(())
 }
 
-/// A holder whose guest has left does not wait for the answer.
-async fn answer_holder(mut stream: Stream, result: Result<(), String>) -> Result<()> {
-    let answered = async {
-        frame::write_frame(&mut stream, &result).await?;
-        Ok(stream.shutdown().await?)
-    };
-    answered.await.or_else(|error| if result.is_ok() { Ok(()) } else { Err(error) })
-}
-
 async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening: Opening) -> Result<()> {
     match opening {
-        Opening::Offer(offer) => accept_offer(host, stream, peer, *offer, Vec::new()).await,
-        Opening::Trees(paths) => {
-            let (offer, trees) = trees::answer(&host.node, &mut stream, paths).await?;
-            accept_offer(host, stream, peer, offer, trees).await
+        Opening::Shared if host.node.routes.is_some() => shared_connections::serve(&host.node, stream, peer).await,
+        // The node's shim takes no whole burst. Home offers each job separately.
+        Opening::Shared => Ok(stream.shutdown().await?),
+        Opening::Files { stamp } if !mosix_home::has(&host.home, stamp) => {
+            handover::serve_files(&host.node, stamp, peer.name, stream).await
         }
+        Opening::Offer(_)
+        | Opening::Trees(_)
+        | Opening::SharedOffer { .. }
+        | Opening::Settings { .. }
+        | Opening::OpenFiles { .. }
+        | Opening::Processes { .. }
+        | Opening::CompareFiles { .. }
+        | Opening::Files { .. }
+        | Opening::Recall { .. }
+        | Opening::NeedsRoot { .. }
+        | Opening::Kills { .. } => group_streams::serve(host, Box::new(stream), peer, opening).await,
         Opening::Part(order) => mosix_holder::split_off(host, stream, peer.name, order).await,
         Opening::Direct { stamp, home, to } => {
             mosix_holder::direct::serve(host, stream, peer.name, home, stamp, to).await;
@@ -234,26 +231,12 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             }
             Ok(stream.shutdown().await?)
         }
-        Opening::Settings { group } => mosix_holder::settings::serve(host, stream, &peer.name, group).await,
-        Opening::OpenFiles { group, files } => mosix_holder::open_files::serve(host, stream, &peer.name, group, files).await,
         Opening::OverdueRecall { group } => mosix_holder::serve_overdue_recall(host, stream, &peer.name, group).await,
-        Opening::Processes { stamp } => mosix_holder::show_processes(host, stream, &peer.name, stamp).await,
         Opening::Sees(files) => same_files::answer(stream, files, None).await,
         Opening::SeesFor { stamp, files } => {
             let agent = host.guests.borrow().get(&stamp.group).and_then(|guest| guest.info.borrow().agent_pid);
             same_files::answer(stream, files, agent).await
         }
-        Opening::CompareFiles { stamp, files } => {
-            let agent = host.guests.borrow().get(&stamp.group).and_then(|guest| guest.info.borrow().agent_pid);
-            same_files::compare(&host.node, stream, files, agent).await
-        }
-        Opening::Files { stamp } => match mosix_home::has(&host.home, stamp) {
-            true => mosix_home::serve_files(&host.home, stamp, peer.name, Box::new(stream)).await,
-            false => handover::serve_files(&host.node, stamp, peer.name, stream).await,
-        },
-        Opening::Recall { stamp, call } => answer_holder(stream, mosix_home::recall(&host.home, stamp, call).await).await,
-        Opening::NeedsRoot { stamp } => answer_holder(stream, mosix_home::replace_root(&host.home, stamp).await).await,
-        Opening::Kills { group } => mosix_home::serve_kills(&host.home, group, peer.id, stream).await,
         Opening::Body { stamp } => match mosix_home::receive_body(&host.home, stamp, &peer.name, stream).await {
             Some(stream) => mosix_holder::receive_body(host, stamp, &peer, stream).await,
             None => Ok(()),
@@ -274,13 +257,6 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         Opening::Bandwidth => mosix_protocol::bandwidth::answer(stream).await,
         Opening::Relayed { .. } => bail!("the connection was relayed twice"),
     }
-}
-
-async fn accept_offer(host: &Rc<Host>, stream: Stream, peer: PeerName, offer: Offer, trees: Vec<Tree>) -> Result<()> {
-    if offer.request.home.0 != peer.id {
-        bail!("{} offers a process of another home", peer.name);
-    }
-    mosix_holder::take(host, stream, peer.name, offer, trees).await
 }
 
 /// Forwards a stream to `mosixd`. If that is not running, the stream is closed, as if the node were down.

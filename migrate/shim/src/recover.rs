@@ -109,18 +109,10 @@ pub(crate) fn remove_unowned_freezers(cgroups: &CgroupRoots, state_dir: &Path) {
     unowned.for_each(|entry| remove_in_background(vec![Freezer::known(entry.path())]));
 }
 
-/// Removes the freezers of the groups that are routed to this shim, whose guests have all ended. Returns whether none is left.
-pub(crate) fn remove_guest_freezers(node: &Node) -> bool {
-    let groups = || routes::groups_of(&node.config.state_dir, std::process::id().cast_signed());
-    let mut left = leftovers_of(&groups(), node.cgroups.all(), GUEST_PREFIX);
-    // A guest may have just returned to another shim, which takes the route before it creates the freezer.
-    left.retain(|dir| leftovers_of(&groups(), node.cgroups.all(), GUEST_PREFIX).contains(dir));
-    for freezer in left.iter().flat_map(|dir| freezers_of(dir)) {
-        if std::fs::remove_dir(freezer.dir()).is_ok() {
-            tracing::warn!("removed {}, which the clean-up of a guest had left", freezer.dir().display());
-        }
-    }
-    left.is_empty()
+/// Whether a group that is still routed to this shim has a freezer.
+pub(crate) fn has_guest_freezers(node: &Node) -> bool {
+    let groups = routes::groups_of(&node.config.state_dir, std::process::id().cast_signed());
+    !leftovers_of(&groups, node.cgroups.all(), GUEST_PREFIX).is_empty()
 }
 
 /// Kills the stubs whose shim died during a stub handoff. Blocks for [`STUB_HANDOFF_TIMEOUT`] if there are any, to tell them from handoffs of running shims.

@@ -24,7 +24,7 @@ use tokio::task::spawn_local;
 
 use crate::control::Control;
 use crate::launch::{Inherited, READY, Start};
-use crate::{members, port, shutdown};
+use crate::{group_streams, members, port, shutdown};
 
 /// Decision periods that the shim waits for the session's next process before it reports idleness: jobs often follow each other.
 const LINGER_PERIODS: u32 = 2;
@@ -48,6 +48,7 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     let path = control.path.clone();
     spawn_local(control.serve(host.clone()));
     spawn_local(port::serve_passed(host.clone(), passed));
+    spawn_local(group_streams::serve_shared(host.clone()));
     spawn_local(members::watch(node.clone()));
     spawn_local(mosix_runtime::find_precopy_later(node.clone()));
     spawn_local(mosix_home::settings::watch(home));

@@ -156,6 +156,13 @@ pub enum Opening {
         /// The guest's group.
         group: u64,
     },
+    /// To a guest shim, which answers `true`: the connection then carries the streams of a burst's jobs, by yamux. Older nodes close it.
+    Shared,
+    /// On such a connection. If the shim takes another job, it answers `true`, and [`Self::Trees`] or [`Self::Offer`] follows.
+    SharedOffer {
+        /// The job's group.
+        group: u64,
+    },
 }
 
 /// Identifies a file and its state on all nodes that have it from the same file system.

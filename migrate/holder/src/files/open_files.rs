@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
+use mosix_runtime::shared_connections::Connection;
 use mosix_sys::procfs::{innermost_pid, inode_of, numbers};
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use tokio::io::AsyncReadExt;
 
 use crate::Host;
@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Writing to the stream fails.
-pub async fn serve(host: &Host, mut stream: Stream, home: &str, group: u64, files: Vec<(i32, i32)>) -> Result<()> {
+pub async fn serve(host: &Host, mut stream: impl Connection, home: &str, group: u64, files: Vec<(i32, i32)>) -> Result<()> {
     let (freezer, events) = {
         let guests = host.guests.borrow();
         let Some(found) = guests.get(&group).filter(|guest| guest.info.borrow().home == home) else { return Ok(()) };

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result, bail};
 use mosix_commit::MigrationId;
 use mosix_protocol::peer::Opening;
-use mosix_protocol::streams::open;
+use mosix_runtime::shared_connections::open;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -23,7 +23,7 @@ pub(crate) async fn connect(host: Rc<Host>, home: String, stamp: MigrationId, mu
     if mosix_home::has(&host.home, stamp) {
         return mosix_home::serve_files(&host.home, stamp, home, Box::new(agent)).await;
     }
-    let stream = open(&host.node.tls, &home, host.node.config.connect_timeout(), &Opening::Files { stamp }).await;
+    let stream = open(&host.node, &home, &Opening::Files { stamp }).await;
     let stream = stream.context("cannot connect to home's file server")?;
     let (mut answers, mut questions) = tokio::io::split(stream);
     let (mut from_agent, mut to_agent) = agent.split();

@@ -7,8 +7,8 @@ use anyhow::Result;
 use mosix_commit::MigrationId;
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
-use mosix_protocol::streams::open;
 use mosix_runtime::Node;
+use mosix_runtime::shared_connections::open;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::io::AsyncReadExt;
@@ -64,6 +64,6 @@ pub async fn serve_overdue_recall(host: &Host, mut stream: Stream, home: &str, g
 }
 
 pub(crate) async fn ask(node: &Node, home: &str, opening: &Opening) -> Result<Result<(), String>> {
-    let mut stream = open(&node.tls, home, node.config.connect_timeout(), opening).await?;
+    let mut stream = open(node, home, opening).await?;
     Ok(frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?)
 }

@@ -8,10 +8,9 @@ use anyhow::Result;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::agent::kill::{Kill, KillResult};
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
-use mosix_protocol::streams::open;
 use mosix_runtime::Node;
+use mosix_runtime::shared_connections::{Connection, open};
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 
 use super::group::GuestGroup;
 use crate::channels::links::Links;
@@ -21,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The stream between two calls. It is opened at the first one, since most guests make none.
 #[derive(Default)]
-pub(crate) struct Kills(Rc<Cell<Option<Box<Stream>>>>);
+pub(crate) struct Kills(Rc<Cell<Option<Box<dyn Connection>>>>);
 
 impl Kills {
     /// Returns at once. The agent sends no further call until it has the result.
@@ -35,8 +34,8 @@ impl Kills {
                     Some(stream) => stream,
                     None => connect(&node, &home, id, patience).await?,
                 };
-                frame::write_frame(&mut *stream, &kill).await?;
-                let result = frame::read_frame(&mut *stream, MAX_MESSAGE_BYTES).await?;
+                frame::write_frame(&mut stream, &kill).await?;
+                let result = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?;
                 kept.set(Some(stream));
                 anyhow::Ok(result)
             };
@@ -51,14 +50,14 @@ impl Kills {
 }
 
 /// An outage shorter than `patience` does not end the guest, so it must not change the call's result either.
-async fn connect(node: &Node, home: &str, group: u64, patience: Duration) -> Result<Box<Stream>> {
+async fn connect(node: &Node, home: &str, group: u64, patience: Duration) -> Result<Box<dyn Connection>> {
     let begun = Instant::now();
     loop {
-        match open(&node.tls, home, node.config.connect_timeout(), &Opening::Kills { group }).await {
+        match open(node, home, &Opening::Kills { group }).await {
             Ok(mut stream) => {
                 // An older home closes the stream instead.
                 frame::read_frame::<bool>(&mut stream, MAX_MESSAGE_BYTES).await?;
-                return Ok(Box::new(stream));
+                return Ok(stream);
             }
             Err(error) if begun.elapsed() > patience => return Err(error),
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,

@@ -9,8 +9,8 @@ use mosix_protocol::agent::{ProcessNews, SentSignal};
 use mosix_protocol::local::guests_dir;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, ProcessReply};
 use mosix_runtime::routes;
+use mosix_runtime::shared_connections::Connection;
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -34,7 +34,7 @@ fn limit(shown: &mut BTreeSet<i32>, news: &mut ProcessNews, guests: usize) {
 ///
 /// # Errors
 /// Writing to the stream fails.
-pub async fn serve(host: &Rc<Host>, mut stream: Stream, home: &str, stamp: MigrationId) -> Result<()> {
+pub async fn serve(host: &Rc<Host>, mut stream: impl Connection + 'static, home: &str, stamp: MigrationId) -> Result<()> {
     let events = {
         let guests = host.guests.borrow();
         let found = guests.get(&stamp.group).filter(|guest| guest.stamp == stamp && guest.info.borrow().home == home);

@@ -9,9 +9,9 @@ use mosix_attributes::Attribute;
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::Freezer;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Settings, SettingsNews};
+use mosix_runtime::shared_connections::Connection;
 use mosix_sys::procfs::innermost_pid;
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -26,7 +26,7 @@ const MAX_INLINE_PROCESSES: usize = 4;
 ///
 /// # Errors
 /// Writing to the stream fails, or the polling thread panics.
-pub async fn serve(host: &Host, mut stream: Stream, home: &str, group: u64) -> Result<()> {
+pub async fn serve(host: &Host, mut stream: impl Connection + 'static, home: &str, group: u64) -> Result<()> {
     let (mut guest, events) = {
         let guests = host.guests.borrow();
         let Some(found) = guests.get(&group).filter(|guest| guest.info.borrow().home == home) else { return Ok(()) };

@@ -13,9 +13,9 @@ use mosix_protocol::agent::Tree;
 use mosix_protocol::clock::Clocks;
 use mosix_protocol::peer::{FromHolder, Offer};
 use mosix_protocol::sender::channel;
+use mosix_runtime::shared_connections::Connection;
 use mosix_runtime::shortcut::Shortcut;
 use mosix_transfer::span;
-use mosix_wire::tls::Stream;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
@@ -62,7 +62,7 @@ pub(crate) struct GuestTask {
 }
 
 /// Runs until the guest has ended or moved on, or was not taken. With an `origin` the group is already here.
-pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Offer, trees: Vec<Tree>, origin: Option<Origin>) {
+pub(crate) async fn run(host: Rc<Host>, stream: Box<dyn Connection>, home: String, offer: Offer, trees: Vec<Tree>, origin: Option<Origin>) {
     let clocks = offer.clocks.ahead_of(&Clocks::now());
     let stamp = offer.stamp;
     let span = span(stamp);
@@ -77,7 +77,7 @@ pub(crate) async fn run(host: Rc<Host>, stream: Stream, home: String, offer: Off
     let (to_home, outgoing) = channel();
     let (source, links) = (offer.source.clone(), Links::new(to_home, offer.lease.checked()));
     let mut task = GuestTask::new(GuestGroup::new(host, home, offer, clocks, freezer), source, trees, links, events.clone());
-    // After the registration: a shim that still has the group's route would take the cgroup for a leftover.
+    // After the registration, by which the node's shim finds the cgroup if this one is killed.
     let cgroup = task.group.freezer.dir();
     if let Err(error) = if origin.is_some() { Freezer::create_child(cgroup) } else { Freezer::create(cgroup) } {
         task.group.host.unregister(stamp);

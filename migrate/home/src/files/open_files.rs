@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use anyhow::Result;
 use mosix_eligibility::eligible::Descriptor;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, MAX_WATCHED_FILES, Opening};
+use mosix_runtime::shared_connections;
 use mosix_sys::procfs::{inode_of, numbers};
 use mosix_wire::frame;
 use tokio::task::spawn_blocking;
@@ -33,8 +34,12 @@ pub(crate) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infa
     if files.is_empty() {
         return std::future::pending().await;
     }
-    let mut stream =
-        home.node.ask(holder, &Opening::OpenFiles { group, files: files.iter().map(|file| (file.pid, file.fd)).collect() }).await?;
+    let mut stream = shared_connections::ask(
+        &home.node,
+        holder,
+        &Opening::OpenFiles { group, files: files.iter().map(|file| (file.pid, file.fd)).collect() },
+    )
+    .await?;
     loop {
         let closed: Vec<(i32, i32)> = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?;
         let closed = closed.into_iter().map(|(pid, fd)| Descriptor { pid, fd }).filter(|file| files.contains(file)).collect();

@@ -23,12 +23,13 @@ use mosix_files::trees::protocol::Call;
 use mosix_files::{Answer, Ask, Fragments, Originals, What, execute, is_same_file};
 use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::deferred_drop::{CLOSING, Shared};
+pub use mosix_runtime::shared_connections::Connection;
 use mosix_runtime::sys::has_ended;
 use mosix_runtime::{Node, sys};
 use mosix_shm::home::Objects;
 use mosix_stub::{RecordLock, StubError, Watcher};
 use mosix_wire::frame;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, WriteHalf};
+use tokio::io::{AsyncWriteExt, Interest, WriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::FileEvent;
@@ -50,11 +51,6 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// How long a lock request waits for a stub, which may not be ready when its guest already runs.
 const STUB_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(2);
-
-/// A byte stream from a guest's holder: direct, or passed on by the shim that accepted it.
-pub trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
 
 /// All served descriptions of a group.
 pub(crate) struct Served {
@@ -478,7 +474,7 @@ impl Served {
 fn blocks_guest(what: &What) -> bool {
     match what {
         What::Await { .. } | What::AwaitChange { .. } | What::Delegation(_, Delegation::AwaitRecall | Delegation::Used(_)) => false,
-        What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Close(_)),
+        What::Tree(_, call) => !matches!(**call, Call::Await(_) | Call::Close(_) | Call::CloseUncached(_)),
         What::Memory(call) => matches!(**call, MemoryCall::Exchange(_) | MemoryCall::Digests { .. }),
         _ => true,
     }

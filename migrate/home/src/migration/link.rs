@@ -1,4 +1,4 @@
-//! Link from home to the present or next holder of a group: one TLS stream per epoch.
+//! Link from home to the present or next holder of a group: one stream per epoch.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -9,10 +9,11 @@ use mosix_protocol::local::FromShim;
 use mosix_protocol::peer::{AfterTrees, FromHolder, Lease, MAX_MESSAGE_BYTES, Offer, Opening, ToHolder};
 use mosix_protocol::sender::{Queue, Sender, channel};
 use mosix_protocol::subject::Subject;
+use mosix_runtime::shared_connections::{self, Connection, Route};
 use mosix_runtime::shortcut::Shortcut;
-use mosix_runtime::trees;
+use mosix_runtime::{Node, trees};
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
+use mosix_wire::tls::{PeerName, Stream};
 use tokio::io::ReadHalf;
 use tokio::sync::mpsc;
 
@@ -60,7 +61,7 @@ impl Link {
         let home = home.clone();
         tokio::task::spawn_local(async move {
             let why = match connect(&home, &target, subject, offer).await {
-                Ok(stream) => relay(stream, stamp, lease, queue, &events, &shortcut).await,
+                Ok((stream, _route)) => relay(stream, stamp, lease, queue, &events, &shortcut).await,
                 Err(error) => {
                     home.node.scheduler.tell(FromShim::Unreachable { name: target.clone() });
                     format!("{error:#}")
@@ -77,7 +78,7 @@ impl Link {
         tokio::task::spawn_local(async move {
             // The group is about to move: its data does not need a shortcut.
             let shortcut = Shortcut::new(events.clone());
-            let why = relay(stream, stamp, lease, queue, &events, &shortcut).await;
+            let why = relay(Box::new(stream), stamp, lease, queue, &events, &shortcut).await;
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
         Self { epoch: stamp.epoch, messages }
@@ -98,25 +99,41 @@ impl Link {
     }
 }
 
-async fn connect(home: &Home, target: &str, subject: Subject, mut offer: Offer) -> Result<Stream> {
-    let node = &home.node;
-    let own = trees::own(node, &home.trees, target).await?;
-    let started = Instant::now();
+/// Opens a connection to the shim of `target` that is to hold `group`.
+async fn connect_to_shim(node: &Node, target: &str, subject: Subject, group: u64) -> Result<Stream> {
     let limit = node.config.connect_timeout();
     let subject = match (target == node.identity.name(), &node.routes) {
         // A group that returns home is hosted by this shim.
-        (true, Some(_)) => Some(Subject::Group(offer.stamp.group)),
-        (true, None) => None,
-        (false, _) => Some(subject),
+        (true, Some(_)) => Subject::Group(group),
+        (true, None) => return Ok(node.tls.connect(target, limit).await?),
+        (false, _) => subject,
     };
-    let stream = match subject {
-        Some(subject) => {
-            node.tls.clone().awaiting_start(limit * SHIM_START_FACTOR).connect_about(&subject.to_string(), target, limit).await?
+    Ok(node.tls.clone().awaiting_start(limit * SHIM_START_FACTOR).connect_about(&subject.to_string(), target, limit).await?)
+}
+
+async fn connect(home: &Home, target: &str, subject: Subject, mut offer: Offer) -> Result<(Box<dyn Connection>, Option<Rc<Route>>)> {
+    let (node, group) = (&home.node, offer.stamp.group);
+    node.shared_connections.remove_route(target, group);
+    let own = trees::own(node, &home.trees, target).await?;
+    let started = Instant::now();
+    let shared = match (subject, node.id_of(target)) {
+        (Subject::Burst(burst), Some(id)) if id != node.id() => {
+            let peer = PeerName { name: target.to_owned(), id: id.0 };
+            shared_connections::open_offer(node, peer, (burst, group), connect_to_shim(node, target, subject, group)).await?
         }
-        None => node.tls.connect(target, limit).await?,
+        _ => None,
     };
-    let connecting = started.elapsed();
-    let (mut stream, trees) = trees::compare(node, &home.trees, target, stream, own).await?;
+    let connecting;
+    let (mut stream, route, trees): (Box<dyn Connection>, _, _) = if let Some((mut stream, route)) = shared {
+        connecting = started.elapsed();
+        let trees = trees::compare_shared(node, &home.trees, target, &mut stream, own).await?;
+        (Box::new(stream), Some(route), trees)
+    } else {
+        let stream = connect_to_shim(node, target, subject, group).await?;
+        connecting = started.elapsed();
+        let (stream, trees) = trees::compare(node, &home.trees, target, stream, own).await?;
+        (Box::new(stream), None, trees)
+    };
     // Connecting includes the start of a shim, which can take seconds on a busy node. The comparison is a round trip, too.
     let round_trip = if trees.is_some() { connecting.min(started.elapsed() - connecting) } else { connecting };
     offer.clocks = offer.clocks.again().after(round_trip);
@@ -125,11 +142,11 @@ async fn connect(home: &Home, target: &str, subject: Subject, mut offer: Offer) 
         Some(trees) => frame::write_frame(&mut stream, &AfterTrees::Offer(offer, trees)).await?,
         None => frame::write_frame(&mut stream, &Opening::Offer(offer)).await?,
     }
-    Ok(stream)
+    Ok((stream, route))
 }
 
 async fn relay(
-    stream: Stream,
+    stream: Box<dyn Connection>,
     stamp: MigrationId,
     lease: Lease,
     queue: Queue<ToHolder>,
@@ -149,7 +166,13 @@ async fn relay(
     }
 }
 
-async fn read(mut reader: ReadHalf<Stream>, stamp: MigrationId, lease: Lease, events: &mpsc::Sender<Event>, shortcut: &DataPath) -> String {
+async fn read(
+    mut reader: ReadHalf<Box<dyn Connection>>,
+    stamp: MigrationId,
+    lease: Lease,
+    events: &mpsc::Sender<Event>,
+    shortcut: &DataPath,
+) -> String {
     loop {
         let Ok(result) = tokio::time::timeout(lease.home(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await else {
             return format!("silent for {} ms", lease.home().as_millis());

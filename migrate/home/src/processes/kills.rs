@@ -10,10 +10,10 @@ use mosix_model::NodeId;
 use mosix_protocol::agent::SentSignal;
 use mosix_protocol::agent::kill::{Kill, KillResult, Sender, Target};
 use mosix_protocol::peer::MAX_MESSAGE_BYTES;
+use mosix_runtime::shared_connections::Connection;
 use mosix_stub::StubError;
 use mosix_sys::procfs;
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use nix::unistd::{Pid, getpgid, getsid};
 use tokio::task::spawn_blocking;
 
@@ -29,7 +29,7 @@ const MAX_SWEEPS: usize = 8;
 ///
 /// # Errors
 /// Writing to the stream fails.
-pub async fn serve(home: &Home, group: u64, holder: u32, mut stream: Stream) -> Result<()> {
+pub async fn serve(home: &Home, group: u64, holder: u32, mut stream: impl Connection) -> Result<()> {
     let origin = Origin { home, group, holder: NodeId(holder) };
     frame::write_frame(&mut stream, &true).await?;
     while let Ok(kill) = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await {

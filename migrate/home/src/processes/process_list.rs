@@ -22,10 +22,10 @@ use mosix_protocol::agent::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES,
 use mosix_protocol::local::sessions_dir;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
 use mosix_runtime::routes;
+use mosix_runtime::shared_connections::{self, Connection};
 use mosix_runtime::sys::has_ended;
 use mosix_sys::procfs::{Stat, TICKS_PER_S, field, list, numbers, status, text, threads};
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::time::ClockId;
@@ -266,8 +266,8 @@ pub(crate) async fn report(home: Rc<Home>, subject: Subject, events: mpsc::Sende
     tracing::debug!(group = subject.stamp.group, "{holder} hears no more of other processes: {ended:?}");
 }
 
-async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Stream, BTreeSet<i32>)> {
-    let mut stream = home.node.ask(holder, &Opening::Processes { stamp: subject.stamp }).await?;
+async fn introduce(home: &Home, subject: &Subject, holder: &str) -> Result<(Box<dyn Connection>, BTreeSet<i32>)> {
+    let mut stream = shared_connections::ask(&home.node, holder, &Opening::Processes { stamp: subject.stamp }).await?;
     let mut told = BTreeSet::new();
     // The group may be watching a process that was started since the last scan.
     frame::write_frame(&mut stream, &news(home, subject, &mut told, !subject.is_cpu_bound).await).await?;
@@ -294,7 +294,7 @@ async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>, must_be_
 async fn write_changes(
     home: &Rc<Home>,
     subject: &Subject,
-    mut writer: WriteHalf<Stream>,
+    mut writer: WriteHalf<Box<dyn Connection>>,
     is_taken: &Cell<bool>,
     mut told: BTreeSet<i32>,
 ) -> Result<()> {
@@ -316,7 +316,7 @@ async fn write_changes(
     }
 }
 
-async fn read_replies(home: &Rc<Home>, subject: &Subject, mut reader: ReadHalf<Stream>, is_taken: &Cell<bool>) -> Result<()> {
+async fn read_replies(home: &Rc<Home>, subject: &Subject, mut reader: ReadHalf<Box<dyn Connection>>, is_taken: &Cell<bool>) -> Result<()> {
     loop {
         match frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await? {
             ProcessReply::Taken => is_taken.set(true),

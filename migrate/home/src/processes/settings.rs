@@ -15,8 +15,8 @@ use mosix_model::NodeId;
 use mosix_protocol::pace;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, Settings, SettingsNews};
 use mosix_runtime::attributes::free_cpus;
+use mosix_runtime::shared_connections::{self, Connection};
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
@@ -186,7 +186,7 @@ impl Subscription {
 async fn follow(home: Rc<Home>, group: u64, holder: String, reported: Rc<Reported>, mut queue: mpsc::UnboundedReceiver<Settings>) {
     let mut pause = FIRST_PAUSE;
     loop {
-        let ended = match home.node.ask(&holder, &Opening::Settings { group }).await {
+        let ended = match shared_connections::ask(&home.node, &holder, &Opening::Settings { group }).await {
             Ok(stream) => {
                 reported.is_open.set(true);
                 exchange(&home, (group, &holder), stream, &reported, &mut queue).await
@@ -204,7 +204,7 @@ async fn follow(home: Rc<Home>, group: u64, holder: String, reported: Rc<Reporte
 async fn exchange(
     home: &Home,
     (group, holder): (u64, &str),
-    stream: Stream,
+    stream: Box<dyn Connection>,
     reported: &Reported,
     queue: &mut mpsc::UnboundedReceiver<Settings>,
 ) -> Result<()> {
@@ -218,13 +218,13 @@ async fn exchange(
     tokio::select! { ended = read_reports(home, reader, reported) => ended, ended = write_changes(writer, queue) => ended, ended = files => ended }
 }
 
-async fn read_reports(home: &Home, mut reader: ReadHalf<Stream>, reported: &Reported) -> Result<()> {
+async fn read_reports(home: &Home, mut reader: ReadHalf<Box<dyn Connection>>, reported: &Reported) -> Result<()> {
     loop {
         home.mirrors.handle_report(reported, frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await?);
     }
 }
 
-async fn write_changes(mut writer: WriteHalf<Stream>, queue: &mut mpsc::UnboundedReceiver<Settings>) -> Result<()> {
+async fn write_changes(mut writer: WriteHalf<Box<dyn Connection>>, queue: &mut mpsc::UnboundedReceiver<Settings>) -> Result<()> {
     while let Some(order) = queue.recv().await {
         frame::write_frame(&mut writer, &order).await?;
     }

@@ -11,10 +11,10 @@ use mosix_criu::Criu;
 use mosix_protocol::peer::{AfterTrees, MAX_MESSAGE_BYTES};
 use mosix_protocol::software;
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use tokio::task::spawn_blocking;
 
 use crate::Node;
+use crate::shared_connections::Connection;
 
 const OTHER_PACKAGES: &str = "software-other-than-";
 const OTHER_NAMES: &str = "names-other-than-";
@@ -36,7 +36,7 @@ impl Software {
     }
 
     /// Whether home must serve its `/usr` to the node at the other end.
-    pub(super) async fn differs(&self, stream: &mut Stream) -> Result<bool> {
+    pub(super) async fn differs(&self, stream: &mut impl Connection) -> Result<bool> {
         for question in QUESTIONS {
             let own = self.clone();
             let digest = spawn_blocking(move || own.digest(question)).await?.unwrap_or_default();
