@@ -15,6 +15,7 @@ pub(crate) mod locks;
 pub(crate) mod mappings;
 pub(crate) mod mount_points;
 pub(crate) mod names;
+mod opens;
 pub(crate) mod programs;
 pub(crate) mod renamed;
 pub(crate) mod served_locks;

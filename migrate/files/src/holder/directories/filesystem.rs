@@ -17,15 +17,13 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
-use super::answers::{
-    answer, attr, attributes_are, created, data, entry_is, find, found, kind, look, made, opened, remove, some, time, ttl,
-};
+use super::answers::{answer, attr, attributes_are, created, data, entry_is, find, found, kind, look, made, remove, some, time, ttl};
 use super::attributes;
 use super::guest::Guest;
 use super::listing::{self, Item, read_plus, read_then};
 use super::mount_points;
 use super::names::{Known, NO_NAME, ROOT, Shown};
-use super::programs;
+use super::opens;
 use super::writes::{self, RangeCopy};
 use crate::holder::long_writes::Piece;
 use crate::holder::shared::Patience;
@@ -35,7 +33,7 @@ use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
 use crate::trees::nameless::NEXT_TMPFILE;
-use crate::trees::protocol::{Attributes, Call, Changes, EXECUTES, New, REOPENS, Reference, UNCACHED_CLOSE, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, UNCACHED_CLOSE, Value};
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 11] = [
@@ -53,11 +51,6 @@ const WANTED: [InitFlags; 11] = [
     InitFlags::FUSE_ASYNC_DIO,
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
 ];
-
-/// Flags of open(2) that make no difference to a file that is only read.
-const IGNORED: i32 = libc::O_CLOEXEC | libc::O_LARGEFILE | LARGE_FILE | libc::O_NOATIME | libc::O_NONBLOCK | libc::O_NOFOLLOW;
-/// O_LARGEFILE as the kernel has it: the C library's is 0, since it is always set.
-const LARGE_FILE: i32 = 0o100_000;
 
 pub(crate) struct TreeSystem(pub(crate) Arc<Guest>);
 
@@ -311,52 +304,7 @@ impl Filesystem for TreeSystem {
     // --- open files ------------------------------------------------------------------------------------------------------
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        let (file, handle) = (some!(self.0.place(node.0, None), reply), self.0.new_handle());
-        let changed = if flags.0 & libc::O_TRUNC != 0 { vec![node.0] } else { Vec::new() };
-        let (user, tid, executes) = (self.0.user(request), request.pid(), flags.0 & EXECUTES != 0);
-        let mut names = lock(&self.0.names);
-        names.count_open(node.0);
-        let (reads, is_new) = (flags.0 & !IGNORED == libc::O_RDONLY, names.is_new(node.0));
-        let is_known = reads && self.0.trusts(user) && names.reopens(node.0, user.uid);
-        drop(names);
-        let call = Call::Open { file, flags: flags.0, handle, is_new };
-        if is_known {
-            self.0.open_later(handle);
-            reply.opened(FileHandle(handle), opened(&self.0, node.0, handle, true, flags.0));
-            return self.0.call(user, call, move |guest, moment, result| {
-                if let Ok(Value::Opened { attributes, .. }) = result {
-                    lock(&guest.names).refresh(node.0, moment, attributes);
-                }
-                guest.has_opened(handle);
-            });
-        }
-        self.0.change(user, changed, call, move |guest, moment, result| match result {
-            Ok(Value::Opened { attributes, .. }) if executes && programs::changes_ids(&attributes, user) => {
-                guest.call(user, Call::Close(handle), |_, _, _| ());
-                programs::refer(guest, (user, tid), node.0, reply);
-            }
-            Err(Errno::EACCES) if executes => programs::refer(guest, (user, tid), node.0, reply),
-            Ok(Value::Opened { attributes, is_watched, contents }) => {
-                let mut names = lock(&guest.names);
-                if flags.0 & libc::O_TRUNC == 0 {
-                    names.compare(node.0, &attributes);
-                }
-                names.refresh(node.0, moment, attributes);
-                if reads && is_watched {
-                    names.read_by(node.0, user.uid, moment);
-                }
-                let contents = contents.filter(|_| !names.is_also_served(node.0));
-                drop(names);
-                contents.into_iter().for_each(|bytes| guest.keep_contents(handle, moment, bytes.into_vec()));
-                let how = opened(guest, node.0, handle, is_watched, flags.0);
-                if is_watched {
-                    guest.may_write((node.0, handle), user, flags.0, attributes, flags.0 & libc::O_TRUNC != 0);
-                }
-                let tasks = lock(&guest.names).before_reading(node.0);
-                guest.forget_then(tasks, move || reply.opened(FileHandle(handle), how));
-            }
-            result => reply.error(result.err().unwrap_or(Errno::EIO)),
-        });
+        opens::open(&self.0, (self.0.user(request), request.pid()), node.0, flags.0, reply);
     }
 
     fn create(

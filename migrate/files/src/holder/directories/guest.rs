@@ -237,6 +237,7 @@ impl Guest {
                 let mut names = lock(&guest.names);
                 inodes.iter().flatten().for_each(|inode| names.doubt(inode));
             }
+            lock(&guest.names).announce(as_of);
             then(&guest, Moment { as_of, asked }, result);
         });
     }

@@ -86,6 +86,8 @@ pub(super) struct Names {
     /// The last change that has been taken in, and the last of something that was unknown then.
     applied: u64,
     unknown: u64,
+    /// The highest [`Moment::as_of`] of any answer.
+    announced: u64,
     spare: u64,
     /// Counts the beginnings and ends of the guest's own changes.
     now: u64,

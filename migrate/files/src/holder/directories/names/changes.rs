@@ -55,6 +55,16 @@ impl Names {
         }
     }
 
+    /// Home has answered a call after this change.
+    pub(in crate::holder::directories) fn announce(&mut self, change: u64) {
+        self.announced = self.announced.max(change);
+    }
+
+    /// Whether the cached contents of a file may be older than an answer that the guest has had.
+    pub(in crate::holder::directories) fn may_be_outdated(&self, number: u64) -> bool {
+        self.announced > self.applied && !self.is_new(number)
+    }
+
     /// Drops the contents of a small file after its first close, if others are likely to open it next, as compilers do with headers. Home would
     /// have to report that, since they could map it. Returns whether they were dropped.
     pub(in crate::holder::directories) fn drop_if_contended(&mut self, number: u64) -> bool {
