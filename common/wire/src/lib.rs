@@ -13,6 +13,7 @@
 //! * [`gossip`] seals and opens the single datagrams of the load gossip.
 //! * [`control`] is the protocol between `mosixctl` and its own node's daemon, [`rules`] what users want by it, [`events`] what the daemon has recorded,
 //!   [`metrics`] what its counters mean, [`jobs`] the calls about parked and handed-over jobs.
+//! * [`procedure`] adds typed calls to the control protocol.
 //! * [`view`] is what `mosixctl top` and the daemon's page show, [`recording`] plays what was recorded of it.
 //! * [`older`] recognises the failures that older releases report as text only.
 //! * [`words`] and [`format`] put events and figures in words.
@@ -32,6 +33,7 @@ pub mod jobs;
 pub mod join;
 pub mod metrics;
 pub mod older;
+pub mod procedure;
 pub mod recording;
 pub mod rules;
 pub mod segments;

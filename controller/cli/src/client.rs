@@ -10,6 +10,9 @@ use anyhow::{Context, Result, anyhow, bail};
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request};
 use mosix_wire::jobs::{Action, Call};
 use mosix_wire::older;
+use mosix_wire::procedure::{Invocation, Procedure, Return};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::format::clean;
 
@@ -58,6 +61,13 @@ impl std::fmt::Display for Declined {
 
 impl std::error::Error for Declined {}
 
+/// Turns the daemon's refusal into a [`Declined`].
+fn accepted(reply: Reply) -> Result<Reply> {
+    let Reply::Error { message, refused, passing, about_process } = reply else { return Ok(reply) };
+    let passing = passing.unwrap_or_else(|| older::is_transient(&message));
+    Err(Declined { message, refused, passing, about_process }.into())
+}
+
 /// Where to ask. Nothing is opened before a request.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
@@ -91,47 +101,6 @@ impl Client {
 
     /// As [`Client::ask`]; `progress` gets each stage that is reported before the answer.
     pub(crate) fn ask_with_progress(&self, request: &Request, mut progress: impl FnMut(&str)) -> Result<Reply> {
-        let mut stream = self.connect(request)?;
-        let mut line = serde_json::to_vec(request).context("cannot encode the request")?;
-        line.push(b'\n');
-        stream.write_all(&line).map_err(|error| self.broken(error))?;
-        let mut reader = BufReader::new(stream);
-        for _ in 0..MAX_PROGRESS_LINES {
-            match self.read_reply(&mut reader)? {
-                Reply::Progress { stage } => progress(&stage),
-                Reply::Error { message, refused, passing, about_process } => {
-                    let passing = passing.unwrap_or_else(|| older::is_transient(&message));
-                    return Err(Declined { message, refused, passing, about_process }.into());
-                }
-                answer => return Ok(answer),
-            }
-        }
-        bail!("mosixd sent {MAX_PROGRESS_LINES} progress lines without an answer")
-    }
-
-    /// The same once more, and some times again, while the reason against it is one that soon does not hold any more.
-    pub(crate) fn ask_patiently(&self, request: &Request, mut progress: impl FnMut(&str)) -> Result<Reply> {
-        for again in 1..=MOST_TRIES {
-            match self.ask_with_progress(request, &mut progress) {
-                Err(error) if error.downcast_ref::<Declined>().is_some_and(|no| no.passing) => thread::sleep(PAUSE * again),
-                result => return result,
-            }
-        }
-        self.ask_with_progress(request, progress)
-    }
-
-    fn connect(&self, request: &Request) -> Result<UnixStream> {
-        let path = self.socket.display();
-        let stream = UnixStream::connect(&self.socket).map_err(|error| match error.kind() {
-            ErrorKind::NotFound | ErrorKind::ConnectionRefused => anyhow!(
-                "no mosixd answers at {path} ({error}): is it running on this node? Start it, or name its socket with \
-                 --socket or MOSIX_SOCKET"
-            ),
-            ErrorKind::PermissionDenied => {
-                anyhow!("you may not use mosixd's socket {path} ({error}): ask root for access")
-            }
-            _ => anyhow!("cannot connect to mosixd at {path}: {error}"),
-        })?;
         let usual = match request {
             Request::Migrate { .. }
             | Request::Bring
@@ -145,12 +114,67 @@ impl Client {
             Request::Doctor | Request::Pairs { .. } | Request::Jobs { .. } => CHECK_TIMEOUT,
             _ => ANSWER_TIMEOUT,
         };
+        let mut reader = self.send(request, usual)?;
+        for _ in 0..MAX_PROGRESS_LINES {
+            match accepted(self.read_reply(&mut reader)?)? {
+                Reply::Progress { stage } => progress(&stage),
+                answer => return Ok(answer),
+            }
+        }
+        bail!("mosixd sent {MAX_PROGRESS_LINES} progress lines without an answer")
+    }
+
+    /// Runs a procedure on `node`, or on this one.
+    pub(crate) fn invoke<P: Procedure>(&self, node: Option<&str>, arguments: &P) -> Result<P::Output> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Line {
+            Return(Return),
+            Reply(Box<Reply>),
+        }
+        match self.read_reply(&mut self.send(&Invocation::new(node, arguments)?, DISK_TIMEOUT)?)? {
+            Line::Return(answer) => serde_json::from_value(answer.output).context("mosixctl and mosixd have different versions"),
+            Line::Reply(reply) => bail!(crate::unexpected(&accepted(*reply)?)),
+        }
+    }
+
+    fn send(&self, request: &impl Serialize, timeout: Duration) -> Result<BufReader<UnixStream>> {
+        let mut stream = self.connect(timeout)?;
+        let mut line = serde_json::to_vec(request).context("cannot encode the request")?;
+        line.push(b'\n');
+        stream.write_all(&line).map_err(|error| self.broken(error))?;
+        Ok(BufReader::new(stream))
+    }
+
+    /// [`Client::ask`] once more, and some times again, while the reason against it is one that soon does not hold any more.
+    pub(crate) fn ask_patiently(&self, request: &Request, mut progress: impl FnMut(&str)) -> Result<Reply> {
+        for again in 1..=MOST_TRIES {
+            match self.ask_with_progress(request, &mut progress) {
+                Err(error) if error.downcast_ref::<Declined>().is_some_and(|no| no.passing) => thread::sleep(PAUSE * again),
+                result => return result,
+            }
+        }
+        self.ask_with_progress(request, progress)
+    }
+
+    fn connect(&self, usual: Duration) -> Result<UnixStream> {
+        let path = self.socket.display();
+        let stream = UnixStream::connect(&self.socket).map_err(|error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::ConnectionRefused => anyhow!(
+                "no mosixd answers at {path} ({error}): is it running on this node? Start it, or name its socket with \
+                 --socket or MOSIX_SOCKET"
+            ),
+            ErrorKind::PermissionDenied => {
+                anyhow!("you may not use mosixd's socket {path} ({error}): ask root for access")
+            }
+            _ => anyhow!("cannot connect to mosixd at {path}: {error}"),
+        })?;
         stream.set_read_timeout(Some(self.patience.unwrap_or(usual))).context("cannot limit the wait for an answer")?;
         stream.set_write_timeout(Some(ANSWER_TIMEOUT)).context("cannot limit the wait for mosixd")?;
         Ok(stream)
     }
 
-    fn read_reply(&self, reader: &mut impl BufRead) -> Result<Reply> {
+    fn read_reply<T: DeserializeOwned>(&self, reader: &mut impl BufRead) -> Result<T> {
         let mut line = Vec::new();
         reader.take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line).map_err(|error| self.broken(error))?;
         if line.is_empty() {

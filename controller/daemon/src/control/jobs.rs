@@ -4,11 +4,14 @@ use anyhow::{Result, ensure};
 use mosix_protocol::local::MoveError;
 use mosix_wire::control::Reply;
 use mosix_wire::jobs::{Answer, Call};
+use mosix_wire::procedure::Invocation;
+use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::net::unix::UCred;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
+use super::procedures::dispatch;
 use crate::daemon::Daemon;
 use crate::jobs::peers::{self, Message};
 use crate::jobs::{Caller, actions, arrival, departure, list};
@@ -17,20 +20,39 @@ use crate::peer_stream::{STALL, hear};
 /// Bounds the simultaneous calls of users other than root.
 static CALLS: Semaphore = Semaphore::const_new(512);
 
+fn admit(uid: u32) -> Result<Option<SemaphorePermit<'static>>> {
+    let permit = CALLS.try_acquire().ok();
+    ensure!(permit.is_some() || uid == 0, MoveError::transient("too many commands wait for jobs on this node"));
+    Ok(permit)
+}
+
+pub(super) fn failure(error: anyhow::Error) -> Reply {
+    Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(peers::is_transient(&error)), about_process: None }
+}
+
 pub(super) async fn answer_client(daemon: &Daemon, client: UCred, node: Option<String>, call: Call) -> Reply {
-    let (uid, permit) = (client.uid(), CALLS.try_acquire());
-    let result = match node.filter(|node| *node != daemon.node.identity.name()) {
-        _ if permit.is_err() && uid != 0 => Err(MoveError::transient("too many commands wait for jobs on this node").into()),
-        Some(node) => peers::ask(&daemon.node, &node, &Message::Call { uid, call }).await,
-        None => answer(daemon, Caller { uid, pid: client.pid() }, call).await,
+    let answering = async {
+        let (uid, _permit) = (client.uid(), admit(client.uid())?);
+        match node.filter(|node| *node != daemon.node.identity.name()) {
+            Some(node) => peers::ask(&daemon.node, &node, &Message::Call { uid, call }).await,
+            None => answer(daemon, Caller { uid, pid: client.pid() }, call).await,
+        }
     };
-    let failure = |error: anyhow::Error| Reply::Error {
-        message: format!("{error:#}"),
-        refused: false,
-        passing: Some(peers::is_transient(&error)),
-        about_process: None,
-    };
-    result.map_or_else(failure, |answer| Reply::Jobs { answer })
+    answering.await.map_or_else(failure, |answer| Reply::Jobs { answer })
+}
+
+pub(super) async fn invoke(daemon: &Daemon, client: UCred, mut invocation: Invocation) -> Result<Value> {
+    let (uid, _permit) = (client.uid(), admit(client.uid())?);
+    match invocation.node.take().filter(|node| *node != daemon.node.identity.name()) {
+        Some(node) => peers::ask(&daemon.node, &node, &Message::Invoke { uid, invocation }).await,
+        None => dispatch(daemon, Caller { uid, pid: client.pid() }, invocation).await,
+    }
+}
+
+fn expect_takes_orders(daemon: &Daemon) -> Result<()> {
+    let config = &daemon.node.config;
+    ensure!(config.node.accept_guests, "{} takes no orders from other nodes (`node.accept_guests`): run this there", config.name);
+    Ok(())
 }
 
 /// Serves a connection of another node.
@@ -38,9 +60,17 @@ pub(crate) async fn answer_peer(daemon: &Daemon, peer: &str, mut stream: UnixStr
     match timeout(STALL, hear(&mut stream)).await?? {
         Message::Call { uid, call } => {
             let answering = async {
-                let is_allowed = daemon.node.config.node.accept_guests || call == Call::List;
-                ensure!(is_allowed, "{} takes no orders from other nodes (`node.accept_guests`): run this there", daemon.node.config.name);
+                if call != Call::List {
+                    expect_takes_orders(daemon)?;
+                }
                 answer(daemon, Caller { uid, pid: None }, call).await
+            };
+            peers::reply(&mut stream, answering).await
+        }
+        Message::Invoke { uid, invocation } => {
+            let answering = async {
+                expect_takes_orders(daemon)?;
+                dispatch(daemon, Caller { uid, pid: None }, invocation).await
             };
             peers::reply(&mut stream, answering).await
         }

@@ -4,6 +4,7 @@
 
 mod doctor;
 mod jobs;
+mod procedures;
 mod report;
 mod troubles;
 
@@ -21,6 +22,7 @@ use mosix_scheduler::{Migrator as _, Recorder as _, capacity, explain, moves, wr
 use mosix_wire::checkpoint::Plan;
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request, Stance};
 use mosix_wire::events::What;
+use mosix_wire::procedure::Return;
 use mosix_wire::rules::{RuleKind, RuleOrder};
 pub(crate) use report::{stats, view};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -106,6 +108,14 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream, permit: OwnedSemaph
     let mut line = Vec::new();
     let mut reader = BufReader::new(reader.take(MAX_LINE_BYTES as u64));
     tokio::time::timeout(PATIENCE, reader.read_until(b'\n', &mut line)).await.context("the client sent no request")??;
+    if let Ok(invocation) = serde_json::from_slice(&line) {
+        // Procedures have the same bound as calls about jobs.
+        drop(permit);
+        return match jobs::invoke(daemon, client, invocation).await {
+            Ok(output) => write(&mut writer, &Return::from(output)).await,
+            Err(error) => write(&mut writer, &jobs::failure(error)).await,
+        };
+    }
     let request = serde_json::from_slice::<Request>(&line);
     if matches!(request, Ok(Request::Renew)) && client.uid() == 0 {
         return renewal::renew(daemon, Some(stream)).await;
@@ -125,7 +135,7 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream, permit: OwnedSemaph
     write(&mut writer, &reply).await
 }
 
-async fn write(writer: &mut (impl AsyncWriteExt + Unpin), reply: &Reply) -> Result<()> {
+async fn write(writer: &mut (impl AsyncWriteExt + Unpin), reply: &impl serde::Serialize) -> Result<()> {
     let mut line = serde_json::to_vec(reply)?;
     line.push(b'\n');
     Ok(tokio::time::timeout(PATIENCE, writer.write_all(&line)).await.context("the client does not read")??)

@@ -12,6 +12,7 @@ use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Opening;
 use mosix_scheduler::Node;
 use mosix_wire::jobs::Call;
+use mosix_wire::procedure::Invocation;
 use mosix_wire::tls::Stream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,11 @@ pub(crate) enum Message {
     Call {
         uid: u32,
         call: Call,
+    },
+    /// The same for a procedure.
+    Invoke {
+        uid: u32,
+        invocation: Invocation,
     },
     /// Would the node accept this job? Answered by whether its PIDs are free there.
     Check {
@@ -67,7 +73,7 @@ pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
 }
 
 fn silent(to: &str) -> MoveError {
-    MoveError::transient(format!("{to} does not answer, or its mosixd is too old for jobs"))
+    MoveError::transient(format!("{to} does not answer, or its mosixd is too old for this command"))
 }
 
 pub(super) async fn open(node: &Node, to: &str, message: &Message) -> Result<Stream> {

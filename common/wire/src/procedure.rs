@@ -1,0 +1,52 @@
+//! Typed calls of `mosixctl` to the `mosixd` of any node, through the control socket of its own.
+//!
+//! [`crate::control::Request`] and [`crate::jobs::Call`] are exhaustive, so a new variant would break their users. A new [`Procedure`] is a type
+//! of its own, and a daemon that lacks it says so.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The arguments of a call.
+pub trait Procedure: Serialize + DeserializeOwned {
+    /// Identifies the procedure in a request.
+    const NAME: &'static str;
+    /// The result of a call that succeeds.
+    type Output: Serialize + DeserializeOwned;
+}
+
+/// The request line. It is answered by a [`Return`], or by [`crate::control::Reply::Error`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Invocation {
+    /// [`Procedure::NAME`].
+    pub procedure: String,
+    /// The node that runs it; `None` for the caller's own.
+    pub node: Option<String>,
+    /// The [`Procedure`].
+    pub arguments: Value,
+}
+
+impl Invocation {
+    /// Encodes a call.
+    ///
+    /// # Errors
+    /// The arguments have no form in JSON.
+    pub fn new<P: Procedure>(node: Option<&str>, arguments: &P) -> serde_json::Result<Self> {
+        Ok(Self { procedure: P::NAME.to_owned(), node: node.map(str::to_owned), arguments: serde_json::to_value(arguments)? })
+    }
+}
+
+/// The answer line of a call that has succeeded.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Return {
+    /// The [`Procedure::Output`].
+    pub output: Value,
+}
+
+impl From<Value> for Return {
+    fn from(output: Value) -> Self {
+        Self { output }
+    }
+}
