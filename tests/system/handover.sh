@@ -252,11 +252,13 @@ drain() {
     mosixctl node open node2
     mosixctl node evict | grep 'would still end 3 jobs'
     refused 'only root' "${user[@]}" mosixctl node drain --all node2
-    refused "process $free .* would be handed over" mosixctl node drain --all --dry-run
+    refused "process $free .* would be parked" mosixctl node drain --all --dry-run
     exits 1 listed node1-
     refused "process $stuck .*connection" mosixctl node drain --all
-    listed 'running +node[23]'
-    listed 'parked +node1'
+    exits 1 listed node1-
+    grows bound
+    refused "process $stuck .*connection" mosixctl node drain --all --force
+    [ "$(listed 'parked +node1' | wc -l)" = 2 ]
     grows stuck
     (await grep -q waiting progress; kill $stuck) &
     mosixctl node drain --all --wait 2>progress

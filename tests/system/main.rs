@@ -31,6 +31,7 @@ mod delegations;
 mod descriptors;
 mod differential;
 mod disks;
+mod drains;
 mod endings;
 mod execs;
 mod faults;

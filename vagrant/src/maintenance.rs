@@ -102,6 +102,11 @@ pub(crate) fn run(cluster: &Cluster) -> Result<usize> {
             last.run(&format!("mosixctl handover $(pgrep -of '[c]d {dir};.*[0-9]$' -P $(pgrep -d, 'tmux|mosix-keeper')) --take {dir}"))?
         );
     }
+    // A drain parks the jobs of a user who has several, or who can write to a local disk.
+    let rows: Vec<JobRow> = serde_json::from_str(&last.run("mosixctl --json jobs")?)?;
+    for name in rows.into_iter().filter(|row| row.home == last.name()).filter_map(|row| row.job) {
+        print!("{}", last.run(&format!("mosixctl handover {name}"))?);
+    }
     let drained = last.run("sudo mosixctl node drain --all")?;
     ensure!(!drained.contains("parked"), "{drained}");
     last.order("quit")?;

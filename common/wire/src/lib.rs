@@ -25,6 +25,7 @@ pub mod blocking;
 pub mod checkpoint;
 pub mod cluster;
 pub mod control;
+pub mod drain;
 pub mod events;
 pub mod format;
 pub mod frame;

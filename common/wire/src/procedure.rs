@@ -15,6 +15,16 @@ pub trait Procedure: Serialize + DeserializeOwned {
     type Output: Serialize + DeserializeOwned;
 }
 
+/// Does nothing. It fails on a node whose release has no procedures.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Ping {}
+
+impl Procedure for Ping {
+    const NAME: &'static str = "ping";
+    type Output = ();
+}
+
 /// The request line. It is answered by a [`Return`], or by [`crate::control::Reply::Error`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use mosix_wire::control::{Request, Stance};
+use mosix_wire::drain::{self, Drained};
 use mosix_wire::format::{clean, count};
-use mosix_wire::jobs::{Answer, Call, Goal, JobRow, JobState, Subject};
+use mosix_wire::jobs::{Action, Answer, Call, Goal, JobRow, JobState, Subject};
+use mosix_wire::procedure::Ping;
 use serde::Serialize;
 
 use crate::client::Client;
@@ -32,7 +34,7 @@ pub(crate) struct Options {
     /// Another node than this one
     #[arg(value_parser = crate::values::node, add = complete::nodes())]
     node: Option<String>,
-    /// With `drain`: evict guests, hand jobs over, and park the rest until the next boot. Exit with 0 only if a reboot loses no job
+    /// With `drain`: evict guests, and save all jobs or none. Exit with 0 only if a reboot loses no job
     #[arg(long)]
     all: bool,
     /// Park all jobs, and hand none over
@@ -44,6 +46,9 @@ pub(crate) struct Options {
     /// Wait until the jobs that cannot be saved have ended
     #[arg(long, requires = "all", conflicts_with = "dry_run")]
     wait: bool,
+    /// If some jobs cannot be saved, save the others anyway. The exit code is still 1
+    #[arg(long, requires = "all")]
+    force: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -122,92 +127,134 @@ impl Drain<'_> {
         if self.options.dry_run {
             let (jobs, guests) = self.survey()?;
             guests.iter().try_for_each(|guest| self.say(&format!("{} of {} would be evicted", title(guest), guest.home)))?;
-            self.save_all(&jobs)?;
+            self.report.at_risk = self.save(&jobs)?;
         } else {
             self.set(Stance::Evict)?;
-            self.empty()?;
+            let result = self.empty();
+            if (result.is_err() || !self.report.at_risk.is_empty()) && !self.options.force {
+                self.resume_parked();
+            }
+            result?;
         }
         self.report.safe = self.report.at_risk.is_empty();
         self.output.print(&self.report, || self.summary())?;
         Ok(if self.report.safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// The result is that of the last survey.
+    /// Guests go first, so that no job is stopped for a drain that fails because of them.
     fn empty(&mut self) -> Result<()> {
-        let (mut rounds, mut tried, mut waiting, mut since) = (0, Instant::now(), (0, 0), Instant::now());
-        let mut lent = Vec::<String>::new();
+        self.report.at_risk = self.await_guests()?;
+        if self.report.at_risk.is_empty() || self.options.force {
+            let unsaved = self.save_until_none_is_left()?;
+            self.report.at_risk.extend(unsaved);
+        }
+        Ok(())
+    }
+
+    /// Returns the guests that stay.
+    fn await_guests(&self) -> Result<Vec<JobRow>> {
+        let (mut shown, mut since) = (String::new(), Instant::now());
         loop {
-            let (mut jobs, guests) = self.survey()?;
-            let retries = self.options.wait && tried.elapsed() > RETRY;
-            let is_same = |one: &JobRow, other: &JobRow| (&one.job, one.pid) == (&other.job, other.pid);
-            self.report.at_risk.retain(|failed| !retries && jobs.iter().any(|job| is_same(job, failed)));
-            jobs.retain(|job| !self.report.at_risk.iter().any(|failed| is_same(job, failed)));
-            if !jobs.is_empty() && (self.options.wait || rounds < MAX_ROUNDS) {
-                self.save_all(&jobs)?;
-                (rounds, tried) = (rounds + 1, Instant::now());
-                continue;
+            let (_, mut guests) = self.survey()?;
+            if guests.is_empty() || !self.options.wait && since.elapsed() > GUEST_PATIENCE {
+                for guest in &mut guests {
+                    guest.note.get_or_insert_with(|| format!("its home {} has not taken it back", guest.home));
+                }
+                return Ok(guests);
             }
-            let awaited = if self.options.wait { &self.report.at_risk[..] } else { &[] };
-            let left = (guests.len(), awaited.len());
             // The row of lent memory shows how much is left.
-            let rows: Vec<String> = guests.iter().filter(|guest| is_lent_memory(guest)).map(title).collect();
-            if rows != lent {
-                (lent, since) = (rows, Instant::now());
-            }
-            if left != (0, 0) && std::mem::replace(&mut waiting, left) != left {
-                let processes: Vec<JobRow> = guests.iter().filter(|guest| !is_lent_memory(guest)).cloned().collect();
-                let leaving = [vec![number(&processes, "guest")], lent.clone()].concat().join(" and ");
-                self.output.progress(&format!("waiting for {leaving} to leave, and {} to end", number(awaited, "job")));
-                since = Instant::now();
-            }
-            if left == (0, 0) || !self.options.wait && since.elapsed() > GUEST_PATIENCE {
-                let stays = |guest: JobRow| JobRow {
-                    note: guest.note.or_else(|| Some(format!("its home {} has not taken it back", guest.home))),
-                    ..guest
-                };
-                self.report.at_risk.extend(jobs.into_iter().map(|job| JobRow { note: Some("it has just started".into()), ..job }));
-                self.report.at_risk.extend(guests.into_iter().map(stays));
-                return Ok(());
+            let (lent, processes): (Vec<_>, Vec<_>) = guests.into_iter().partition(is_lent_memory);
+            let leaving = lent.iter().fold(number(&processes, "guest"), |text, row| format!("{text} and {}", title(row)));
+            if leaving != shown {
+                self.output.progress(&format!("waiting for {leaving} to leave"));
+                (shown, since) = (leaving, Instant::now());
             }
             std::thread::sleep(POLL);
         }
     }
 
-    fn save_all(&mut self, jobs: &[JobRow]) -> Result<()> {
-        let verb = if self.options.dry_run { "would be" } else { "is" };
-        for (index, job) in jobs.iter().enumerate() {
-            let outcome = match self.save(job) {
-                Ok(row) => {
-                    let name = row.job.as_ref().filter(|_| job.job.is_none()).map(|name| format!(" as job {name}")).unwrap_or_default();
-                    let note = row.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
-                    let what = match row.state {
-                        JobState::Running => format!("handed over to {}", row.home),
-                        JobState::Parked => "parked".into(),
-                        JobState::Ended => "kept with the directories that a boot would delete".into(),
-                        _ => "brought home".into(),
-                    };
-                    self.report.saved.push(row);
-                    format!("{verb} {what}{name}{note}")
+    /// Jobs may start while others are saved. Returns those that cannot be saved.
+    fn save_until_none_is_left(&mut self) -> Result<Vec<JobRow>> {
+        let mut rounds = 0;
+        loop {
+            let (jobs, _) = self.survey()?;
+            if jobs.is_empty() || rounds == MAX_ROUNDS && !self.options.wait {
+                return Ok(jobs.into_iter().map(|job| JobRow { note: Some("it has just started".into()), ..job }).collect());
+            }
+            rounds += 1;
+            let unsaved = self.save(&jobs)?;
+            if !unsaved.is_empty() {
+                if !self.options.wait {
+                    return Ok(unsaved);
                 }
-                Err(error) => {
-                    self.report.at_risk.push(JobRow { note: Some(format!("{error:#}")), ..job.clone() });
-                    format!("cannot be saved: {error:#}")
-                }
-            };
-            self.say(&format!("[{}/{}] {} {outcome}", index + 1, jobs.len(), title(job)))?;
+                self.await_end(&unsaved)?;
+            }
+        }
+    }
+
+    /// Returns when these jobs have ended, or it is time for another attempt.
+    fn await_end(&self, unsaved: &[JobRow]) -> Result<()> {
+        for job in unsaved {
+            self.output.progress(&format!("waiting for {} to end: {}", title(job), clean(job.note.as_deref().unwrap_or_default())));
+        }
+        let since = Instant::now();
+        let is_awaited = |job: &JobRow| unsaved.iter().any(|other| job.job == other.job && (job.job.is_some() || job.pid == other.pid));
+        while since.elapsed() < RETRY && self.survey()?.0.iter().any(is_awaited) {
+            std::thread::sleep(POLL);
         }
         Ok(())
     }
 
-    fn save(&self, job: &JobRow) -> Result<JobRow> {
-        let subject = job.job.clone().map_or(Subject::Pid(job.pid.unwrap_or(0)), Subject::Job);
-        let save = |goal| remote::row(self.call(&Call::Save { subject: subject.clone(), goal, dry_run: self.options.dry_run })?);
-        let note = match (!self.options.park).then(|| save(Goal::Handover { to: None, take: Vec::new() })) {
-            Some(Ok(row)) => return Ok(row),
-            Some(Err(error)) => Some(format!("{error:#}")),
-            None => None,
-        };
-        save(Goal::Park { until_boot: true }).map(|row| JobRow { note: note.or(row.note.clone()), ..row })
+    /// Returns the jobs that cannot be saved.
+    fn save(&mut self, jobs: &[JobRow]) -> Result<Vec<JobRow>> {
+        let mut order = drain::Drain::default();
+        order.park = self.options.park;
+        order.dry_run = self.options.dry_run;
+        order.force = self.options.force;
+        if !order.dry_run {
+            self.output.progress(&format!("saving {}", number(jobs, "job")));
+        }
+        let node = self.options.node.as_deref();
+        // The second ping tells an older daemon from one that has just restarted.
+        let has_procedures = || self.client.invoke(node, &Ping::default()).is_ok();
+        let is_older = !has_procedures() && self.survey().map(|_| !has_procedures())?;
+        let drained = if is_older { self.park_one_by_one(jobs) } else { self.client.invoke(node, &order)? };
+        let (verb, total) = (if order.dry_run { "would be" } else { "is" }, drained.saved.len());
+        for (index, (job, outcome)) in drained.saved.into_iter().enumerate() {
+            self.say(&format!("[{}/{total}] {} {verb} {}", index + 1, title(&job), describe(&job, &outcome)))?;
+            self.report.saved.push(outcome);
+        }
+        Ok(drained.at_risk)
+    }
+
+    /// For a node whose release cannot stop its jobs together.
+    fn park_one_by_one(&self, jobs: &[JobRow]) -> Drained {
+        eprintln!("mosixctl: the node's older mosixd saves one job at a time, which breaks locks and connections between jobs: upgrade it");
+        let mut drained = Drained::default();
+        for job in jobs {
+            let subject = job.job.clone().map_or(Subject::Pid(job.pid.unwrap_or(0)), Subject::Job);
+            match self
+                .call(&Call::Save { subject, goal: Goal::Park { until_boot: true }, dry_run: self.options.dry_run })
+                .and_then(remote::row)
+            {
+                Ok(outcome) => drained.saved.push((job.clone(), outcome)),
+                Err(error) => drained.at_risk.push(JobRow { note: Some(format!("{error:#}")), ..job.clone() }),
+            }
+        }
+        drained
+    }
+
+    /// Undoes the earlier rounds of a drain that has failed. Jobs that stay parked stay in the report.
+    fn resume_parked(&mut self) {
+        let mut saved = std::mem::take(&mut self.report.saved);
+        for job in saved.iter().filter(|row| row.state == JobState::Parked).filter_map(|row| row.job.clone()) {
+            // It may have resumed with another job.
+            let _ = self.call(&Call::About { job, action: Action::Resume { force: false } });
+        }
+        if let Ok(Answer::Jobs(now)) = self.call(&Call::List) {
+            saved.retain(|row| row.state != JobState::Parked || now.iter().any(|now| now.job == row.job && now.state == row.state));
+        }
+        self.report.saved = saved;
     }
 
     fn summary(&self) -> String {
@@ -215,14 +262,31 @@ impl Drain<'_> {
         let mut text = match (at_risk.is_empty(), self.options.dry_run) {
             (true, true) => "no obstacle was found, and nothing was changed\n".into(),
             (true, false) => format!("{node} can be rebooted without losing a job\n"),
-            (false, _) => format!("a reboot of {node} would end {}:\n", number(at_risk, "job")),
+            (false, _) => format!("{} cannot be saved, and would end with a reboot of {node}:\n", number(at_risk, "job")),
         };
         text.extend(at_risk.iter().map(|job| format!("  {}: {}\n", title(job), clean(job.note.as_deref().unwrap_or_default()))));
         if !self.options.dry_run && saved.iter().any(|job| job.state == JobState::Parked) {
             text += "parked jobs are on its disk, and resume at its next boot or with `mosixctl node open`\n";
         }
+        if !at_risk.is_empty() && !self.options.dry_run && !self.options.force {
+            text += "do not reboot: the other jobs run on, and are not saved either. --wait waits for those above, and --force saves the rest\n";
+            text += "the node takes no guests until `mosixctl node open`\n";
+        }
         text
     }
+}
+
+/// What has become of a job.
+fn describe(job: &JobRow, outcome: &JobRow) -> String {
+    let name = outcome.job.as_ref().filter(|_| job.job.is_none()).map(|name| format!(" as job {name}")).unwrap_or_default();
+    let note = outcome.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
+    let what = match outcome.state {
+        JobState::Running => format!("handed over to {}", outcome.home),
+        JobState::Parked => "parked".into(),
+        JobState::Ended => "kept with the directories that a boot would delete".into(),
+        _ => "brought home".into(),
+    };
+    format!("{what}{name}{note}")
 }
 
 fn number(rows: &[JobRow], noun: &str) -> String {

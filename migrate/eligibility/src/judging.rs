@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::eligible::{Channel, ChannelKind, Plan, Refusal, Verdict, judge_again};
+use crate::eligible::{Channel, ChannelKind, Plan, Refusal, Verdict, as_saved, judge_again};
 use crate::facts::{self, Facts, FactsError, Group, Own};
 use crate::in_progress::{passed_descriptor, unfinished_call};
 
@@ -101,7 +101,7 @@ pub fn judge_job(first: i32, others: &[i32], is_held: bool) -> Result<(Plan, Gro
         ignore_tracer(&mut group);
     }
     let obstacle = if is_held { passed_descriptor(&group) } else { obstacle(&group) };
-    conclude(group, &Own::collect(&[])?, &[], obstacle)
+    conclude(as_saved(&group), &Own::collect(&[])?, &[], obstacle).map(|(plan, _)| (plan, group))
 }
 
 fn ignore_tracer(group: &mut Group) {

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`scope`] | which processes form a job |
 //! | [`layout`] | its streams and files, and whether they allow that |
+//! | [`links`], [`joint`] | what links it to other jobs, and the steps in which they are saved and resumed together |
 //! | [`save`] | freezes and dumps it; afterwards thaws it, or replaces it by `mosixctl attach` |
 //! | [`keep`] | the keeper |
 //! | [`store`] | its directory: the record that decides where it runs, and its output |
@@ -15,13 +16,16 @@
 
 pub mod archive;
 pub mod images;
+pub mod joint;
 pub mod keep;
 pub mod layout;
+pub mod links;
 mod place;
 pub mod results;
 pub mod rights;
 pub mod save;
 pub mod scope;
+mod shell;
 pub mod store;
 
 use std::io::Write;
@@ -32,6 +36,9 @@ use mosix_protocol::local::MoveError;
 use mosix_transfer::failure::classify;
 pub use place::Place;
 use serde::{Deserialize, Serialize};
+
+use crate::joint::{JointTask, Pace};
+use crate::links::Examination;
 
 /// The only argument with which `mosixctl` runs a [`Task`].
 pub const ARGUMENT: &str = "--keeper-task";
@@ -72,24 +79,37 @@ pub enum Task {
     Keep(Site, store::Folder, keep::Order),
 }
 
-/// Runs the task on standard input.
-pub fn run_task() {
-    match take_task() {
-        Ok(Task::Examine(order)) => answer(layout::Layout::of(&order.roots, false)),
-        Ok(Task::Save(site, folder, order)) => answer(save::save(&site, &folder, &order)),
-        Ok(Task::Settle(site, folder)) => answer(save::settle(&site, &folder)),
-        Ok(Task::Keep(site, folder, order)) => answer(keep::keep(&site, &folder, &order)),
-        Err(error) => answer::<()>(Err(error)),
+impl Task {
+    fn run(self, place: Place) -> Result<()> {
+        place.enter()?;
+        match self {
+            Self::Examine(order) => {
+                answer(Examination::of(&order.roots, false).and_then(|job| save::expect_alone(&job).map(|()| job.layout)))
+            }
+            Self::Save(site, folder, order) => answer(save::save(&site, &folder, &order, None)),
+            Self::Settle(site, folder) => answer(save::settle(&site, &folder)),
+            Self::Keep(site, folder, order) => answer(keep::keep(&site, &folder, &order, Pace::Alone, Vec::new())),
+        }
+        Ok(())
     }
 }
 
-fn take_task() -> Result<Task> {
+/// Runs the [`Task`] or [`JointTask`] on standard input.
+pub fn run_task() {
+    if let Err(error) = read_and_run() {
+        answer::<()>(Err(error.context("cannot start a process for the job")));
+    }
+}
+
+fn read_and_run() -> Result<()> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
+    if let Ok((place, task)) = serde_json::from_str::<(Place, JointTask)>(&line) {
+        return task.run(place);
+    }
     let (place, task): (Place, Task) =
         serde_json::from_str(&line).context("mosixctl and mosixd have different versions: run `mosixctl renew`")?;
-    place.enter().context("cannot start a process for the job")?;
-    Ok(task)
+    task.run(place)
 }
 
 /// The daemon may have gone.

@@ -3,22 +3,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::is_named;
-use mosix_eligibility::judging::is_ours;
 use mosix_sys::procfs::{self, Stat};
 
+use crate::links::tcp;
+use crate::shell;
+
 /// Programs that serve a session, and have no work of their own to lose.
-const LAUNCHERS: &str = "sshd* tmux* screen SCREEN mosh-server login agetty su sudo runuser cron crond atd systemd* (sd-pam) init dbus* \
-    ssh-agent gpg-agent xterm konsole gnome-terminal*";
-/// These are launchers if they are interactive.
-const SHELLS: &str = "bash sh dash zsh fish ksh* tcsh csh";
+const LAUNCHERS: &str = "sshd sshd-* tmux screen screen-* mosh-server login agetty su sudo runuser cron crond atd systemd systemd-* init \
+    dbus-* ssh-agent gpg-agent xterm konsole gnome-terminal*";
+const OURS: &str = "mosixd mosixctl mosix-shim mosix-agent mosix-lab criu criu-plain";
+/// Where distributions install launchers.
+const SYSTEM: [&str; 7] = ["/usr/bin", "/usr/sbin", "/usr/lib", "/usr/libexec", "/bin", "/sbin", "/lib"];
 /// systemd starts any other service again after a reboot.
 const SERVICES_WITH_JOBS: &str = "cron.service crond.service atd.service ssh.service sshd.service mosixd.service run-* gnome-terminal*";
 const MAX_COMMAND_CHARS: usize = 200;
 
-fn is_among(patterns: &str, name: &str) -> bool {
+pub(crate) fn is_among(patterns: &str, name: &str) -> bool {
     patterns.split_ascii_whitespace().any(|pattern| is_named(pattern, name))
 }
 
@@ -31,10 +35,15 @@ struct Process {
     name: String,
     started: u64,
     is_launcher: bool,
+    /// It is an interactive shell.
+    is_shell: bool,
+    /// It waits in the place of a saved job.
+    is_stand_in: bool,
     /// The last part of the path of its cgroup.
     unit: String,
     /// Inodes of the pipes that it reads, and of those that it writes.
     pipes: [BTreeSet<u64>; 2],
+    sockets: BTreeSet<u64>,
 }
 
 impl Process {
@@ -43,30 +52,41 @@ impl Process {
         if stat.is_kernel_thread() || stat.has_exited() && procfs::number(&status, "Threads") == Some(1) {
             return None;
         }
-        let mut pipes = [BTreeSet::new(), BTreeSet::new()];
+        let (mut pipes, mut sockets, mut has_pty) = ([BTreeSet::new(), BTreeSet::new()], BTreeSet::new(), false);
         for link in procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}")) {
-            let inode = || std::fs::read_link(&link).ok()?.to_str()?.strip_prefix("pipe:[")?.strip_suffix(']')?.parse::<u64>().ok();
-            if let Some((inode, link)) = inode().and_then(|inode| Some((inode, std::fs::symlink_metadata(&link).ok()?))) {
+            let Ok(target) = std::fs::read_link(&link) else { continue };
+            let inode = |kind| target.to_str()?.strip_prefix(kind)?.strip_suffix(']')?.parse::<u64>().ok();
+            if let Some((inode, link)) = inode("pipe:[").and_then(|inode| Some((inode, std::fs::symlink_metadata(&link).ok()?))) {
                 pipes[usize::from(link.mode() & 0o200 != 0)].insert(inode);
             }
+            sockets.extend(inode("socket:["));
+            has_pty |= target.starts_with("/dev") && target.ends_with("ptmx");
         }
-        // Job control needs that. A command substitution has it, too, but leads no process group.
-        let is_interactive =
-            procfs::hex(&status, "SigIgn")? >> (libc::SIGTTOU - 1) & 1 == 1 && stat.pgid() == Some(pid) && !runs_command(pid);
         let (name, cgroup) = (stat.name().to_owned(), procfs::cgroup(pid).unwrap_or_default());
-        let is_server =
-            (is_ours(&name) || is_among(LAUNCHERS, &name)) && !is_script(&name, &procfs::text(pid, "cmdline").unwrap_or_default());
+        let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+        let arguments = procfs::text(pid, "cmdline").unwrap_or_default();
+        let has_title = name.starts_with("tmux: ") || arguments.starts_with(&format!("{name}: "));
+        let is_shell = shell::is_interactive(pid);
         Some(Self {
             ppid: stat.ppid()?,
             pgid: stat.pgid()?,
             sid: stat.session()?,
             uid: procfs::list(procfs::field(&status, "Uid")?).next()?,
             started: stat.start_ticks()?,
-            is_launcher: pid == 1 || is_server || is_interactive && is_among(SHELLS, &name),
+            is_launcher: pid == 1 || is_shell || is_launcher(&program, has_pty || has_title),
+            is_shell,
+            is_stand_in: arguments.contains(&format!("\0--stand-in={pid}\0")),
             unit: cgroup.rsplit('/').next().unwrap_or_default().to_owned(),
             name,
             pipes,
+            sockets,
         })
+    }
+
+    /// Whether a person has started it, at a login or through cron.
+    fn is_of_user(&self, min_uid: u32) -> bool {
+        let is_scheduled = is_among(SERVICES_WITH_JOBS, &self.unit) && self.unit != "mosixd.service";
+        self.uid >= min_uid || is_scheduled || is_among("session-* tmux-spawn-*", &self.unit)
     }
 
     fn feeds(&self, other: &Self) -> bool {
@@ -74,17 +94,11 @@ impl Process {
     }
 }
 
-/// Whether a process has its `name` from a script, whose path follows the interpreter and one optional argument.
-fn is_script(name: &str, command_line: &str) -> bool {
-    let mut is_named = command_line.split_terminator('\0').map(|word| word.rsplit('/').next().is_some_and(|last| last.starts_with(name)));
-    is_named.next() == Some(false) && is_named.take(2).any(|it| it)
-}
-
-/// Whether a shell has a script or `-c COMMAND` as its last argument. tmux starts such shells with SIGTTOU ignored.
-fn runs_command(pid: i32) -> bool {
-    let line = procfs::text(pid, "cmdline").unwrap_or_default();
-    let words: Vec<&str> = line.split_terminator('\0').collect();
-    words.windows(2).any(|pair| !pair[1].starts_with('-') && !["--rcfile", "--init-file"].contains(&pair[0]))
+/// A user's own program may have the name of a launcher. It counts as one only if it `acts_as_one`.
+fn is_launcher(program: &Path, acts_as_one: bool) -> bool {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    let name = name.trim_end_matches(" (deleted)");
+    is_among(OURS, name) || is_among(LAUNCHERS, name) && (acts_as_one || SYSTEM.iter().any(|dir| program.starts_with(dir)))
 }
 
 /// All processes of this node.
@@ -105,7 +119,9 @@ impl Table {
             writers.extend(readers.map(|(pid, _)| *pid));
             own.extend(&writers);
         }
-        self.0.iter_mut().for_each(|(pid, process)| process.is_launcher |= own.contains(pid));
+        for (_, process) in self.0.iter_mut().filter(|(pid, _)| own.contains(pid)) {
+            (process.is_launcher, process.is_shell) = (true, false);
+        }
         self
     }
 
@@ -167,31 +183,73 @@ impl Table {
         Ok(roots)
     }
 
-    /// The roots of all jobs without a keeper: those of login sessions, of cron, and of users from `min_uid` on, and those that `have_moved`.
+    /// Makes an interactive shell part of the job below it.
+    pub fn include_shell(&mut self, pid: i32) {
+        self.0.entry(pid).and_modify(|process| process.is_launcher &= !process.is_shell);
+    }
+
+    /// Does that with the shells that have commands left. Returns those that cannot be saved, because they wait for a job through a
+    /// program such as sudo.
+    pub fn include_busy_shells(&mut self, min_uid: u32) -> Vec<i32> {
+        let shells = self.0.iter().filter(|(pid, it)| it.is_shell && it.is_launcher && self.ends_for_good(**pid));
+        let shells: Vec<i32> = shells.map(|(pid, _)| *pid).collect();
+        let mut unsavable = Vec::new();
+        for pid in shells {
+            let below: Vec<&Process> = self.trees(&[pid]).iter().skip(1).map(|pid| &self.0[pid]).collect();
+            let is_plain = below.iter().all(|it| !it.is_launcher && it.uid == self.0[&pid].uid);
+            // Not so with a nested login, or the client of tmux.
+            let waits_for_job = !below.iter().any(|it| it.is_shell) && below.iter().any(|it| !it.is_launcher || it.is_stand_in);
+            if !self.0[&pid].is_of_user(min_uid) || !(is_plain || waits_for_job) || !shell::has_commands_left(pid) {
+                continue;
+            }
+            if is_plain { self.include_shell(pid) } else { unsavable.push(pid) }
+        }
+        unsavable
+    }
+
+    /// Whether nothing brings this process back after a reboot: it is no service or guest, and has no keeper.
+    fn ends_for_good(&self, pid: i32) -> bool {
+        let unit = &self.0[&pid].unit;
+        let is_service = unit.ends_with(".service") && !is_among(SERVICES_WITH_JOBS, unit);
+        let is_guest = self.line(pid).any(|above| (self.0[&above].uid, self.0[&above].name.as_str()) == (0, "mosix-agent"));
+        !is_guest && !is_service && self.keeper_of(pid).is_none()
+    }
+
+    /// The roots of all jobs without a keeper: those of login sessions, of cron, and of users from `min_uid` on, those that `have_moved`,
+    /// and those with a TCP connection to another job.
     pub fn jobs(&self, min_uid: u32, have_moved: &[i32]) -> Vec<Vec<i32>> {
-        let counts = |pid: &i32| {
-            let Process { unit, uid, .. } = &self.0[pid];
-            let is_job = is_among(SERVICES_WITH_JOBS, unit) && unit != "mosixd.service" || is_among("session-* tmux-spawn-*", unit);
-            let is_service = unit.ends_with(".service") && !is_among(SERVICES_WITH_JOBS, unit);
-            let is_guest = self.line(*pid).any(|above| (self.0[&above].uid, self.0[&above].name.as_str()) == (0, "mosix-agent"));
-            !is_guest && !is_service && self.keeper_of(*pid).is_none() && (is_job || *uid >= min_uid || have_moved.contains(pid))
-        };
-        let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
         let firsts: Vec<i32> = self.0.keys().copied().filter(|pid| !self.0.contains_key(&self.0[pid].ppid)).collect();
-        for pid in self.trees(&firsts).into_iter().filter(counts) {
-            if let Some(Ok(roots)) = (!seen.contains(&pid)).then(|| self.job_of(pid)) {
-                seen.extend(self.trees(&roots));
-                all.push(roots);
+        let candidates: Vec<i32> = self.trees(&firsts).into_iter().filter(|pid| self.ends_for_good(*pid)).collect();
+        let mut members: BTreeSet<i32> = self.0.keys().copied().filter(|pid| self.keeper_of(*pid).is_some()).collect();
+        let (mut all, peers) = (Vec::new(), tcp::local_peers());
+        loop {
+            let sockets = members.iter().flat_map(|pid| &self.0[pid].sockets);
+            let connected: BTreeSet<u64> = sockets.filter_map(|socket| peers.get(socket).copied()).collect();
+            let before = all.len();
+            for (pid, process) in candidates.iter().map(|pid| (pid, &self.0[pid])) {
+                let counts = process.is_of_user(min_uid) || have_moved.contains(pid) || !process.sockets.is_disjoint(&connected);
+                if let Some(Ok(roots)) = (counts && !members.contains(pid)).then(|| self.job_of(*pid)) {
+                    members.extend(self.trees(&roots));
+                    all.push(roots);
+                }
+            }
+            if all.len() == before {
+                return all;
             }
         }
-        all
     }
 }
 
 /// The command line of a pipeline, shortened.
 pub fn command(roots: &[i32]) -> String {
     let line = |pid: &i32| procfs::text(pid, "cmdline").unwrap_or_default().replace('\0', " ");
-    let all = roots.iter().map(line).collect::<Vec<_>>().join(" | ");
+    let pipeline = |pids: &[i32]| pids.iter().map(line).collect::<Vec<_>>().join(" | ");
+    let all = match *roots {
+        [root, ..] if shell::is_interactive(root) => {
+            format!("{}: {}", line(&root).trim_end(), pipeline(&procfs::children(root, root).unwrap_or_default()))
+        }
+        _ => pipeline(roots),
+    };
     all.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_COMMAND_CHARS).collect()
 }
 
@@ -225,9 +283,11 @@ mod tests {
     }
 
     #[test]
-    fn a_script_with_the_name_of_a_launcher_is_none() {
-        assert!(is_script("mosix-test.sh", "/bin/sh\0./mosix-test.sh\0") && is_script("screen", "/usr/bin/perl\0-w\0/srv/screen\0"));
-        assert!(!is_script("screen", "screen\0-S\0screen\0") && !is_script("tmux: server", "tmux\0new\0"));
+    fn a_program_or_script_with_the_name_of_a_launcher_is_none() {
+        let is = |program: &str| is_launcher(program.as_ref(), false);
+        assert!(["/usr/bin/screen", "/usr/sbin/sshd (deleted)", "/opt/mosix/mosixctl"].into_iter().all(is));
+        assert!(!["/srv/screen", "/usr/local/bin/init", "/usr/bin/mosix-test", "/usr/bin/perl"].into_iter().any(is));
+        assert!(is_launcher("/opt/conda/bin/tmux".as_ref(), true) && !is_launcher("/usr/bin/script".as_ref(), true));
     }
 
     #[test]

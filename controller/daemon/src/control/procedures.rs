@@ -1,15 +1,19 @@
 //! The table of [`Procedure`]s.
 
 use anyhow::{Context, Result, bail};
-use mosix_wire::procedure::{Invocation, Procedure};
+use mosix_wire::drain::Drain;
+use mosix_wire::procedure::{Invocation, Ping, Procedure};
 use serde_json::Value;
 
 use crate::daemon::Daemon;
 use crate::jobs::Caller;
+use crate::jobs::drain::drain;
 
 pub(super) async fn dispatch(daemon: &Daemon, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
     match procedure.as_str() {
+        Ping::NAME => run(arguments, async |_: Ping| Ok(())).await,
+        Drain::NAME => run(arguments, async |options| drain(&daemon.jobs, caller, options).await).await,
         name => bail!("the mosixd of {} is too old for `{name}`: upgrade it", daemon.node.config.name),
     }
 }

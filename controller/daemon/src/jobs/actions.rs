@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 
 use super::disk::Job;
 use super::list::row;
-use super::{Caller, Jobs, arrival, blocking};
+use super::{Caller, Jobs, blocking, resumption};
 
 /// Longest wait within one call.
 const POLL: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ pub(crate) async fn act(jobs: &Jobs, caller: Caller, name: &str, action: Action)
     let Some(mut job) = find(jobs, caller, name).await? else { return Ok(Answer::Absent) };
     match action {
         Action::Wait => {}
-        Action::Resume { force } => arrival::resume(jobs, &mut job, force).await?,
+        Action::Resume { force } => resumption::resume(jobs, &mut job, force).await?,
         Action::Signal { number, root } => signal(&mut job, Signal::try_from(number)?, root).await?,
         Action::Read { from, .. } => return read(jobs, &job, from).await,
         // Input that reaches a job after its dump would be lost.

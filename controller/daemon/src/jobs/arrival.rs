@@ -1,14 +1,12 @@
-//! Starts a job from its images: one that is parked here, or one that another node hands over.
+//! The new home's side of a handover.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use mosix_keeper::archive::expect_vacant;
 use mosix_keeper::layout::Layout;
-use mosix_keeper::save::Frozen;
 use mosix_keeper::store::{HISTORY, Ledger, Record, State, Verdict};
-use mosix_keeper::{Place, Task, keep};
 use mosix_sys::fail_point::FailPoint;
 use mosix_wire::format::bytes;
 use tokio::io::AsyncWriteExt;
@@ -17,7 +15,7 @@ use tokio::sync::MutexGuard;
 
 use super::disk::Job;
 use super::peers::{self, Offer};
-use super::tasks::{self, Running};
+use super::resumption::{self, Saved};
 use super::{Jobs, blocking};
 use crate::peer_stream::{hear, is_name, pass};
 
@@ -118,14 +116,14 @@ async fn take<'a>(
         }
         check(jobs, layout.clone(), layout.archived()).await?;
         tokio::fs::write(job.folder.0.join(UNPACKED), "").await?;
-        restore(jobs, job, false).await
+        resumption::hold(jobs, &mut [Saved::load(job, None).await?]).await.map_err(|(_, error)| error)
     };
-    let keeper = peers::working(stream, preparing).await?;
+    let keepers = peers::working(stream, preparing).await?;
     peers::reply(stream, async { Ok(()) }).await?;
     ensure!(tokio::time::timeout(COMMIT_TIMEOUT, hear::<bool>(stream)).await??, "the handover was cancelled");
     // A drain that has begun meanwhile does not know of this job.
     expect_open(jobs)?;
-    peers::working(stream, release(job, keeper)).await
+    peers::working(stream, resumption::release(jobs, vec![job], keepers)).await
 }
 
 /// Deletes all that an offer has brought.
@@ -141,53 +139,4 @@ pub(super) async fn drop_offer(job: &mut Job) -> Result<()> {
     })
     .await?;
     job.enter(job.record.ledger.cut_off()).await
-}
-
-/// Lets a job of this node run. The caller has claimed it.
-pub(super) async fn resume(jobs: &Jobs, job: &mut Job, force: bool) -> Result<()> {
-    let (name, was_cut_short) = (job.record.name.clone(), !job.folder.has_keeper() && job.folder.images().exists());
-    match job.state().clone() {
-        State::Parked => {}
-        State::Leaving(node) => ensure!(force, "job {name} may run on {node}. If that node is gone for good, use --force"),
-        _ if was_cut_short => ensure!(force, "job {name} may have run since it was saved. With --force it repeats that work"),
-        _ => bail!("job {name} is not parked"),
-    }
-    job.enter(Ledger { state: State::Parked, ..job.record.ledger }).await?;
-    if Frozen::load(&job.folder)?.is_some() {
-        tasks::settle(jobs, job).await?;
-    }
-    match restore(jobs, job, force).await {
-        Ok(keeper) => release(job, keeper).await.inspect(|()| jobs.note(&name, "has resumed")),
-        Err(error) => {
-            let why = format!("{error:#}");
-            if job.record.error.replace(why.clone()).as_ref() != Some(&why) {
-                jobs.note(&name, &format!("stays parked: {why}"));
-            }
-            job.store().await?;
-            bail!("job {name} stays parked: {why}")
-        }
-    }
-}
-
-/// Returns a keeper that holds the restored job. Any process can take one of its PIDs meanwhile, so the last attempt is in a namespace.
-async fn restore(jobs: &Jobs, job: &Job, force: bool) -> Result<Running> {
-    let attempt = async |place| {
-        let order = keep::Order { epoch: job.record.ledger.epoch, force };
-        let mut keeper = Running::start(place, Task::Keep(tasks::site(jobs)?, job.folder.clone(), order)).await?;
-        keeper.answer::<()>().await.map(|()| keeper)
-    };
-    if blocking(&job.folder, |folder| Ok(Layout::load(&folder)?.are_pids_free())).await? {
-        match attempt(Place::Node).await {
-            Ok(keeper) => return Ok(keeper),
-            Err(error) => tracing::info!("job {} was not restored in the node's PID namespace: {error:#}", job.record.name),
-        }
-    }
-    attempt(Place::Isolated).await
-}
-
-async fn release(job: &mut Job, keeper: Running) -> Result<()> {
-    (job.record.resumes_after, job.record.error) = (None, None);
-    job.enter(Ledger { state: State::Running, ..job.record.ledger }).await?;
-    FailPoint::Running.reach();
-    keeper.finish().await
 }

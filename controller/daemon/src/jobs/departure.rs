@@ -2,42 +2,18 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use mosix_keeper::Task;
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_keeper::layout::Layout;
 use mosix_keeper::results::Results;
-use mosix_keeper::save::{Frozen, Order};
-use mosix_keeper::store::{self, Ledger, Record, State};
-use mosix_sys::fail_point::FailPoint;
+use mosix_keeper::store::{self, State};
 use mosix_wire::jobs::{Answer, Goal, JobRow, JobState, Subject, Taken};
 
 use super::disk::Job;
-use super::gather::{Anchor, Pin, Processes};
-use super::{Caller, Claim, Jobs, actions, blocking, handover, list, peers, tasks, upkeep};
-use crate::checkpoints::{self, now_ms};
-use crate::paging::Hold;
-
-/// For a job that starts or ends processes while it is examined.
-const MAX_ATTEMPTS: u32 = 8;
-const PAUSE: Duration = Duration::from_millis(50);
-
-/// A command in progress.
-struct Departure<'a> {
-    jobs: &'a Jobs,
-    caller: Caller,
-    goal: Goal,
-    /// `None` until it has a record.
-    job: Option<(Job, Claim<'a>)>,
-}
-
-/// What a job allows.
-struct Plan {
-    layout: Layout,
-    order: Order,
-    target: Option<String>,
-}
+use super::gather::{Anchor, Processes};
+use super::saving::{self, Commit, Failures, Saving};
+use super::{Caller, Claim, Jobs, actions, blocking, handover, list, tasks, upkeep};
+use crate::checkpoints::now_ms;
 
 pub(crate) async fn save(jobs: &Jobs, caller: Caller, subject: Subject, goal: Goal, dry_run: bool) -> Result<Answer> {
     let (name, mut processes) = match subject {
@@ -49,15 +25,12 @@ pub(crate) async fn save(jobs: &Jobs, caller: Caller, subject: Subject, goal: Go
             (job.await?.map(|job| job.record.name), Some(processes))
         }
     };
-    let mut departure = Departure { jobs, caller, goal, job: None };
+    let mut recorded = None;
     if let Some(name) = name {
         let claim = jobs.claim(&name)?;
         let Some(job) = actions::find(jobs, caller, &name).await? else { return Ok(Answer::Absent) };
-        if caller.uid == 0
-            && departure.goal == (Goal::Park { until_boot: true })
-            && blocking(&job, |job| Ok(job.has_results_at_risk())).await?
-        {
-            return save_results(jobs, job, dry_run).await;
+        if caller.uid == 0 && goal == (Goal::Park { until_boot: true }) && blocking(&job, |job| Ok(job.has_results_at_risk())).await? {
+            return save_results(jobs, job, dry_run).await.map(|row| Answer::Job(row.into()));
         }
         processes = match (job.state(), job.keeper()) {
             (State::Running, Some(keeper)) => Some(Processes::find(caller, Anchor::Keeper(keeper)).await?),
@@ -65,184 +38,137 @@ pub(crate) async fn save(jobs: &Jobs, caller: Caller, subject: Subject, goal: Go
             (State::Leaving(node), _) => bail!("{node} has not confirmed the last handover of job {name}"),
             _ => bail!("job {name} has ended"),
         };
-        departure.job = Some((job, claim));
+        recorded = Some((job, claim));
     }
-    let result = match processes {
-        Some(processes) => departure.of_running(processes, dry_run).await,
-        None => departure.of_parked(dry_run).await,
+    let result = match (processes, recorded) {
+        (Some(processes), recorded) => of_running(jobs, caller, processes, recorded, &goal, dry_run).await,
+        (None, Some((mut job, _claim))) => of_parked(jobs, &mut job, &goal, dry_run).await,
+        (None, None) => return Ok(Answer::Absent),
     };
     jobs.due.notify_one();
     result.map(|row| Answer::Job(row.into()))
 }
 
 /// What a drain does with a job that has ended.
-async fn save_results(jobs: &Jobs, job: Job, dry_run: bool) -> Result<Answer> {
+pub(super) async fn save_results(jobs: &Jobs, job: Job, dry_run: bool) -> Result<JobRow> {
     let row = JobRow { state: JobState::Ended, ..list::row(jobs, &job).await? };
     let saving = blocking(&jobs.disk, move |disk| {
         disk.expect_persistent()?;
         if dry_run { Ok(()) } else { Results::save(&job.folder, &job.record, disk.room(0)?) }
     });
     saving.await.context("a boot would delete its directories; use `mosixctl fetch`, then `mosixctl jobs --remove`")?;
-    Ok(Answer::Job(row.into()))
+    Ok(row)
 }
 
-impl Departure<'_> {
-    async fn of_running(&mut self, mut processes: Processes, dry_run: bool) -> Result<JobRow> {
-        let _pin = Pin::new(self.jobs, &processes.roots)?;
-        let row = JobRow { uid: processes.uid, command: processes.command.clone(), ..JobRow::default() };
-        if dry_run && processes.moved(self.jobs).is_some() {
-            let note = Some("it has moved, and can be examined only after it has come home".into());
-            return Ok(JobRow { state: JobState::Moving, note, ..self.outcome(row, None) });
-        }
-        let mut hold = Hold::default();
-        for root in &processes.roots {
-            hold = hold.and(&self.jobs.node.config, *root).await;
-        }
-        ensure!(
-            hold.far_bytes == 0,
-            "the job has borrowed {} and could not resume here: save it with `mosixctl checkpoint`, and restore it on a larger node",
-            mosix_wire::format::bytes(hold.far_bytes)
-        );
-        let mut attempt = 1;
-        let target = loop {
-            match self.prepare(&mut processes, dry_run).await {
-                Err(error) if peers::is_transient(&error) && attempt < MAX_ATTEMPTS => tokio::time::sleep(PAUSE * attempt).await,
-                result => break result?,
-            }
-            attempt += 1;
-        };
-        if !dry_run {
-            self.commit(target.as_deref(), &processes.members).await?;
-        }
-        Ok(self.outcome(row, target))
-    }
+/// The result of a dry run for a job that has moved.
+pub(super) fn unexamined(row: JobRow) -> JobRow {
+    JobRow { state: JobState::Moving, note: Some("it has moved, and can be examined only after it has come home".into()), ..row }
+}
 
-    async fn of_parked(&mut self, dry_run: bool) -> Result<JobRow> {
-        let Job { folder, record } = self.job()?.clone();
-        let Goal::Handover { to, take } = &self.goal else { bail!("job {} is parked already", record.name) };
-        ensure!(take.is_empty() && record.taken.is_empty(), "a parked job cannot take directories along: resume it first");
-        let (layout, time_ms) = blocking(&folder, |folder| Ok((Layout::load(&folder)?, Layout::time_ms(&folder)?))).await?;
-        if let Some(file) = layout.archives.iter().find(|archive| !archive.is_directory()) {
-            bail!("job {} uses {}, and only whole directories can be taken along", record.name, file.path.display());
-        }
-        let target = handover::choose(self.jobs, to.as_deref(), &layout, &layout.archived()).await?;
-        if !dry_run {
-            self.job()?.record.taken =
-                layout.archived().into_iter().map(|dir| Taken { dir, time_ms, node: self.jobs.node.config.name.clone() }).collect();
-            self.commit(Some(&target), &[]).await?;
-        }
-        Ok(self.outcome(JobRow { uid: record.uid, command: record.command, ..JobRow::default() }, Some(target)))
-    }
-
-    fn job(&mut self) -> Result<&mut Job> {
-        self.job.as_mut().map(|(job, _)| job).context("the job has no record")
-    }
-
-    fn outcome(&self, row: JobRow, target: Option<String>) -> JobRow {
-        let row = JobRow { job: self.job.as_ref().map(|(job, _)| job.record.name.clone()), ..row };
-        match target {
-            Some(home) => JobRow { node: home.clone(), home, ..row },
-            None => JobRow { state: JobState::Parked, ..list::located(self.jobs, row) },
-        }
-    }
-
-    async fn plan(&self, processes: &Processes) -> Result<Plan> {
-        let ((place, roots), uid) = (processes.inside(), self.caller.uid);
-        let mut order = Order { roots, take: None, limit_bytes: blocking(&self.jobs.disk, move |disk| disk.room(uid)).await? };
-        let layout = Layout { features: self.jobs.scheduler.features, ..tasks::run(place, Task::Examine(order.clone())).await? };
-        self.caller.expect_owner(layout.uid)?;
-        order.room_after(&layout)?;
-        let Goal::Handover { to, take } = &self.goal else {
-            return blocking(&self.jobs.disk, |disk| disk.expect_persistent()).await.map(|()| Plan { layout, order, target: None });
-        };
-        let earlier = self.job.iter().flat_map(|(job, _)| &job.record.taken).map(|taken| &taken.dir).filter(|dir| dir.exists());
-        let take = blocking(&(earlier.chain(take).cloned().collect(), layout.uid), |(dirs, uid)| own_directories(dirs, uid)).await?;
-        let target = handover::choose(self.jobs, to.as_deref(), &layout, order.take.insert(take)).await?;
-        Ok(Plan { layout, order, target: Some(target) })
-    }
-
-    /// Leaves the job frozen, with complete images. Returns the node that is to get it.
-    async fn prepare(&mut self, processes: &mut Processes, dry_run: bool) -> Result<Option<String>> {
-        let jobs = self.jobs;
-        processes.bring_home(jobs, self.caller).await?;
-        let Plan { layout, order, target } = self.plan(processes).await?;
-        if dry_run {
-            return Ok(target);
-        }
-        if self.job.is_none() {
-            let name = blocking(&jobs.disk, |disk| disk.new_name()).await?;
-            let (claim, record) = (jobs.claim(&name)?, new_record(name, processes, &layout));
-            self.job = Some((blocking(&jobs.disk, |disk| disk.create(record)).await?, claim));
-        }
-        let job = self.job()?;
-        if *job.state() == State::New {
-            blocking(job, |job| job.clear()).await?;
-            job.record.roots.clone_from(&order.roots);
-        }
-        match tasks::run::<Layout>(processes.inside().0, Task::Save(tasks::site(jobs)?, job.folder.clone(), order.clone())).await {
-            Ok(saved) => job.record.streams = saved.ends.iter().map(|end| end.stream).collect(),
-            Err(error) => return tasks::settle(jobs, job).await.and(Err(error)),
-        }
-        for dir in order.take.into_iter().flatten() {
-            if job.record.taken.iter().all(|taken| taken.dir != dir) {
-                job.record.taken.push(Taken { dir, time_ms: now_ms(), node: jobs.node.config.name.clone() });
-            }
-        }
-        Ok(target)
-    }
-
-    /// Gives the `members` up for the images.
-    async fn commit(&mut self, target: Option<&str>, members: &[i32]) -> Result<()> {
-        let resumes_after = match self.goal {
-            Goal::Park { until_boot } => until_boot.then(store::boot),
-            Goal::Handover { .. } => (!members.is_empty()).then(upkeep::at_once),
-        };
-        let (jobs, job) = (self.jobs, self.job()?);
-        let record = Record { ledger: job.record.ledger.commit(target), resumes_after, error: None, ..job.record.clone() };
-        let committed = Job { record, ..job.clone() };
-        let committing = async {
-            let stream = match target {
-                Some(target) => Some(handover::offer(jobs, &committed, target).await?),
-                None => None,
-            };
-            FailPoint::Accepted.reach();
-            blocking(&job.folder, |folder| Frozen::load(&folder)?.map_or(Ok(()), |frozen| frozen.expect_untouched())).await?;
-            for pid in members {
-                // A restart from a periodic checkpoint would be a second copy. Most processes have none.
-                let _ = checkpoints::end(&jobs.checkpoints, 0, *pid).await;
-            }
-            committed.store().await.map(|()| stream)
-        };
-        let stream = match committing.await {
-            Ok(stream) => stream,
-            Err(error) => return tasks::settle(jobs, job).await.and(Err(error)),
-        };
-        *job = committed;
-        FailPoint::Committed.reach();
-        tasks::settle(jobs, job).await?;
-        match target.zip(stream) {
-            Some((target, stream)) => handover::complete(jobs, job, target, stream).await?,
-            None => jobs.note(&job.record.name, "is parked"),
-        }
-        Ok(())
+/// A job after its handover to `target`, or parked.
+pub(super) fn outcome(jobs: &Jobs, row: JobRow, target: Option<String>) -> JobRow {
+    match target {
+        Some(home) => JobRow { node: home.clone(), home, ..row },
+        None => JobRow { state: JobState::Parked, ..list::located(jobs, row) },
     }
 }
 
-fn new_record(name: String, processes: &Processes, layout: &Layout) -> Record {
-    Record {
-        version: store::VERSION,
-        name,
-        created_ms: now_ms(),
-        uid: layout.uid,
-        gid: layout.gid,
-        command: processes.command.clone(),
-        roots: Vec::new(),
-        streams: Vec::new(),
-        taken: Vec::new(),
-        ledger: Ledger { epoch: 0, state: State::New },
-        resumes_after: None,
-        error: None,
+async fn of_running<'a>(
+    jobs: &'a Jobs,
+    caller: Caller,
+    processes: Processes,
+    recorded: Option<(Job, Claim<'a>)>,
+    goal: &Goal,
+    dry_run: bool,
+) -> Result<JobRow> {
+    let job = recorded.as_ref().map(|(job, _)| job.record.name.clone());
+    let row = JobRow { job, uid: processes.uid, command: processes.command.clone(), ..JobRow::default() };
+    if dry_run && processes.moved(jobs).is_some() {
+        return Ok(unexamined(list::located(jobs, row)));
     }
+    let mut saving = Saving::begin(jobs, caller, processes, recorded).await?;
+    saving::check_links(std::slice::from_mut(&mut saving)).await.map_err(only)?;
+    let target = plan(jobs, &mut saving, goal).await?;
+    if dry_run {
+        return Ok(outcome(jobs, row, target));
+    }
+    while let Err(error) = dump(std::slice::from_mut(&mut saving)).await.map_err(only) {
+        saving.thaw().await;
+        if !saving.attempts.allow_retry(&error) {
+            return Err(error);
+        }
+        tokio::time::sleep(saving::PAUSE).await;
+    }
+    let take = saving.take.clone().unwrap_or_default();
+    let record = &mut saving.job()?.record;
+    for dir in take {
+        if record.taken.iter().all(|taken| taken.dir != dir) {
+            record.taken.push(Taken { dir, time_ms: now_ms(), node: jobs.node.config.name.clone() });
+        }
+    }
+    let name = record.name.clone();
+    if let Some(target) = &target {
+        hand_over(jobs, saving.prepare_commit(Some(target), Some(upkeep::at_once()))?, target).await?;
+    } else {
+        let resumes_after = (*goal == Goal::Park { until_boot: true }).then(store::boot);
+        saving::commit(jobs, &mut [saving.prepare_commit(None, resumes_after)?]).await?;
+        jobs.note(&name, "is parked");
+    }
+    Ok(outcome(jobs, JobRow { job: Some(name), ..row }, target))
+}
+
+/// Chooses the directories to take along, and returns the node that is to get the job.
+async fn plan(jobs: &Jobs, saving: &mut Saving<'_>, goal: &Goal) -> Result<Option<String>> {
+    let Goal::Handover { to, take } = goal else {
+        return blocking(&jobs.disk, |disk| disk.expect_persistent()).await.map(|()| None);
+    };
+    let layout = &saving.examination.layout;
+    let earlier = saving.record().into_iter().flat_map(|record| &record.taken).map(|taken| &taken.dir).filter(|dir| dir.exists());
+    let take = blocking(&(earlier.chain(take).cloned().collect(), layout.uid), |(dirs, uid)| own_directories(dirs, uid)).await?;
+    handover::choose(jobs, to.as_deref(), layout, saving.take.insert(take)).await.map(Some)
+}
+
+async fn dump(alone: &mut [Saving<'_>]) -> Result<(), Failures> {
+    saving::stop(alone, saving::new_batch()).await?;
+    saving::examine(alone).await?;
+    saving::dump(alone).await
+}
+
+fn only(mut failures: Failures) -> anyhow::Error {
+    failures.pop().map_or_else(|| anyhow!("the job cannot be saved"), |(_, error)| error)
+}
+
+async fn of_parked(jobs: &Jobs, job: &mut Job, goal: &Goal, dry_run: bool) -> Result<JobRow> {
+    let Goal::Handover { to, take } = goal else { bail!("job {} is parked already", job.record.name) };
+    ensure!(take.is_empty() && job.record.taken.is_empty(), "a parked job cannot take directories along: resume it first");
+    let target = hand_over_parked(jobs, job, to.as_deref(), dry_run).await?;
+    let row = JobRow { job: Some(job.record.name.clone()), uid: job.record.uid, command: job.record.command.clone(), ..JobRow::default() };
+    Ok(outcome(jobs, row, Some(target)))
+}
+
+/// Returns the job's new home.
+pub(super) async fn hand_over_parked(jobs: &Jobs, job: &mut Job, to: Option<&str>, dry_run: bool) -> Result<String> {
+    let (layout, time_ms) = blocking(&job.folder, |folder| Ok((Layout::load(&folder)?, Layout::time_ms(&folder)?))).await?;
+    if let Some(file) = layout.archives.iter().find(|archive| !archive.is_directory()) {
+        bail!("job {} uses {}, and only whole directories can be taken along", job.record.name, file.path.display());
+    }
+    let target = handover::choose(jobs, to, &layout, &layout.archived()).await?;
+    if !dry_run {
+        job.record.taken = layout.archived().into_iter().map(|dir| Taken { dir, time_ms, node: jobs.node.config.name.clone() }).collect();
+        let resumes_after = job.record.resumes_after.clone();
+        hand_over(jobs, Commit::new(job, Some(&target), resumes_after), &target).await?;
+    }
+    Ok(target)
+}
+
+async fn hand_over(jobs: &Jobs, mut commit: Commit<'_>, target: &str) -> Result<()> {
+    let offered = Job { record: commit.record.clone(), ..commit.job.clone() };
+    let stream = match handover::offer(jobs, &offered, target).await {
+        Ok(stream) => stream,
+        Err(error) => return tasks::settle(jobs, commit.job).await.and(Err(error)),
+    };
+    saving::commit(jobs, std::slice::from_mut(&mut commit)).await?;
+    handover::complete(jobs, commit.job, target, stream).await
 }
 
 /// Resolves links, and drops directories that are inside others.

@@ -19,6 +19,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Anchor {
     Member(i32),
+    /// Its first process, which may be an interactive shell.
+    Root(i32),
     Keeper(i32),
 }
 
@@ -36,16 +38,20 @@ pub(super) struct Processes {
 impl Processes {
     pub(super) async fn find(caller: Caller, anchor: Anchor) -> Result<Self> {
         blocking(&anchor, move |anchor| {
-            let table = Table::read(caller.pid)?;
+            let mut table = Table::read(caller.pid)?;
             let keeper = match anchor {
                 Anchor::Keeper(keeper) => Ok(keeper),
                 Anchor::Member(pid) => table.keeper_of(pid).ok_or(pid),
+                Anchor::Root(pid) => {
+                    table.include_shell(pid);
+                    Err(pid)
+                }
             };
             let roots = keeper.map(|keeper| table.children(keeper)).or_else(|pid| table.job_of(pid))?;
             let (first, uid) =
                 roots.first().and_then(|first| Some((*first, table.owner(*first)?))).ok_or_else(|| anyhow!("the job has ended"))?;
             caller.expect_owner(uid)?;
-            let anchor = keeper.map_or(Anchor::Member(first), Anchor::Keeper);
+            let anchor = keeper.map_or(Anchor::Root(first), Anchor::Keeper);
             Ok(Self { members: table.trees(&roots), uid, command: command(&roots), roots, anchor })
         })
         .await
@@ -57,7 +63,7 @@ impl Processes {
 
     /// Where tasks on the job run, and the PIDs of its roots there.
     pub(super) fn inside(&self) -> (Place, Vec<i32>) {
-        match self.keeper().filter(|keeper| innermost_pid(*keeper) == Some(1)) {
+        match self.keeper().filter(|keeper| pid_namespace(keeper) != pid_namespace("self")) {
             Some(keeper) => (Place::Beside(keeper), self.roots.iter().copied().filter_map(innermost_pid).collect()),
             None => (Place::Node, self.roots.clone()),
         }
@@ -90,6 +96,10 @@ impl Processes {
             tokio::time::sleep(PAUSE).await;
         }
     }
+}
+
+fn pid_namespace(pid: impl std::fmt::Display) -> Option<std::path::PathBuf> {
+    std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok()
 }
 
 /// The processes that have stubs, or had them until they were to be saved.

@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::disk::Job;
 use super::peers::{self, Message, Offer};
-use super::{Jobs, arrival, blocking};
+use super::{Jobs, blocking, resumption, upkeep};
 use crate::peer_stream::{pass, say};
 
 /// Nodes that are asked.
@@ -78,8 +78,8 @@ pub(super) async fn complete(jobs: &Jobs, job: &mut Job, target: &str, mut strea
         State::Left(_) if peers::is_transient(&error) => Ok(()),
         State::Left(_) => bail!("{target} has job {name}, but could not start it: {error:#}"),
         State::Parked => {
-            if job.record.resumes_after.is_some() {
-                arrival::resume(jobs, job, false).await?;
+            if job.record.resumes_after == Some(upkeep::at_once()) {
+                resumption::resume(jobs, job, false).await?;
             }
             bail!("{target} has not taken job {name}, which stays here: {error:#}")
         }

@@ -1,7 +1,6 @@
 //! Describes jobs.
 
 use anyhow::{Result, ensure};
-use mosix_keeper::scope::{Table, command};
 use mosix_keeper::store::State;
 use mosix_keeper::store::output::{Log, delivered};
 use mosix_scheduler::Migrator as _;
@@ -89,17 +88,8 @@ pub(crate) async fn list(jobs: &Jobs, caller: Caller) -> Result<Answer> {
 /// What a reboot would end. The memory that the node lends counts as a guest without a PID.
 pub(crate) async fn survey(jobs: &Jobs, caller: Caller, lent_bytes: u64) -> Result<Answer> {
     ensure!(caller.uid == 0, "only root may drain a node");
-    let (home, min_uid) = (&jobs.node.config.name, jobs.node.config.automatic.min_uid);
-    let unnamed = move |moved: Vec<i32>| {
-        let table = Table::read(caller.pid)?;
-        let row = |roots: &Vec<i32>| {
-            let pid = *roots.first()?;
-            Some(JobRow { uid: table.owner(pid)?, command: command(roots), pid: Some(pid), ..JobRow::default() })
-        };
-        Ok(table.jobs(min_uid, &moved).iter().filter_map(row).collect::<Vec<_>>())
-    };
-    let moved = super::gather::have_moved(jobs);
-    let mut own: Vec<JobRow> = blocking(&moved, unnamed).await?.into_iter().map(|row| located(jobs, row)).collect();
+    let home = &jobs.node.config.name;
+    let mut own = super::drain::census::unnamed(jobs, caller).await?;
     // An arriving job may have been accepted just before the node was closed.
     let recorded = named(jobs, caller, |job| job.is_here() || *job.state() == State::Arriving).await?;
     own.extend(recorded.into_iter().filter(|row| row.pid.is_some() || row.state == JobState::Moving && row.note.is_none()));

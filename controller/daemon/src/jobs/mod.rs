@@ -5,7 +5,9 @@
 //! |---|---|
 //! | [`list`], [`actions`] | `mosixctl jobs`, `logs`, `attach`, `wait`, `kill` and `fetch` |
 //! | [`departure`], [`handover`] | parks a job or hands it over, after [`gather`] has brought it home |
-//! | [`arrival`] | accepts or resumes one |
+//! | [`drain`] | does that with all jobs at once |
+//! | [`saving`], [`resumption`] | the steps into and out of images, for one job or several |
+//! | [`arrival`] | accepts a job of another node |
 //! | [`upkeep`] | completes what a crash or a reboot has interrupted |
 //! | [`peers`], [`tasks`], [`disk`] | other nodes, helper processes, `jobs.dir` |
 
@@ -13,10 +15,13 @@ pub(crate) mod actions;
 pub(crate) mod arrival;
 pub(crate) mod departure;
 mod disk;
+pub(crate) mod drain;
 mod gather;
 mod handover;
 pub(crate) mod list;
 pub(crate) mod peers;
+mod resumption;
+mod saving;
 mod tasks;
 pub(crate) mod upkeep;
 
@@ -50,6 +55,8 @@ pub(crate) struct Jobs {
     gathered: RefCell<BTreeSet<(i32, u64)>>,
     /// Held by an offer that brings directories, because a failed one empties them.
     unpacking: Mutex<()>,
+    /// Held by a drain.
+    draining: Mutex<()>,
     /// A claim has ended.
     changed: Notify,
     /// There may be work for [`upkeep`].
@@ -96,6 +103,7 @@ impl Jobs {
             busy: RefCell::default(),
             gathered: RefCell::default(),
             unpacking: Mutex::default(),
+            draining: Mutex::default(),
             changed: Notify::new(),
             due: Notify::new(),
             has_opened: Cell::new(false),

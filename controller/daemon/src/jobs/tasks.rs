@@ -6,9 +6,11 @@ use std::process::{ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mosix_keeper::joint::Step;
 use mosix_keeper::store::State;
 use mosix_keeper::{Place, Site, Task};
 use mosix_protocol::local::MoveError;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::unix::pipe::Receiver;
@@ -23,7 +25,7 @@ pub(super) struct Running {
 }
 
 impl Running {
-    pub(super) async fn start(place: Place, task: Task) -> Result<Self> {
+    pub(super) async fn start(place: Place, task: impl Serialize) -> Result<Self> {
         let (input, output) = blocking(&serde_json::to_string(&(place, task))?, |line| {
             let mut command = Command::new(crate::service::mosixctl());
             command.arg(mosix_keeper::ARGUMENT).env_remove("NOTIFY_SOCKET").current_dir("/").process_group(0);
@@ -41,15 +43,22 @@ impl Running {
         Ok(serde_json::from_str::<Result<T, String>>(&line)?.map_err(|error| MoveError::decode(&error))?)
     }
 
-    /// Closes its input, and returns its last answer.
-    pub(super) async fn finish<T: DeserializeOwned>(mut self) -> Result<T> {
-        self.input.take();
-        self.answer().await
+    /// If the task has died, its next answer says so.
+    pub(super) fn send(&mut self, step: Step) {
+        if let Some(input) = &mut self.input {
+            let _ = input.write_all(format!("{}\n", serde_json::json!(step)).as_bytes());
+        }
+    }
+
+    pub(super) fn close_input(&mut self) {
+        self.input = None;
     }
 }
 
-pub(super) async fn run<T: DeserializeOwned>(place: Place, task: Task) -> Result<T> {
-    Running::start(place, task).await?.finish().await
+pub(super) async fn run<T: DeserializeOwned>(place: Place, task: impl Serialize) -> Result<T> {
+    let mut running = Running::start(place, task).await?;
+    running.close_input();
+    running.answer().await
 }
 
 pub(super) fn site(jobs: &Jobs) -> Result<Site> {

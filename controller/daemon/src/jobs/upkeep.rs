@@ -3,13 +3,14 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use mosix_keeper::results::Results;
 use mosix_keeper::save::Frozen;
 use mosix_keeper::store::{self, State};
 use mosix_policy::Stance;
 
 use super::disk::Job;
+use super::resumption::{Company, resume_with};
 use super::{Jobs, arrival, blocking, handover, tasks};
 
 /// The pause after a failure doubles between these. A file system may be mounted late, and another node may be down.
@@ -27,8 +28,12 @@ pub(crate) async fn run(jobs: Rc<Jobs>) {
     let mut retry = FIRST_RETRY;
     loop {
         let (mut pause, has_opened) = (DAY, jobs.has_opened.take());
+        let mut stuck = Vec::new();
         for job in blocking(&jobs.disk, |disk| Ok(disk.all())).await.unwrap_or_default() {
-            if let Err(error) = tend(&jobs, job, has_opened).await {
+            if stuck.contains(&job.record.name) {
+                continue;
+            }
+            if let Err(error) = tend(&jobs, job, has_opened, &mut stuck).await {
                 tracing::debug!("{error:#}");
                 jobs.has_opened.update(|again| again || has_opened && jobs.rules.ordered() == Stance::Open);
                 pause = retry;
@@ -39,7 +44,8 @@ pub(crate) async fn run(jobs: Rc<Jobs>) {
     }
 }
 
-async fn tend(jobs: &Jobs, job: Job, has_opened: bool) -> Result<()> {
+/// `stuck` gets the names of jobs that could not resume with this one.
+async fn tend(jobs: &Jobs, job: Job, has_opened: bool, stuck: &mut Vec<String>) -> Result<()> {
     let (name, keep) = (job.record.name.clone(), DAY * jobs.node.config.jobs.keep_days.max(1));
     let is_due = |job: &Job| {
         jobs.rules.ordered() == Stance::Open && job.record.resumes_after.as_ref().is_some_and(|boot| has_opened || *boot != store::boot())
@@ -68,7 +74,11 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool) -> Result<()> {
     match job.state() {
         State::New => job.remove().await,
         State::Arriving => arrival::drop_offer(&mut job).await,
-        State::Parked if is_due(&job) => arrival::resume(jobs, &mut job, false).await,
+        State::Parked if is_due(&job) => {
+            stuck.extend(resume_with(jobs, &job, false, Company::All).await?);
+            ensure!(stuck.is_empty(), "these jobs stay parked: {}", stuck.join(", "));
+            Ok(())
+        }
         State::Running | State::Left(_) | State::Dropped if has_expired(&job, keep) => job.remove().await,
         _ => Ok(()),
     }

@@ -27,6 +27,7 @@ pub mod orphans;
 pub mod pagemap;
 pub mod parent;
 pub(crate) mod partial;
+pub mod queues;
 pub mod renamed;
 pub mod reserve;
 pub mod restarts;

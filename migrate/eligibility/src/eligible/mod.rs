@@ -41,6 +41,7 @@ mod descriptions;
 mod files;
 mod plan;
 mod refusal;
+mod saved;
 mod terminals;
 
 #[cfg(test)]
@@ -55,6 +56,7 @@ use crate::facts::{Facts, Group, Mapping, Namespaces, Own, SharedWhat, SharedWit
 pub use auto_rules::{AutoRules, automatic, is_named};
 pub use plan::{Channel, ChannelKind, Descriptor, Member, Plan, Tty, tty_key};
 pub use refusal::Refusal;
+pub(crate) use saved::as_saved;
 
 /// Largest deleted file that is carried along, in bytes on disk: all of it travels while the process stands still.
 pub const MAX_DELETED_BYTES: u64 = 64 << 20;

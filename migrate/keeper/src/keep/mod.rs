@@ -5,6 +5,7 @@ mod serve;
 mod streams;
 
 use std::io::{BufRead, BufReader, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result};
@@ -15,10 +16,11 @@ use nix::sys::signal::SigSet;
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
-use crate::layout::Layout;
+use crate::joint::Pace;
+use crate::links::Examination;
 use crate::store::Folder;
 
-/// A job to resume. If its PIDs are in use, the keeper is started as PID 1 of new PID and mount namespaces.
+/// A job to resume. If its PIDs are in use, the keeper is started in new PID and mount namespaces.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Order {
     /// The epoch in which it is to run.
@@ -57,25 +59,39 @@ pub fn ask(folder: &Folder, request: &Request) -> Result<Option<usize>> {
     serde_json::from_str::<Reply>(&line).context("the job's keeper has exited")?.map_err(anyhow::Error::msg)
 }
 
-pub(crate) fn keep(site: &Site, folder: &Folder, order: &Order) -> Result<()> {
+/// `sockets` are the job's Unix connections to other jobs.
+pub(crate) fn keep(site: &Site, folder: &Folder, order: &Order, pace: Pace, sockets: Vec<OwnedFd>) -> Result<()> {
     let _lock = folder.lock("keeper")?;
-    let layout = Layout::load(folder)?;
-    detach(site, &layout)?;
-    let mut streams = streams::Streams::create(folder, &layout)?;
+    let job = Examination::load(folder)?;
+    detach(site, job.layout.pids.iter().copied().max().unwrap_or(1))?;
+    let mut streams = streams::Streams::create(folder, &job.layout, sockets)?;
     let keeper = serve::Keeper::new(site, folder, order.epoch)?;
+    let manifest = restore::provide_files(site, folder, order, &job)?;
+    // From here on, other jobs take their locks.
+    pace.barrier(Ok(()))?;
     // The saved versions of upgraded libraries live as long as this.
-    let _images = restore::restore(site, folder, order, &layout, &mut streams)?;
+    let _images = restore::restore(site, folder, order, &job, &manifest, &mut streams)?;
     crate::answer(Ok(()));
-    keeper.serve(streams);
+    let has_lost_terminal = job.has_shell() && job.links.boot != crate::store::boot();
+    keeper.serve(streams, has_lost_terminal.then_some(manifest.checkpoint.pid));
+    Ok(())
+}
+
+/// Runs as PID 1 of a namespace that several jobs share.
+pub(crate) fn hold_namespace(site: &Site, highest_pid: i32) -> Result<()> {
+    let outer_pid: i32 = std::fs::read_link("/proc/self")?.to_string_lossy().parse()?;
+    detach(site, highest_pid)?;
+    crate::answer(Ok(outer_pid));
+    std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
+    while nix::sys::wait::wait() != Err(nix::Error::ECHILD) {}
     Ok(())
 }
 
 /// Leaves the daemon's session and cgroup. Signals are blocked: those of the terminal and of a shutdown are for the job.
-fn detach(site: &Site, layout: &Layout) -> Result<()> {
+fn detach(site: &Site, highest: i32) -> Result<()> {
     if std::process::id() == 1 {
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).context("cannot separate mounts")?;
         mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).context("cannot mount /proc")?;
-        let highest = layout.pids.iter().max().unwrap_or(&1);
         std::fs::write("/proc/sys/kernel/ns_last_pid", highest.to_string())
             .with_context(|| format!("PID {highest} exceeds kernel.pid_max"))?;
     }

@@ -10,18 +10,21 @@ use mosix_criu::images::descriptors_of;
 use mosix_criu::{Criu, Reply, RestoreOptions, RestoreRequest, Stage};
 use mosix_sys::fail_point::FailPoint;
 use mosix_wire::checkpoint::Manifest;
+use mosix_wire::jobs::Bytes;
 use nix::unistd::{Pid, getpgid, tcsetpgrp};
 
 use super::Order;
 use super::streams::Streams;
 use crate::images::Images;
-use crate::layout::Layout;
+use crate::links::Examination;
 use crate::rights::Rights;
-use crate::store::Folder;
+use crate::save::TYPED;
+use crate::store::{Folder, load};
 use crate::{NAME, Site, archive};
 
-pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layout, streams: &mut Streams) -> Result<Images> {
-    let dir = folder.images();
+/// Verifies the images, puts back what a boot has deleted, and fails unless the job's files are as it left them.
+pub(super) fn provide_files(site: &Site, folder: &Folder, order: &Order, job: &Examination) -> Result<Manifest> {
+    let (dir, layout) = (folder.images(), &job.layout);
     let manifest = Manifest::verify(&dir)?;
     ensure!(
         site.features.covers(layout.features),
@@ -32,14 +35,32 @@ pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layo
     for (index, archive) in layout.archives.iter().enumerate() {
         archive.unpack((layout.uid, layout.gid), &archive::file_in(&dir, index), has_rebooted)?;
     }
+    job.links.fifos.iter().try_for_each(|fifo| fifo.provide(layout))?;
     layout.expect_as_saved(order.force)?;
-    let (mut images, saved) = (Images::prepare(&dir, &manifest)?, &manifest.checkpoint);
+    Ok(manifest)
+}
+
+pub(super) fn restore(
+    site: &Site,
+    folder: &Folder,
+    order: &Order,
+    job: &Examination,
+    manifest: &Manifest,
+    streams: &mut Streams,
+) -> Result<Images> {
+    let (dir, layout) = (folder.images(), &job.layout);
+    let (mut images, saved) = (Images::prepare(&dir, manifest)?, &manifest.checkpoint);
     let prepare = || -> Result<Restored> {
         let rights = Rights::of(layout.uid);
         if let Some(terminal) = streams.terminal() {
             // CRIU gives it the owner of the old one.
             std::os::unix::fs::fchown(terminal, Some(layout.uid), None)?;
             tcsetpgrp(terminal, getpgid(Some(Pid::from_raw(saved.pid)))?)?;
+            if let Some(group) = job.links.foreground {
+                // If that group had just exited, the shell takes the terminal anyway.
+                let _ = tcsetpgrp(terminal, Pid::from_raw(group));
+            }
+            streams.type_keys(&load::<Bytes>(&dir.join(TYPED))?.unwrap_or_default().0)?;
         }
         for pid in &saved.processes {
             let descriptors = descriptors_of(&dir, *pid)?;
@@ -58,7 +79,8 @@ pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layo
     let request =
         RestoreRequest { images_dir: images.dir.path(), inherit: &inherit, terminal: streams.terminal(), shell_job: saved.shell_job };
     // A job that leads no process group joins that of CRIU, which must not be the keeper's.
-    let options = RestoreOptions { no_breakpoints: true, group: Some(0), file_locks: true, ..RestoreOptions::default() };
+    let options =
+        RestoreOptions { no_breakpoints: true, group: Some(0), file_locks: true, tcp_established: true, ..RestoreOptions::default() };
     let resumed = Criu::at(&site.criu).restore(&request, &options, crate::save::TIMEOUT, &mut |stage| {
         if stage == Stage::PostRestore {
             prepared = prepare();

@@ -22,6 +22,10 @@ use crate::store::{Folder, Progress};
 
 /// Between attempts to write to a full log or disk.
 const RETRY_MS: u16 = 200;
+/// Between checks whether a shell has finished.
+const SHELL_POLL_MS: u16 = 1000;
+/// Ctrl-D.
+const END_OF_FILE: &[u8] = b"\x04";
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// With more of them, the oldest is answered. Its client has usually given up.
 const MAX_WAITERS: usize = 64;
@@ -68,7 +72,8 @@ impl Keeper {
         })
     }
 
-    pub(super) fn serve(mut self, mut streams: Streams) {
+    /// `shell` is an interactive shell whose terminal has gone. It gets end-of-file when it has run all its commands.
+    pub(super) fn serve(mut self, mut streams: Streams, shell: Option<i32>) {
         loop {
             let has_children = self.reap(&mut streams);
             let has_room = self.write_out().is_ok() && self.log.make_room(self.limit).unwrap_or(false);
@@ -89,7 +94,10 @@ impl Keeper {
             let outputs = streams.own.iter().filter(|(stream, _)| flows && **stream != Stream::Stdin).map(|(_, file)| file.as_fd());
             let mut all: Vec<_> =
                 outputs.chain([self.listener.as_fd(), self.exits.as_fd()]).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-            let _ = poll(&mut all, if flows { PollTimeout::NONE } else { RETRY_MS.into() });
+            let timeout = if flows { shell.map(|_| SHELL_POLL_MS) } else { Some(RETRY_MS) };
+            if poll(&mut all, PollTimeout::from(timeout)) == Ok(0) && shell.is_some_and(crate::shell::has_finished) {
+                let _ = streams.type_keys(END_OF_FILE);
+            }
         }
     }
 

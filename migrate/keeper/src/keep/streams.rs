@@ -6,6 +6,7 @@ use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use anyhow::Result;
+use mosix_criu::images::sockets::inherit_key;
 use mosix_wire::jobs::Stream;
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 
@@ -17,11 +18,13 @@ pub(super) struct Streams {
     pub(super) own: BTreeMap<Stream, File>,
     /// The job's ends. That of the terminal stays open here, since the job may close and reopen it.
     theirs: BTreeMap<Stream, OwnedFd>,
+    /// The job's Unix connections to other jobs.
+    sockets: Vec<OwnedFd>,
 }
 
 impl Streams {
-    pub(super) fn create(folder: &Folder, layout: &Layout) -> Result<Self> {
-        let mut streams = Self { own: BTreeMap::new(), theirs: BTreeMap::new() };
+    pub(super) fn create(folder: &Folder, layout: &Layout, sockets: Vec<OwnedFd>) -> Result<Self> {
+        let mut streams = Self { own: BTreeMap::new(), theirs: BTreeMap::new(), sockets };
         for stream in layout.ends.iter().map(|end| end.stream) {
             let (own, theirs): (OwnedFd, OwnedFd) = match stream {
                 Stream::Terminal => nix::pty::openpty(None, None).map(|pty| (pty.master, pty.slave))?,
@@ -51,6 +54,7 @@ impl Streams {
             .ends
             .iter()
             .flat_map(|end| end.keys.iter().filter_map(|key| Some((key.clone(), self.theirs.get(&end.stream)?.as_fd()))))
+            .chain((0..=u16::MAX).map(inherit_key).zip(self.sockets.iter().map(AsFd::as_fd)))
             .collect()
     }
 
@@ -58,8 +62,13 @@ impl Streams {
         self.theirs.get(&Stream::Terminal).map(AsFd::as_fd)
     }
 
+    pub(super) fn type_keys(&self, keys: &[u8]) -> std::io::Result<()> {
+        self.own.get(&Stream::Terminal).map_or(Ok(()), |mut terminal| terminal.write_all(keys))
+    }
+
     /// The job has its ends.
     pub(super) fn hand_over(&mut self) {
+        self.sockets.clear();
         self.theirs.retain(|stream, _| *stream == Stream::Terminal);
     }
 }

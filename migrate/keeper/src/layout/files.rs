@@ -94,17 +94,26 @@ pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
     super::temporary::named_by(group).into_iter().for_each(|path| add(Some(path), Use::Argument));
     let is_kernels = |path: &Path| ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir)) && !path.starts_with("/dev/shm");
     let named = all.into_iter().filter(|(path, _)| path.is_absolute() && path.parent().is_some() && !is_kernels(path) && !is_copy(path));
-    let describe = |(path, how): (PathBuf, Use)| {
+    named.filter_map(|(path, how)| UsedFile::describe(path, how)).collect()
+}
+
+impl UsedFile {
+    fn describe(path: PathBuf, how: Use) -> Option<Self> {
         let (found, is_remote) = look(&path)?;
-        Some(UsedFile { path, how, id: (found.dev(), found.ino()), is_remote, version: version(&found) })
-    };
-    named.filter_map(describe).collect()
+        Some(Self { path, how, id: (found.dev(), found.ino()), is_remote, version: version(&found) })
+    }
+
+    /// A directory that the job may write to later.
+    pub(super) fn possible(dir: PathBuf) -> Result<Self> {
+        // Below `/usr` only this use makes the nodes compare more than the name.
+        Self::describe(dir.clone(), Use::Contents).with_context(|| format!("cannot examine {}", dir.display()))
+    }
 }
 
 impl Layout {
     /// On another node: fails unless that has all files of the job that are not below `taken`.
     pub fn expect_shared(&self, taken: &[PathBuf]) -> Result<()> {
-        ensure!(!self.has_network, "the job has sockets with addresses of its home");
+        ensure!(!self.has_network, "the job has sockets or FIFOs that work only at its home");
         let is_same_kernel = self.boot == crate::store::kernel_boot();
         for file in self.files.iter().filter(|file| !taken.iter().any(|dir| file.path.starts_with(dir))) {
             let (name, is_system) = (file.path.display(), SYSTEM.iter().any(|dir| file.path.starts_with(dir)));
@@ -133,6 +142,11 @@ impl Layout {
             ensure!(file.how < Use::ReadLock || can_lock(&file.path, file.how == Use::WriteLock)?, "another process has locked {name}");
         }
         Ok(())
+    }
+
+    /// Whether this job has a lock on a file that the other one uses.
+    pub(crate) fn locks_file_of(&self, other: &Self) -> bool {
+        self.files.iter().any(|file| file.how >= Use::ReadLock && other.files.iter().any(|used| used.id == file.id))
     }
 
     /// Whether the job had a file or directory at this path.

@@ -1,16 +1,16 @@
 //! What connects a job with its machine. A keeper takes over its terminal and standard streams, and [`files`] are opened again by path. Any other
-//! connection refuses the job.
+//! connection refuses the job, unless it is one of its [`links`](crate::links).
 
 pub mod files;
 mod temporary;
+mod writable;
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
 use files::UsedFile;
-use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_eligibility::facts::{Fd, Group};
-use mosix_eligibility::judging::judge_job;
 use mosix_model::Features;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{self, Stat};
@@ -42,7 +42,7 @@ pub struct Layout {
     pub ends: Vec<End>,
     /// What it uses by path.
     pub files: Vec<UsedFile>,
-    /// It has sockets with addresses of this machine.
+    /// It has sockets or FIFOs that work only on this machine.
     pub has_network: bool,
     /// The kernel's boot ID, during which the device numbers of `files` hold.
     pub boot: String,
@@ -87,10 +87,7 @@ impl Layout {
         Ok(written.duration_since(std::time::UNIX_EPOCH)?.as_millis().try_into()?)
     }
 
-    /// Examines the job with these roots, which CRIU may hold.
-    pub(crate) fn of(roots: &[i32], is_held: bool) -> Result<Self> {
-        let (first, others) = roots.split_first().context("the job has just ended")?;
-        let (plan, group) = judge_job(*first, others, is_held)?;
+    pub(crate) fn of(plan: &Plan, group: &Group, is_held: bool) -> Result<Self> {
         let members: BTreeSet<i32> = plan.members().map(|member| member.pid).collect();
         let mut ends: Vec<End> =
             plan.tty.iter().map(|tty| End { stream: Stream::Terminal, keys: plan.external_terminals(), fds: tty.fds.clone() }).collect();
@@ -106,20 +103,32 @@ impl Layout {
                 stream_of(channel, (at.pid, fd), &members, &ends).with_context(|| format!("descriptor {} of process {}", at.fd, at.pid))?;
             ends.extend(stream.map(|stream| End { stream, keys: vec![channel.key.clone()], fds: channel.fds.clone() }));
         }
-        expect_self_contained(&group, &members, &ends)?;
+        expect_self_contained(group, &members, &ends)?;
         Ok(Self {
             uid: plan.root.uid,
             gid: plan.root.gid,
             pids: members.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default()).chain(group.ended.iter().copied()).collect(),
             memory_bytes: plan.memory_bytes(),
-            files: files::used_by(&group),
-            has_network: plan.has_network || plan.channels.iter().any(|channel| matches!(channel.kind, ChannelKind::Listener(_))),
+            files: files::used_by(group),
+            has_network: plan.has_network || plan.channels.iter().any(is_bound_to_node),
             boot: crate::store::kernel_boot(),
             features: Features::default(),
             archives: Vec::new(),
             leads_session: plan.root.sid == plan.root.pid,
             ends,
         })
+    }
+
+    /// Runs `work` on a thread with the job's user and group.
+    pub(crate) fn as_user<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+        let run = || {
+            set_thread_groups(&[])?;
+            set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
+            set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// The paths of its archives.
@@ -160,23 +169,33 @@ fn stream_of(channel: &Channel, (pid, fd): (i32, &Fd), members: &BTreeSet<i32>, 
         }
         ChannelKind::Served { stream: false, .. } if fd.links > 0 => {
             // The job gets a description of its own, so the other process would continue at the old offset.
-            let names = others.iter().filter(|holder| holder.same_description).filter_map(|holder| Stat::read(holder.pid).ok());
-            let user = names.map(|stat| stat.name().to_owned()).find(|name| !WRAPPERS.contains(&name.as_str()));
-            if let Some(user) = user.filter(|_| fd.flags & libc::O_APPEND == 0) {
+            if let Some(user) = outside_sharer(fd, members).filter(|_| fd.flags & libc::O_APPEND == 0) {
                 bail!("it shares its offset in {} with {user}, which is not part of the job", fd.link);
             }
             return Ok(None);
         }
         ChannelKind::Served { stream: false, .. } if ![1, 2].contains(&fd.fd) => bail!("it shares the deleted file {}", fd.link),
+        ChannelKind::Served { stream: true, .. } if fd.leads_there => return Ok(None),
         ChannelKind::Served { stream: true, .. } if !is_pipe => bail!("{} is a FIFO, whose other end cannot come along", fd.link),
         ChannelKind::PipeOut { .. } | ChannelKind::Served { .. } if fd.fd == 2 => &[Stream::Stderr, Stream::Stdout],
         ChannelKind::PipeOut { .. } | ChannelKind::Served { .. } => &[Stream::Stdout, Stream::Stderr],
-        ChannelKind::Listener(_) if others.is_empty() => return Ok(None),
+        ChannelKind::Listener(_) | ChannelKind::Socket(libc::SOCK_STREAM) if others.is_empty() => return Ok(None),
         _ => bail!("it is a Unix socket that processes outside the job use"),
     };
     let is_standard = !(3..10).contains(&fd.fd) && known.iter().all(|end| !end.keys.contains(&channel.key));
     let free = candidates.iter().find(|stream| is_standard && known.iter().all(|end| end.stream != **stream));
     free.map(|stream| Some(*stream)).context("it is a pipe to a process outside the job, and not a standard stream")
+}
+
+/// The name of a process outside the job that uses the same open file description.
+fn outside_sharer(fd: &Fd, members: &BTreeSet<i32>) -> Option<String> {
+    let others = fd.holders.iter().filter(|holder| holder.same_description && !members.contains(&holder.pid));
+    others.filter_map(|holder| Some(Stat::read(holder.pid).ok()?.name().to_owned())).find(|name| !WRAPPERS.contains(&name.as_str()))
+}
+
+fn is_bound_to_node(channel: &Channel) -> bool {
+    let is_fifo = matches!(channel.kind, ChannelKind::Served { stream: true, .. }) && channel.external.is_some();
+    is_fifo || matches!(channel.kind, ChannelKind::Listener(_) | ChannelKind::Socket(_))
 }
 
 fn has_other_end(pid: i32, fd: i32) -> Result<bool> {
@@ -190,14 +209,15 @@ fn expect_self_contained(group: &Group, members: &BTreeSet<i32>, ends: &[End]) -
     for member in group.members() {
         let pid = member.pid;
         ensure!(member.uids.iter().all(|id| *id == uid), "process {pid} ({}) of the job runs as another user", member.comm);
-        if let Some(peer) =
-            member.fds.iter().filter_map(|fd| fd.inet.as_ref()).flat_map(|socket| &socket.flows).find_map(|flow| flow.remote)
-        {
-            bail!("process {pid} ({}) has a network connection to {peer}, which would break", member.comm);
-        }
-        for map in member.maps.iter().filter(|map| map.shared && map.writable) {
-            let is_own = map.holders.iter().all(|holder| members.contains(holder)) && (map.links == 0 || !map.name.ends_with(" (deleted)"));
+        for map in member.maps.iter().filter(|map| map.shared && map.writable && (map.links == 0 || map.is_deleted())) {
+            let is_own = map.links == 0 && map.holders.iter().all(|holder| members.contains(holder));
             ensure!(is_own, "process {pid} ({}) has mapped {}, which other processes share or can open", member.comm, map.name);
+        }
+        // The other process would keep the lock, and the job could not take it again.
+        for fd in member.fds.iter().filter(|fd| fd.locks.iter().any(|lock| !lock.contains("POSIX"))) {
+            if let Some(other) = outside_sharer(fd, members) {
+                bail!("process {pid} ({}) shares its lock on {} with {other}, which is not part of the job", member.comm, fd.link);
+            }
         }
         let by_path = member.fds.iter().filter(|fd| !ends.iter().any(|end| end.fds.contains(&Descriptor { pid, fd: fd.fd })));
         rights.expect(pid, &by_path.map(|fd| fd.fd.cast_unsigned()).collect::<Vec<_>>())?;

@@ -1,5 +1,6 @@
 //! Freezes a job and writes its checkpoint. It stays frozen until [`settle`], which follows the record on disk, and so can run after any crash.
 
+mod dump;
 mod settle;
 
 use std::fs::{self, File};
@@ -11,22 +12,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::Group;
-use mosix_criu::freezer::{Freezer, JOB_PREFIX, Moment, dump_and_hold, enter_or_gone};
-use mosix_criu::images::{calls, external, processes_in, terminals};
-use mosix_criu::{Criu, DumpOptions, DumpRequest};
+use mosix_criu::freezer::{Freezer, JOB_PREFIX, enter_or_gone};
+use mosix_criu::images::{calls, external, terminals};
 use mosix_eligibility::facts::descendants;
-use mosix_protocol::agent::Carried;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{self, Stat};
-use mosix_transfer::send::{DumpStage, Dumper};
 use mosix_wire::checkpoint::{self, Checkpoint};
 use mosix_wire::jobs::Stream;
 use serde::{Deserialize, Serialize};
 pub use settle::Frozen;
 pub(crate) use settle::settle;
 
+use self::dump::JobDumper;
 use crate::archive::{self, Archive};
+use crate::joint::Pace;
 use crate::layout::{self, Layout};
+use crate::links::{self, Examination};
 use crate::store::output::{self, Log};
 use crate::store::{Folder, store};
 use crate::{Site, keep};
@@ -35,6 +36,8 @@ use crate::{Site, keep};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(3600);
 /// In the image directory: what the job has not read of its standard input.
 pub(crate) const INPUT: &str = "input";
+/// The same for its terminal.
+pub(crate) const TYPED: &str = "typed";
 
 /// A job to save.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,12 +50,19 @@ pub struct Order {
     pub limit_bytes: u64,
 }
 
-pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout> {
+/// Fails if the job has links to other processes.
+pub(crate) fn expect_alone(job: &Examination) -> Result<()> {
+    job.broken_links(&[job]).into_iter().next().map_or(Ok(()), |why| bail!(why))
+}
+
+/// A job of a `batch` waits for the others at each barrier.
+pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u64>) -> Result<Layout> {
+    let pace = if batch.is_some() { Pace::Joint } else { Pace::Alone };
     let _lock = folder.lock("save")?;
     let record = folder.record()?.context("the job has been removed")?;
-    let (before, root) = (Layout::of(&order.roots, false)?, *order.roots.first().context("the job has just ended")?);
-    let mut room = order.room_after(&before)?;
-    let dir = folder.images().with_added_extension("partial");
+    let (before, root) = (Examination::of(&order.roots, false)?, *order.roots.first().context("the job has just ended")?);
+    let mut room = order.room_after(&before.layout)?;
+    let dir = folder.partial_images();
     folder.remove_images()?;
     fs::DirBuilder::new().mode(0o700).create(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let own = cgroup_of(site, root)?;
@@ -62,16 +72,24 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout
     frozen.store(folder)?;
     gather(site, &order.roots, &own, &freezer)?;
     let attributes = Group::at_home(Cpus::of(0)?).with_cpu_clocks(site.cpu_clocks);
-    let mut dumper = JobDumper { site, roots: &order.roots, dir: &dir, freezer: &freezer, layout: before };
+    let mut dumper = JobDumper { site, roots: &order.roots, dir: &dir, freezer: &freezer, pace, job: before };
     mosix_transfer::checkpoint::dump(&dir, &|| freezer.members(), &attributes, &mut dumper)?;
-    let mut layout = Layout { features: site.features, ..dumper.layout };
+    match pace {
+        Pace::Alone => links::reconcile(&[(folder.clone(), dumper.job.clone())])?,
+        Pace::Joint => drop(pace.barrier(Ok(()))?),
+    }
+    let mut layout = Layout { features: site.features, ..dumper.job.layout };
+    let mut links = dumper.job.links;
+    links.batch = batch;
+    links.capture_sockets(&dir)?;
+    store(&dir.join(links::FILE), &links)?;
     calls::repeat_waits(&dir)?;
     if layout.ends.iter().any(|end| end.stream == Stream::Terminal) {
         terminals::dissolve_session(&dir, root)?;
     }
     terminals::prepare(&dir, true)?;
     external::prepare(&dir, &layout.external())?;
-    save_streams(folder, &dir, &layout)?;
+    save_streams(folder, &dir, &layout, order.take.is_some())?;
     for (index, path) in order.take.clone().unwrap_or_else(|| layout.volatile()).iter().enumerate() {
         expect_no_walk(&freezer.members(), path)?;
         let archive = Archive::of(path)?;
@@ -143,40 +161,8 @@ fn gather(site: &Site, roots: &[i32], own: &Path, freezer: &Freezer) -> Result<(
     bail!(MoveError::transient("the job starts processes faster than they can be frozen"))
 }
 
-struct JobDumper<'a> {
-    site: &'a Site,
-    roots: &'a [i32],
-    dir: &'a Path,
-    freezer: &'a Freezer,
-    /// After the dump: as the job was frozen.
-    layout: Layout,
-}
-
-impl Dumper for JobDumper<'_> {
-    fn dump(&mut self, options: &DumpOptions<'_>, on_stage: &mut dyn FnMut(DumpStage) -> Result<(), String>) -> Result<()> {
-        let (root, others) = self.roots.split_first().context("the job has just ended")?;
-        // CRIU's patch 0027 dumps these along, and restores them as orphans, which the keeper adopts.
-        fs::write(self.dir.join("orphans"), others.iter().flat_map(|pid| pid.to_ne_bytes()).collect::<Vec<_>>())?;
-        let external = self.layout.external();
-        let request = DumpRequest { pid: *root, images_dir: self.dir, external: &external, shell_job: !self.layout.leads_session };
-        let options = DumpOptions { file_locks: true, tcp_established: false, no_breakpoints: true, ..*options };
-        let mut at = |moment| match moment {
-            Moment::Before => on_stage(DumpStage::Ready),
-            Moment::Stopped => on_stage(DumpStage::Stopped),
-            Moment::Held { since } => on_stage(DumpStage::Held { since, carried: Carried::default() }),
-        };
-        // Most failures come from a process that has just started or exited.
-        dump_and_hold(&Criu::at(&self.site.criu), &request, &options, self.freezer, &[], TIMEOUT, &mut at).map_err(MoveError::transient)?;
-        let is_whole = processes_in(self.dir)?.len() == self.freezer.members().len();
-        ensure!(is_whole, MoveError::transient("a process has just left the job's tree, or this CRIU lacks the patch for pipelines"));
-        self.layout = Layout::of(self.roots, true)?;
-        ensure!(self.layout.external() == external, MoveError::transient("its open files changed meanwhile"));
-        Ok(())
-    }
-}
-
 /// Saves what is in the job's streams, and leaves it there in case the job is thawed.
-fn save_streams(folder: &Folder, dir: &Path, layout: &Layout) -> Result<()> {
+fn save_streams(folder: &Folder, dir: &Path, layout: &Layout, is_handover: bool) -> Result<()> {
     let has_keeper = folder.has_keeper();
     if has_keeper {
         keep::ask(folder, &keep::Request::Flush)?;
@@ -191,8 +177,8 @@ fn save_streams(folder: &Folder, dir: &Path, layout: &Layout) -> Result<()> {
             }
             drop(writer);
             std::io::copy(&mut reader, &mut File::create(dir.join(INPUT))?)?;
-        } else if let Some(at) = end.fds.first().filter(|_| end.stream == Stream::Terminal && has_keeper) {
-            // The keeper's terminal ends with the keeper.
+        } else if let Some(at) = end.fds.first().filter(|_| end.stream == Stream::Terminal && has_keeper && is_handover) {
+            // Typed lines can be taken only after the commit, when the images have been sent.
             let unread = rustix::io::ioctl_fionread(mosix_sys::sys::fd_of(at.pid, at.fd)?)?;
             ensure!(unread == 0, MoveError::transient("it has not read the input that was typed on its terminal"));
         } else if end.is_file() {

@@ -11,12 +11,12 @@ use mosix_stub::stub_image::OWN_MEMORY;
 use mosix_stub::{End, Lender, Member, Watcher};
 use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys;
-use mosix_wire::jobs::Stream;
+use mosix_wire::jobs::{Bytes, Stream};
 use serde::{Deserialize, Serialize};
 
-use crate::Site;
-use crate::layout::Layout;
-use crate::store::{Folder, Record, load, store};
+use crate::links::{Examination, tcp};
+use crate::store::{Folder, Record, State, load, store};
+use crate::{Site, shell};
 
 const FILE: &str = "frozen.json";
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,6 +58,9 @@ pub(crate) fn settle(site: &Site, folder: &Folder) -> Result<()> {
     let Some(frozen) = Frozen::load(folder)? else { return Ok(()) };
     let (freezer, record) = (Freezer::known(&frozen.freezer), folder.record()?.context("the job has lost its record")?);
     if record.ledger.supersedes(frozen.epoch) {
+        if let Err(error) = release_links(folder, &record, &frozen, &freezer.members()) {
+            eprintln!("{}: job {} may lose lines that were typed ahead: {error:#}", crate::NAME, record.name);
+        }
         if frozen.epoch == 0
             && let Err(error) = attach_roots(site, folder, &record, &freezer)
         {
@@ -76,13 +79,29 @@ pub(crate) fn settle(site: &Site, folder: &Folder) -> Result<()> {
     Ok(std::fs::remove_file(folder.0.join(FILE))?)
 }
 
+/// Does what cannot be undone: silences the job's connections, and moves the lines that were typed for it into its images.
+fn release_links(folder: &Folder, record: &Record, frozen: &Frozen, members: &[i32]) -> Result<()> {
+    if record.ledger.state != State::Parked || members.is_empty() {
+        return Ok(());
+    }
+    let job = Examination::load(folder)?;
+    tcp::silence(members, &job.links.tcp);
+    // Otherwise the lines may be meant for a shell that stays.
+    let owns_terminal = job.has_shell() || job.layout.leads_session || frozen.epoch > 0;
+    let terminal = job.layout.ends.iter().find(|end| end.stream == Stream::Terminal && owns_terminal);
+    let Some(at) = terminal.and_then(|end| end.fds.first()) else { return Ok(()) };
+    let Some(pid) = members.iter().find(|pid| procfs::innermost_pid(**pid) == Some(at.pid)) else { return Ok(()) };
+    let typed = shell::take_typed_lines(&format!("/proc/{pid}/fd/{}", at.fd))?;
+    if typed.is_empty() { Ok(()) } else { store(&folder.images().join(super::TYPED), &Bytes(typed)) }
+}
+
 fn leave(freezer: &Freezer, pid: i32) -> std::io::Result<()> {
     freezer.dir().parent().map_or(Ok(()), |own| enter_or_gone(own, pid))
 }
 
 /// The processes become stubs first, so that none runs its program again, even if this process dies.
 fn attach_roots(site: &Site, folder: &Folder, record: &Record, freezer: &Freezer) -> Result<()> {
-    let (members, layout) = (freezer.members(), Layout::load(folder)?);
+    let (members, Examination { layout, links }) = (freezer.members(), Examination::load(folder)?);
     let streams_of = |root: i32| -> Vec<(Stream, i32)> {
         layout.ends.iter().filter_map(|end| Some((end.stream, end.fds.iter().find(|at| at.pid == root)?.fd))).collect()
     };
@@ -115,13 +134,14 @@ fn attach_roots(site: &Site, folder: &Folder, record: &Record, freezer: &Freezer
             words.push(format!("--relay={}", serde_json::to_string(&streams)?).into());
         }
         leave(freezer, root)?;
-        watcher.lend(move |lender| execute(lender, root, words, &streams))??;
+        let is_shell = links.foreground.is_some() && record.roots.first() == Some(&root);
+        watcher.lend(move |lender| execute(lender, root, words, &streams, is_shell))??;
     }
     Ok(())
 }
 
 /// Makes a stub run a program, with no descriptors but those of `streams`.
-fn execute(lender: &mut Lender<'_>, pid: i32, mut words: Vec<OsString>, streams: &[(Stream, i32)]) -> Result<()> {
+fn execute(lender: &mut Lender<'_>, pid: i32, mut words: Vec<OsString>, streams: &[(Stream, i32)], is_shell: bool) -> Result<()> {
     let mut stub = lender.take(pid, Instant::now() + TIMEOUT)?;
     words.extend(lender.is_stopped(pid).then(|| "--stopped".into()));
     for fd in procfs::fds(pid)? {
@@ -131,6 +151,11 @@ fn execute(lender: &mut Lender<'_>, pid: i32, mut words: Vec<OsString>, streams:
     // Its zombie children keep their PIDs in use.
     while stub.call(libc::SYS_wait4, &[u64::MAX, 0, libc::WNOHANG as u64])?.is_ok_and(|reaped| reaped > 0) {}
     let list = OWN_MEMORY.end - ARGUMENT_BYTES;
+    if let Some((_, terminal)) = streams.iter().find(|(stream, _)| *stream == Stream::Terminal && is_shell) {
+        // The shell had given the foreground to its child. A terminal that has hung up refuses this.
+        sys::write_memory(pid, list, &pid.to_ne_bytes())?;
+        let _ = stub.call(libc::SYS_ioctl, &[*terminal as u64, libc::TIOCSPGRP, list])?;
+    }
     let (null, mut pointers, mut texts) = (list + 8 * words.len() as u64, Vec::new(), vec![0; 8]);
     for word in &words {
         pointers.extend((null + texts.len() as u64).to_ne_bytes());

@@ -6,10 +6,11 @@
 //! | `progress.json` | the keeper | [`Progress`] |
 //! | `output`, `delivered` | the keeper, `mosixd` | [`output`] |
 //! | `frozen.json` | [`crate::save`] | the original, until it is settled |
-//! | `images/` | the same | a checkpoint, with the job's layout, unread input and archives |
+//! | `images/` | the same | a checkpoint, with the job's layout, links, unread input and archives |
 //! | `results/` | `mosixd` | [`crate::results`] |
 //! | `keeper.sock`, `keeper.lock`, `save.lock` | | |
 
+mod commit;
 pub mod output;
 mod state;
 
@@ -20,6 +21,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+pub use commit::commit;
 use mosix_wire::jobs::{Stream, Taken};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -80,15 +82,22 @@ impl Folder {
         self.0.join("images")
     }
 
+    /// Its checkpoint while that is written.
+    pub(crate) fn partial_images(&self) -> PathBuf {
+        self.images().with_added_extension("partial")
+    }
+
     /// `None` if there is no such job.
     pub fn record(&self) -> Result<Option<Record>> {
-        let record: Option<Record> = load(&self.0.join(RECORD))?;
+        let pending = commit::pending(self)?;
+        let record = load::<Record>(&self.0.join(RECORD))?.map(|stored| pending.unwrap_or(stored));
         ensure!(record.as_ref().is_none_or(|it| it.version == VERSION), "{} was written by a newer version", self.0.display());
         Ok(record)
     }
 
     /// Returns when it is on disk.
     pub fn set_record(&self, record: &Record) -> Result<()> {
+        commit::finish(self)?;
         store(&self.0.join(RECORD), record)
     }
 
@@ -121,7 +130,7 @@ impl Folder {
 
     /// Deletes the checkpoint, if there is one.
     pub fn remove_images(&self) -> Result<()> {
-        let all = [self.images(), self.images().with_added_extension("partial")];
+        let all = [self.images(), self.partial_images()];
         let remove = |dir: &PathBuf| fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()));
         all.iter().filter(|dir| dir.exists()).try_for_each(remove)
     }

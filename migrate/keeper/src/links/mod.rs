@@ -1,0 +1,119 @@
+//! What links a job to other jobs of its node: connections, FIFOs, locks and mapped files. A link survives if both of its ends are stopped
+//! before either is dumped, and restored before either runs.
+
+mod fifo;
+mod locks;
+mod rules;
+pub(crate) mod tcp;
+mod unix;
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use mosix_eligibility::eligible::Plan;
+use mosix_eligibility::facts::Group;
+use mosix_eligibility::judging::judge_job;
+use mosix_protocol::local::MoveError;
+use mosix_sys::procfs::Stat;
+use serde::{Deserialize, Serialize};
+pub use unix::connect;
+
+use crate::layout::Layout;
+use crate::store::{self, Folder};
+
+/// In the image directory.
+pub(crate) const FILE: &str = "links.json";
+
+/// A job as it runs or was saved, with its links.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Examination {
+    /// Its streams and files.
+    pub layout: Layout,
+    pub(crate) links: Links,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Links {
+    /// The same for all jobs that were saved together.
+    pub(crate) batch: Option<u64>,
+    /// The [`store::boot`] in which it was examined.
+    pub(crate) boot: String,
+    /// Inode of its PID namespace.
+    namespace: u64,
+    /// The foreground process group, if its first process is an interactive shell.
+    pub(crate) foreground: Option<i32>,
+    pub(crate) tcp: Vec<tcp::Connection>,
+    pub(crate) unix: Vec<unix::Connection>,
+    pub(crate) fifos: Vec<fifo::Fifo>,
+    partners: Vec<Partner>,
+}
+
+/// A process outside the job that must be saved with it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Partner {
+    pid: i32,
+    /// The reason, as a sentence.
+    why: String,
+}
+
+impl Partner {
+    fn new(pid: i32, action: &str, path: &str) -> Self {
+        let name = Stat::read(pid).map(|stat| stat.name().to_owned()).unwrap_or_default();
+        Self { pid, why: format!("process {pid} ({name}) {action} {path}") }
+    }
+}
+
+impl Examination {
+    /// Examines the job with these roots, which CRIU may hold.
+    pub(crate) fn of(roots: &[i32], is_held: bool) -> Result<Self> {
+        let (first, others) = roots.split_first().context("the job has just ended")?;
+        let (plan, group) = judge_job(*first, others, is_held)?;
+        Ok(Self { layout: Layout::of(&plan, &group, is_held)?, links: Links::of(&plan, &group, is_held)? })
+    }
+
+    /// Reads that of a saved job. A job without the file has no links.
+    pub fn load(folder: &Folder) -> Result<Self> {
+        Ok(Self { layout: Layout::load(folder)?, links: store::load(&folder.images().join(FILE))?.unwrap_or_default() })
+    }
+
+    /// What CRIU must leave out.
+    pub(crate) fn external(&self) -> Vec<String> {
+        self.layout.external().into_iter().chain(self.links.unix.iter().map(unix::Connection::external)).collect()
+    }
+}
+
+impl Links {
+    fn of(plan: &Plan, group: &Group, is_held: bool) -> Result<Self> {
+        let members: BTreeSet<i32> = group.members().map(|member| member.pid).chain(group.ended.iter().copied()).collect();
+        let mut partners = locks::waiters(group, is_held)?;
+        for member in group.members() {
+            for map in member.maps.iter().filter(|map| map.shared && map.writable) {
+                partners.extend(map.holders.iter().map(|pid| Partner::new(*pid, "shares the mapped file", &map.name)));
+            }
+            for fd in member.fds.iter().filter(|fd| fifo::is_fifo(fd)) {
+                partners.extend(fd.inode_holders.iter().map(|pid| Partner::new(*pid, "shares the FIFO", &fd.link)));
+            }
+        }
+        partners.retain(|partner| !members.contains(&partner.pid));
+        Ok(Self {
+            batch: None,
+            boot: store::boot(),
+            namespace: std::fs::metadata("/proc/self/ns/pid")?.ino(),
+            foreground: crate::shell::is_interactive(group.root.pid).then_some(group.root.tpgid),
+            tcp: tcp::connections(group, is_held)?,
+            unix: unix::connections(plan, group, is_held)?,
+            fifos: fifo::fifos(group)?,
+            partners,
+        })
+    }
+}
+
+/// Makes the images of jobs that have just been dumped agree about the data in transit.
+pub fn reconcile(jobs: &[(Folder, Examination)]) -> Result<()> {
+    let dumps: Vec<(PathBuf, &Links)> = jobs.iter().map(|(folder, job)| (folder.partial_images(), &job.links)).collect();
+    tcp::join(&dumps).map_err(MoveError::transient)?;
+    fifo::keep_contents_once(&dumps)
+}
