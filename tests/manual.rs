@@ -1,4 +1,4 @@
-//! The manual's links resolve, and its promises name tests that exist.
+//! The manual's links resolve, and its promises name tests that exist and that CI runs.
 
 #![allow(clippy::unwrap_used)]
 
@@ -74,6 +74,35 @@ fn resolves(page: &Path, link: &str) -> bool {
     file.exists() && (anchor.is_empty() || anchors(&read(&file)).iter().any(|known| known == anchor))
 }
 
+/// The names of tests in each row of the promises.
+fn promises() -> Vec<Vec<String>> {
+    let names = |row: &str| {
+        let (_, cell) = row.rsplit_once(" | ").unwrap();
+        assert!(cell.contains('`'), "promise without a test: {row}");
+        cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    };
+    let page = read(&root().join("docs/promises.md"));
+    page.lines().filter(|line| line.starts_with("| ") && *line != "| promise | test |").map(names).collect()
+}
+
+#[test]
+fn the_default_set_has_a_lab_test_for_every_promise_that_has_any() {
+    let mut all = Vec::new();
+    for file in files(&root().join("tests/system"), "rs") {
+        let module = file.file_stem().unwrap().display();
+        all.extend(test_functions(&read(&file)).iter().map(|function| format!("{module}::{function}")));
+    }
+    let list = read(&root().join("tests/default-set.txt"));
+    let chosen: Vec<String> = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect();
+    let unknown: Vec<_> = chosen.iter().filter(|test| !all.contains(test)).collect();
+    assert!(unknown.is_empty(), "tests/default-set.txt names tests that do not exist: {unknown:?}");
+
+    let is_named = |test: &str, name: &str| if name.ends_with("::") { test.starts_with(name) } else { test.contains(name) };
+    let covers = |tests: &[String], names: &[String]| tests.iter().any(|test| names.iter().any(|name| is_named(test, name)));
+    let uncovered: Vec<_> = promises().into_iter().filter(|names| covers(&all, names) && !covers(&chosen, names)).collect();
+    assert!(uncovered.is_empty(), "add a test of each of these promises to tests/default-set.txt: {uncovered:?}");
+}
+
 #[test]
 fn every_promise_names_tests_that_exist() {
     let mut tests = Vec::new();
@@ -86,13 +115,7 @@ fn every_promise_names_tests_that_exist() {
         None => tests.iter().any(|(_, function)| function.contains(name)),
     };
 
-    let page = read(&root().join("docs/promises.md"));
-    let mut names = Vec::new();
-    for row in page.lines().filter(|line| line.starts_with("| ") && *line != "| promise | test |") {
-        let (_, cell) = row.rsplit_once(" | ").unwrap();
-        assert!(cell.contains('`'), "promise without a test: {row}");
-        names.extend(cell.split('`').skip(1).step_by(2));
-    }
+    let mut names = promises().concat();
     assert!(!names.is_empty(), "docs/promises.md has no promises");
     names.retain(|name| !exists(name));
     assert!(names.is_empty(), "docs/promises.md names tests that do not exist: {names:?}");

@@ -106,6 +106,7 @@ impl Bed {
 
     pub(crate) fn boot_in(lab: Lab, dir: TempDir, spec: ClusterSpec, settings: Vec<String>) -> Self {
         let id = lab.id().to_owned();
+        crate::steps::seed_delays(&lab);
         // Tests that cut links wait for leases.
         let settings = ["timing.lease_ms=4000".to_owned()].into_iter().chain(settings);
         let config = settings.map(|item| item.parse().unwrap()).collect();

@@ -205,6 +205,57 @@ fn lifetime(victim: Victim) -> &'static [FailPoint] {
 
 /// All fail points for one victim.
 fn matrix(name: &str, way: Way, victim: Victim) {
+    cells(name, FailPoint::ALL.map(|point| (way, victim, point)));
+}
+
+/// The cells of the default set. Each victim is hit at two points, in both ways if it takes part in both.
+const SAMPLE: [(Victim, [(Way, FailPoint); 2]); 17] = {
+    use FailPoint::{Accepted, Committed, Copied, Done, Dumped, Offered, Received, Restored, Running, Stopped};
+    [
+        (Victim::HomeMosixd, [(AWAY, Accepted), (HOP, Committed)]),
+        (Victim::SourceMosixd, [(HOP, Copied), (HOP, Running)]),
+        (Victim::TargetMosixd, [(AWAY, Offered), (HOP, Done)]),
+        (Victim::SourceShim, [(HOP, Stopped), (HOP, Done)]),
+        (Victim::TargetShim, [(AWAY, Received), (HOP, Running)]),
+        (Victim::HomeSession, [(AWAY, Dumped), (HOP, Committed)]),
+        (Victim::SourceGuest, [(HOP, Dumped), (HOP, Committed)]),
+        (Victim::TargetGuest, [(AWAY, Restored), (AWAY, Done)]),
+        (Victim::HomeDaemon, [(AWAY, Committed), (HOP, Accepted)]),
+        (Victim::SourceDaemon, [(HOP, Copied), (HOP, Running)]),
+        (Victim::SourceAgent, [(HOP, Stopped), (HOP, Committed)]),
+        (Victim::SourceCriu, [(AWAY, Stopped), (HOP, Dumped)]),
+        (Victim::TargetDaemon, [(AWAY, Restored), (HOP, Running)]),
+        (Victim::TargetAgent, [(AWAY, Running), (HOP, Received)]),
+        (Victim::TargetCriu, [(AWAY, Received), (HOP, Restored)]),
+        (Victim::Link, [(AWAY, Committed), (HOP, Offered)]),
+        (Victim::Itself, [(AWAY, Dumped), (HOP, Done)]),
+    ]
+};
+
+fn sample(name: &str, column: usize) {
+    cells(name, SAMPLE.map(|(victim, hits)| (hits[column].0, victim, hits[column].1)));
+}
+
+#[test]
+fn the_sample_has_every_victim_and_point() {
+    assert!(SAMPLE.iter().map(|(victim, _)| *victim as usize).eq(0..=Victim::Itself as usize));
+    for point in FailPoint::ALL {
+        assert!(SAMPLE.iter().flat_map(|(_, hits)| hits).any(|(_, hit)| *hit == point), "no cell has {point:?}");
+    }
+}
+
+#[test]
+fn lab_fault_each_victim_at_one_point() {
+    sample("f-one", 0);
+}
+
+#[test]
+fn lab_fault_each_victim_at_another_point() {
+    sample("f-another", 1);
+}
+
+/// Runs these cells in one lab.
+fn cells(name: &str, cells: impl IntoIterator<Item = (Way, Victim, FailPoint)>) {
     if !steps::are_enabled() {
         return;
     }
@@ -213,8 +264,8 @@ fn matrix(name: &str, way: Way, victim: Victim) {
         println!("skipped: no script(1), which makes the terminal");
         return;
     }
-    for point in FailPoint::ALL {
-        let is_hit = one(&mut bed, &format!("{name}-{point:?}"), way, point, victim);
+    for (way, victim, point) in cells {
+        let is_hit = one(&mut bed, &format!("{victim:?}-{point:?}"), way, point, victim);
         assert!(is_hit || !lifetime(victim).contains(&point), "{victim:?} does not exist at {point:?}");
         bed.assert_nothing_left();
     }

@@ -22,6 +22,15 @@ pub(crate) fn are_enabled() -> bool {
     mosix_sys::fail_point::IS_ENABLED
 }
 
+/// Under `cargo xtask test --stress`, makes the nodes wait for a random time at each fail point.
+pub(crate) fn seed_delays(lab: &mosix_lab::Lab) {
+    let Ok(seed) = std::env::var("MOSIX_STRESS_SEED") else { return };
+    for node in lab.nodes() {
+        let path = format!("/proc/{}/root{}", node.holder.expect("the node is up").pid, mosix_sys::fail_point::SEED_FILE);
+        fs::write(path, format!("{seed} {}", node.name)).unwrap();
+    }
+}
+
 /// A move of a process of `node1`, between the nodes with these indices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Route {

@@ -3,6 +3,9 @@
 //! A test that lacks something on the machine passes, but says `skipped: why`; here it counts as skipped.
 //! Only what nextest writes is understood: this is no general XML reader.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 /// Result of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
@@ -12,6 +15,10 @@ pub(crate) struct Counts {
     pub(crate) failed: usize,
     /// Tests that did not run, or said `skipped:`.
     pub(crate) skipped: usize,
+    /// Tests that only `--full` runs.
+    pub(crate) deferred: usize,
+    /// The elapsed time of each test, with its name.
+    pub(crate) durations: BTreeSet<(Duration, String)>,
     /// `test: why` of those that said it.
     pub(crate) reasons: Vec<String>,
     /// Those that passed only when they were run again.
@@ -26,6 +33,8 @@ impl Counts {
         self.passed += other.passed;
         self.failed += other.failed;
         self.skipped += other.skipped;
+        self.deferred += other.deferred;
+        self.durations.extend(other.durations);
         self.reasons.extend(other.reasons);
         self.flaky.extend(other.flaky);
         self.complaints.extend(other.complaints);
@@ -40,6 +49,8 @@ pub(crate) fn count(xml: &str) -> Counts {
         if is_auxiliary(&name()) && !case.contains("<failure") {
             continue;
         }
+        let duration = attribute(case, "time").and_then(|seconds| Duration::try_from_secs_f64(seconds.parse().ok()?).ok());
+        counts.durations.extend(duration.map(|duration| (duration, name())));
         if let Some(complaint) = complaint(case) {
             counts.complaints.push(format!("{}: {complaint}", name()));
         }

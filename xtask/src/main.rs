@@ -10,6 +10,7 @@ mod release;
 mod selection;
 mod setup;
 mod steplog;
+mod stress;
 mod test;
 mod vm;
 mod workspace;
@@ -42,7 +43,7 @@ enum Task {
         #[arg(long, conflicts_with = "check")]
         jobs: bool,
     },
-    /// Run all tests; the last line is `N passed, N failed, N skipped`
+    /// Run the default set of tests, or those that a filter names; the last line is `N passed, N failed, N skipped`
     ///
     /// A test is skipped, with a reason, if the machine lacks something. A filter that matches no test is an error.
     /// `.config/nextest.toml` says which tests run in parallel or are retried.
@@ -53,6 +54,11 @@ enum Task {
         /// The quick tests, and one lab test for each subsystem
         #[arg(long, conflicts_with_all = ["quick", "nextest"])]
         smoke: bool,
+        /// All tests, and `compat`
+        #[arg(long, conflicts_with_all = ["quick", "smoke", "nextest"])]
+        full: bool,
+        #[command(flatten)]
+        stress: stress::Stress,
         /// Further arguments for `cargo nextest run`, e.g. a name to filter by
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         nextest: Vec<OsString>,
@@ -126,6 +132,9 @@ fn main() -> ExitCode {
         }
         Task::Test { quick: true, nextest, .. } => test::run(&workspace, Selection::Quick, &nextest),
         Task::Test { smoke: true, nextest, .. } => test::run(&workspace, Selection::Smoke, &nextest),
+        Task::Test { full: true, .. } => test::run_full(&workspace),
+        Task::Test { stress, nextest, .. } if stress.name.is_some() => test::run_stress(&workspace, &stress, &nextest),
+        Task::Test { nextest, .. } if nextest.is_empty() => test::run(&workspace, Selection::Default, &[]),
         Task::Test { nextest, .. } => test::run(&workspace, Selection::All, &nextest),
         Task::Compat(compat) => compat::run(&workspace, &compat).map(|()| ExitCode::SUCCESS),
         Task::Zdtm(zdtm) => release::zdtm(&workspace, &zdtm),

@@ -12,6 +12,9 @@ const COMMIT_MODEL: &str = "commit_model";
 /// Test target of the lab tests, in `tests/`.
 pub(crate) const SYSTEM: &str = "system";
 
+/// Lists the tests of [`SYSTEM`] that run without `--full`.
+const DEFAULT_SET: &str = "tests/default-set.txt";
+
 /// One short lab test for each subsystem.
 const SMOKE: [(&str, &str); 13] = [
     ("balancing", "balancing::lab_balancing_can_observe_before_it_moves"),
@@ -36,6 +39,8 @@ pub(crate) enum Selection {
     Quick,
     /// Also the lab tests of [`SMOKE`].
     Smoke,
+    /// All tests but those of [`SYSTEM`] that [`DEFAULT_SET`] omits.
+    Default,
     /// Everything.
     All,
 }
@@ -47,7 +52,7 @@ impl Selection {
         match self {
             Self::Quick => None,
             Self::Smoke => Some(&["--bins", "--test", SYSTEM]),
-            Self::All => Some(&["--bins", "--tests"]),
+            Self::Default | Self::All => Some(&["--bins", "--tests"]),
         }
     }
 
@@ -56,6 +61,9 @@ impl Selection {
     pub(crate) fn arguments(self, root: &Path) -> Result<Vec<String>> {
         if self == Self::All {
             return Ok(Vec::new());
+        }
+        if self == Self::Default {
+            return Ok(vec!["-E".into(), format!("not binary({SYSTEM}) | test(/^({})$/)", default_set(root)?.join("|"))]);
         }
         let mut arguments = vec!["--lib".to_owned(), "--bins".to_owned()];
         let mut targets = test_targets(&root.join(POLICY_TESTS))?;
@@ -69,6 +77,23 @@ impl Selection {
         Ok(arguments)
     }
 
+    /// Whether it has the tests of all crates, with their doc tests.
+    pub(crate) fn has_all_crates(self) -> bool {
+        matches!(self, Self::Default | Self::All)
+    }
+
+    /// The number of tests that the default set leaves to `--full`; 0 for other sets.
+    pub(crate) fn deferred(self, root: &Path) -> Result<usize> {
+        if self != Self::Default {
+            return Ok(0);
+        }
+        let (dir, mut all) = (root.join("tests").join(SYSTEM), 0_usize);
+        for module in test_targets(&dir)? {
+            all += fs::read_to_string(dir.join(module).with_extension("rs"))?.matches("#[test]").count();
+        }
+        Ok(all.saturating_sub(default_set(root)?.len()))
+    }
+
     /// The named tests that are not in nextest's report `junit`, each with its subsystem.
     pub(crate) fn missing(self, junit: &str) -> Vec<String> {
         let named = SMOKE.iter().filter(|_| self == Self::Smoke);
@@ -77,6 +102,11 @@ impl Selection {
             .map(|(subsystem, test)| format!("{test} ({subsystem})"))
             .collect()
     }
+}
+
+fn default_set(root: &Path) -> Result<Vec<String>> {
+    let list = fs::read_to_string(root.join(DEFAULT_SET)).with_context(|| format!("cannot read {DEFAULT_SET}"))?;
+    Ok(list.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect())
 }
 
 fn test_targets(dir: &Path) -> Result<Vec<String>> {

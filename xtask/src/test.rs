@@ -11,31 +11,63 @@ use std::process::{Command, ExitCode, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-use crate::doctests;
 use crate::junit::{self, Counts};
 use crate::selection::Selection;
 use crate::setup;
+use crate::stress::{SEED_VARIABLE, Stress};
 use crate::workspace::Workspace;
+use crate::{compat, doctests};
 
 /// Exit code of nextest if no test was selected.
 const NO_TESTS: i32 = 4;
+/// Number of tests whose durations the summary shows.
+const SLOWEST: usize = 10;
 
 /// Runs the tests of `selection`, or those of them that `arguments` (for nextest) select; exit code 1 if any failed, or none was selected.
 pub(crate) fn run(workspace: &Workspace, selection: Selection, arguments: &[OsString]) -> Result<ExitCode> {
-    setup::ensure(workspace, setup::Scope::Everything)?;
-    if let Some(targets) = selection.programs() {
-        setup::patched_program(workspace).context("lab tests cannot run; `cargo xtask test --quick` runs the others")?;
-        build_programs(workspace, targets)?;
+    Ok(report(&run_once(workspace, selection, arguments)?))
+}
+
+/// Runs all tests and `compat`, which counts as one more.
+pub(crate) fn run_full(workspace: &Workspace) -> Result<ExitCode> {
+    let mut counts = run_once(workspace, Selection::All, &[])?;
+    match compat::run(workspace, &compat::Compat::default()) {
+        Ok(()) => counts.passed += 1,
+        Err(error) => counts.add(Counts { failed: 1, complaints: vec![format!("compat: {error:#}")], ..Counts::default() }),
     }
-    let mut counts = run_nextest(workspace, selection, arguments)?;
-    if selection == Selection::All
+    Ok(report(&counts))
+}
+
+pub(crate) fn run_stress(workspace: &Workspace, stress: &Stress, arguments: &[OsString]) -> Result<ExitCode> {
+    prepare(workspace, Selection::All)?;
+    let own = ["--retries", "0"].into_iter().chain(stress.name.as_deref()).map(OsString::from);
+    let arguments: Vec<OsString> = own.chain(arguments.iter().cloned()).collect();
+    Ok(report(&stress.repeat(|seed| run_nextest(workspace, Selection::All, &arguments, Some(seed)))?))
+}
+
+fn run_once(workspace: &Workspace, selection: Selection, arguments: &[OsString]) -> Result<Counts> {
+    prepare(workspace, selection)?;
+    let mut counts = run_nextest(workspace, selection, arguments, None)?;
+    if selection.has_all_crates()
         && arguments.is_empty()
         && let Some(doctests) = doctests::run(workspace)?
     {
         counts.add(doctests);
     }
-    report(&counts);
-    Ok(if counts.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(counts)
+}
+
+fn prepare(workspace: &Workspace, selection: Selection) -> Result<()> {
+    setup::ensure(workspace, setup::Scope::Everything)?;
+    if let Some(targets) = selection.programs() {
+        setup::patched_program(workspace).context("lab tests cannot run; `cargo xtask test --quick` runs the others")?;
+        build_programs(workspace, targets)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn cpus() -> usize {
+    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
 
 /// Integration tests start the daemon, the agent, the lab and so on: cargo would only build those of their own package.
@@ -47,7 +79,7 @@ fn build_programs(workspace: &Workspace, targets: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsString]) -> Result<Counts> {
+fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsString], seed: Option<u32>) -> Result<Counts> {
     // Whatever cargo's own folder is.
     let report = workspace.root().join("target/nextest/default/junit.xml");
     // A report of an earlier run must not be taken for this one's.
@@ -57,10 +89,10 @@ fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsStrin
     nextest.args(["nextest", "run", "--workspace", "--profile", "default", "--no-tests", "fail"]);
     nextest.args(selection.arguments(workspace.root())?);
     // Two more than there are CPUs: the tests of the group `lab-waits` mostly wait, and others in labs wait for half of their time.
-    let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) + 2;
+    let threads = cpus() + 2;
     nextest.args(["--test-threads", &threads.to_string()]);
     nextest.args(["--color", if std::io::stderr().is_terminal() { "always" } else { "never" }]);
-    nextest.args(arguments);
+    nextest.args(arguments).envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
     let logs = workspace.target().join("xtask");
     fs::create_dir_all(&logs).with_context(|| format!("cannot make the folder {}", logs.display()))?;
     let (said, status) = show_and_keep(&mut nextest, &logs.join("nextest.log"))?;
@@ -78,8 +110,9 @@ fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsStrin
         Err(_) if success => Counts::default(),
         Err(_) => bail!("the tests did not run: nextest's messages above say why"),
     };
-    if selection == Selection::All && arguments.is_empty() {
-        counts.skipped += junit::ignored(&said);
+    if selection.has_all_crates() && arguments.is_empty() {
+        counts.deferred = selection.deferred(workspace.root())?;
+        counts.skipped += junit::ignored(&said).saturating_sub(counts.deferred);
     }
     if !success && counts.failed == 0 {
         bail!("nextest failed although no test did: its messages above say why");
@@ -148,7 +181,10 @@ fn without_colours(text: &str) -> String {
     plain
 }
 
-fn report(counts: &Counts) {
+fn report(counts: &Counts) -> ExitCode {
+    for (duration, name) in counts.durations.iter().rev().take(SLOWEST) {
+        println!("slowest: {:6.1} s {name}", duration.as_secs_f64());
+    }
     for reason in &counts.reasons {
         println!("skipped: {reason}");
     }
@@ -158,7 +194,11 @@ fn report(counts: &Counts) {
     for name in &counts.flaky {
         println!("flaky: {name} failed, and passed when it was run again: target/nextest/default/junit.xml has all that it said");
     }
+    if counts.deferred > 0 {
+        println!("deferred: {} lab tests and `compat` are left to `cargo xtask test --full`", counts.deferred);
+    }
     println!("{}", summary(counts));
+    if counts.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn summary(counts: &Counts) -> String {

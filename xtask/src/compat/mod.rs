@@ -21,15 +21,23 @@ use crate::setup;
 use crate::steplog::output_of;
 use crate::workspace::Workspace;
 
+const LAST_RELEASE: &str = "79d2cdeb";
+
 /// Arguments of `cargo xtask compat`.
 #[derive(Debug, Args)]
 pub(crate) struct Compat {
     /// Commit of the release
-    #[arg(long, value_name = "COMMIT", default_value = "bdccbf3")]
+    #[arg(long, value_name = "COMMIT", default_value = LAST_RELEASE)]
     against: String,
     /// Check only the libraries; this needs no lab
     #[arg(long)]
     libraries: bool,
+}
+
+impl Default for Compat {
+    fn default() -> Self {
+        Self { against: LAST_RELEASE.into(), libraries: false }
+    }
 }
 
 /// An exported release.
