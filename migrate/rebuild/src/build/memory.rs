@@ -84,8 +84,9 @@ impl Builder<'_> {
     /// Fills in arguments and environment outside the `used` addresses, and then moves the mapping into place, which is atomic.
     fn replace_stack(&mut self, stack: &Vma, pages: &Pages<'_>, used: &[Range<u64>]) -> Result<()> {
         let (mm, bytes) = (&self.process.mm, stack.end - stack.start);
-        let free = gaps(USER_SPACE, used.iter().cloned()).into_iter().find(|gap| gap.end - gap.start >= bytes);
-        let spare = free.context("its address space is full")?.start;
+        // An anonymous mapping keeps its first address as its page offset. Growing down lowers that offset, which cannot fall below zero.
+        let free = gaps(USER_SPACE, used.iter().cloned()).into_iter().rfind(|gap| gap.end - gap.start >= bytes);
+        let spare = free.context("its address space is full")?.end - bytes;
         self.map(stack, spare)?;
         self.leader.flush()?;
         let texts = mm.mm_arg_start.min(mm.mm_env_start).max(stack.start)..stack.end;
