@@ -58,9 +58,18 @@ keep_login() {
     systemctl reload ssh
 }
 
+# Root on each of these clients can read and write all home directories.
+exports() {
+    for machine in "$@"; do
+        client=${machine#*=}
+        # An empty client would stand for all hosts.
+        echo "/home ${client:?no address in $machine}(rw,no_root_squash,no_subtree_check)"
+    done
+}
+
 export_home() {
     install -d /etc/exports.d
-    echo '/home *(rw,no_root_squash,no_subtree_check)' >/etc/exports.d/mosix.exports
+    exports "$@" >/etc/exports.d/mosix.exports
     install -d -m 1777 /home/tmp
     systemctl enable --quiet --now nfs-server
     exportfs -ra
@@ -103,7 +112,7 @@ node() {
     grep -qs '^TMPDIR=' /etc/environment || echo 'TMPDIR=/home/tmp' >>/etc/environment
     [ -e /etc/mosix/mosixd.toml ] || printf 'name = "%s"\ncluster_dir = "/etc/mosix/cluster"\n' "$name" >/etc/mosix/mosixd.toml
     if [ "$name" = "$first" ]; then
-        export_home
+        export_home "$@"
         make_login_between_nodes "$user"
         [ -e /etc/mosix/cluster/members.toml ] || mosixctl cluster create --address "$address"
     else
