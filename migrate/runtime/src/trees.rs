@@ -42,7 +42,8 @@ const MAX_KNOWN: usize = 1000;
 /// Cache of comparisons: each pair of mounts is probed once.
 #[derive(Debug, Default)]
 pub struct Comparisons {
-    known: RefCell<BTreeMap<(TreeMark, TreeMark), bool>>,
+    /// The key includes the path, because an automount that expires leaves its device number to the next one.
+    known: RefCell<BTreeMap<(String, TreeMark, TreeMark), bool>>,
     /// Nodes that have answered a comparison before.
     answering: RefCell<BTreeSet<String>>,
     /// Allows one scan of the local mounts at a time.
@@ -51,14 +52,13 @@ pub struct Comparisons {
 
 impl Comparisons {
     /// Whether both marks denote the same tree; `None`: not known yet.
-    fn is_same(&self, own: &TreeMark, theirs: &TreeMark) -> Option<bool> {
+    fn is_same(&self, path: &str, own: &TreeMark, theirs: &TreeMark) -> Option<bool> {
         match (own, theirs) {
-            (TreeMark::Automounted, TreeMark::Automounted) => Some(true),
             (TreeMark::Folder { boot, device, inode, is_remote }, TreeMark::Folder { boot: b, device: d, inode: i, is_remote: r }) => {
                 if (boot, device, inode) == (b, d, i) {
                     Some(true)
                 } else if is_remote | r {
-                    self.known.borrow().get(&(own.clone(), theirs.clone())).copied()
+                    self.known.borrow().get(&(path.to_owned(), own.clone(), theirs.clone())).copied()
                 } else {
                     Some(false)
                 }
@@ -67,12 +67,12 @@ impl Comparisons {
         }
     }
 
-    fn learn(&self, own: &TreeMark, theirs: &TreeMark, is_same: bool) {
+    fn learn(&self, path: &str, own: &TreeMark, theirs: &TreeMark, is_same: bool) {
         let mut known = self.known.borrow_mut();
         if known.len() >= MAX_KNOWN {
             known.clear();
         }
-        known.insert((own.clone(), theirs.clone()), is_same);
+        known.insert((path.to_owned(), own.clone(), theirs.clone()), is_same);
     }
 }
 
@@ -173,8 +173,7 @@ async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, tar
         pairs.retain(|(own, _)| TREES_OF_OLDER_NODES.iter().any(|tree| Path::new(&own.path).starts_with(tree)));
     }
     probe(known, stream, &pairs).await?;
-    let finding = |(own, theirs): &(OwnTree, TreeMark)| match known.is_same(&own.mark, theirs) {
-        Some(true) if own.mark == TreeMark::Automounted => (PathBuf::from(&own.path), Finding::SameBelow),
+    let finding = |(own, theirs): &(OwnTree, TreeMark)| match known.is_same(&own.path, &own.mark, theirs) {
         Some(true) => (PathBuf::from(&own.path), Finding::Same),
         _ => (PathBuf::from(&own.path), Finding::Different),
     };
@@ -201,7 +200,7 @@ async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, tar
 
 /// Settles by probe files what the marks leave open.
 async fn probe(known: &Comparisons, stream: &mut impl Connection, pairs: &[(OwnTree, TreeMark)]) -> Result<()> {
-    let open: Vec<_> = pairs.iter().filter(|(own, theirs)| known.is_same(&own.mark, theirs).is_none()).collect();
+    let open: Vec<_> = pairs.iter().filter(|(own, theirs)| known.is_same(&own.path, &own.mark, theirs).is_none()).collect();
     if !open.is_empty() {
         let probes: Vec<Probe> = open.iter().map(|(own, _)| Probe::new(&own.path)).collect();
         let files: Vec<String> = probes.iter().map(|probe| probe.0.display().to_string()).collect();
@@ -210,7 +209,7 @@ async fn probe(known: &Comparisons, stream: &mut impl Connection, pairs: &[(OwnT
         let seen: Vec<bool> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
         for ((own, theirs), (probe, is_seen)) in open.into_iter().zip(probes.iter().zip(seen)) {
             // A folder in which root cannot create a file cannot be compared. It is served instead, with the user's permissions.
-            known.learn(&own.mark, theirs, probe.is_some() && is_seen);
+            known.learn(&own.path, &own.mark, theirs, probe.is_some() && is_seen);
         }
         spawn_blocking(move || drop(probes));
     }
@@ -236,8 +235,7 @@ fn own_trees(files: &Files) -> Vec<OwnTree> {
     let mut seen = BTreeSet::new();
     let mut all: Vec<OwnTree> = Vec::new();
     for path in paths {
-        let is_automounted = all.iter().any(|outer| outer.mark == TreeMark::Automounted && Path::new(&path).starts_with(&outer.path));
-        if !seen.insert(path.clone()) || is_automounted || files.shared.iter().any(|shared| Path::new(&path).starts_with(shared)) {
+        if !seen.insert(path.clone()) || files.shared.iter().any(|shared| Path::new(&path).starts_with(shared)) {
             continue;
         }
         let is_beyond = all.len() >= MAX_COMPARED;
@@ -331,15 +329,17 @@ mod tests {
     #[test]
     fn only_what_is_certainly_the_same_is_used_directly() {
         let known = Comparisons::default();
-        let is_same = |own: &TreeMark, theirs: &TreeMark| known.is_same(own, theirs);
+        let is_same = |own: &TreeMark, theirs: &TreeMark| known.is_same("/net/a", own, theirs);
         assert_eq!(is_same(&folder("a", 2, false), &folder("a", 2, false)), Some(true), "two nodes on one kernel");
         assert_eq!(is_same(&folder("a", 2, false), &folder("b", 2, false)), Some(false), "machines from one disk image");
         let (server, client) = (folder("a", 2, false), folder("b", 2, true));
         assert_eq!(is_same(&server, &client), None);
-        known.learn(&server, &client, true);
+        known.learn("/net/a", &server, &client, true);
         assert_eq!(is_same(&server, &client), Some(true));
         assert_eq!(is_same(&server, &folder("c", 2, true)), None);
-        assert_eq!(is_same(&TreeMark::Automounted, &client), Some(false));
+        assert_eq!(known.is_same("/net/b", &server, &client), None, "other mounts with the same device numbers");
+        assert_eq!(is_same(&TreeMark::Automounted, &TreeMark::Automounted), Some(false), "each node may mount its own disk");
+        assert_eq!(is_same(&client, &TreeMark::Automounted), Some(false));
         assert_eq!(is_same(&server, &TreeMark::Unusable), Some(false), "a directory that the other node lacks");
     }
 }

@@ -204,7 +204,7 @@ pub enum TreeMark {
         /// Other machines may have the same file system.
         is_remote: bool,
     },
-    /// A mount point of the automounter, which is set up alike on all nodes.
+    /// A mount point of the automounter. Only older nodes send this, and it matches no other mark.
     Automounted,
     /// The root directory of a node that can give its guests that of their home. Older nodes never ask for it.
     Root {

@@ -1,5 +1,6 @@
 //! Home's directories. [`calls`] runs each request with the guest's credentials, and [`watch`] reports changes by other processes.
 
+mod automounts;
 pub(crate) mod calls;
 pub(crate) mod claims;
 pub(crate) mod deleted;

@@ -12,7 +12,7 @@ use mosix_protocol::agent::paths::{Class, Source, class_of, prefixes};
 pub(super) enum Finding {
     /// Both nodes have the same file there. Mounts below it may differ.
     Same,
-    /// The same, with everything below: `files.shared`, or the automounter.
+    /// The same, with everything below: `files.shared`.
     SameBelow,
     /// Anything else.
     Different,
@@ -32,10 +32,11 @@ pub(super) fn serve_system(findings: &mut BTreeMap<PathBuf, Finding>) {
     copies.for_each(|(_, finding)| *finding = Finding::OtherSoftware);
 }
 
-/// The listed trees, and the network mounts within them.
+/// The listed trees, and the network mounts and automounters within them.
 pub(super) fn listed_paths(listed: &[PathBuf], mounts: &[Mount]) -> Vec<String> {
     let is_within = |mount: &&Mount| listed.iter().any(|tree| Path::new(&mount.path).starts_with(tree));
-    let mounted = mounts.iter().filter(|mount| is_network_file_system(&mount.kind)).filter(is_within).map(|mount| mount.path.clone());
+    let is_compared = |mount: &&Mount| is_network_file_system(&mount.kind) || mount.kind == "autofs";
+    let mounted = mounts.iter().filter(is_compared).filter(is_within).map(|mount| mount.path.clone());
     listed.iter().filter_map(|tree| tree.to_str().map(str::to_owned)).chain(mounted).collect()
 }
 

@@ -21,6 +21,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, Result};
 
+use super::automounts::{self, open_mounted};
 use super::guards::{Claimant, Excludes};
 use super::kept::Kept;
 use super::rights::{Identity, Rights, assume, assume_root};
@@ -319,7 +320,7 @@ impl Calls {
         let (root, rest) =
             self.roots.iter().find_map(|(folder, root)| Some((root, path.strip_prefix(folder).ok()?))).ok_or(Errno::NOENT)?;
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        self.known(openat2(root, Path::new(".").join(rest), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), within)?)
+        self.known(open_mounted(|flags| openat2(root, Path::new(".").join(rest), flags - OFlags::NOFOLLOW, Mode::empty(), within))?)
     }
 
     fn find(&self, place: &Place) -> Result<Found> {
@@ -343,7 +344,7 @@ impl Calls {
         let (root, rest) = self.roots.iter().map(|(folder, root)| (folder, root)).find_map(below).ok_or(Errno::STALE)?;
         let rest = if rest.as_os_str().is_empty() { Path::new(".") } else { rest };
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        let opened = openat2(root, rest, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), within);
+        let opened = open_mounted(|flags| openat2(root, rest, flags, Mode::empty(), within));
         let opened =
             opened.map_err(|error| if [Errno::NOENT, Errno::NOTDIR, Errno::LOOP].contains(&error) { Errno::STALE } else { error })?;
         if inode(&look_at(&opened)?) == place.inode { Ok(opened) } else { Err(Errno::STALE) }
@@ -391,10 +392,9 @@ impl Calls {
     }
 
     fn look(&self, entry: &Entry) -> Result<Attributes> {
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let folder = self.find(&entry.folder)?;
         self.watch.is_used(folder.as_fd());
-        self.known(openat(folder, name_of(entry)?, flags, Mode::empty())?)
+        self.known(open_mounted(|flags| openat(&folder, name_of(entry)?, flags, Mode::empty()))?)
     }
 
     fn list(&self, place: &Place, after: u64) -> Result<Listing> {
@@ -438,8 +438,12 @@ impl Calls {
     }
 
     fn look_in(&self, folder: &OwnedFd, name: &[u8]) -> Result<Attributes> {
-        // An automounted folder is not mounted because somebody looks at all of them.
+        // An automounted folder is not mounted for a listing, which the guest may only be reading ahead.
         let found = statx(folder, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT, StatxFlags::BASIC_STATS | StatxFlags::BTIME)?;
+        // Without attributes the guest looks the name up before it uses it.
+        if automounts::is_pending(folder, name, &found) {
+            return Err(Errno::NODATA);
+        }
         Ok(attributes(&found, 0))
     }
 
