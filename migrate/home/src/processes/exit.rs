@@ -152,9 +152,7 @@ impl DeputyTask {
             self.over = true;
             return;
         }
-        let root = &self.plan.root;
-        tracing::error!(pid = root.pid, "{} is lost: {why}", root.comm);
-        self.node.scheduler.note("lost", root.pid as u64, why.to_owned());
+        self.report_loss(why).await;
         let error = MoveError::gone(format!("the process is lost: {why}"));
         self.fail_filling(error.clone());
         self.fail_order(error);
