@@ -17,6 +17,9 @@ refused() { exits 1 "${@:2}" >"$here.said" 2>&1; cat "$here.said"; grep -q -- "$
 move() { until mosixctl --json migrate "$@" 2>&1 | tee "$here.said"; do grep -q 'being moved already' "$here.said" || return 1; done; }
 listed() { mosixctl jobs | grep -E "$1"; }
 
+# Whether the process runs on this node.
+runs_on() { mosixctl --json explain "$1" | grep "\"node\": \"$2\"" >/dev/null; }
+
 # Starts a job of the user in the root directory. Its standard streams are pipes to processes of root.
 piped() {
     exec 8> >(cat >"$here/$1.out") 9> >(cat >"$here/$1.err")

@@ -9,8 +9,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_eligibility::batch;
 use mosix_eligibility::eligible::{Plan, automatic};
-use mosix_eligibility::facts::Facts;
+use mosix_eligibility::facts::{Facts, check_size};
 use mosix_eligibility::hazards::{hazards, is_filtered};
 use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{
@@ -273,7 +274,8 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
             || has_subtrees
             || awaits_ipc_measurement(scheduler, tree, age_s)
             || is_too_large(scheduler, tree)
-            || is_pinned(scheduler, key, Some(process.comm)),
+            || is_pinned(scheduler, key, Some(process.comm))
+            || batch::system_of(process.pid.cast_signed()).is_some(),
         affinity: Affinity::default(),
         needs: scheduler.features,
         lag_s: scheduler.measured.fairness.borrow().lag_s(process.pid),
@@ -454,7 +456,11 @@ pub(crate) fn bind(scheduler: &Scheduler, pid: u32, program: Option<&str>) {
 /// Inspects a local process of this home on a blocking thread, because the kernel may stall the inspection for seconds.
 async fn plan_of(scheduler: &Scheduler, pid: i32) -> Result<(Plan, Facts), Result<JudgeError, JoinError>> {
     let stubs = scheduler.stubs();
-    spawn_blocking(move || judge_process(pid, &stubs, &[])).await.map_err(Err)?.map_err(Ok)
+    let judge = move || {
+        check_size(pid)?;
+        judge_process(pid, &stubs, &[])
+    };
+    spawn_blocking(judge).await.map_err(Err)?.map_err(Ok)
 }
 
 /// Sends a guest's current measurements to its home, and requests a hop of the whole guest. Returns false if the guest has left.

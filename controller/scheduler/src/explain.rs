@@ -164,24 +164,28 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         bail!("process {pid} is a guest: ask {home}, its home, where it is process {number}");
     }
     use mosix_eligibility::eligible::{Verdict, judge};
-    use mosix_eligibility::facts;
+    use mosix_eligibility::{amx, facts};
     let stubs = scheduler.stubs();
     // On a blocking thread, because the kernel may stall the inspection for seconds.
     let inspection = tokio::task::spawn_blocking(move || -> Result<_> {
-        let mut group = facts::collect_group(pid).with_context(|| format!("cannot inspect process {pid}"))?;
+        let mut group =
+            facts::check_size(pid).and_then(|()| facts::collect_group(pid)).with_context(|| format!("cannot inspect process {pid}"))?;
         leave_out_stubs(&mut group, &stubs);
         // The pager removes the twin of a borrowing process before a move.
         let is_twin = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|comm| comm.trim_end() == "mosix-twin");
         group.members_mut().for_each(|member| member.shared_with.retain(|other| !is_twin(other.pid)));
         group.ask();
-        Ok((group, facts::Own::collect(&[]).context("cannot inspect the daemon's own process")?))
+        let own = facts::Own::collect(&[]).context("cannot inspect the daemon's own process")?;
+        let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {
+            Verdict::Movable(plan) => {
+                let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));
+                (amx.into_iter().collect(), mosix_eligibility::hazards::hazards(&plan))
+            }
+            Verdict::Stays(refusals) => (refusals.iter().map(ToString::to_string).collect(), Vec::new()),
+        };
+        Ok((group.root, refusals, hazards))
     });
-    let (group, own) = inspection.await??;
-    let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {
-        Verdict::Movable(plan) => (Vec::new(), mosix_eligibility::hazards::hazards(&plan)),
-        Verdict::Stays(refusals) => (refusals.iter().map(ToString::to_string).collect(), Vec::new()),
-    };
-    let facts = group.root;
+    let (facts, refusals, hazards) = inspection.await??;
     let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
     let is_safe = hazards.is_empty() && !mosix_eligibility::hazards::is_filtered(&facts);
     not_automatic.extend(hazards);

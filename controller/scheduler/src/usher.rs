@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_eligibility::batch;
 use mosix_policy::{Balancing, Growth, Pool, Shortage, Urgency, relieve};
 use mosix_probe::{ProcessSample, Sample};
 use mosix_protocol::local::PostCopyEnd;
@@ -64,7 +65,7 @@ impl Scheduler {
         }
         let own = sample.processes.iter().filter(|process| !process.nested && process.uid >= self.node.config.automatic.min_uid);
         let large = own.filter(|process| memory.of(process.pid).bytes >= sample.memory_total_bytes / TELLING_SIZE);
-        large.map(|process| (process.pid.cast_signed(), process.uid)).collect()
+        large.filter(|process| !is_batch_job(process)).map(|process| (process.pid.cast_signed(), process.uid)).collect()
     }
 
     /// Whether processes have to leave whatever that costs: the node is being emptied, or is short of memory.
@@ -188,6 +189,11 @@ fn describe(pools: [Pool; 2], urgencies: [Urgency; 2]) -> Option<String> {
     Some(format!("{name} is short: {} of {} are in use{growth}", bytes(pool.used_bytes), bytes(pool.limit_bytes)))
 }
 
+/// A batch system manages the memory of its jobs.
+fn is_batch_job(process: &ProcessSample) -> bool {
+    batch::system_of(process.pid.cast_signed()).is_some()
+}
+
 /// Stops the growers that stay. Those that leave are stopped by their moves. Services are left alone: a move may need them.
 fn pause_growers(scheduler: &Scheduler, paused: &mut BTreeMap<u32, Pause>, only_guests: bool) {
     let (sample, memory) = (scheduler.sample(), scheduler.measured.memory.borrow());
@@ -201,7 +207,7 @@ fn pause_growers(scheduler: &Scheduler, paused: &mut BTreeMap<u32, Pause>, only_
     let rate = |process: &ProcessSample| memory.of(process.pid).growth.bytes_per_s;
     let all: Vec<&ProcessSample> = sample.processes.iter().filter(counts).collect();
     let fastest = all.iter().copied().map(rate).fold(0.0, f64::max);
-    for process in all.into_iter().filter(|process| rate(process) > TELLING_GROWTH * fastest && stays(process)) {
+    for process in all.into_iter().filter(|process| rate(process) > TELLING_GROWTH * fastest && stays(process) && !is_batch_job(process)) {
         if paused.len() < MAX_PAUSED && !paused.contains_key(&process.pid) {
             paused.insert(process.pid, Pause::begin(process.pid.cast_signed()));
             scheduler.remember(RULE, Some(process.pid.into()), format!("{} is stopped until other processes have left", process.comm));

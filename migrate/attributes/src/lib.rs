@@ -11,11 +11,12 @@
 //! | device and inode numbers of files | [`file_identity`] | no | corrected by the process itself |
 //! | calls that never fail with EINTR | `signal_return` | no | restarted by the process itself |
 //!
-//! [`inside`] finds what cannot be set again: Landlock, keys and the like.
+//! [`inside`] and [`amx`] find what cannot be set again: Landlock, keys and the like.
 //!
 //! A new attribute is a variant of [`Attribute`], with its kind in [`Attribute::is_same_kind`], and is read in [`settings`] if others may change it at
 //! any time, or in [`carried`] if CRIU does not carry it. [`set`] or [`own::set`] sets it.
 
+pub mod amx;
 mod attribute;
 pub mod carried;
 pub mod cpu_time;

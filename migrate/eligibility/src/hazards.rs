@@ -2,6 +2,7 @@
 
 use mosix_sys::{park, procfs};
 
+use crate::batch;
 use crate::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use crate::facts::Facts;
 
@@ -18,13 +19,20 @@ pub fn hazards(plan: &Plan) -> Vec<String> {
         flags.is_some_and(|flags| flags & libc::O_NONBLOCK != 0) && !plan.members().any(|member| is_node_js(member.pid))
     };
     let of_streams = plan.channels.iter().find_map(|channel| of_standard_stream(channel, may_restore_mode));
-    [filtered, of_channels, of_streams].into_iter().flatten().collect()
+    let of_batch = plan.members().find_map(|member| of_batch_job(member.pid));
+    [of_batch, filtered, of_channels, of_streams].into_iter().flatten().collect()
 }
 
-/// Whether a process has no children, sockets, locks or non-blocking descriptors. It then has no [`hazards`], whatever it shares.
+fn of_batch_job(pid: i32) -> Option<String> {
+    let system = batch::system_of(pid)?;
+    Some(format!("process {pid} is in a cgroup of a batch system ({system}), whose limits and accounting would not follow it"))
+}
+
+/// Whether a process has no children, sockets, locks or non-blocking descriptors, and is no batch job. It then has no [`hazards`], whatever it shares.
 #[must_use]
 pub fn is_plain(facts: &Facts) -> bool {
     facts.children.is_empty()
+        && batch::system_of(facts.pid).is_none()
         && facts.fds.iter().all(|fd| fd.mode & libc::S_IFMT != libc::S_IFSOCK && fd.flags & libc::O_NONBLOCK == 0 && fd.locks.is_empty())
 }
 

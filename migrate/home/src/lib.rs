@@ -26,6 +26,7 @@ pub use migration::checkpoint;
 use migration::order::Goal;
 pub use migration::order::{MoveOrder, Spent};
 pub use migration::rebuild::{receive_body, receive_page_stream};
+use mosix_attributes::amx;
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{self, Facts, Fingerprint};
@@ -219,7 +220,7 @@ pub async fn move_process(
             return split_and_move(home, events, SplitRequest { pid, target, request, progress }).await;
         }
         Some(events) => events,
-        None => adopt(home, pid, request.manual).await.map_err(|error| match has_ended(pid) {
+        None => adopt_for_move(home, pid, request.manual).await.map_err(|error| match has_ended(pid) {
             true => MoveError::gone(format!("{error:#}")),
             false => classify(&error),
         })?,
@@ -371,6 +372,12 @@ fn deputy_of(home: &Home, stamp: MigrationId) -> Result<mpsc::Sender<Event>> {
     deputy.or_else(|| home.splitting.borrow().get(&stamp.group).cloned()).context("files were requested for an unknown process")
 }
 
+/// As [`adopt`], for a process that is about to leave home.
+async fn adopt_for_move(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender<Event>> {
+    facts::check_size(pid).map_err(|error| anyhow!("{error}"))?;
+    adopt(home, pid, may_wait).await
+}
+
 /// Starts the deputy task of a process that has not been moved before.
 async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender<Event>> {
     let mut tree = facts::descendants(pid).map_err(|error| anyhow!("{error}"))?;
@@ -386,6 +393,13 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
     let (plan, facts) = plan_of(home, pid).await?;
     if !home.node.criu.features().is_ok_and(|criu| criu.io_uring()) && plan.members().any(|member| io_uring::is_used_by(member.pid)) {
         bail!("{} (process {pid}) stays here: it has an io_uring, and this node's CRIU lacks the patch for it", facts.comm);
+    }
+    // The dump checks this too, but only after the memory has been copied. A held job has not run yet.
+    if amx::is_available() && placed.is_none() {
+        let members: Vec<i32> = plan.members().map(|member| member.pid).collect();
+        if let Some(reason) = tokio::task::spawn_blocking(move || amx::reason_to_stay(members)).await? {
+            bail!("{} (process {pid}) stays here: {reason}", facts.comm);
+        }
     }
     // Another request for this process, or for one of its tree, may have arrived during the check.
     if let Some(events) = handle_of(home, pid) {

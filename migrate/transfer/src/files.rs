@@ -10,8 +10,8 @@ use anyhow::{Context, Result, bail, ensure};
 use mosix_protocol::agent::Carried;
 use mosix_protocol::peer::{ImageFrame, Trusted};
 
-/// A dump of one process has about 20 files; each further process adds 5.
-const MAX_FILES: usize = 4096;
+/// Maximum number of images. A dump of one process has about 20; each further process adds 5, and each thread one.
+const MAX_FILES: usize = 1 << 20;
 
 /// Makes a new, empty image folder, accessible to root only.
 ///
@@ -124,6 +124,18 @@ mod tests {
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
         let again = receive(&mut wire.as_slice(), to.path(), 100_000).unwrap_err();
         assert!(again.to_string().contains("cannot create"), "what is there is not overwritten: {again:#}");
+    }
+
+    #[test]
+    fn the_images_of_thousands_of_threads_arrive() {
+        let mut wire = Vec::new();
+        for thread in 0..5000 {
+            mosix_protocol::agent::send(&mut wire, &ImageFrame::File { name: format!("core-{thread}.img"), bytes: 0 }).unwrap();
+        }
+        end(&mut wire, Carried::default(), Vec::new()).unwrap();
+        let to = tempfile::tempdir().unwrap();
+        receive(&mut wire.as_slice(), to.path(), 0).unwrap();
+        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 5000);
     }
 
     #[test]

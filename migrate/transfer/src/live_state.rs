@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use mosix_attributes::amx;
 use mosix_attributes::carried::Group;
 use mosix_attributes::oom::{self, OwnScores};
 use mosix_criu::images::restarts::Restarts;
@@ -23,7 +24,7 @@ fn is_running(pid: &i32) -> bool {
 /// Flushes written files while the process still runs, which leaves little of this for the blackout.
 ///
 /// # Errors
-/// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
+/// The flush fails, a process uses AMX or has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
 pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveState> {
     mosix_files::check_mapped_locks(pids)?;
     prepare_partial_calls(pids);
@@ -34,7 +35,11 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
     let mut woken: Vec<i32> = pids.iter().copied().filter(|pid| !is_running(pid)).collect();
     let inside = attributes.ask(pids);
-    woken.retain(|pid| inside.contains_key(pid));
+    let may_use_amx = |pid: &i32| attributes.may_use_amx(*pid) && !is_stub(*pid);
+    if let Some(why) = amx::reason_to_stay(pids.iter().copied().filter(may_use_amx)) {
+        bail!("{why}");
+    }
+    woken.retain(|pid| inside.contains_key(pid) || may_use_amx(pid));
     // It then continues a timed wait by restart_syscall(2).
     let asked = Instant::now();
     while woken.iter().any(is_running) && asked.elapsed() < WAIT_AGAIN {

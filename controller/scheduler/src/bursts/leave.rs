@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use mosix_eligibility::eligible::{AutoRules, ChannelKind, Plan, automatic};
-use mosix_eligibility::facts::{alone, has_semaphores};
+use mosix_eligibility::facts::{alone, check_size, has_semaphores};
 use mosix_eligibility::hazards::{hazards, is_plain};
 use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{NodeId, Pace, Request};
@@ -119,6 +119,7 @@ async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String>
 }
 
 fn obstacle(pid: i32, rules: &AutoRules, cpus: usize, stubs: &BTreeSet<i32>) -> Result<Option<String>, JudgeError> {
+    check_size(pid)?;
     let (plan, facts) = judge_process(pid, stubs, &[])?;
     let cooperation = || cooperates(&plan).then(|| "they have sockets, locks or semaphores, whose use is measured first".to_owned());
     Ok(automatic(&facts, rules, cpus).into_iter().chain(hazards(&plan)).next().or_else(cooperation))

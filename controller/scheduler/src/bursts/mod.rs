@@ -19,6 +19,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use mosix_config::Config;
+use mosix_eligibility::batch;
 use mosix_eligibility::eligible::AutoRules;
 use mosix_eligibility::facts::has_semaphores;
 use mosix_eligibility::judging::{is_ours, parent_of};
@@ -253,5 +254,6 @@ fn may_hold(pid: i32, rules: &AutoRules) -> bool {
     is_ordinary
         && stat.nice() >= Some(rules.min_nice)
         && rules.left_alone(stat.name(), &program).is_none()
+        && batch::system_of(pid).is_none()
         && !parent_of(pid).is_some_and(|parent| has_semaphores(parent) || Stat::read(parent).is_ok_and(|stat| stat.name() == "mosixctl"))
 }

@@ -160,10 +160,11 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
         scope.spawn(|| {
             let mut starts = starts::Starts::default();
             let is = |call: &Held, number: i64| call.arch == filter::NATIVE_ARCH && i64::from(call.number) == number;
+            let is_recall = |call: &Held| calls::decide(call.number, &call.arguments, has_network) == Decision::Recall;
             for (call, notifier) in queued.into_iter().filter_map(|call| Some((call, notifier.get()?))) {
                 match site.is_home {
                     _ if is_restorer(call.tid) => Notifier::run(notifier, &call),
-                    _ if is(&call, libc::SYS_arch_prctl) => {
+                    _ if is(&call, libc::SYS_arch_prctl) && !is_recall(&call) => {
                         starts.answer(notifier, &call, site.is_home).into_iter().for_each(|held| recall(notifier, &call, held, libc::EIO))
                     }
                     _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),

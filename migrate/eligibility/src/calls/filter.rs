@@ -227,7 +227,7 @@ mod tests {
         let program = away();
         let x32 = 0x4000_0000;
         for number in (0..600).chain([x32, x32 + 1, u32::MAX]) {
-            for argument in [0, 1, 2, 3, 8, 21, 0x21, 59, 0x80, 1024, 1026, 0x1000_0000, u32::MAX] {
+            for argument in [0, 1, 2, 3, 8, 21, 0x21, 59, 0x80, 1024, 1026, 0x1023, 0x1000_0000, u32::MAX] {
                 let runs = decide(number, &[argument.into(); 6], false) == Decision::Run;
                 assert_eq!(is_held(&program, NATIVE_ARCH, number, argument), !runs, "call {number} with {argument:#x}");
             }

@@ -22,6 +22,7 @@ const NEW_NAMESPACES: u32 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWNET) as u32;
 /// `CLONE_NEWTIME`; for clone(2) this bit is part of the exit signal.
 const NEW_CLOCKS: u32 = 0x80;
+const ARCH_REQ_XCOMP_PERM: u32 = 0x1023;
 const PR_SET_SYSCALL_USER_DISPATCH: u32 = 59;
 /// Flags of clone3(2) that need home. The last one is `CLONE_INTO_CGROUP`.
 pub const CLONE3_RECALLS: u64 = (NEW_NAMESPACES | NEW_CLOCKS) as u64 | 1 << 33;
@@ -63,6 +64,8 @@ pub const TABLE: &[Call] = table! {
     // The guest's filter would show, and excludes the strict mode and a second listener.
     when(Test::Is(0, &[libc::PR_GET_SECCOMP as u32, libc::PR_SET_SECCOMP as u32, PR_SET_SYSCALL_USER_DISPATCH]), Decision::Recall) => { prctl = 157 }
     when(Test::Is(0, &[libc::SECCOMP_SET_MODE_STRICT, libc::SECCOMP_SET_MODE_FILTER]), Decision::Recall) => { seccomp = 317 }
+    // No move can carry the permission for AMX.
+    when(Test::Is(0, &[ARCH_REQ_XCOMP_PERM]), Decision::Recall) => { arch_prctl = 158 }
     // A traced process could not go home for a later call.
     when(Test::Is(0, &[libc::PTRACE_TRACEME, libc::PTRACE_ATTACH, libc::PTRACE_SEIZE]), Decision::Trace) => { ptrace = 101 }
     // Never recalls: a guest at home has its own PID namespace, too. Home sends the signal if a receiver is outside the guest.
@@ -81,7 +84,7 @@ pub const TABLE: &[Call] = table! {
     Local => {
         fork = 57, vfork = 58, exit = 60, exit_group = 231, wait4 = 61, waitid = 247, getpid = 39, getppid = 110,
         gettid = 186, set_tid_address = 218, set_robust_list = 273, get_robust_list = 274, futex = 202, futex_waitv = 449,
-        futex_wake = 454, futex_wait = 455, futex_requeue = 456, rseq = 334, rseq_slice_yield = 471, arch_prctl = 158,
+        futex_wake = 454, futex_wait = 455, futex_requeue = 456, rseq = 334, rseq_slice_yield = 471,
         set_thread_area = 205, get_thread_area = 211, modify_ldt = 154, personality = 135, restart_syscall = 219,
         process_vm_readv = 310, process_vm_writev = 311, process_madvise = 440, process_mrelease = 448, kcmp = 312,
         pidfd_open = 434, pidfd_getfd = 438, uprobe = 336, uretprobe = 335,

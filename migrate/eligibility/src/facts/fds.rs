@@ -9,15 +9,12 @@ use nix::sys::statfs::{FsType, statfs};
 
 use super::objects::identity;
 use super::sys::{self, Kcmp};
-use super::{FactsError, Fd, MAX_FDS, Proc, parse};
+use super::{FactsError, Fd, Proc, parse};
 use mosix_sys::path_text::path_of;
 
 /// Reads all descriptors, sorted by number. One that is closed meanwhile is left out.
 pub(super) fn read(proc: &Proc) -> Result<Vec<Fd>, FactsError> {
     let numbers = proc.numbers("fd")?;
-    if numbers.len() > MAX_FDS {
-        return Err(FactsError::TooMany { pid: proc.pid, what: "open files", limit: MAX_FDS });
-    }
     // One with a changed root is shown only the mounts below it; but its files may be from outside, and it has our mount namespace, or stays for that.
     let asked = if proc.link("root")? == "/" { proc } else { &Proc { pid: std::process::id().cast_signed() } };
     let mounts: Vec<i32> = procfs::mounts(&asked.text("mountinfo")?).map(|mount| mount.id).collect();

@@ -4,9 +4,6 @@ use mosix_attributes::inside;
 
 use super::{Facts, FactsError, Proc, alone, confirm, is_alive, objects, share, system_v};
 
-/// More processes are not looked at: each is compared with all others of the machine.
-pub const MAX_MEMBERS: usize = 64;
-
 /// A process and its descendants. Most groups are of one.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Group {
@@ -47,7 +44,7 @@ impl Group {
 /// is frozen.
 ///
 /// # Errors
-/// As [`collect`]; more than [`MAX_MEMBERS`].
+/// As [`collect`].
 pub fn collect_group(pid: i32) -> Result<Group, FactsError> {
     collect_group_ignoring(pid, |_| false)
 }
@@ -70,16 +67,13 @@ pub(crate) fn collect_trees(pid: i32, siblings: &[i32], is_ignored: fn(i32) -> b
                 Err(error) => return Err(error),
             }
         }
-        if group.others.len() >= MAX_MEMBERS {
-            return Err(FactsError::TooMany { pid, what: "processes in its tree", limit: MAX_MEMBERS });
-        }
         let Some(member) = group.others.get(next) else { break };
         waiting.clone_from(&member.children);
         next += 1;
     }
     if is_alive(&group.root) {
         share::survey(&mut group.members_mut().collect::<Vec<_>>(), is_ignored)?;
-        group.members_mut().try_for_each(objects::survey)?;
+        objects::survey(&mut group.members_mut().collect::<Vec<_>>())?;
         system_v::survey(&mut group.members_mut().collect::<Vec<_>>());
     }
     confirm(&mut group.root)?;
@@ -98,8 +92,15 @@ pub(crate) fn collect_trees(pid: i32, siblings: &[i32], is_ignored: fn(i32) -> b
 /// The pids of `pid` and of all its descendants, parents before their children.
 ///
 /// # Errors
-/// `pid` has ended. More than [`MAX_MEMBERS`].
+/// `pid` has ended.
 pub fn descendants(pid: i32) -> Result<Vec<i32>, FactsError> {
+    /// The kernel's maximum of `kernel.pid_max`.
+    const PID_MAX_LIMIT: usize = 1 << 22;
+    descendants_up_to(pid, PID_MAX_LIMIT)
+}
+
+/// The same, failing for a tree of more than `limit` processes.
+pub(super) fn descendants_up_to(pid: i32, limit: usize) -> Result<Vec<i32>, FactsError> {
     let mut pids = vec![pid];
     let mut next = 0;
     while let Some(&parent) = pids.get(next) {
@@ -108,8 +109,8 @@ pub fn descendants(pid: i32) -> Result<Vec<i32>, FactsError> {
             Err(FactsError::Gone { .. }) if parent != pid => {}
             Err(error) => return Err(error),
         }
-        if pids.len() > MAX_MEMBERS {
-            return Err(FactsError::TooMany { pid, what: "processes in its tree", limit: MAX_MEMBERS });
+        if pids.len() > limit {
+            return Err(FactsError::TooMany { pid, what: "processes in its tree", limit });
         }
         next += 1;
     }

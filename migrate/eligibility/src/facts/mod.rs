@@ -24,6 +24,7 @@ mod parse;
 mod program;
 mod semaphores;
 mod share;
+mod size;
 mod sys;
 mod system_v;
 mod threads;
@@ -39,7 +40,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 pub use fingerprint::Fingerprint;
-pub use group::{Group, MAX_MEMBERS, collect_group, descendants};
+pub use group::{Group, collect_group, descendants};
 pub(crate) use group::{collect_group_ignoring, collect_trees};
 pub use inet::{Flow, InetProtocol, InetSocket, Sockets};
 use mosix_sys::path_text::text_of;
@@ -49,15 +50,12 @@ pub use named::{NamedFile, is_network_file_system, named_files};
 pub use own::Own;
 pub use parse::{Device, Mapping, is_silly_rename};
 pub use semaphores::{has_arrays, has_semaphores};
+pub use size::{MAX_FDS, MAX_MEMBERS, MAX_THREADS, check_size};
 pub use sys::shares_memory;
 pub use system_v::semaphore_users;
 pub use threads::{Thread, usable_cpus};
 pub use unix::{Connections, UnixSocket, connections, datagram_names};
 
-/// More open files than this are not looked at: the answer would take longer than a move.
-pub const MAX_FDS: usize = 1024;
-/// More threads than this are not looked at.
-pub const MAX_THREADS: usize = 4096;
 /// Longest file of `/proc` that is read, in bytes.
 const MAX_PROC_BYTES: u64 = 16 << 20;
 /// The same for lists of mappings: distributions allow up to 1,048,576 of them.
@@ -218,6 +216,7 @@ pub struct Fd {
     /// Found for regular files only.
     pub description: i32,
     /// Who else holds the description, or (pipes, pseudo-terminals) any end. Empty for other devices and for sockets of protocols that stay: not asked.
+    /// In a group above [`MAX_MEMBERS`], a pipe lists at most one other member.
     pub holders: Vec<Holder>,
 }
 
@@ -302,7 +301,7 @@ pub fn collect(pid: i32) -> Result<Facts, FactsError> {
     let mut facts = alone(pid)?;
     if is_alive(&facts) {
         share::survey(&mut [&mut facts], |_| false)?;
-        objects::survey(&mut facts)?;
+        objects::survey(&mut [&mut facts])?;
         system_v::survey(&mut [&mut facts]);
     }
     confirm(&mut facts)?;

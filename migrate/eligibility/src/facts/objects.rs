@@ -2,7 +2,7 @@
 //!
 //! CRIU carries such an object by its contents, so after a move there are two of it. That is right only if nobody else has it. Holding
 //! one takes a descriptor or a mapping, and neither shows in the link text for sure (a file can have had two names); so here inodes are
-//! compared. It is a second pass over all processes, made only for a process that has such objects, or files that may be cached elsewhere.
+//! compared. It is a second pass over all processes, made only for a group that has such objects, or files that may be cached elsewhere.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -13,7 +13,7 @@ use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::{FileStat, Mode, fstatat, stat};
 
 use super::fds::leads_to;
-use super::share::others;
+use super::share::user_processes;
 use super::{Device, Facts, FactsError, Fd, Mapping, Proc, is_silly_rename};
 
 /// Where an object was found in the facts.
@@ -25,33 +25,29 @@ enum Place {
     Written(usize),
 }
 
+/// The index of a member, and a place in its facts.
+type Use = (usize, Place);
+
 /// The objects that are looked for, by inode and by what `maps` prints for it. (Some file systems print another device there.)
 #[derive(Debug, Default)]
 struct Wanted {
-    inodes: HashMap<(u64, u64), Vec<Place>>,
-    printed: HashMap<(String, u64), Vec<Place>>,
+    inodes: HashMap<(u64, u64), Vec<Use>>,
+    printed: HashMap<(String, u64), Vec<Use>>,
     /// Files that may be cached elsewhere by inode, with device and path: one file can have two names, and what is printed for its device may be another one.
-    cached: HashMap<u64, Vec<(usize, String, String)>>,
+    cached: HashMap<u64, Vec<(Use, String, String)>>,
 }
 
-/// Fills in what the mappings are, and who else holds the nameless objects.
-pub(super) fn survey(facts: &mut Facts) -> Result<(), FactsError> {
-    let proc = &Proc { pid: facts.pid };
-    for map in &mut facts.maps {
-        // One that is gone again is not there when the process is frozen, either.
-        let link = procfs::map_file(&map.range);
-        let Ok(found) = stat(proc.path(&link).as_str()) else { continue };
-        (map.dev, map.inode, map.links, map.allocated_bytes) = identity(&found);
-        // `maps` writes some names in another way.
-        map.name = proc.link(&link).unwrap_or_else(|_| std::mem::take(&mut map.name));
-        map.leads_there = map.looks_deleted() && leads_to(proc, &map.name, map.dev, map.inode);
+/// Fills in what the mappings of all `members` are, and who else holds their nameless objects. Reads each other process once.
+pub(super) fn survey(members: &mut [&mut Facts]) -> Result<(), FactsError> {
+    let mut wanted = Wanted::default();
+    for (member, facts) in members.iter_mut().enumerate() {
+        identify_mappings(facts);
+        wanted.add(member, facts);
     }
-    let wanted = Wanted::of(facts);
-    if wanted.inodes.is_empty() && wanted.printed.is_empty() && wanted.cached.is_empty() {
-        return Ok(());
-    }
-    for other in others(proc)? {
-        for place in found_in(other, &wanted) {
+    let Some(first) = members.first().filter(|_| !wanted.is_empty()) else { return Ok(()) };
+    for other in user_processes(&Proc { pid: first.pid })? {
+        for (member, place) in found_in(other, &wanted) {
+            let Some(facts) = members.get_mut(member).filter(|facts| facts.pid != other) else { continue };
             let holders = match place {
                 Place::Fd(index) => facts.fds.get_mut(index).map(|fd| &mut fd.inode_holders),
                 Place::Written(index) => facts.fds.get_mut(index).map(|fd| &mut fd.writers),
@@ -65,28 +61,43 @@ pub(super) fn survey(facts: &mut Facts) -> Result<(), FactsError> {
     Ok(())
 }
 
+fn identify_mappings(facts: &mut Facts) {
+    let proc = &Proc { pid: facts.pid };
+    for map in &mut facts.maps {
+        // One that is gone again is not there when the process is frozen, either.
+        let link = procfs::map_file(&map.range);
+        let Ok(found) = stat(proc.path(&link).as_str()) else { continue };
+        (map.dev, map.inode, map.links, map.allocated_bytes) = identity(&found);
+        // `maps` writes some names in another way.
+        map.name = proc.link(&link).unwrap_or_else(|_| std::mem::take(&mut map.name));
+        map.leads_there = map.looks_deleted() && leads_to(proc, &map.name, map.dev, map.inode);
+    }
+}
+
 /// Device, inode, names, bytes on disk.
 pub(super) fn identity(found: &FileStat) -> (u64, u64, u64, u64) {
     (found.st_dev, found.st_ino, found.st_nlink, u64::try_from(found.st_blocks).unwrap_or(0).saturating_mul(512))
 }
 
 impl Wanted {
-    fn of(facts: &Facts) -> Self {
-        let mut wanted = Self::default();
+    fn is_empty(&self) -> bool {
+        self.inodes.is_empty() && self.printed.is_empty() && self.cached.is_empty()
+    }
+
+    fn add(&mut self, member: usize, facts: &Facts) {
         for (index, fd) in facts.fds.iter().enumerate().filter(|(_, fd)| is_nameless(fd)) {
-            wanted.inodes.entry((fd.dev, fd.inode)).or_default().push(Place::Fd(index));
-            wanted.printed.entry((printed_device(fd.dev), fd.inode)).or_default().push(Place::Fd(index));
+            self.inodes.entry((fd.dev, fd.inode)).or_default().push((member, Place::Fd(index)));
+            self.printed.entry((printed_device(fd.dev), fd.inode)).or_default().push((member, Place::Fd(index)));
         }
         for (index, fd) in facts.fds.iter().enumerate().filter(|(_, fd)| !fd.locks.is_empty() || is_silly_rename(&fd.link)) {
-            wanted.cached.entry(fd.inode).or_default().push((index, printed_device(fd.dev), fd.link.clone()));
+            self.cached.entry(fd.inode).or_default().push(((member, Place::Written(index)), printed_device(fd.dev), fd.link.clone()));
         }
         // Of an existing file that it only reads it does not matter who else has it.
         let matters = |map: &Mapping| map.shared && (map.writable || map.is_deleted());
         for (index, map) in facts.maps.iter().enumerate().filter(|(_, map)| matters(map)) {
-            wanted.inodes.entry((map.dev, map.inode)).or_default().push(Place::Mapping(index));
-            wanted.printed.entry(map.printed.clone()).or_default().push(Place::Mapping(index));
+            self.inodes.entry((map.dev, map.inode)).or_default().push((member, Place::Mapping(index)));
+            self.printed.entry(map.printed.clone()).or_default().push((member, Place::Mapping(index)));
         }
-        wanted
     }
 }
 
@@ -98,15 +109,15 @@ fn is_nameless(fd: &Fd) -> bool {
 }
 
 /// What of it another process has. One that has ended, or that may not be looked into (see `Facts::opaque`), has nothing.
-fn found_in(other: i32, wanted: &Wanted) -> Vec<Place> {
+fn found_in(other: i32, wanted: &Wanted) -> Vec<Use> {
     let mut found = Vec::new();
     let maps = Proc { pid: other }.text("maps").unwrap_or_default();
     for entry in procfs::maps(&maps) {
         let Some(inode) = entry.inode() else { continue };
         let printed = (entry.printed_device.to_owned(), inode);
         let cached = wanted.cached.get(&inode).into_iter().flatten();
-        let is_it = |(_, device, path): &&(usize, String, String)| *device == printed.0 || entry.name.ends_with(path);
-        found.extend(cached.filter(|_| entry.writes_to_file()).filter(is_it).map(|(index, ..)| Place::Written(*index)));
+        let is_it = |(_, device, path): &&(Use, String, String)| *device == printed.0 || entry.name.ends_with(path);
+        found.extend(cached.filter(|_| entry.writes_to_file()).filter(is_it).map(|(written, ..)| *written));
         found.extend(wanted.printed.get(&printed).into_iter().flatten());
     }
     if wanted.inodes.is_empty() {

@@ -14,7 +14,7 @@ use nix::fcntl::{AtFlags, OFlag, readlinkat};
 use nix::sys::stat::{Mode, fstatat};
 
 use super::sys::{Kcmp, kcmp};
-use super::{Facts, FactsError, Fd, Holder, Proc, SharedWhat, SharedWith};
+use super::{Facts, FactsError, Fd, Holder, MAX_MEMBERS, Proc, SharedWhat, SharedWith};
 use mosix_sys::path_text::bytes_of;
 
 /// From this number on it pays to ask whether a process is ignored. A shim has dozens for each of its guests.
@@ -36,8 +36,7 @@ pub(super) fn survey(members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) ->
             }
         }
     }
-    let kernel = kernel_threads();
-    for other in all_pids(&Proc { pid: first.pid })?.into_iter().filter(|other| kernel.binary_search(other).is_err()) {
+    for other in user_processes(&Proc { pid: first.pid })? {
         match compare(other, &wanted, members, is_ignored) {
             // Even root may not look into everybody (a first process with more capabilities than ours).
             Err(FactsError::Denied { .. }) => members.iter_mut().for_each(|facts| facts.opaque.push(other)),
@@ -92,17 +91,24 @@ fn look_at(other: i32, wanted: &Wanted, members: &mut [&mut Facts], is_ignored: 
         return Ok(());
     }
     numbers.extend(entries);
+    // Forked workers inherit the pipes of all earlier ones, so the pairs grow with the cube of their number. Only a group that can leave home needs
+    // them all, since some of its members may turn out to be stubs.
+    let is_one_holder_enough = members.len() > MAX_MEMBERS && members.iter().any(|member| member.pid == other);
     for (name, theirs) in numbers {
         let Ok(link) = readlinkat(&directory, name.as_c_str()) else { continue };
         let Some(places) = wanted.get(link.as_os_str().as_bytes()) else { continue };
         // The link's own mode bits tell what the description may do: cheaper than its fdinfo.
         let Ok(access) = fstatat(&directory, name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW) else { continue };
+        let skips_known = is_one_holder_enough && link.as_bytes().starts_with(b"pipe:");
         for &(member, index) in places {
             let pid = members[member].pid;
             if pid == other {
                 continue;
             }
             let fd = &mut members[member].fds[index];
+            if skips_known && !fd.holders.is_empty() {
+                continue;
+            }
             let same_description = ask(&Proc { pid }, other, Kcmp::File, fd.fd, theirs)?;
             let has_other_side = is_slave(fd) || fd.master_of.is_some() && link.as_bytes() != &*bytes_of(&fd.link);
             if same_description || fd.link.starts_with("pipe:") || has_other_side {
@@ -124,10 +130,10 @@ pub(super) fn children_by_parent(proc: &Proc) -> Result<Vec<i32>, FactsError> {
     Ok(all_pids(proc)?.into_iter().filter(|pid| Stat::read(pid).is_ok_and(|stat| stat.ppid() == Some(proc.pid))).collect())
 }
 
-/// All processes but this one that have a program.
-pub(super) fn others(proc: &Proc) -> Result<Vec<i32>, FactsError> {
+/// All processes that have a program.
+pub(super) fn user_processes(proc: &Proc) -> Result<Vec<i32>, FactsError> {
     let kernel = kernel_threads();
-    Ok(all_pids(proc)?.into_iter().filter(|other| *other != proc.pid && kernel.binary_search(other).is_err()).collect())
+    Ok(all_pids(proc)?.into_iter().filter(|other| kernel.binary_search(other).is_err()).collect())
 }
 
 /// All processes.

@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::sys::{Kcmp, kcmp};
-use super::{FactsError, MAX_THREADS, Namespaces, Proc, own, parse};
+use super::{FactsError, Namespaces, Proc, own, parse};
 
 /// One thread.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,9 +27,6 @@ pub struct Thread {
 /// All threads; the leader's `status` is known already.
 pub(super) fn read(proc: &Proc, leader_status: &str, namespaces: &Namespaces) -> Result<Vec<Thread>, FactsError> {
     let tids = proc.numbers("task")?;
-    if tids.len() > MAX_THREADS {
-        return Err(FactsError::TooMany { pid: proc.pid, what: "threads", limit: MAX_THREADS });
-    }
     let mut threads = Vec::with_capacity(tids.len());
     for tid in tids {
         let mut thread = Thread { tid, ..Thread::default() };

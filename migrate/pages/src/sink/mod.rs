@@ -31,6 +31,7 @@ use room::{Budget, Received, Target};
 use rounds::Rounds;
 
 use crate::range::{PAGE_BYTES, Range};
+use crate::source::MAX_PROCESSES;
 use crate::window::{Dest, MAX_WINDOWS, Window};
 use crate::wire::{Frame, FrameReader, Run, Segment, WireError, page_hash};
 
@@ -98,7 +99,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { processes: 1024, memory_bytes: 1 << 40, window_bytes: 1 << 45, segments: 4096, patience: Duration::from_secs(30) }
+        Limits { processes: MAX_PROCESSES, memory_bytes: 1 << 40, window_bytes: 1 << 45, segments: 4096, patience: Duration::from_secs(30) }
     }
 }
 

@@ -52,7 +52,7 @@ use crate::window::Shape;
 use crate::wire::{Counters, Kind as Mark, Run};
 
 /// Most processes of a move: their numbers have 16 bits, and no group is so large.
-pub const MAX_PROCESSES: usize = 1024;
+pub const MAX_PROCESSES: usize = u16::MAX as usize;
 
 /// How a source works.
 #[derive(Debug, Clone)]

@@ -72,6 +72,10 @@ impl Table {
         for (key, mut fd) in others.into_iter().chain(rings).zip(received) {
             if targets.contains(&fd) {
                 let old = std::mem::replace(&mut fd, spare.next().unwrap_or(i32::MAX));
+                ensure!(
+                    (fd as u64) < limit,
+                    "a rebuild needs each of its descriptors twice, which exceeds its hard limit of {limit} open files"
+                );
                 stub.queue(syscall!(SYS_dup3, old, fd, 0))?;
             }
             self.sources.insert(key, fd);
