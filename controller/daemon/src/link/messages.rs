@@ -18,7 +18,7 @@ pub(super) fn forget(daemon: &Rc<Daemon>, shim: &Rc<Shim>) {
             if process.has_left(daemon.node.id()) {
                 const WHY: &str = "mosix-shim, which carried it, has ended";
                 tracing::error!(pid, "{} is lost: {WHY}", process.comm);
-                daemon.scheduler.remember("lost", Some(pid as u64), WHY.to_owned());
+                daemon.scheduler.remember("lost", Some(pid as u64), format!("{} of user {}: {WHY}", process.comm, process.uid));
             }
             // If it is away it may run on for so long.
             checkpoints::lost(&daemon.checkpoints, pid as u64, daemon.node.config.lease().home());
