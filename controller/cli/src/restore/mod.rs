@@ -101,7 +101,7 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
     let request = RestoreRequest { images_dir: images.dir.path(), inherit: &[], terminal: None, shell_job: saved.shell_job };
     let signals = Signals::new(run::watched(&run::own_status())).context("cannot watch signals")?;
     let rights = Rights::of(saved.uid);
-    let look = || saved.processes.iter().try_for_each(|pid| rights.expect(*pid, &descriptors_of(dir, *pid)?));
+    let look = || saved.processes.iter().try_for_each(|pid| rights.of_saved(dir, *pid)?.expect(*pid, &descriptors_of(dir, *pid)?));
     let mut judge = |stage| {
         if stage == Stage::PostRestore {
             if let Some(error) = (!options.force).then(look).and_then(Result::err) {
