@@ -23,6 +23,7 @@
 
 mod arguments;
 mod checkpoints;
+mod config_warnings;
 mod control;
 mod daemon;
 mod http;
@@ -115,9 +116,12 @@ fn start(args: &Arguments) -> Result<()> {
         .with_context(|| format!("log = {:?}", config.log))?;
     // A log that cannot be written must not cost more than its lines: telling that would panic.
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).log_internal_errors(false).init();
+    let warnings = config_warnings::of(&config);
     if args.check_config {
+        warnings.iter().for_each(|warning| eprintln!("mosixd: warning: {warning}"));
         return check(args, &config, &identity);
     }
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
     if let Err(error) = mosix_attributes::oom::protect_self() {
         tracing::debug!("the OOM killer does not spare mosixd and its shims: {error}");
