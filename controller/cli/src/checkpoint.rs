@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::client::Client;
 use crate::events::time_in_words;
 use crate::format::{bytes, clean, count};
+use crate::jobs::process::{PidOrJob, Process};
 use crate::output::Output;
 use crate::show::{table, text_of};
 use crate::{complete, unexpected, values};
@@ -19,9 +20,9 @@ use crate::{complete, unexpected, values};
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("what").args(["dir", "every", "end"]).multiple(true)))]
 pub(crate) struct Options {
-    /// PID on this node, the home of the process; without it, list the periodic checkpoints
-    #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids(), requires = "what")]
-    pid: Option<i32>,
+    /// PID on this node, the home of the process, or the name of a job; without it, list the periodic checkpoints
+    #[arg(value_name = "PID|JOB", add = complete::pids(), requires = "what")]
+    pid: Option<PidOrJob>,
     /// New directory. With `--every` it holds all checkpoints; if omitted, mosixd uses a temporary one
     #[arg(value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
@@ -52,16 +53,17 @@ pub(crate) struct Options {
 pub(crate) fn execute(options: Options, client: &Client, output: Output) -> Result<()> {
     let Options { pid, dir, every, keep, max_mib, copy_to, restart, cut_files, end } = options;
     let Some(pid) = pid else { return list(client, output) };
+    let process = pid.find(client)?;
     if end {
-        return stop(client, pid, output);
+        return stop(client, &process, output);
     }
     let dir = match dir {
         Some(dir) => std::path::absolute(&dir).with_context(|| format!("{} is not a valid path", dir.display()))?,
         None => PathBuf::new(),
     };
-    let Some(every_s) = every else { return once(client, pid, dir, output) };
-    let plan = Plan { pid, dir, every_s, keep, max_mib, copy_to, restart, cut_files };
-    let plans = ask(client, &Request::SetCheckpoints(plan))?;
+    let Some(every_s) = every else { return once(client, process.local_pid()?, dir, output) };
+    let plan = Plan { pid: process.pid, dir, every_s, keep, max_mib, copy_to, restart, cut_files };
+    let plans = plans(process.ask(client, &Request::SetCheckpoints(plan), |_| {})?)?;
     output.print(&plans, || {
         let saved = |PlanRow { plan, command, last, error }: &PlanRow| {
             let size = last.map_or_else(String::new, |last| format!(", {}", bytes(last.bytes)));
@@ -88,22 +90,23 @@ fn once(client: &Client, pid: i32, dir: PathBuf, output: Output) -> Result<()> {
     }
 }
 
-fn stop(client: &Client, pid: i32, output: Output) -> Result<()> {
-    match client.ask(&Request::EndCheckpoints { pid })? {
+fn stop(client: &Client, process: &Process, output: Output) -> Result<()> {
+    let pid = process.pid;
+    match process.ask(client, &Request::EndCheckpoints { pid }, |_| {})? {
         Reply::Done => output.print(&json!({ "ended": pid }), || format!("process {pid} is no longer saved periodically\n")),
         other => bail!("{}", unexpected(&other)),
     }
 }
 
-fn ask(client: &Client, request: &Request) -> Result<Vec<PlanRow>> {
-    match client.ask(request)? {
+fn plans(reply: Reply) -> Result<Vec<PlanRow>> {
+    match reply {
         Reply::Checkpoints { plans } => Ok(plans),
         other => bail!("{}", unexpected(&other)),
     }
 }
 
 fn list(client: &Client, output: Output) -> Result<()> {
-    let plans = ask(client, &Request::Checkpoints)?;
+    let plans = plans(client.ask(&Request::Checkpoints)?)?;
     output.print(&plans, || if plans.is_empty() { "no periodic checkpoints\n".to_owned() } else { rows(&plans) })
 }
 

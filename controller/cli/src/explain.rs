@@ -6,6 +6,7 @@ use mosix_wire::control::{DecisionRow, Explained, MemoryRow, Reply, Request};
 
 use crate::client::Client;
 use crate::format::{bytes, clean, milliseconds, seconds};
+use crate::jobs::process::PidOrJob;
 use crate::output::Output;
 use crate::show::{table, text_of};
 use crate::{complete, unexpected};
@@ -17,9 +18,9 @@ const SETBACKS: [&str; 6] = ["recall", "recall_failed", "refused", "return", "st
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// PID on this node, the home of the process
-    #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
-    pub(crate) pid: i32,
+    /// PID on this node, the home of the process, or the name of a job
+    #[arg(value_name = "PID|JOB", add = complete::pids())]
+    pub(crate) process: PidOrJob,
     /// Also show all reasons, the cost of a move, and recent decisions with their figures
     #[arg(long, short)]
     details: bool,
@@ -27,8 +28,9 @@ pub(crate) struct Options {
 
 /// Asks the daemon and prints its answer.
 pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<()> {
-    let request = Request::Explain { pid: options.pid, cases: output.is_json() };
-    match client.ask_patiently(&request, |stage| output.progress(stage))? {
+    let process = options.process.find(client)?;
+    let request = Request::Explain { pid: process.pid, cases: output.is_json() };
+    match process.ask(client, &request, |stage| output.progress(stage))? {
         Reply::Explained(explained) => output.print(&explained, || if options.details { details(&explained) } else { summary(&explained) }),
         other => bail!("{}", unexpected(&other)),
     }

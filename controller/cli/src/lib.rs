@@ -13,6 +13,7 @@ mod cluster;
 mod complete;
 mod events;
 mod explain;
+mod help;
 mod jobs;
 mod join;
 mod leave;
@@ -32,27 +33,33 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
-use clap::{CommandFactory, Parser, Subcommand, ValueEnum, ValueHint};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, ValueHint};
 use mosix_wire::control::{Check, Reply, Request};
 use mosix_wire::format;
 use mosix_wire::rules::RuleKind;
 
 use client::Client;
 pub use complete::VARIABLE as COMPLETION_VARIABLE;
+use jobs::process::PidOrJob;
 use output::Output;
 
 /// Where the daemon listens unless told otherwise.
 const DEFAULT_SOCKET: &str = "/run/mosix/control.sock";
 
-const EXIT_CODES: &str = "\
-Commands can be shortened as long as they are unique: `mosixctl ex 4711`.
+const AFTER_HELP: &str = "\
+After `migrate`, a process runs on another node, and still needs this one, its home.
+After `handover`, a job runs on another node, and this one may be switched off.
+After `park`, a job is stopped on disk until `resume`.
+After `checkpoint`, a process runs on, and `restore` starts its saved copy.
+
+`mosixctl help COMMAND` describes a command. Commands can be shortened as long as they are unique: `mosixctl ex 4711`.
 
 Exit codes: 0 done, 1 refused or failed (standard error says why), 2 wrong usage.
 `run`, `restore`, `wait` and `attach` exit with the program's status, or 128 + signal if it was killed; `run`: 126 or 127 if it cannot start.";
 
 #[derive(Debug, Parser)]
 #[command(name = "mosixctl", version, about = "Show and control the MOSIX cluster from this node")]
-#[command(infer_subcommands = true, after_help = EXIT_CODES)]
+#[command(infer_subcommands = true, after_help = AFTER_HELP)]
 struct Arguments {
     /// Print JSON instead of text
     #[arg(long, global = true)]
@@ -69,8 +76,8 @@ struct Arguments {
 enum Command {
     /// Show the nodes: load, memory, guests
     ///
-    /// Problems come first: silent nodes, failing checkpoints, memory shortage, and processes lost in the last hour. A node is `up`,
-    /// `closed` (to guests), `silent` (not heard lately) or `unknown` (never heard).
+    /// Problems come first: silent nodes, stuck jobs, failing checkpoints, memory shortage, and processes lost in the last hour. This node's
+    /// parked jobs follow. A node is `up`, `closed` (to guests), `silent` (not heard lately) or `unknown` (never heard).
     Status,
     /// List processes started on this node that are away or busy
     Ps {
@@ -78,7 +85,7 @@ enum Command {
         #[arg(long, short)]
         all: bool,
     },
-    /// List processes from other nodes that run here, or set limits for them (root)
+    /// List processes and jobs from other nodes that run here, or set limits for them (root)
     ///
     /// `rules` shows the limits. In `--welcome`, a day without a time means the whole day.
     Guests(rules::Terms),
@@ -86,9 +93,9 @@ enum Command {
     ///
     /// The move continues if this command is interrupted.
     Migrate {
-        /// PID on this node, the home of the process
-        #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
-        pid: i32,
+        /// PID on this node, the home of the process, or the name of a job
+        #[arg(value_name = "PID|JOB", add = complete::pids())]
+        process: PidOrJob,
         /// Name of the destination node, or `home`
         #[arg(value_parser = values::node, add = complete::targets())]
         node: String,
@@ -170,9 +177,9 @@ enum Command {
     ///
     /// They stay here, as by `stay`. For a program that fills the memory at once, use `run --borrow`.
     Borrow {
-        /// Its PID
-        #[arg(value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
-        pid: i32,
+        /// Its PID, or the name of a job
+        #[arg(value_name = "PID|JOB", add = complete::pids())]
+        process: PidOrJob,
     },
     /// Print the number of CPUs that the cluster offers you now
     ///
@@ -187,8 +194,8 @@ enum Command {
     /// CMAKE_BUILD_PARALLEL_LEVEL, CARGO_BUILD_JOBS and MC_CORES, and adds `-j` to MAKEFLAGS. Values that you have set stay. joblib and
     /// older Pythons never count more CPUs than this machine has: pass them MOSIX_NPROC as the number of workers.
     Env {
-        /// Syntax of the commands
-        #[arg(long, value_enum, default_value_t)]
+        /// Name or path of the shell: sh, bash, dash, ksh, zsh, fish, csh or tcsh
+        #[arg(long, value_parser = wide::Shell::parse, default_value = "sh")]
         shell: wide::Shell,
     },
     /// Show where a process runs, whether it can move, and what balancing does with it
@@ -198,6 +205,7 @@ enum Command {
     /// Switch automatic balancing on this node; manual moves still work (root)
     Balance {
         /// New state; it lasts until the machine reboots
+        #[arg(ignore_case = true)]
         state: Switch,
     },
     /// Open a node to guests, evict them, or drain the node (root)
@@ -226,6 +234,8 @@ enum Command {
     #[command(aliases = ["j", "jo"])]
     Join(join::Options),
     /// Remove this node from its cluster; processes keep running
+    ///
+    /// The command names the jobs that still need this node, and fails if there are any.
     #[command(alias = "l")]
     Leave(leave::Options),
     /// Create a cluster and manage its members
@@ -245,7 +255,7 @@ enum Switch {
 
 /// The command line's definition, from which also manual pages and completions are made (`examples/manual.rs`).
 pub fn command() -> clap::Command {
-    Arguments::command()
+    help::grouped(Arguments::command())
 }
 
 /// The program.
@@ -256,11 +266,15 @@ pub fn main() -> ExitCode {
     }
     // Does not return if a shell asks for completions.
     clap_complete::CompleteEnv::with_factory(command).var(complete::VARIABLE).complete();
-    let arguments = Arguments::parse();
-    execute(arguments).unwrap_or_else(|error| {
-        eprintln!("mosixctl: {}", format::clean(&format!("{error:#}")));
-        ExitCode::FAILURE
-    })
+    let matches = command().get_matches_from(jobs::signal::spell_out(std::env::args_os().collect()));
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    execute(arguments).unwrap_or_else(|error| fail(&error))
+}
+
+/// Prints an error, and returns the exit code for it.
+fn fail(error: &anyhow::Error) -> ExitCode {
+    eprintln!("mosixctl: {}", format::clean(&format!("{error:#}")));
+    ExitCode::FAILURE
 }
 
 fn execute(arguments: Arguments) -> Result<ExitCode> {
@@ -273,7 +287,8 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Events(options) => events::execute(&options, &client, output)?,
         Command::Top(options) => top::execute(&options, &client, output)?,
         Command::Run { borrow: true, command, .. } => return run::borrowing(&client, &command),
-        Command::Borrow { pid } => {
+        Command::Borrow { process } => {
+            let pid = process.find(&client)?.local_pid()?;
             client.ask(&Request::Borrow { pid })?;
             output.print(&serde_json::json!({ "pid": pid }), || {
                 format!("process {pid} and its children stay here, and may borrow memory\n")
@@ -286,17 +301,17 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Ps { all } => query(&client, &Request::Ps { all }, output)?,
         Command::Guests(terms) if terms.are_none() => query(&client, &Request::Guests, output)?,
         Command::Guests(terms) => rules::ask(&client, &terms.order(), output)?,
-        Command::Stay(who) => rules::ask(&client, &who.order(RuleKind::Stay), output)?,
-        Command::Together(who) => rules::ask(&client, &who.order(RuleKind::Together), output)?,
-        Command::Prefer(order) => rules::ask(&client, &order.order(RuleKind::Prefer), output)?,
-        Command::Avoid(order) => rules::ask(&client, &order.order(RuleKind::Avoid), output)?,
+        Command::Stay(who) => rules::ask(&client, &who.order(&client, RuleKind::Stay)?, output)?,
+        Command::Together(who) => rules::ask(&client, &who.order(&client, RuleKind::Together)?, output)?,
+        Command::Prefer(order) => rules::ask(&client, &order.order(&client, RuleKind::Prefer)?, output)?,
+        Command::Avoid(order) => rules::ask(&client, &order.order(&client, RuleKind::Avoid)?, output)?,
         Command::Rules { command: None } => rules::ask(&client, &Request::Rules, output)?,
         Command::Rules { command: Some(command) } => rules::remove(&client, command, output)?,
         Command::Bring => return rules::bring(&client, output),
         Command::Checkpoint(options) => checkpoint::execute(options, &client, output)?,
         Command::Inspect { dir } => checkpoint::inspect(&dir, output)?,
         Command::Restore(options) => return restore::execute(&options, &client, output),
-        Command::Migrate { pid, node } => query(&client, &Request::Migrate { pid, target: node }, output)?,
+        Command::Migrate { process, node } => migrate(&client, &process, node, output)?,
         Command::Explain(options) => explain::execute(&options, &client, output)?,
         Command::Stats { describe: true } => output.print(&show::metric_rows(), show::metrics)?,
         Command::Stats { .. } => query(&client, &Request::Stats, output)?,
@@ -318,6 +333,14 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Jobs(command) => return jobs::execute(command, &client, output),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn migrate(client: &Client, process: &PidOrJob, target: String, output: Output) -> Result<()> {
+    let process = process.find(client)?;
+    match process.ask(client, &Request::Migrate { pid: process.pid, target }, |stage| output.progress(stage))? {
+        Reply::Moved(moved) => output.print(&moved, || show::moved(&moved)),
+        other => bail!("{}", unexpected(&other)),
+    }
 }
 
 /// Shows all checks, and fails if one of them has.
@@ -349,7 +372,6 @@ fn query(client: &Client, request: &Request, output: Output) -> Result<()> {
         Reply::Status(status) => output.print(&status, || show::status(&status)),
         Reply::Ps { processes } => output.print(&processes, || show::processes(&processes)),
         Reply::Guests { guests } => output.print(&guests, || show::guests(&guests)),
-        Reply::Moved(moved) => output.print(&moved, || show::moved(&moved)),
         Reply::Stats(stats) => output.print(&stats, || show::stats(&stats)),
         other => bail!("{}", unexpected(&other)),
     }
@@ -361,7 +383,6 @@ fn answers(reply: &Reply, request: &Request) -> bool {
         (Request::Status, Reply::Status(_))
             | (Request::Ps { .. }, Reply::Ps { .. })
             | (Request::Guests, Reply::Guests { .. })
-            | (Request::Migrate { .. }, Reply::Moved(_))
             | (Request::Stats, Reply::Stats(_))
     )
 }
@@ -403,7 +424,7 @@ mod tests {
 
     #[test]
     fn commands_can_be_shortened_while_they_are_unique() {
-        assert!(matches!(parse("ex 5").unwrap().command, Command::Explain(explain::Options { pid: 5, .. })));
+        assert!(matches!(parse("ex 5").unwrap().command, Command::Explain(explain::Options { process: PidOrJob::Pid(5), .. })));
         assert!(matches!(parse("ev --follow").unwrap().command, Command::Events(_)));
         assert!(matches!(parse("n drain").unwrap().command, Command::Node { .. }));
         assert!(parse("sta").is_err(), "status or stats");

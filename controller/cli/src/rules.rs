@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::format::{clean, count};
+use crate::jobs::process;
 use crate::output::Output;
 use crate::show::{table, text_of};
 use crate::{complete, unexpected, values};
@@ -17,16 +18,16 @@ use crate::{complete, unexpected, values};
 /// For whom a rule is.
 #[derive(Debug, Args)]
 pub(crate) struct Who {
-    /// PIDs on this node, or names or paths of programs; `*` at the end of a name is a wildcard
-    #[arg(required = true, value_name = "PID|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
+    /// PIDs or jobs of this node, or names or paths of programs; `*` at the end of a name is a wildcard
+    #[arg(required = true, value_name = "PID|JOB|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
     who: Vec<String>,
 }
 
 /// The same with nodes.
 #[derive(Debug, Args)]
 pub(crate) struct WhoAndNodes {
-    /// PID on this node, or name or path of a program; `*` at the end of a name is a wildcard
-    #[arg(value_name = "PID|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
+    /// PID or job of this node, or name or path of a program; `*` at the end of a name is a wildcard
+    #[arg(value_name = "PID|JOB|PROGRAM", value_parser = values::pid_or_program, add = complete::pids())]
     who: String,
     /// Names of nodes, or `home`
     #[arg(required = true, value_name = "NODE", value_parser = values::node, add = complete::targets())]
@@ -34,15 +35,23 @@ pub(crate) struct WhoAndNodes {
 }
 
 impl Who {
-    pub(crate) fn order(self, kind: RuleKind) -> Request {
-        Request::SetRule(RuleOrder { kind, who: self.who.into_iter().flat_map(values::names_of).collect(), nodes: Vec::new() })
+    pub(crate) fn order(self, client: &Client, kind: RuleKind) -> Result<Request> {
+        order(client, kind, self.who, Vec::new())
     }
 }
 
 impl WhoAndNodes {
-    pub(crate) fn order(self, kind: RuleKind) -> Request {
-        Request::SetRule(RuleOrder { kind, who: values::names_of(self.who).into_iter().collect(), nodes: self.nodes })
+    pub(crate) fn order(self, client: &Client, kind: RuleKind) -> Result<Request> {
+        order(client, kind, vec![self.who], self.nodes)
     }
+}
+
+fn order(client: &Client, kind: RuleKind, words: Vec<String>, nodes: Vec<String>) -> Result<Request> {
+    let mut who = Vec::new();
+    for word in words {
+        who.extend(values::names_of(process::in_rule(client, word)?));
+    }
+    Ok(Request::SetRule(RuleOrder { kind, who, nodes }))
 }
 
 #[derive(Debug, Subcommand)]

@@ -38,10 +38,9 @@ const MAKEFLAGS: &str = "MAKEFLAGS";
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The syntax of assignments.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Shell {
     /// Also for bash, dash, ksh and zsh
-    #[default]
     #[value(aliases = ["bash", "dash", "ksh", "zsh"])]
     Sh,
     /// For fish
@@ -52,6 +51,12 @@ pub(crate) enum Shell {
 }
 
 impl Shell {
+    /// Also accepts `$SHELL`, and the `$0` of a login shell.
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+        let name = text.rsplit('/').next().unwrap_or(text).trim_start_matches('-');
+        Self::from_str(name, true).map_err(|_| "expected sh, bash, dash, ksh, zsh, fish, csh or tcsh")
+    }
+
     /// Ends with a semicolon, because an unquoted command substitution joins the lines.
     fn assignment(self, name: &str, value: &str) -> String {
         match self {

@@ -13,6 +13,7 @@ use mosix_wire::events::{Event, Query, What};
 use mosix_wire::words::sentence;
 
 use crate::client::Client;
+use crate::jobs::process::PidOrJob;
 use crate::output::Output;
 use crate::{complete, unexpected};
 pub(crate) use when::{in_words as time_in_words, parse as parse_time, time_of_day};
@@ -32,9 +33,9 @@ pub(crate) struct Options {
     /// Keep running and print new events
     #[arg(long, short)]
     follow: bool,
-    /// Only events and decisions about the process with this PID on its home node
-    #[arg(long, value_parser = clap::value_parser!(i32).range(1..), add = complete::pids())]
-    pid: Option<i32>,
+    /// Only events and decisions about the process with this PID on its home node, or about a running job of this node
+    #[arg(long, value_name = "PID|JOB", add = complete::pids())]
+    pid: Option<PidOrJob>,
     /// Only events that involve this node
     #[arg(long, value_name = "NODE", value_parser = crate::values::node, add = complete::nodes())]
     node: Option<String>,
@@ -66,9 +67,14 @@ pub(crate) fn ask(client: &Client, query: &Query) -> Result<Answer> {
 /// The verb.
 pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<()> {
     let limit = options.lines.unwrap_or(if options.since.is_some() { MOST } else { USUAL });
+    let pid = match &options.pid {
+        Some(PidOrJob::Pid(pid)) => Some(*pid),
+        Some(job) => Some(job.find(client)?.local_pid()?),
+        None => None,
+    };
     let mut query = Query {
         since_ms: options.since,
-        pid: options.pid,
+        pid,
         node: options.node.clone(),
         details: options.all,
         limit: limit.clamp(1, MOST),

@@ -1,6 +1,6 @@
 //! `logs` and `attach`. The latter is also the *stand-in*: the program that replaces a saved process for which a parent waits.
 //!
-//! SIGHUP and SIGTERM end only this command, since a shutdown sends them to all processes.
+//! SIGHUP and SIGTERM end only this command, since a shutdown sends them to all processes. The [`watchdog`] passes SIGKILL on.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,13 +22,17 @@ use signal_hook::low_level::{emulate_default_handler, raise};
 
 use super::Which;
 use super::remote::{self, Remote};
-use super::terminal::{Newlines, Terminal};
+use super::tail::Tail;
+use super::terminal::{Newlines, Terminal, announce};
+use super::watchdog::{self, Watchdog};
 use crate::client::Client;
 
 /// Ctrl-]
 const DETACH_KEY: u8 = 0x1d;
 /// No signal tells a running process that it has been put in the foreground.
 const POLL_MS: u8 = 200;
+/// A read that returns less has reached the end of the log. While a job writes, no read may be empty.
+const LAST_READ_BYTES: usize = 64 << 10;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -43,6 +47,12 @@ pub(crate) struct Options {
     /// The process was stopped
     #[arg(long, hide = true)]
     stopped: bool,
+    /// Be the watchdog of the stand-in with this PID
+    #[arg(long, hide = true, requires = "parent")]
+    watchdog: Option<i32>,
+    /// The parent of that stand-in
+    #[arg(long, hide = true)]
+    parent: Option<i32>,
 }
 
 /// Where the job's output goes.
@@ -72,15 +82,55 @@ fn sinks(fds: &[(Stream, i32)]) -> Result<Sinks> {
 
 const STANDARD: [(Stream, i32); 3] = [(Stream::Terminal, 1), (Stream::Stdout, 1), (Stream::Stderr, 2)];
 
-pub(super) fn logs(mut job: Remote, follows: bool) -> Result<()> {
-    match copy_output(&mut job, &sinks(&STANDARD)?, Some(0), follows) {
+pub(super) fn logs(mut job: Remote, follows: bool, lines: Option<usize>) -> Result<()> {
+    let sinks = sinks(&STANDARD)?;
+    let copied = lines
+        .map_or(Ok(0), |lines| copy_tail(&mut job, &sinks, lines))
+        .and_then(|next| if follows || lines.is_none() { copy_output(&mut job, &sinks, Some(next), follows).map(drop) } else { Ok(()) });
+    match copied {
         Err(error) if error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == ErrorKind::BrokenPipe) => Ok(()),
-        result => result.map(drop),
+        result => result,
     }
+}
+
+/// Copies the last lines of the output, and returns the offset behind them.
+fn copy_tail(job: &mut Remote, sinks: &Sinks, lines: usize) -> Result<u64> {
+    let mut tail = Tail::new(lines);
+    let mut offset = 0;
+    loop {
+        match job.insist(&Action::Read { from: Some(offset), waits: false, consumes: false })? {
+            Answer::Output { parts, next, .. } => {
+                let length: usize = parts.iter().map(|(_, Bytes(bytes))| bytes.len()).sum();
+                parts.iter().for_each(|(stream, Bytes(bytes))| tail.push(*stream, bytes));
+                offset = next;
+                if length < LAST_READ_BYTES {
+                    break;
+                }
+            }
+            other => return Err(remote::misfit(other)),
+        }
+    }
+    let mut newlines = Newlines::default();
+    tail.into_pieces().try_for_each(|(stream, bytes)| deliver(sinks, &mut newlines, stream, bytes))?;
+    Ok(offset)
+}
+
+fn deliver(sinks: &Sinks, newlines: &mut Newlines, stream: Stream, bytes: Vec<u8>) -> Result<()> {
+    let bytes = if stream == Stream::Terminal && !terminal().is_raw() { newlines.convert(&bytes) } else { bytes };
+    sinks.get(&stream).map_or(Ok(()), |sink| write_all(sink, &bytes)).context("cannot write the job's output")
+}
+
+fn announce_parked(name: &str, row: &JobRow) {
+    terminal().reset();
+    let note = row.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
+    announce(&format!("job {name} is parked on {}{note}: `mosixctl resume {name}` continues it", row.home));
 }
 
 pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
     let (mut job, root) = (options.which.find(client)?, options.stand_in);
+    if let Some((root, parent)) = options.watchdog.zip(options.parent) {
+        return watchdog::run(client, job, root, parent).map(|()| ExitCode::SUCCESS);
+    }
     job.exists = root.is_some();
     let (outputs, inputs) = match (&options.relay, root) {
         (Some(relay), _) => {
@@ -105,6 +155,8 @@ pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
     }
     let (signals, copy, relays) =
         (Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2])?, job.clone(), outputs.is_some());
+    // Only now, because until here other signals than SIGKILL end this process without notice. It can do without a watchdog.
+    let _watchdog = root.and_then(|root| Watchdog::start(client, &job.name, root).ok());
     thread::Builder::new().spawn(move || forward_signals(copy, signals, root, relays))?;
     for (stream, fd) in inputs {
         let (job, file) = (job.clone(), duplicate(fd)?);
@@ -133,12 +185,15 @@ pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
 
 /// Without a core dump.
 fn die(signal: i32) -> ! {
+    watchdog::dismiss();
     let _ = nix::sys::prctl::set_dumpable(false);
     let _ = emulate_default_handler(signal);
     std::process::exit(128 + signal)
 }
 
 fn detach(job: &Remote) {
+    // The terminal may block until SIGKILL follows.
+    watchdog::dismiss();
     std::mem::take(&mut *terminal()).reset();
     let _ = writeln!(
         std::io::stderr(),
@@ -150,6 +205,7 @@ fn detach(job: &Remote) {
 /// Without `from` it continues the last `attach`, and lets the keeper discard what has been copied.
 fn copy_output(job: &mut Remote, sinks: &Sinks, mut from: Option<u64>, follows: bool) -> Result<JobRow> {
     let (consumes, mut newlines, mut waits) = (from.is_none(), Newlines::default(), false);
+    let mut is_announced = false;
     loop {
         let (parts, next, has_gap, row) = match job.insist(&Action::Read { from, waits, consumes })? {
             Answer::Output { parts, next, has_gap, job } => (parts, next, has_gap, job),
@@ -163,10 +219,22 @@ fn copy_output(job: &mut Remote, sinks: &Sinks, mut from: Option<u64>, follows: 
             return Ok(*row);
         }
         for (stream, Bytes(bytes)) in parts {
-            let bytes = if stream == Stream::Terminal && !terminal().is_raw() { newlines.convert(&bytes) } else { bytes };
-            sinks.get(&stream).map_or(Ok(()), |sink| write_all(sink, &bytes)).context("cannot write the job's output")?;
+            deliver(sinks, &mut newlines, stream, bytes)?;
         }
-        (from, waits) = (Some(next), follows);
+        match row.state {
+            JobState::Parked if follows && !is_announced => {
+                announce_parked(&job.name, &row);
+                is_announced = true;
+            }
+            JobState::Running => is_announced = false,
+            _ => {}
+        }
+        // A read that waits would miss the end of a save that comes just before it.
+        let is_in_transit = row.state == JobState::Moving && row.note.is_none();
+        if is_in_transit && from == Some(next) {
+            thread::sleep(Duration::from_millis(POLL_MS.into()));
+        }
+        (from, waits) = (Some(next), follows && !is_in_transit);
     }
 }
 

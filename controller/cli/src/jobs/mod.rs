@@ -1,19 +1,26 @@
 //! The commands for jobs that have left their shells.
 
 mod attach;
+pub(crate) mod evict;
 mod fetch;
+pub(crate) mod process;
 pub(crate) mod remote;
+pub(crate) mod signal;
+mod tail;
 mod terminal;
+pub(crate) mod ties;
+mod watchdog;
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{ExitCode, ExitStatus};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand, ValueHint};
+use mosix_keeper::scope::Table;
+use mosix_wire::control::{Reply, Request, Status};
 use mosix_wire::format::{clean, natural};
 use mosix_wire::jobs::{Action, Call, Goal, JobRow, JobState, Subject};
-use nix::sys::signal::Signal;
 use remote::Remote;
 
 use crate::client::Client;
@@ -26,18 +33,21 @@ pub(crate) enum Command {
     ///
     /// Root sees those of all users. The exit code is 1 if a node does not answer.
     Jobs {
+        /// List only these jobs, given by name or by PID on this node
+        #[arg(value_name = "JOB", value_delimiter = ',', value_parser = job_name, conflicts_with = "remove")]
+        only: Vec<String>,
         /// Delete the output and status of jobs that have ended
-        #[arg(long, value_name = "JOB", num_args = 1..)]
+        #[arg(long, value_name = "JOB", num_args = 1.., value_delimiter = ',', value_parser = job_name)]
         remove: Vec<String>,
     },
     /// Save a job to disk and stop it, until `resume`; it survives a reboot
     ///
     /// A job is the whole command that a process is part of: its script, pipeline and children.
-    Park(Which),
+    Park(Several),
     /// Let a parked job continue
     Resume {
         #[command(flatten)]
-        which: Which,
+        jobs: Several,
         /// Even if its files have changed, or it may have run elsewhere
         #[arg(long)]
         force: bool,
@@ -62,18 +72,23 @@ pub(crate) enum Command {
         /// Continue until the job ends
         #[arg(long, short)]
         follow: bool,
+        /// Begin with the last COUNT lines
+        #[arg(long, short = 'n', alias = "tail", value_name = "COUNT")]
+        lines: Option<usize>,
     },
     /// Connect this terminal to a job, and exit with its status; Ctrl-] detaches
     Attach(attach::Options),
     /// Wait for a job, also across reboots of its home, and exit with its status
-    Wait(Which),
+    ///
+    /// With several jobs, the status is that of the first one in the list that has failed.
+    Wait(Several),
     /// Send a signal to all processes of a job; KILL also discards a parked job
     Kill {
         #[command(flatten)]
-        which: Which,
-        /// Name or number
-        #[arg(long, short, default_value = "TERM", value_parser = signal)]
-        signal: Signal,
+        jobs: Several,
+        /// Name or number; `-9` and `-KILL` work too. 0 only checks that the job has not ended
+        #[arg(long, short, short_alias = 'n', default_value = "TERM", value_parser = signal::parse)]
+        signal: i32,
     },
     /// Copy the directories that a job has taken along to this node
     ///
@@ -90,15 +105,15 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 pub(crate) struct Which {
     /// Its name in `jobs`, or its PID on this node
-    #[arg(value_name = "JOB", add = complete::pids())]
+    #[arg(value_name = "JOB", value_parser = job_name, add = complete::pids())]
     job: String,
 }
 
 impl Which {
     fn subject(&self) -> Subject {
-        match self.job.trim().parse() {
+        match self.job.parse() {
             Ok(pid) => attach::job_of_stand_in(pid).map_or(Subject::Pid(pid), Subject::Job),
-            Err(_) => Subject::Job(self.job.trim().to_owned()),
+            Err(_) => Subject::Job(self.job.clone()),
         }
     }
 
@@ -112,45 +127,79 @@ impl Which {
     }
 }
 
-fn signal(text: &str) -> Result<Signal, String> {
-    let by_name = |_| format!("SIG{}", text.to_uppercase().trim_start_matches("SIG")).parse();
-    text.parse::<i32>().map_or_else(by_name, Signal::try_from).map_err(|_| "expected a signal such as TERM, KILL or 9".into())
+#[derive(Debug, Args)]
+pub(crate) struct Several {
+    /// Names in `jobs`, or PIDs on this node
+    #[arg(value_name = "JOB", required = true, value_delimiter = ',', value_parser = job_name, add = complete::pids())]
+    jobs: Vec<String>,
+}
+
+impl Several {
+    /// `$(pgrep ...)` may give several processes of one job.
+    fn distinct(&self) -> Vec<Which> {
+        let table = std::cell::LazyCell::new(|| Table::read(Some(std::process::id().cast_signed())).ok());
+        let first_root = |pid| table.as_ref()?.job_of(pid).ok()?.first().copied();
+        let mut seen = Vec::new();
+        let is_new = |which: &Which| {
+            let job = match which.subject() {
+                Subject::Pid(pid) if self.jobs.len() > 1 => Subject::Pid(first_root(pid).unwrap_or(pid)),
+                subject => subject,
+            };
+            let is_new = !seen.contains(&job);
+            seen.push(job);
+            is_new
+        };
+        self.jobs.iter().map(|job| Which { job: job.clone() }).filter(is_new).collect()
+    }
+
+    /// Tries all jobs, even if one fails, and prints the results: in JSON an object for one argument, and an array for several.
+    fn apply(&self, output: Output, act: impl FnMut(&Which) -> Result<JobRow>, describe: fn(&JobRow) -> String) -> Result<ExitCode> {
+        let mut rows = Vec::new();
+        let mut code = ExitCode::SUCCESS;
+        for result in self.distinct().iter().map(act) {
+            match result {
+                Ok(row) => rows.push(row),
+                Err(error) => code = crate::fail(&error),
+            }
+        }
+        if self.jobs.len() == 1 {
+            rows.iter().try_for_each(|row| output.print(row, || describe(row)))?;
+        } else {
+            output.print(&rows, || rows.iter().map(describe).collect())?;
+        }
+        Ok(code)
+    }
+}
+
+/// The name of a job in any letter case, or a PID.
+fn job_name(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.trim().to_ascii_lowercase())
 }
 
 pub(crate) fn execute(command: Command, client: &Client, output: Output) -> Result<ExitCode> {
     match command {
-        Command::Jobs { remove } if remove.is_empty() => return list(client, output),
-        Command::Jobs { remove } => {
+        Command::Jobs { only, remove } if remove.is_empty() => return list(client, only, output),
+        Command::Jobs { remove, .. } => {
             remove.iter().try_for_each(|name| Remote::new(client, name.clone()).act(&Action::Remove).map(drop))?;
             output.print(&remove, String::new)?;
         }
-        Command::Park(which) => {
-            let row = save(client, &which, Goal::Park { until_boot: false })?;
-            output
-                .print(&row, || format!("job {0} is parked on {1}: `mosixctl resume {0}` continues it\n", name(&row), clean(&row.home)))?;
+        Command::Park(jobs) => {
+            let describe =
+                |row: &JobRow| format!("job {0} is parked on {1}: `mosixctl resume {0}` continues it\n", name(row), clean(&row.home));
+            return jobs.apply(output, |which| save(client, which, Goal::Park { until_boot: false }), describe);
         }
         Command::Handover { which, node, take } => {
             let take = take.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
             let row = save(client, &which, Goal::Handover { to: node, take })?;
             output.print(&row, || format!("job {} runs on {}, its new home\n", name(&row), clean(&row.home)))?;
         }
-        Command::Resume { which, force } => {
-            let row = remote::row(which.find(client)?.act(&Action::Resume { force })?)?;
-            output.print(&row, || format!("job {} runs on {}\n", name(&row), clean(&row.home)))?;
+        Command::Resume { jobs, force } => {
+            let resume = |which: &Which| remote::row(which.find(client)?.act(&Action::Resume { force })?);
+            return jobs.apply(output, resume, |row| format!("job {} runs on {}\n", name(row), clean(&row.home)));
         }
-        Command::Kill { which, signal } => {
-            output.print(&remote::row(which.find(client)?.act(&Action::Signal { number: signal as i32, root: None })?)?, String::new)?;
-        }
-        Command::Wait(which) => {
-            let mut job = which.find(client)?;
-            if job.describe()?.state == JobState::Parked {
-                output.progress(&format!("job {} is parked; waiting", job.name));
-            }
-            let row = job.wait_until(|row| row.status.is_some())?;
-            output.print(&row, String::new)?;
-            return status(&row).map(crate::run::exit_code);
-        }
-        Command::Logs { which, follow } => attach::logs(which.find(client)?, follow)?,
+        Command::Kill { jobs, signal } => return jobs.apply(output, |which| kill(which.find(client)?, signal), |_| String::new()),
+        Command::Wait(jobs) => return wait(client, jobs, output),
+        Command::Logs { which, follow, lines } => attach::logs(which.find(client)?, follow, lines)?,
         Command::Attach(options) => return attach::execute(&options, client),
         Command::Fetch { which, to } => {
             let places = fetch::fetch(&mut which.find(client)?, to.as_deref())?;
@@ -158,6 +207,38 @@ pub(crate) fn execute(command: Command, client: &Client, output: Output) -> Resu
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn kill(mut job: Remote, number: i32) -> Result<JobRow> {
+    if number != 0 {
+        return remote::row(job.act(&Action::Signal { number, root: None })?);
+    }
+    let row = job.describe()?;
+    ensure!(![JobState::Ended, JobState::Lost].contains(&row.state), "job {} has ended", job.name);
+    Ok(row)
+}
+
+fn wait(client: &Client, Several { jobs }: Several, output: Output) -> Result<ExitCode> {
+    // A PID names a job only while that runs.
+    let jobs = jobs.into_iter().map(|job| Ok(Which { job }.find(client)?.name)).collect::<Result<_>>()?;
+    let mut statuses = Vec::new();
+    let wait = |which: &Which| {
+        let mut job = which.find(client)?;
+        if job.describe()?.state == JobState::Parked {
+            output.progress(&format!("job {} is parked; waiting", job.name));
+        }
+        job.wait_until(|row| row.status.is_some()).inspect(|row| statuses.push(status(row)))
+    };
+    let code = Several { jobs }.apply(output, wait, |_| String::new())?;
+    let statuses = statuses.into_iter().collect::<Result<Vec<_>>>()?;
+    Ok(statuses.into_iter().find(|status| !status.success()).map_or(code, crate::run::exit_code))
+}
+
+fn cluster_status(client: &Client) -> Result<Status> {
+    match client.ask(&Request::Status)? {
+        Reply::Status(status) => Ok(status),
+        other => bail!(crate::unexpected(&other)),
+    }
 }
 
 fn save(client: &Client, which: &Which, goal: Goal) -> Result<JobRow> {
@@ -178,7 +259,8 @@ fn status(row: &JobRow) -> Result<ExitStatus> {
     Ok(ExitStatus::from_raw(status))
 }
 
-fn list(client: &Client, output: Output) -> Result<ExitCode> {
+fn list(client: &Client, only: Vec<String>, output: Output) -> Result<ExitCode> {
+    let only = only.into_iter().map(|job| Ok(Which { job }.find(client)?.name)).collect::<Result<Vec<_>>>()?;
     let (mut rows, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for answer in remote::list_all(client)? {
         match answer {
@@ -188,6 +270,10 @@ fn list(client: &Client, output: Output) -> Result<ExitCode> {
                 code = ExitCode::FAILURE;
             }
         }
+    }
+    rows.retain(|row: &JobRow| only.is_empty() || only.contains(&name(row)));
+    if let Some(missing) = only.iter().find(|wanted| rows.iter().all(|row| name(row) != **wanted)) {
+        bail!("you have no job {missing}: `mosixctl jobs` lists them");
     }
     rows.sort_by(|one, other| natural(&one.home).cmp(&natural(&other.home)));
     output.print(&rows, || table(&rows)).map(|()| code)
@@ -211,6 +297,7 @@ fn state(row: &JobRow) -> String {
     match row.status.filter(|_| row.state == JobState::Ended).map(ExitStatus::from_raw).map(|status| (status.code(), status.signal())) {
         Some((Some(code), _)) => format!("exit {code}"),
         Some((_, Some(signal))) => format!("signal {signal}"),
+        _ if row.state == JobState::Running && row.note.is_some() => "waiting".into(),
         _ => format!("{:?}", row.state).to_lowercase(),
     }
 }

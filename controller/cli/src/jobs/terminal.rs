@@ -2,7 +2,10 @@
 //! raises signals. Only Ctrl-Z stays local.
 
 use std::fs::File;
+use std::io::Write;
 
+use mosix_wire::format::clean;
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use rustix::termios::{
     InputModes, LocalModes, OptionalActions, OutputModes, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
 };
@@ -59,6 +62,15 @@ fn canonical(mut modes: Termios) -> Termios {
 
 fn is_foreground(terminal: &File) -> bool {
     tcgetpgrp(terminal) == Ok(rustix::process::getpgrp())
+}
+
+/// Writes a line to the controlling terminal, if there is one. The standard error of a stand-in is the job's, and may be data.
+pub(super) fn announce(text: &str) {
+    // With `stty tostop`, the write would stop a background process.
+    let Ok(mask) = SigSet::from(Signal::SIGTTOU).thread_swap_mask(SigmaskHow::SIG_BLOCK) else { return };
+    let line = format!("mosixctl: {}\n", clean(text));
+    let _ = File::options().write(true).open("/dev/tty").and_then(|mut terminal| terminal.write_all(line.as_bytes()));
+    let _ = mask.thread_set_mask();
 }
 
 /// Undoes the conversion of LF to CR LF by the job's terminal.

@@ -27,6 +27,8 @@ pub(crate) async fn examine(daemon: &Rc<Daemon>) -> Result<Vec<Check>> {
     let (pairs, moving) = tokio::join!(pairs::examine(&daemon.pairs, None), daemon.shims.examine());
     let mut checks = vec![members(daemon)];
     checks.extend(super::troubles::own(daemon).into_iter().map(|(what, text)| check(what, Health::Missing, text)));
+    let stopped = super::troubles::stopped_jobs(daemon).await;
+    checks.extend(stopped.troubles.into_iter().map(|text| check("jobs", Health::Missing, text)));
     checks.extend(pairs?);
     checks.push(shims(daemon));
     checks.extend(moving);

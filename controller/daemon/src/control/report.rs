@@ -16,7 +16,20 @@ use crate::{checkpoints, rules};
 /// A native process is listed by `ps` if it wants at least so much CPU.
 const LISTED_DEMAND: f64 = 0.2;
 
-pub(crate) fn status(daemon: &Daemon) -> Status {
+/// Reads `jobs.dir`, so it is for requests and not for periodic records.
+pub(super) async fn status_with_jobs(daemon: &Daemon) -> Status {
+    let stopped = troubles::stopped_jobs(daemon).await;
+    let status = status(daemon);
+    Status { health: [stopped.troubles, vec![status.health], stopped.remarks].concat().join("; "), ..status }
+}
+
+/// [`guests`], and the jobs that other nodes have handed over.
+pub(super) async fn guests_with_jobs(daemon: &Daemon) -> anyhow::Result<Vec<GuestRow>> {
+    let jobs = crate::jobs::overview::guests(&daemon.jobs).await?;
+    Ok([guests(daemon), jobs].concat())
+}
+
+fn status(daemon: &Daemon) -> Status {
     let nodes = daemon.scheduler.members();
     let up = nodes.iter().filter(|row| is_up(row)).count();
     let silent = troubles::silent(&nodes);

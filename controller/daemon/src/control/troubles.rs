@@ -6,6 +6,8 @@ use mosix_wire::control::NodeRow;
 
 use crate::checkpoints;
 use crate::daemon::Daemon;
+use crate::jobs::condition::Condition;
+use crate::jobs::overview;
 
 /// For so long a lost process is a trouble. Events and metrics keep it.
 const LOSS_IS_NEWS: Duration = Duration::from_secs(3600);
@@ -34,6 +36,34 @@ pub(super) fn own(daemon: &Daemon) -> Vec<(&'static str, String)> {
         ("lost processes", lost),
     ];
     all.into_iter().filter_map(|(what, text)| Some((what, text?))).collect()
+}
+
+/// Descriptions of the jobs of this node that make no progress.
+#[derive(Default)]
+pub(super) struct StoppedJobs {
+    /// These need a repair.
+    pub(super) troubles: Vec<String>,
+    /// These are up to their users.
+    pub(super) remarks: Vec<String>,
+}
+
+pub(super) async fn stopped_jobs(daemon: &Daemon) -> StoppedJobs {
+    let mut stopped = StoppedJobs::default();
+    let found = overview::by_condition(&daemon.jobs).await.inspect_err(|error| stopped.troubles.push(format!("{error:#}")));
+    for (condition, names) in found.unwrap_or_default() {
+        let (group, title) = match condition {
+            Condition::Running | Condition::Moving | Condition::Ended => continue,
+            Condition::Parked => (&mut stopped.remarks, "parked jobs"),
+            Condition::WaitsForReader => (&mut stopped.remarks, "jobs that wait for `attach`"),
+            Condition::Lost => (&mut stopped.remarks, "lost jobs"),
+            Condition::CannotResume => (&mut stopped.troubles, "parked jobs that cannot resume"),
+            Condition::WaitsForDisk => (&mut stopped.troubles, "jobs that wait because `jobs.dir` is full"),
+            Condition::Unconfirmed => (&mut stopped.troubles, "jobs whose handover is unconfirmed"),
+            Condition::Damaged => (&mut stopped.troubles, "jobs with damaged files"),
+        };
+        group.push(format!("{title}: {} (`mosixctl jobs`)", list(&names)));
+    }
+    stopped
 }
 
 /// The first few, with commas.

@@ -1,14 +1,16 @@
 //! `jobs.dir`: a directory for each job, and the bounds on them.
 
 use std::fs;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use mosix_config::Config;
 use mosix_keeper::results::Results;
-use mosix_keeper::store::{self, Folder, HISTORY, Ledger, Record, State};
+use mosix_keeper::store::{self, Folder, HISTORY, Ledger, Progress, Record, State};
+use mosix_sys::procfs;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
@@ -34,6 +36,14 @@ pub(super) struct Job {
     pub(super) record: Record,
 }
 
+/// A job whose record cannot be read. Its directory is left alone.
+#[derive(Debug)]
+pub(super) struct Damaged {
+    pub(super) name: String,
+    pub(super) folder: Folder,
+    pub(super) cause: String,
+}
+
 impl Disk {
     pub(super) fn new(config: &Config) -> Self {
         let dir = config.jobs.dir.clone().unwrap_or_else(|| mosix_config::persistent_dir().join("jobs"));
@@ -50,13 +60,30 @@ impl Disk {
         blocking(&self.folder(name)?, Job::read).await
     }
 
-    /// A damaged record is logged, and left alone.
+    /// The jobs with an intact record, oldest first.
     pub(super) fn all(&self) -> Vec<Job> {
-        let dirs = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
-        let mut all: Vec<Job> =
-            dirs.filter_map(|dir| Job::read(Folder(dir)).inspect_err(|error| tracing::warn!("{error:#}")).ok()?).collect();
-        all.sort_by_key(|job| job.record.created_ms);
-        all
+        self.scan().0
+    }
+
+    /// The same, and the others.
+    pub(super) fn scan(&self) -> (Vec<Job>, Vec<Damaged>) {
+        let mut intact = Vec::new();
+        let mut damaged = Vec::new();
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir()) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let folder = Folder(entry.path());
+            match folder.record() {
+                Ok(Some(record)) => intact.push(Job { folder, record }),
+                Ok(None) if folder.images().exists() || folder.has_keeper() => {
+                    damaged.push(Damaged { name, folder, cause: "job.json is missing".into() });
+                }
+                // The directory is being created or removed.
+                Ok(None) => {}
+                Err(error) => damaged.push(Damaged { name, folder, cause: format!("{error:#}") }),
+            }
+        }
+        intact.sort_by_key(|job| job.record.created_ms);
+        (intact, damaged)
     }
 
     /// Whoever can change images can become root.
@@ -125,7 +152,25 @@ impl Job {
 
     /// PID of its keeper.
     pub(super) fn keeper(&self) -> Option<i32> {
-        Some(getsockopt(&self.folder.with_socket(UnixStream::connect).ok()?, PeerCredentials).ok()?.pid())
+        keeper(&self.folder)
+    }
+
+    /// The status of its last command, once all have ended.
+    pub(super) fn status(&self, progress: &Progress) -> Option<i32> {
+        self.record.roots.iter().map(|root| progress.statuses.get(root).copied()).collect::<Option<Vec<_>>>()?.pop()
+    }
+
+    /// Whether its keeper cannot store output. Root may use blocks that do not count as available, so on a nearly full disk a write decides.
+    pub(super) fn is_disk_full(&self) -> bool {
+        const PROBE_BYTES: usize = 64 << 10;
+        let Ok(disk) = nix::sys::statvfs::statvfs(&self.folder.0) else { return false };
+        let has_inodes = disk.files() == 0 || disk.files_available() > 0;
+        if has_inodes && disk.blocks_available() * disk.fragment_size() > PROBE_BYTES as u64 {
+            return false;
+        }
+        let probe = fs::File::options().write(true).custom_flags(libc::O_TMPFILE).open(&self.folder.0);
+        let written = probe.and_then(|mut file| file.write_all(&[0; PROBE_BYTES]));
+        written.is_err_and(|error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::Unsupported))
     }
 
     /// Writes the record to disk.
@@ -148,4 +193,13 @@ impl Job {
     pub(super) async fn remove(&self) -> Result<()> {
         blocking(self, |job| job.clear().and_then(|()| Ok(fs::remove_dir_all(job.folder.0)?))).await
     }
+}
+
+fn keeper(folder: &Folder) -> Option<i32> {
+    Some(getsockopt(&folder.with_socket(UnixStream::connect).ok()?, PeerCredentials).ok()?.pid())
+}
+
+/// The PID of a running job.
+pub(super) fn first_process(folder: &Folder) -> Option<i32> {
+    procfs::list(&procfs::leader_text(keeper(folder)?, "children").ok()?).min()
 }

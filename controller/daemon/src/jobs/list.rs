@@ -1,14 +1,15 @@
 //! Describes jobs.
 
 use anyhow::{Result, ensure};
+use mosix_keeper::layout::Layout;
 use mosix_keeper::scope::{Table, command};
 use mosix_keeper::store::State;
-use mosix_keeper::store::output::{Log, delivered};
 use mosix_scheduler::Migrator as _;
 use mosix_sys::procfs;
 use mosix_wire::jobs::{Answer, JobRow, JobState};
 
-use super::disk::Job;
+use super::condition::Condition;
+use super::disk::{Damaged, Job, first_process};
 use super::{Caller, Jobs, blocking, tasks};
 
 /// A job with a record.
@@ -24,36 +25,17 @@ pub(super) async fn row(jobs: &Jobs, job: &Job) -> Result<JobRow> {
 }
 
 fn stored_row(job: &Job, output_limit: u64) -> Result<JobRow> {
-    // In this order: a keeper stores the statuses before it exits.
-    let (record, has_keeper, statuses) = (&job.record, job.folder.has_keeper(), job.folder.progress()?.statuses);
-    let status = record.roots.iter().map(|root| statuses.get(root).copied()).collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
-    let (state, note) = match job.state() {
-        State::Running if status.is_some() => (JobState::Ended, None),
-        State::Running if has_keeper => {
-            let log = Log::open(&job.folder)?;
-            let is_full = log.end - log.start >= output_limit && delivered(&job.folder) < log.end;
-            (JobState::Running, is_full.then(|| "it waits until `mosixctl attach` reads its output".into()))
-        }
-        State::Running if job.folder.images().exists() => {
-            (JobState::Lost, Some("its keeper died while it resumed: `mosixctl resume --force` starts it from its images".into()))
-        }
-        State::Running => (JobState::Lost, Some("its keeper was killed, or the machine went down without a drain".into())),
-        State::Parked => {
-            (JobState::Parked, record.error.clone().or(record.resumes_after.as_ref().map(|_| "until the next boot, or `node open`".into())))
-        }
-        State::Leaving(node) => (JobState::Moving, Some(format!("{node} has not confirmed the handover"))),
-        _ => (JobState::Moving, None),
-    };
-    let children = job.keeper().and_then(|keeper| procfs::leader_text(keeper, "children").ok()).unwrap_or_default();
+    let record = &job.record;
+    let (condition, progress) = Condition::read(job, output_limit)?;
     Ok(JobRow {
         job: Some(record.name.clone()),
         uid: record.uid,
         command: record.command.clone(),
-        pid: procfs::list(&children).min(),
-        state,
-        note,
-        status,
-        statuses: statuses.iter().map(|(pid, status)| (pid.to_string(), *status)).collect(),
+        pid: first_process(&job.folder),
+        state: condition.state(),
+        note: condition.note(job),
+        status: job.status(&progress),
+        statuses: progress.statuses.iter().map(|(pid, status)| (pid.to_string(), *status)).collect(),
         streams: record.streams.clone(),
         taken: record.taken.clone(),
         ..JobRow::default()
@@ -70,14 +52,37 @@ async fn named(jobs: &Jobs, caller: Caller, is_listed: fn(&Job) -> bool) -> Resu
     let mut rows = Vec::new();
     let listed: Vec<Job> = blocking(&jobs.disk, move |disk| Ok(disk.all().into_iter().filter(is_listed).collect())).await?;
     for job in listed.iter().filter(|job| caller.may_use(job.record.uid)) {
-        rows.push(row(jobs, job).await?);
+        match row(jobs, job).await {
+            Ok(row) => rows.push(row),
+            Err(error) => {
+                let damaged = Damaged { name: job.record.name.clone(), folder: job.folder.clone(), cause: format!("{error:#}") };
+                rows.push(located(jobs, JobRow { uid: job.record.uid, command: job.record.command.clone(), ..damaged_row(&damaged) }));
+            }
+        }
     }
     Ok(rows)
+}
+
+fn damaged_row(Damaged { name, folder, cause }: &Damaged) -> JobRow {
+    let note = format!("its files are damaged: {cause}. Root can repair or delete {}", folder.0.display());
+    JobRow { job: Some(name.clone()), pid: first_process(folder), state: JobState::Lost, note: Some(note), ..JobRow::default() }
+}
+
+/// Jobs without a readable record. All users see those whose processes and images do not show the owner.
+async fn damaged(jobs: &Jobs, caller: Caller) -> Result<Vec<JobRow>> {
+    let describe = |job: &Damaged| (damaged_row(job), Layout::load(&job.folder).ok().map(|layout| layout.uid));
+    let found: Vec<_> = blocking(&jobs.disk, move |disk| Ok(disk.scan().1.iter().map(describe).collect())).await?;
+    let visible = found.into_iter().filter_map(|(row, saved_owner)| {
+        let owner = saved_owner.or_else(|| jobs.shims.owner(row.pid?));
+        owner.is_none_or(|owner| caller.may_use(owner)).then(|| located(jobs, JobRow { uid: owner.unwrap_or(0), ..row }))
+    });
+    Ok(visible.collect())
 }
 
 /// Jobs with a record, and groups that run on other nodes.
 pub(crate) async fn list(jobs: &Jobs, caller: Caller) -> Result<Answer> {
     let mut rows = named(jobs, caller, Job::is_here).await?;
+    rows.extend(damaged(jobs, caller).await?);
     for (pid, process) in jobs.shims.processes().iter().filter(|(pid, it)| it.root == **pid && it.node != jobs.node.id()) {
         if caller.may_use(process.uid) && rows.iter().all(|row| row.pid != Some(*pid)) {
             rows.push(located(jobs, JobRow { uid: process.uid, command: process.comm.clone(), pid: Some(*pid), ..JobRow::default() }));
@@ -104,6 +109,7 @@ pub(crate) async fn survey(jobs: &Jobs, caller: Caller, lent_bytes: u64) -> Resu
     let recorded = named(jobs, caller, |job| job.is_here() || *job.state() == State::Arriving).await?;
     own.extend(recorded.into_iter().filter(|row| row.pid.is_some() || row.state == JobState::Moving && row.note.is_none()));
     own.extend(named(jobs, caller, Job::has_results_at_risk).await?.into_iter().filter(|row| row.state != JobState::Moving));
+    own.extend(damaged(jobs, caller).await?.into_iter().filter(|row| row.pid.is_some()));
     let guests = jobs.shims.guests();
     let guests = guests.values().filter(|guest| guest.home != *home).map(|guest| JobRow {
         uid: guest.outer_pid.and_then(|pid| jobs.shims.owner(pid)).unwrap_or(0),

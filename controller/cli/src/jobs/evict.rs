@@ -1,0 +1,35 @@
+//! The part of `node evict` that sends handed-over jobs away.
+//!
+//! The command does this, not the daemon, because `node drain --all` sets the same stance and then saves all jobs together.
+
+use anyhow::Result;
+use mosix_wire::format::clean;
+use mosix_wire::jobs::{Call, Goal, JobRow, JobState, Subject};
+
+use super::process::origin;
+use super::remote;
+use crate::client::Client;
+use crate::output::Output;
+
+/// Hands each running job of another node back to that node, or else to any. Returns a line for each job that has left.
+///
+/// A job that no node accepts runs on, like a guest that cannot move.
+pub(crate) fn send_away(client: &Client, node: Option<&str>, output: Output) -> String {
+    let mut text = String::new();
+    // An older daemon has no jobs.
+    for row in remote::list(client, node).unwrap_or_default().iter().filter(|row| row.state == JobState::Running) {
+        let Some(name) = &row.job else { continue };
+        let Some(origin) = origin(name).filter(|origin| *origin != row.home) else { continue };
+        output.progress(&format!("handing job {name} over"));
+        match hand_over(client, node, name, Some(origin)).or_else(|_| hand_over(client, node, name, None)) {
+            Ok(moved) => text += &(clean(&format!("job {name} runs on {}, its new home", moved.home)) + "\n"),
+            Err(error) => eprintln!("mosixctl: {}", clean(&format!("job {name} stays: {error:#}. `mosixctl park {name}` stops it"))),
+        }
+    }
+    text
+}
+
+fn hand_over(client: &Client, node: Option<&str>, name: &str, destination: Option<&str>) -> Result<JobRow> {
+    let goal = Goal::Handover { to: destination.map(str::to_owned), take: Vec::new() };
+    remote::row(remote::call(client, node, &Call::Save { subject: Subject::Job(name.to_owned()), goal, dry_run: false })?)
+}
