@@ -50,6 +50,7 @@ mod in_progress;
 mod interrupted;
 mod introspection;
 mod io_uring;
+mod job_control;
 mod keepers;
 mod kernel_state;
 mod kills;

@@ -50,7 +50,7 @@ pub(crate) struct Options {
 enum Wanted {
     /// Accept guests, and resume the jobs that a drain has parked
     Open,
-    /// Send guests away, and accept no more
+    /// Send guests and handed-over jobs away, and accept no more
     Evict,
     /// Send all movable processes away, and accept no guests
     Drain,
@@ -69,6 +69,9 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
         Wanted::Drain => (Stance::Drain, format!("moving all movable processes off {node}; `mosixctl ps` lists the remaining ones\n")),
     };
     drain.set(stance)?;
+    if stance != Stance::Open {
+        text += &crate::jobs::evict::send_away(client, options.node.as_deref(), output);
+    }
     // An older daemon cannot tell.
     let at_risk = (stance != Stance::Open).then(|| drain.survey().ok()).flatten().map(|(jobs, _)| jobs);
     if let Some(jobs) = at_risk.as_ref().filter(|jobs| !jobs.is_empty()) {

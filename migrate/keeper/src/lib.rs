@@ -18,6 +18,7 @@ pub mod images;
 pub mod keep;
 pub mod layout;
 mod place;
+pub mod queries;
 pub mod results;
 pub mod rights;
 pub mod save;

@@ -32,7 +32,7 @@ pub(crate) fn row(answer: Answer) -> Result<JobRow> {
     }
 }
 
-pub(super) fn list(client: &Client, node: Option<&str>) -> Result<Vec<JobRow>> {
+pub(crate) fn list(client: &Client, node: Option<&str>) -> Result<Vec<JobRow>> {
     match call(client, node, &Call::List)? {
         Answer::Jobs(rows) => Ok(rows),
         other => Err(misfit(other)),

@@ -1,5 +1,7 @@
 //! Calls about jobs: passes those for other nodes on, and answers those for this one.
 
+use std::rc::Rc;
+
 use anyhow::{Result, ensure};
 use mosix_protocol::local::MoveError;
 use mosix_wire::control::Reply;
@@ -41,7 +43,7 @@ pub(super) async fn answer_client(daemon: &Daemon, client: UCred, node: Option<S
     answering.await.map_or_else(failure, |answer| Reply::Jobs { answer })
 }
 
-pub(super) async fn invoke(daemon: &Daemon, client: UCred, mut invocation: Invocation) -> Result<Value> {
+pub(super) async fn invoke(daemon: &Rc<Daemon>, client: UCred, mut invocation: Invocation) -> Result<Value> {
     let (uid, _permit) = (client.uid(), admit(client.uid())?);
     match invocation.node.take().filter(|node| *node != daemon.node.identity.name()) {
         Some(node) => peers::ask(&daemon.node, &node, &Message::Invoke { uid, invocation }).await,
@@ -56,7 +58,7 @@ fn expect_takes_orders(daemon: &Daemon) -> Result<()> {
 }
 
 /// Serves a connection of another node.
-pub(crate) async fn answer_peer(daemon: &Daemon, peer: &str, mut stream: UnixStream) -> Result<()> {
+pub(crate) async fn answer_peer(daemon: &Rc<Daemon>, peer: &str, mut stream: UnixStream) -> Result<()> {
     match timeout(STALL, hear(&mut stream)).await?? {
         Message::Call { uid, call } => {
             let answering = async {

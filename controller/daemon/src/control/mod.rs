@@ -2,6 +2,7 @@
 //!
 //! Peers are known by their credentials: root may do all, another user sees all and moves only their own processes.
 
+mod at_home;
 mod doctor;
 mod jobs;
 mod procedures;
@@ -156,9 +157,9 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         return older::pass_on(&control, &request, writer).await;
     }
     match request {
-        Request::Status => Ok(Reply::Status(report::status(daemon))),
+        Request::Status => Ok(Reply::Status(report::status_with_jobs(daemon).await)),
         Request::Ps { all } => Ok(Reply::Ps { processes: report::processes(daemon, all) }),
-        Request::Guests => Ok(Reply::Guests { guests: report::guests(daemon) }),
+        Request::Guests => Ok(Reply::Guests { guests: report::guests_with_jobs(daemon).await? }),
         Request::Explain { pid, cases } => explain(daemon, uid, pid, cases).await,
         Request::Stats => Ok(Reply::Stats(report::stats(daemon))),
         Request::Events(query) => {

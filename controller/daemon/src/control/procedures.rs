@@ -1,15 +1,21 @@
 //! The table of [`Procedure`]s.
 
+use std::rc::Rc;
+
 use anyhow::{Context, Result, bail};
+use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
 use mosix_wire::procedure::{Invocation, Procedure};
 use serde_json::Value;
 
 use crate::daemon::Daemon;
-use crate::jobs::Caller;
+use crate::jobs::{Caller, overview};
 
-pub(super) async fn dispatch(daemon: &Daemon, caller: Caller, invocation: Invocation) -> Result<Value> {
+pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
     match procedure.as_str() {
+        AtHome::NAME => run(arguments, async |AtHome(request)| super::at_home::answer(daemon, caller.uid, request).await).await,
+        IsDrained::NAME => run(arguments, async |IsDrained| Ok(overview::is_drained(&daemon.jobs))).await,
+        ListUncollected::NAME => run(arguments, async |ListUncollected| overview::uncollected(&daemon.jobs, caller).await).await,
         name => bail!("the mosixd of {} is too old for `{name}`: upgrade it", daemon.node.config.name),
     }
 }

@@ -4,6 +4,7 @@
 //! | module | subject |
 //! |---|---|
 //! | [`list`], [`actions`] | `mosixctl jobs`, `logs`, `attach`, `wait`, `kill` and `fetch` |
+//! | [`condition`], [`overview`] | which jobs are stuck, guests, or tied to this node |
 //! | [`departure`], [`handover`] | parks a job or hands it over, after [`gather`] has brought it home |
 //! | [`arrival`] | accepts or resumes one |
 //! | [`upkeep`] | completes what a crash or a reboot has interrupted |
@@ -11,11 +12,13 @@
 
 pub(crate) mod actions;
 pub(crate) mod arrival;
+pub(crate) mod condition;
 pub(crate) mod departure;
 mod disk;
 mod gather;
 mod handover;
 pub(crate) mod list;
+pub(crate) mod overview;
 pub(crate) mod peers;
 mod tasks;
 pub(crate) mod upkeep;

@@ -18,6 +18,7 @@ pub mod external;
 pub mod far;
 pub mod file;
 pub mod fpu;
+pub mod groups;
 pub mod limits;
 pub mod mapped;
 pub mod messages;

@@ -43,6 +43,7 @@ pub(super) fn restore(site: &Site, folder: &Folder, order: &Order, layout: &Layo
         }
         for pid in &saved.processes {
             let descriptors = descriptors_of(&dir, *pid)?;
+            let rights = rights.of_saved(&dir, *pid)?;
             rights.expect(*pid, &descriptors)?;
             rights.expect_reachable(*pid, &descriptors, |path| layout.uses(path))?;
             site.limits.iter().try_for_each(|cgroup| enter_or_gone(cgroup, *pid))?;

@@ -200,7 +200,7 @@ fn expect_self_contained(group: &Group, members: &BTreeSet<i32>, ends: &[End]) -
             ensure!(is_own, "process {pid} ({}) has mapped {}, which other processes share or can open", member.comm, map.name);
         }
         let by_path = member.fds.iter().filter(|fd| !ends.iter().any(|end| end.fds.contains(&Descriptor { pid, fd: fd.fd })));
-        rights.expect(pid, &by_path.map(|fd| fd.fd.cast_unsigned()).collect::<Vec<_>>())?;
+        rights.of_running(pid).expect(pid, &by_path.map(|fd| fd.fd.cast_unsigned()).collect::<Vec<_>>())?;
     }
     Ok(())
 }
