@@ -52,6 +52,7 @@ mod in_progress;
 mod interrupted;
 mod introspection;
 mod io_uring;
+mod job_control;
 mod keepers;
 mod kernel_state;
 mod kills;

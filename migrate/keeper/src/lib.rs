@@ -21,6 +21,7 @@ pub mod keep;
 pub mod layout;
 pub mod links;
 mod place;
+pub mod queries;
 pub mod results;
 pub mod rights;
 pub mod save;

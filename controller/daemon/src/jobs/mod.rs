@@ -4,6 +4,7 @@
 //! | module | subject |
 //! |---|---|
 //! | [`list`], [`actions`] | `mosixctl jobs`, `logs`, `attach`, `wait`, `kill` and `fetch` |
+//! | [`condition`], [`overview`] | which jobs are stuck, guests, or tied to this node |
 //! | [`departure`], [`handover`] | parks a job or hands it over, after [`gather`] has brought it home |
 //! | [`drain`] | does that with all jobs at once |
 //! | [`saving`], [`resumption`] | the steps into and out of images, for one job or several |
@@ -13,12 +14,14 @@
 
 pub(crate) mod actions;
 pub(crate) mod arrival;
+pub(crate) mod condition;
 pub(crate) mod departure;
 mod disk;
 pub(crate) mod drain;
 mod gather;
 mod handover;
 pub(crate) mod list;
+pub(crate) mod overview;
 pub(crate) mod peers;
 mod resumption;
 mod saving;

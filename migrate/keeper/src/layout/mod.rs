@@ -220,7 +220,7 @@ fn expect_self_contained(group: &Group, members: &BTreeSet<i32>, ends: &[End]) -
             }
         }
         let by_path = member.fds.iter().filter(|fd| !ends.iter().any(|end| end.fds.contains(&Descriptor { pid, fd: fd.fd })));
-        rights.expect(pid, &by_path.map(|fd| fd.fd.cast_unsigned()).collect::<Vec<_>>())?;
+        rights.of_running(pid).expect(pid, &by_path.map(|fd| fd.fd.cast_unsigned()).collect::<Vec<_>>())?;
     }
     Ok(())
 }
