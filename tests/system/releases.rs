@@ -18,6 +18,7 @@ use crate::checkpoints::{alone, lines};
 use crate::counter::{STATUS, assert_no_gap};
 use crate::job::{End, Job};
 use crate::postcopy::{self, Writer};
+use crate::scenario::Scenario;
 use crate::victim::Victim;
 use crate::way_home::Program;
 use Version::{Current, Released};
@@ -303,4 +304,20 @@ fn lab_a_fast_writer_moves_whichever_party_is_older() {
     visit(["node3", "node1"]);
     writer.finish();
     bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_directories_are_taken_and_fetched_across_versions() {
+    let cases = [("old-take", [Released, Current], false), ("new-take", [Current, Released], false), ("old-taken", [Released; 2], true)];
+    for (name, versions, upgrades) in cases {
+        let Some((programs, bed)) = boot(name, &versions, Folders::Own) else { return };
+        let mosixctl = programs.mount_point.join("mosixctl");
+        let scenario = Scenario::start(&bed, name, crate::job_files::SCRIPT, &["across_releases", mosixctl.to_str().unwrap()]);
+        scenario.await_file("saved");
+        if upgrades {
+            (0..versions.len()).for_each(|node| programs.upgrade(&bed, node));
+        }
+        scenario.create("continue");
+        scenario.finish();
+    }
 }

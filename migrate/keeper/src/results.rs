@@ -1,7 +1,7 @@
 //! Keeps the taken directories of an ended job over a reboot, which empties `/tmp` and each tmpfs. They may be the only copy of its results.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::archive::{Archive, file_in};
 use crate::layout::is_volatile;
 use crate::store::{self, Folder, Record};
+use crate::taken::Directory;
 
 /// Written last, and removed first.
 const INDEX: &str = "results/index.json";
@@ -24,12 +25,12 @@ pub struct Results {
 impl Results {
     /// Whether a reboot would delete one of the job's directories.
     pub fn are_at_risk(folder: &Folder, record: &Record) -> bool {
-        !folder.0.join(INDEX).exists() && volatile(record).next().is_some()
+        !folder.0.join(INDEX).exists() && volatile(folder, record).next().is_some()
     }
 
     /// Saves those directories in at most `room` bytes. Returns when they are on disk.
     pub fn save(folder: &Folder, record: &Record, mut room: u64) -> Result<()> {
-        let (dir, archives) = (dir_of(folder), volatile(record).map(Archive::of).collect::<Result<Vec<_>>>()?);
+        let (dir, archives) = (dir_of(folder), volatile(folder, record).map(Directory::archive).collect::<Result<Vec<_>>>()?);
         fs::create_dir_all(&dir)?;
         for (index, archive) in archives.iter().enumerate() {
             room -= archive.pack((record.uid, record.gid), &file_in(&dir, index), room).inspect_err(|_| _ = fs::remove_dir_all(&dir))?;
@@ -63,6 +64,6 @@ fn dir_of(folder: &Folder) -> PathBuf {
     folder.0.join("results")
 }
 
-fn volatile(record: &Record) -> impl Iterator<Item = &Path> {
-    record.taken.iter().map(|taken| taken.dir.as_path()).filter(|dir| dir.is_dir() && is_volatile(dir))
+fn volatile<'a>(folder: &'a Folder, record: &'a Record) -> impl Iterator<Item = Directory<'a>> {
+    Directory::all(folder, record).filter(|dir| dir.path().is_dir() && is_volatile(dir.path()) && !dir.is_removed())
 }

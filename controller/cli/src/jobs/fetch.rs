@@ -1,17 +1,15 @@
-//! `mosixctl fetch`: copies the directories of `handover --take` back.
+//! `mosixctl fetch` copies the directories of `handover --take` back, and `jobs --remove` gives them up.
 
-use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Seek, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use mosix_copy::{Bundle, Conflict, Rule, Tree, User};
 use mosix_keeper::archive::{self, Owner};
+use mosix_keeper::taken::{Fetched, ForceRemove};
+use mosix_wire::format::clean;
 use mosix_wire::jobs::{Action, Answer, Bytes, JobState, Taken};
-use nix::unistd::{Uid, User};
 
 use super::remote::{Remote, misfit};
 
@@ -23,97 +21,96 @@ pub(super) fn fetch(job: &mut Remote, below: Option<&Path>) -> Result<Vec<PathBu
     ensure!(!row.taken.is_empty(), "job {} has taken no directory along", job.name);
     let has_ended = [JobState::Ended, JobState::Lost].contains(&row.state);
     ensure!(has_ended || below.is_some(), "job {} has not ended: wait for it, or make a copy with --to", job.name);
-    let (owner, mut places) = ((row.uid, User::from_uid(Uid::from_raw(row.uid))?.map_or(NOGROUP, |user| user.gid.as_raw())), Vec::new());
-    for Taken { dir, time_ms, node } in &row.taken {
-        let place = below.map_or_else(|| dir.clone(), |below| below.join(dir.file_name().unwrap_or_default()));
-        ensure!(below.is_none() || !place.exists(), "{} exists: name another directory", place.display());
-        let parts = download(job, dir)?;
-        if !place.exists() {
-            std::fs::create_dir_all(&place).with_context(|| format!("cannot create {}", place.display()))?;
-            std::os::unix::fs::lchown(&place, Some(row.uid), None)?;
+    let owner = (row.uid, nix::unistd::User::from_uid(row.uid.into())?.map_or(NOGROUP, |user| user.gid.as_raw()));
+    let node = job.local_node()?;
+    let mut report = Fetched::new(&job.name, super::attach::token());
+    let places = places(&row.taken, below);
+    for (taken, place) in row.taken.iter().zip(&places) {
+        if below.is_none() && row.home == node && place.exists() {
+            continue;
         }
-        let (changed, unchanged) = local_files(&place, time_ms.cast_signed())?;
-        ensure!(
-            unchanged.is_empty() || node.is_empty() || *node == job.local_node()?,
-            "{} has files of this node, but the job took the directory of {node}: fetch there, or use `fetch --to`",
-            place.display()
-        );
-        let edits = local_edits(&parts, owner, &place, changed, time_ms.cast_signed())?;
-        unpack(&parts, owner, &place, &edits)?;
-        let bin = place.join(format!("deleted-by-{}.tar", job.name));
-        let removed = remove_deleted(&parts, owner, &place, &unchanged, &bin);
-        removed.with_context(|| format!("cannot move the files that the job has deleted into {}", bin.display()))?;
-        places.push(place);
+        let file = download(job, &taken.dir, report.token)?;
+        let indexed = Bundle::open(&file)?;
+        let expects_report = has_ended && indexed.is_some();
+        let bundle = indexed.map_or_else(|| archive::convert(owner, file, None), Ok)?;
+        let destination = match below {
+            Some(_) => Destination::Chosen,
+            None if taken.node.is_empty() || taken.node == node => Destination::Original,
+            None => Destination::OtherNode,
+        };
+        let is_second_copy = unpack(&bundle, owner, &job.name, taken, place, destination)?;
+        if expects_report && is_second_copy {
+            report.directories.push((taken.dir.clone(), destination != Destination::Original || bundle.history().is_exact()));
+        }
+    }
+    if !report.directories.is_empty()
+        && let Err(error) = job.invoke(&report)
+    {
+        warn(&format!("the files are here, but {} still counts them as unfetched: {error:#}", row.home));
     }
     Ok(places)
 }
 
-fn unpack(mut parts: &File, owner: Owner, place: &Path, except: &[PathBuf]) -> Result<()> {
-    parts.rewind()?;
-    let mut tar = archive::tar(owner, place);
-    tar.args(["--extract", "--preserve-permissions", "--anchored", "--no-wildcards"]).stdin(parts.try_clone()?);
-    except.iter().for_each(|name| _ = tar.arg("--exclude").arg(name));
-    archive::finish(tar).with_context(|| format!("cannot unpack {}", place.display()))
+/// Below `--to`, directories with the same name get their whole paths.
+fn places(all: &[Taken], below: Option<&Path>) -> Vec<PathBuf> {
+    let is_unique = |dir: &Path| all.iter().filter(|other| other.dir.file_name() == dir.file_name()).count() == 1;
+    let place = |Taken { dir, .. }: &Taken| match below {
+        None => dir.clone(),
+        Some(below) if is_unique(dir) => below.join(dir.file_name().unwrap_or_default()),
+        Some(below) => below.join(dir.strip_prefix("/").unwrap_or(dir)),
+    };
+    all.iter().map(place).collect()
 }
 
-/// Moves the `unchanged` files that the archive lacks into the new archive `bin`. An old journal would make SQLite undo the job's transaction.
-fn remove_deleted(mut parts: &File, owner: Owner, place: &Path, unchanged: &[PathBuf], bin: &Path) -> Result<()> {
-    parts.rewind()?;
-    let listed = archive::tar(owner, place).args(["--list", "--quoting-style=literal"]).stdin(parts.try_clone()?).output()?;
-    ensure!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr).trim_end());
-    let kept: BTreeSet<&[u8]> = listed.stdout.split(|byte| *byte == b'\n').map(|name| name.strip_suffix(b"/").unwrap_or(name)).collect();
-    // A directory that the archive lacks may have been moved here, which does not change the ctime of its files.
-    let is_in_known_dir = |name: &&PathBuf| name.parent().is_some_and(|dir| kept.contains(dir.as_os_str().as_bytes()));
-    let names = unchanged.iter().filter(is_in_known_dir).map(|name| name.as_os_str().as_bytes());
-    // The job may have replaced a directory, too.
-    let exists = |name: &[u8]| place.join(OsStr::from_bytes(name)).symlink_metadata().is_ok();
-    let deleted: Vec<&[u8]> = names.filter(|name| !kept.contains(name) && !name.contains(&b'\n') && exists(name)).collect();
-    if deleted.is_empty() {
-        return Ok(());
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Destination {
+    /// The directory that the job has taken.
+    Original,
+    /// The same path on a third node.
+    OtherNode,
+    /// Below `--to`.
+    Chosen,
+}
+
+/// Returns false if `place` may be the job's own directory, which this node shares.
+fn unpack(bundle: &Bundle, owner: Owner, job: &str, taken: &Taken, place: &Path, destination: Destination) -> Result<bool> {
+    let is_new = !place.exists();
+    if is_new {
+        let created = fs::create_dir_all(place).and_then(|()| std::os::unix::fs::lchown(place, Some(owner.0), None));
+        created.with_context(|| format!("cannot create {}", place.display()))?;
     }
-    let (mut list, bin) = (tempfile::tempfile_in(spool())?, File::options().write(true).create_new(true).mode(0o600).open(bin)?);
-    std::os::unix::fs::fchown(&bin, Some(owner.0), None)?;
-    list.write_all(&deleted.join(&0)).and_then(|()| list.rewind())?;
-    let mut tar = archive::tar(owner, place);
-    tar.args(["--create", "--sparse", "--remove-files", "--no-recursion", "--null", "--files-from=-"]).stdin(list).stdout(bin);
-    archive::finish(tar)
+    let tree = Tree::directory(place);
+    let unpacked = User::new(owner, bundle.history().groups.as_deref()).run(|| {
+        let rule = match destination {
+            Destination::Original => Rule::Merge { taken_ms: taken.time_ms, job },
+            Destination::OtherNode => {
+                ensure!(
+                    !tree.has_files_from_before(taken.time_ms)?,
+                    "{} has files of this node, but the job took the directory of {}: fetch there, or use `fetch --to`",
+                    place.display(),
+                    taken.node
+                );
+                Rule::Add
+            }
+            Destination::Chosen => {
+                ensure!(tree.is_covered_by(bundle.manifest())?, "{} exists: name another directory", place.display());
+                Rule::Add
+            }
+        };
+        mosix_copy::unpack(bundle, &tree, rule)
+    });
+    let outcome = unpacked.map_err(|error| match error.downcast::<Conflict>() {
+        Ok(conflict) => anyhow!("cannot fetch {}: {conflict}: rename the local version, or use `fetch --to`", place.display()),
+        Err(error) => error,
+    })?;
+    outcome.warnings.iter().for_each(|warning| warn(warning));
+    Ok(is_new || outcome.written > 0 || !tree.may_be_source_of(bundle.manifest()))
 }
 
-/// The files of the archive that have changed only here. Fails if one has changed on both sides.
-fn local_edits(parts: &File, owner: Owner, place: &Path, changed: Vec<PathBuf>, since_ms: i64) -> Result<Vec<PathBuf>> {
-    let mut edits = Vec::new();
-    if changed.is_empty() {
-        return Ok(edits);
-    }
-    let private = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir_in(spool())?;
-    let copy = private.path().join("copy");
-    std::fs::create_dir(&copy)?;
-    [&copy, private.path()].iter().try_for_each(|dir| std::os::unix::fs::lchown(dir, Some(owner.0), None))?;
-    unpack(parts, owner, &copy, &[])?;
-    for name in changed {
-        let version = |dir: &Path| dir.join(&name).symlink_metadata().ok().map(|it| (ms(it.mtime(), it.mtime_nsec()), it.len()));
-        match version(&copy).filter(|theirs| Some(*theirs) != version(place)) {
-            Some((time, _)) if time > since_ms => bail!("{} has changed here and in the job: use `fetch --to`", place.join(name).display()),
-            Some(_) => edits.push(name),
-            None => {}
-        }
-    }
-    Ok(edits)
-}
-
-fn ms(seconds: i64, ns: i64) -> i64 {
-    seconds.saturating_mul(1000).saturating_add(ns / 1_000_000)
-}
-
-fn spool() -> PathBuf {
-    std::env::var_os("TMPDIR").map_or("/var/tmp".into(), PathBuf::from)
-}
-
-/// Nothing is unpacked unless the archive is complete.
-fn download(job: &mut Remote, dir: &Path) -> Result<File> {
-    let spool = spool();
+fn download(job: &mut Remote, dir: &Path, token: u64) -> Result<File> {
+    let spool = archive::spool();
     let no_room = || format!("cannot write to {}: set TMPDIR", spool.display());
-    let (mut file, token) = (tempfile::tempfile_in(&spool).with_context(no_room)?, super::attach::token());
+    let mut file = tempfile::tempfile_in(&spool).with_context(no_room)?;
     loop {
         match job.act(&Action::Fetch { dir: dir.to_owned(), offset: file.stream_position()?, token })? {
             Answer::Archive(Bytes(part)) if part.is_empty() => return Ok(file),
@@ -123,20 +120,23 @@ fn download(job: &mut Remote, dir: &Path) -> Result<File> {
     }
 }
 
-/// The files that have changed, and the others, by their names in an archive of `top`.
-fn local_files(top: &Path, since_ms: i64) -> Result<(Vec<PathBuf>, Vec<PathBuf>)> {
-    let (mut dirs, mut changed, mut unchanged) = (vec![PathBuf::from(".")], Vec::new(), Vec::new());
-    while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(top.join(&dir)).with_context(|| format!("cannot read {}", top.join(&dir).display()))? {
-            let (name, found) = entry.and_then(|entry| Ok((dir.join(entry.file_name()), entry.metadata()?)))?;
-            if found.is_dir() {
-                dirs.push(name);
-            } else if ms(found.ctime(), found.ctime_nsec()) > since_ms {
-                changed.push(name);
-            } else if found.is_file() || found.is_symlink() {
-                unchanged.push(name);
-            }
-        }
+/// The plain call comes first, because older releases know no other.
+pub(super) fn remove(job: &mut Remote, force: bool) -> Result<()> {
+    let Err(refusal) = job.act(&Action::Remove) else { return Ok(()) };
+    if !force {
+        return Err(refusal);
     }
-    Ok((changed, unchanged))
+    let row = job.describe()?;
+    if ![JobState::Ended, JobState::Lost].contains(&row.state) {
+        return Err(refusal);
+    }
+    for dir in job.invoke(&ForceRemove::new(&job.name))? {
+        warn(&format!("the results of job {} stay in {} on {}", job.name, dir.display(), row.home));
+    }
+    Ok(())
+}
+
+/// The terminal of a stand-in may be gone.
+fn warn(text: &str) {
+    let _ = writeln!(std::io::stderr(), "mosixctl: {}", clean(text));
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use mosix_wire::control::{Reply, Request};
 use mosix_wire::jobs::{Action, Answer, Call, JobRow, JobState};
+use mosix_wire::procedure::Procedure;
 
 use crate::client::{Client, Declined};
 use crate::unexpected;
@@ -128,6 +129,11 @@ impl Remote {
                 result => return result,
             }
         }
+    }
+
+    /// Runs a procedure on the node on which the last call has found the job.
+    pub(super) fn invoke<P: Procedure>(&self, arguments: &P) -> Result<P::Output> {
+        self.client.invoke(self.home.as_deref(), arguments)
     }
 
     pub(super) fn describe(&mut self) -> Result<JobRow> {

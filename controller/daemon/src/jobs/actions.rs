@@ -1,17 +1,13 @@
 //! What its user can do with a job of this node.
 
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use mosix_keeper::archive::Archive;
+use anyhow::{Context, Result, bail};
 use mosix_keeper::keep::{self, Request};
-use mosix_keeper::results::Results;
 use mosix_keeper::scope::Table;
 use mosix_keeper::store::output::{Log, delivered, set_delivered};
 use mosix_keeper::store::{Ledger, State};
-use mosix_wire::jobs::{Action, Answer, Bytes, JobState};
+use mosix_wire::jobs::{Action, Answer, JobState};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::AsyncReadExt;
@@ -19,12 +15,10 @@ use tokio::net::UnixStream;
 
 use super::disk::Job;
 use super::list::row;
-use super::{Caller, Jobs, arrival, blocking};
+use super::{Caller, Jobs, arrival, blocking, directories};
 
 /// Longest wait within one call.
 const POLL: Duration = Duration::from_secs(10);
-/// Of an archive in one answer.
-const PART_BYTES: usize = 4 << 20;
 
 pub(crate) async fn act(jobs: &Jobs, caller: Caller, name: &str, action: Action) -> Result<Answer> {
     let is_change = matches!(action, Action::Resume { .. } | Action::Signal { .. } | Action::Remove);
@@ -52,11 +46,8 @@ pub(crate) async fn act(jobs: &Jobs, caller: Caller, name: &str, action: Action)
         Action::Write(_) if jobs.is_busy(name) || *job.state() != State::Running => return Ok(Answer::Written(None)),
         Action::Write(input) => return Ok(Answer::Written(tell_keeper(&job, Request::Write(input)).await)),
         Action::Resize(rows, columns) => drop(tell_keeper(&job, Request::Resize(rows, columns)).await),
-        Action::Fetch { dir, offset, token } => return fetch(jobs, job, dir, offset, token).await,
-        Action::Remove => {
-            ensure!(*job.state() == State::Running && !job.folder.has_keeper(), "job {name} has not ended: `mosixctl kill` ends it");
-            return job.remove().await.map(|()| Answer::Done);
-        }
+        Action::Fetch { dir, offset, token } => return directories::download(jobs, job, dir, offset, token).await,
+        Action::Remove => return directories::remove(jobs, &job).await.map(|()| Answer::Done),
     }
     drop(claim);
     Ok(Answer::Job(row(jobs, &job).await?.into()))
@@ -133,30 +124,4 @@ async fn signal(job: &mut Job, signal: Signal, root: Option<i32>) -> Result<()> 
         State::Parked => bail!("job {name} is parked: resume it first, or discard it with `mosixctl kill -s KILL {name}`"),
         _ => bail!("the handover of job {name} has not been confirmed"),
     }
-}
-
-/// A job has one archive at a time.
-async fn fetch(jobs: &Jobs, job: Job, dir: PathBuf, offset: u64, token: u64) -> Result<Answer> {
-    ensure!(job.record.taken.iter().any(|taken| taken.dir == dir), "the job has not taken {} along", dir.display());
-    blocking(&jobs.disk, move |disk| {
-        let spool = job.folder.0.join("fetch");
-        let path = spool.join(token.to_string());
-        if offset == 0 {
-            let is_incomplete = Results::load(&job.folder)?.is_some_and(|results| results.has_rebooted());
-            ensure!(!is_incomplete, "the job's directories are not restored yet after a reboot: try again, or see the log of its mosixd");
-            let _ = std::fs::remove_dir_all(&spool);
-            std::fs::create_dir(&spool)?;
-            Archive::of(&dir)?
-                .pack((job.record.uid, job.record.gid), &path, disk.room(0)?)
-                .inspect_err(|_| _ = std::fs::remove_file(&path))?;
-        }
-        let mut part = vec![0; PART_BYTES];
-        let length = std::fs::File::open(&path).context("another command is fetching from this job")?.read_at(&mut part, offset)?;
-        part.truncate(length);
-        if length == 0 {
-            std::fs::remove_file(path)?;
-        }
-        Ok(Answer::Archive(Bytes(part)))
-    })
-    .await
 }

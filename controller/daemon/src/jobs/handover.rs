@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::disk::Job;
 use super::peers::{self, Message, Offer};
-use super::{Jobs, arrival, blocking};
+use super::{Jobs, arrival, blocking, directories};
 use crate::peer_stream::{pass, say};
 
 /// Nodes that are asked.
@@ -29,9 +29,11 @@ pub(super) async fn choose(jobs: &Jobs, wanted: Option<&str>, layout: &Layout, t
     nodes.sort_by(|one, other| cost(one).total_cmp(&cost(other)));
     let names = wanted.map_or_else(|| nodes.iter().take(MAX_CANDIDATES).map(|node| node.name.as_str()).collect(), |name| vec![name]);
     ensure!(!names.is_empty(), "no other node is up");
-    let (question, mut second_best, mut reasons) =
-        (Message::Check { layout: layout.clone().into(), take: take.to_vec() }, None, BTreeMap::<String, Vec<&str>>::new());
+    let mut second_best = None;
+    let mut reasons = BTreeMap::<String, Vec<&str>>::new();
     for name in names {
+        let originals = directories::originals_on(jobs, name, take).await?;
+        let question = Message::Check { layout: layout.clone().into(), take: take.to_vec(), originals };
         match peers::ask(&jobs.node, name, &question).await {
             Ok(true) => return Ok(name.to_owned()),
             Ok(false) => second_best = second_best.or(Some(name.to_owned())),
@@ -52,6 +54,8 @@ fn files_of(folder: Folder) -> Result<Vec<(String, u64)>> {
 /// Returns when the target has restored the job, and holds it.
 pub(super) async fn offer(jobs: &Jobs, job: &Job, target: &str) -> Result<Stream> {
     let offering = async {
+        let destination = target.to_owned();
+        blocking(job, move |job| directories::send(&job, &destination)).await?;
         let files = blocking(&job.folder, files_of).await?;
         let offer = Offer { record: job.record.clone(), files: files.clone() };
         let mut stream = peers::open(&jobs.node, target, &Message::Offer(offer.into())).await?;
@@ -97,6 +101,9 @@ pub(super) async fn ask_verdict(jobs: &Jobs, job: &mut Job, target: &str) -> Res
 }
 
 async fn resolve(jobs: &Jobs, job: &mut Job, verdict: Verdict) -> Result<()> {
+    if verdict == Verdict::Taken {
+        directories::mark_sent(job).await;
+    }
     job.enter(job.record.ledger.resolve(verdict)).await?;
     if let State::Left(node) = job.state() {
         jobs.note(&job.record.name, &format!("was handed over to {node}"));

@@ -41,6 +41,9 @@ pub(crate) enum Message {
     Check {
         layout: Box<Layout>,
         take: Vec<PathBuf>,
+        /// The directories of `take` that were taken from that node.
+        #[serde(default)]
+        originals: Vec<PathBuf>,
     },
     Offer(Box<Offer>),
     /// What has become of the job that was committed in this epoch?
