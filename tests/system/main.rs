@@ -10,6 +10,7 @@
 mod bed;
 mod counter;
 mod job;
+mod job_files;
 mod pools;
 mod processes;
 mod steps;

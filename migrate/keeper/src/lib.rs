@@ -8,7 +8,7 @@
 //! | [`save`] | freezes and dumps it; afterwards thaws it, or replaces it by `mosixctl attach` |
 //! | [`keep`] | the keeper |
 //! | [`store`] | its directory: the record that decides where it runs, and its output |
-//! | [`archive`], [`results`] | directories that travel with it |
+//! | [`archive`], [`results`], [`taken`] | directories that travel with it |
 //! | [`images`], [`rights`] | make a checkpoint fit this machine |
 //!
 //! `mosixd` coordinates. Each [`Task`] runs in a process of its own, which may be in the job's PID namespace, and outlives the daemon.
@@ -23,6 +23,7 @@ pub mod rights;
 pub mod save;
 pub mod scope;
 pub mod store;
+pub mod taken;
 
 use std::io::Write;
 use std::path::PathBuf;

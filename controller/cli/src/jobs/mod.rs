@@ -29,6 +29,9 @@ pub(crate) enum Command {
         /// Delete the output and status of jobs that have ended
         #[arg(long, value_name = "JOB", num_args = 1..)]
         remove: Vec<String>,
+        /// Remove them even if their results are not fetched; those stay on the job's home
+        #[arg(long, requires = "remove")]
+        force: bool,
     },
     /// Save a job to disk and stop it, until `resume`; it survives a reboot
     ///
@@ -119,9 +122,9 @@ fn signal(text: &str) -> Result<Signal, String> {
 
 pub(crate) fn execute(command: Command, client: &Client, output: Output) -> Result<ExitCode> {
     match command {
-        Command::Jobs { remove } if remove.is_empty() => return list(client, output),
-        Command::Jobs { remove } => {
-            remove.iter().try_for_each(|name| Remote::new(client, name.clone()).act(&Action::Remove).map(drop))?;
+        Command::Jobs { remove, .. } if remove.is_empty() => return list(client, output),
+        Command::Jobs { remove, force } => {
+            remove.iter().try_for_each(|name| fetch::remove(&mut Remote::new(client, name.clone()), force))?;
             output.print(&remove, String::new)?;
         }
         Command::Park(which) => {

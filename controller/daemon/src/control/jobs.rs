@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::procedures::dispatch;
 use crate::daemon::Daemon;
 use crate::jobs::peers::{self, Message};
-use crate::jobs::{Caller, actions, arrival, departure, list};
+use crate::jobs::{Caller, actions, arrival, departure, directories, list};
 use crate::peer_stream::{STALL, hear};
 
 /// Bounds the simultaneous calls of users other than root.
@@ -74,7 +74,13 @@ pub(crate) async fn answer_peer(daemon: &Daemon, peer: &str, mut stream: UnixStr
             };
             peers::reply(&mut stream, answering).await
         }
-        Message::Check { layout, take } => peers::reply(&mut stream, arrival::check(&daemon.jobs, *layout, take)).await,
+        Message::Check { layout, take, originals } => {
+            let checking = async {
+                let are_pids_free = arrival::check(&daemon.jobs, *layout, take.clone()).await?;
+                directories::expect_room(&daemon.jobs, take, &originals).await.map(|()| are_pids_free)
+            };
+            peers::reply(&mut stream, checking).await
+        }
         Message::Offer(offer) => arrival::receive(&daemon.jobs, peer, *offer, &mut stream).await,
         Message::Verdict { job, epoch } => peers::reply(&mut stream, arrival::verdict(&daemon.jobs, &job, epoch)).await,
     }

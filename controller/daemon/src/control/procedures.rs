@@ -1,15 +1,18 @@
 //! The table of [`Procedure`]s.
 
 use anyhow::{Context, Result, bail};
+use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_wire::procedure::{Invocation, Procedure};
 use serde_json::Value;
 
 use crate::daemon::Daemon;
-use crate::jobs::Caller;
+use crate::jobs::{Caller, directories};
 
 pub(super) async fn dispatch(daemon: &Daemon, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
     match procedure.as_str() {
+        Fetched::NAME => run(arguments, async |report| directories::fetched(&daemon.jobs, caller, report).await).await,
+        ForceRemove::NAME => run(arguments, async |request| directories::force_remove(&daemon.jobs, caller, request).await).await,
         name => bail!("the mosixd of {} is too old for `{name}`: upgrade it", daemon.node.config.name),
     }
 }

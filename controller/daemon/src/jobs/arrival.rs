@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use mosix_keeper::archive::expect_vacant;
 use mosix_keeper::layout::Layout;
 use mosix_keeper::save::Frozen;
 use mosix_keeper::store::{HISTORY, Ledger, Record, State, Verdict};
@@ -18,13 +17,11 @@ use tokio::sync::MutexGuard;
 use super::disk::Job;
 use super::peers::{self, Offer};
 use super::tasks::{self, Running};
-use super::{Jobs, blocking};
+use super::{Jobs, blocking, directories};
 use crate::peer_stream::{hear, is_name, pass};
 
 /// For the old home to end the original.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Exists while the directories that an arriving job takes along hold nothing but its archives.
-const UNPACKED: &str = "unpacked";
 
 fn expect_open(jobs: &Jobs) -> Result<()> {
     let config = &jobs.node.config;
@@ -42,7 +39,6 @@ pub(crate) async fn check(jobs: &Jobs, layout: Layout, take: Vec<PathBuf>) -> Re
     ensure!(features.covers(layout.features), "its CPU lacks {}", features.lacks(layout.features));
     blocking(&layout, move |layout| {
         layout.expect_shared(&take)?;
-        take.iter().try_for_each(|dir| expect_vacant(dir))?;
         Ok(layout.are_pids_free())
     })
     .await
@@ -85,7 +81,6 @@ async fn admit(jobs: &Jobs, record: Record, files: &[(String, u64)]) -> Result<J
         ensure!(size <= disk.room(0)?, "the disk of its `jobs.dir` has no room for {}", bytes(size));
         let job = disk.create(Record { ledger, ..record })?;
         job.clear()?;
-        let _ = std::fs::remove_file(job.folder.0.join(UNPACKED));
         std::fs::create_dir(job.folder.images())?;
         Ok(job)
     })
@@ -117,7 +112,7 @@ async fn take<'a>(
             *turn = Some(jobs.unpacking.lock().await);
         }
         check(jobs, layout.clone(), layout.archived()).await?;
-        tokio::fs::write(job.folder.0.join(UNPACKED), "").await?;
+        directories::receive(jobs, job).await?;
         restore(jobs, job, false).await
     };
     let keeper = peers::working(stream, preparing).await?;
@@ -130,13 +125,10 @@ async fn take<'a>(
 
 /// Deletes all that an offer has brought.
 pub(super) async fn drop_offer(job: &mut Job) -> Result<()> {
-    blocking(&job.folder, |folder| {
+    blocking(job, |job| {
         // A keeper that was not released exits by itself.
-        drop(folder.lock("keeper")?);
-        if std::fs::remove_file(folder.0.join(UNPACKED)).is_ok() {
-            let layout = Layout::load(&folder)?;
-            layout.archives.iter().for_each(|archive| archive.undo((layout.uid, layout.gid)));
-        }
+        drop(job.folder.lock("keeper")?);
+        directories::withdraw(&job);
         Ok(())
     })
     .await?;

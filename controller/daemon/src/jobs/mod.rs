@@ -6,12 +6,14 @@
 //! | [`list`], [`actions`] | `mosixctl jobs`, `logs`, `attach`, `wait`, `kill` and `fetch` |
 //! | [`departure`], [`handover`] | parks a job or hands it over, after [`gather`] has brought it home |
 //! | [`arrival`] | accepts or resumes one |
+//! | [`directories`] | the directories that it takes along |
 //! | [`upkeep`] | completes what a crash or a reboot has interrupted |
 //! | [`peers`], [`tasks`], [`disk`] | other nodes, helper processes, `jobs.dir` |
 
 pub(crate) mod actions;
 pub(crate) mod arrival;
 pub(crate) mod departure;
+pub(crate) mod directories;
 mod disk;
 mod gather;
 mod handover;

@@ -10,7 +10,7 @@ use mosix_keeper::store::{self, State};
 use mosix_policy::Stance;
 
 use super::disk::Job;
-use super::{Jobs, arrival, blocking, handover, tasks};
+use super::{Jobs, arrival, blocking, directories, handover, tasks};
 
 /// The pause after a failure doubles between these. A file system may be mounted late, and another node may be down.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool) -> Result<()> {
         State::New => job.remove().await,
         State::Arriving => arrival::drop_offer(&mut job).await,
         State::Parked if is_due(&job) => arrival::resume(jobs, &mut job, false).await,
-        State::Running | State::Left(_) | State::Dropped if has_expired(&job, keep) => job.remove().await,
+        State::Running | State::Left(_) | State::Dropped if has_expired(&job, keep) => directories::expire(jobs, &job).await,
         _ => Ok(()),
     }
 }

@@ -135,6 +135,11 @@ impl Layout {
         Ok(())
     }
 
+    /// Whether the job uses this directory, or anything in it.
+    pub fn has_files_below(&self, dir: &Path) -> bool {
+        self.files.iter().any(|file| file.path.starts_with(dir))
+    }
+
     /// Whether the job had a file or directory at this path.
     pub(crate) fn uses(&self, path: &Path) -> bool {
         is_copy(path) || self.files.iter().any(|file| file.path == path && file.how != Use::Argument)

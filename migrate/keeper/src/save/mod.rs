@@ -74,7 +74,7 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout
     save_streams(folder, &dir, &layout)?;
     for (index, path) in order.take.clone().unwrap_or_else(|| layout.volatile()).iter().enumerate() {
         expect_no_walk(&freezer.members(), path)?;
-        let archive = Archive::of(path)?;
+        let archive = Archive::of(path)?.with_groups_of(root)?;
         room -= archive.pack((layout.uid, layout.gid), &archive::file_in(&dir, index), room)?;
         layout.archives.push(archive);
     }

@@ -8,6 +8,7 @@
 //! | `frozen.json` | [`crate::save`] | the original, until it is settled |
 //! | `images/` | the same | a checkpoint, with the job's layout, unread input and archives |
 //! | `results/` | `mosixd` | [`crate::results`] |
+//! | `taken/` | `mosixd` | [`crate::taken`] |
 //! | `keeper.sock`, `keeper.lock`, `save.lock` | | |
 
 pub mod output;
