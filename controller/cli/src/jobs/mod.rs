@@ -39,6 +39,9 @@ pub(crate) enum Command {
         /// Delete the output and status of jobs that have ended
         #[arg(long, value_name = "JOB", num_args = 1.., value_delimiter = ',', value_parser = job_name)]
         remove: Vec<String>,
+        /// Remove them even if their results are not fetched; those stay on the job's home
+        #[arg(long, requires = "remove")]
+        force: bool,
     },
     /// Save a job to disk and stop it, until `resume`; it survives a reboot
     ///
@@ -178,9 +181,9 @@ fn job_name(text: &str) -> Result<String, std::convert::Infallible> {
 
 pub(crate) fn execute(command: Command, client: &Client, output: Output) -> Result<ExitCode> {
     match command {
-        Command::Jobs { only, remove } if remove.is_empty() => return list(client, only, output),
-        Command::Jobs { remove, .. } => {
-            remove.iter().try_for_each(|name| Remote::new(client, name.clone()).act(&Action::Remove).map(drop))?;
+        Command::Jobs { only, remove, .. } if remove.is_empty() => return list(client, only, output),
+        Command::Jobs { remove, force, .. } => {
+            remove.iter().try_for_each(|name| fetch::remove(&mut Remote::new(client, name.clone()), force))?;
             output.print(&remove, String::new)?;
         }
         Command::Park(jobs) => {

@@ -10,7 +10,8 @@ use serde_json::Value;
 use crate::daemon::Daemon;
 use crate::jobs::drain::drain;
 use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
-use crate::jobs::{Caller, overview};
+use crate::jobs::{Caller, directories, overview};
+use mosix_keeper::taken::{Fetched, ForceRemove};
 
 pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
@@ -20,6 +21,8 @@ pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: In
         AtHome::NAME => run(arguments, async |AtHome(request)| super::at_home::answer(daemon, caller.uid, request).await).await,
         IsDrained::NAME => run(arguments, async |IsDrained| Ok(overview::is_drained(&daemon.jobs))).await,
         ListUncollected::NAME => run(arguments, async |ListUncollected| overview::uncollected(&daemon.jobs, caller).await).await,
+        Fetched::NAME => run(arguments, async |report| directories::fetched(&daemon.jobs, caller, report).await).await,
+        ForceRemove::NAME => run(arguments, async |request| directories::force_remove(&daemon.jobs, caller, request).await).await,
         name => bail!("the mosixd of {} is too old for `{name}`: upgrade it", daemon.node.config.name),
     }
 }

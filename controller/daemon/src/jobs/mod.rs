@@ -9,6 +9,7 @@
 //! | [`drain`] | does that with all jobs at once |
 //! | [`saving`], [`resumption`] | the steps into and out of images, for one job or several |
 //! | [`arrival`] | accepts a job of another node |
+//! | [`directories`] | the directories that it takes along |
 //! | [`upkeep`] | completes what a crash or a reboot has interrupted |
 //! | [`peers`], [`tasks`], [`disk`] | other nodes, helper processes, `jobs.dir` |
 
@@ -16,6 +17,7 @@ pub(crate) mod actions;
 pub(crate) mod arrival;
 pub(crate) mod condition;
 pub(crate) mod departure;
+pub(crate) mod directories;
 mod disk;
 pub(crate) mod drain;
 mod gather;

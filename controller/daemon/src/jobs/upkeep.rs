@@ -11,7 +11,7 @@ use mosix_policy::Stance;
 
 use super::disk::Job;
 use super::resumption::{Company, resume_with};
-use super::{Jobs, arrival, blocking, handover, tasks};
+use super::{Jobs, arrival, blocking, directories, handover, tasks};
 
 /// The pause after a failure doubles between these. A file system may be mounted late, and another node may be down.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool, stuck: &mut Vec<String>) 
             ensure!(stuck.is_empty(), "these jobs stay parked: {}", stuck.join(", "));
             Ok(())
         }
-        State::Running | State::Left(_) | State::Dropped if has_expired(&job, keep) => job.remove().await,
+        State::Running | State::Left(_) | State::Dropped if has_expired(&job, keep) => directories::expire(jobs, &job).await,
         _ => Ok(()),
     }
 }

@@ -149,6 +149,11 @@ impl Layout {
         self.files.iter().any(|file| file.how >= Use::ReadLock && other.files.iter().any(|used| used.id == file.id))
     }
 
+    /// Whether the job uses this directory, or anything in it.
+    pub fn has_files_below(&self, dir: &Path) -> bool {
+        self.files.iter().any(|file| file.path.starts_with(dir))
+    }
+
     /// Whether the job had a file or directory at this path.
     pub(crate) fn uses(&self, path: &Path) -> bool {
         is_copy(path) || self.files.iter().any(|file| file.path == path && file.how != Use::Argument)
