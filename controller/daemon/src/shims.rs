@@ -196,7 +196,8 @@ impl Shims {
         moved.or_else(|| process::uid(pid))
     }
 
-    fn is_pinned(&self, pid: i32) -> bool {
+    /// Whether the job of this process is being parked or handed over.
+    pub(crate) fn is_pinned(&self, pid: i32) -> bool {
         let pinned = self.pinned.borrow();
         !pinned.is_empty()
             && std::iter::successors(Some(pid), |pid| mosix_eligibility::judging::parent_of(*pid)).any(|above| pinned.contains(&above))

@@ -41,6 +41,22 @@ pub(super) struct Job {
 }
 
 impl Job {
+    /// A process whose first checkpoint is due.
+    pub(super) fn new(plan: Plan, process: Process, uid: u32) -> Self {
+        Self {
+            plan,
+            process,
+            uid,
+            last: None,
+            error: None,
+            not_copied: None,
+            tried_ms: 0,
+            is_lost: false,
+            status: None,
+            kept_until_ms: None,
+        }
+    }
+
     /// Whether it is to be saved again.
     pub(super) fn is_active(&self) -> bool {
         !self.is_lost && self.kept_until_ms.is_none()

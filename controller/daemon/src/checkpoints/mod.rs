@@ -4,6 +4,7 @@
 //! * [`folder`] numbers checkpoints and removes old ones.
 //! * [`copies`] sends them to another node, and takes those of others.
 //! * [`restart`] has a lost process go on.
+//! * [`schedules`] lets them continue after a job was parked or handed over.
 //!
 //! One process is saved at a time: the disk would be slower for two.
 
@@ -11,8 +12,10 @@ mod copies;
 mod folder;
 mod jobs;
 mod restart;
+mod schedules;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -27,6 +30,7 @@ use mosix_scheduler::{Node, Scheduler, moves};
 use mosix_wire::checkpoint::{CRIU_LINK, Last, Plan};
 use mosix_wire::control::Reply;
 pub(crate) use restart::lost;
+pub(crate) use schedules::Schedule;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
@@ -59,6 +63,8 @@ pub(crate) struct Checkpoints {
     /// Has the folders of those for whom none was named.
     base: PathBuf,
     jobs: RefCell<Vec<Job>>,
+    /// Names of the jobs whose checkpoints could not continue, and since when.
+    discontinued: RefCell<BTreeMap<String, Instant>>,
     /// Why the file could not be read. It is not written then.
     damage: Option<String>,
     /// One who writes it at a time.
@@ -88,10 +94,16 @@ impl Checkpoints {
             path,
             base,
             jobs: RefCell::new(jobs),
+            discontinued: RefCell::default(),
             damage,
             writing: tokio::sync::Mutex::default(),
             changed: Notify::new(),
         }
+    }
+
+    /// The directory of a process for which none was named. Another home's process with that PID may have a copy here.
+    fn default_dir(&self, pid: i32) -> PathBuf {
+        self.base.join(format!("{}-{pid}", self.node.identity.name()))
     }
 
     /// Keeps what is wanted now.
@@ -138,7 +150,10 @@ pub(crate) async fn run(own: Rc<Checkpoints>) {
         }
         drop_ended(&own).await;
         let now = now_ms();
-        let next = own.jobs.borrow().iter().filter(|job| job.is_active()).map(|job| (job.due_ms(now), job.plan.pid)).min();
+        // A process that is being parked is frozen, or is about to be.
+        let earliest = |job: &Job| if own.shims.is_pinned(job.plan.pid) { now + LOOK.as_millis() as u64 } else { 0 };
+        let next =
+            own.jobs.borrow().iter().filter(|job| job.is_active()).map(|job| (job.due_ms(now).max(earliest(job)), job.plan.pid)).min();
         let pause = match next {
             Some((due, pid)) if due <= now => {
                 save_again(&own, pid).await;
@@ -316,8 +331,7 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         plan.restart = true;
     }
     if plan.dir.as_os_str().is_empty() {
-        // Another home's process with that pid may have a copy here.
-        plan.dir = own.base.join(format!("{}-{pid}", own.node.identity.name()));
+        plan.dir = own.default_dir(pid);
     }
     if !plan.dir.is_absolute() {
         bail!("{} is not an absolute path", plan.dir.display());
@@ -347,18 +361,11 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         let _ = std::fs::remove_dir(&plan.dir);
     }
     let (last, copied) = saved.with_context(|| format!("process {pid} was not saved and runs on"))?;
-    let job = Job {
-        plan,
-        process,
-        uid,
-        last: Some(last),
-        error: None,
-        not_copied: copied.err(),
-        tried_ms: now_ms(),
-        is_lost: false,
-        status: None,
-        kept_until_ms: None,
-    };
+    // A restart would be a second copy of a parked job.
+    if own.shims.is_pinned(pid) || !process.lives() {
+        bail!("process {pid} was saved once, but has exited, runs another program, or is being parked: try again");
+    }
+    let job = Job { last: Some(last), not_copied: copied.err(), tried_ms: now_ms(), ..Job::new(plan, process, uid) };
     let row = job.row();
     {
         let mut jobs = own.jobs.borrow_mut();

@@ -1,0 +1,25 @@
+//! Jobs after they have resumed: their periodic checkpoints, and their moves out of a PID namespace. The scenarios are in `resumed.sh`.
+
+use mosix_wire::checkpoint::{Checkpoint, newest};
+
+use crate::bed::{Bed, eventually};
+use crate::scenario::Scenario;
+
+const SCRIPT: &str = include_str!("resumed.sh");
+
+#[test]
+fn lab_periodic_checkpoints_continue_after_parking_a_drain_and_a_handover() {
+    let Some(mut bed) = Bed::boot_with("protected", 2, false, &["automatic.min_uid=1000"]) else { return };
+    let saved = bed.common_file("saved");
+    let scenario = Scenario::start(&bed, "protected", SCRIPT, &["protected", saved.to_str().unwrap()]);
+    scenario.await_file("drained");
+    bed.kill_daemon(0);
+    bed.restart(0);
+    scenario.create("restarted");
+    scenario.await_file("handed-over");
+    let read = || Checkpoint::read(&newest(&saved.with_extension("node2"))).map_err(|error| error.to_string());
+    assert_eq!(eventually("the new home saves the job", read).home, "node2");
+    scenario.create("checked");
+    scenario.finish();
+    bed.assert_nothing_left();
+}
