@@ -80,6 +80,7 @@ mod releases;
 mod renewal;
 mod replaced;
 mod resets;
+mod resumed;
 mod scenario;
 mod separate;
 mod served;

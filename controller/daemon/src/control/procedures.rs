@@ -6,10 +6,12 @@ use serde_json::Value;
 
 use crate::daemon::Daemon;
 use crate::jobs::Caller;
+use crate::jobs::protection::{self, PassSchedules};
 
 pub(super) async fn dispatch(daemon: &Daemon, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
     match procedure.as_str() {
+        PassSchedules::NAME => run(arguments, async |passed| protection::receive(&daemon.jobs, caller, passed).await).await,
         name => bail!("the mosixd of {} is too old for `{name}`: upgrade it", daemon.node.config.name),
     }
 }

@@ -21,6 +21,8 @@ pub(super) fn silent(nodes: &[NodeRow]) -> Vec<&str> {
 pub(super) fn own(daemon: &Daemon) -> Vec<(&'static str, String)> {
     let failing = checkpoints::failing(&daemon.checkpoints);
     let failing = (!failing.is_empty()).then(|| format!("checkpoints fail for process {} (`mosixctl checkpoint`)", list(&failing)));
+    let ended = daemon.checkpoints.discontinued();
+    let ended = (!ended.is_empty()).then(|| format!("periodic checkpoints have ended for job {} (`mosixctl events`)", list(&ended)));
     let lost = daemon.scheduler.last_loss().map(|at| at.elapsed()).filter(|ago| *ago < LOSS_IS_NEWS).map(|ago| {
         match (daemon.scheduler.stats().lost, ago.as_secs() / 60) {
             (1, minutes) => format!("a process was lost {minutes} min ago (`mosixctl events`)"),
@@ -29,6 +31,7 @@ pub(super) fn own(daemon: &Daemon) -> Vec<(&'static str, String)> {
     });
     let all = [
         ("checkpoints", failing),
+        ("checkpoints of jobs", ended),
         ("memory", daemon.scheduler.memory_trouble()),
         ("borrowed memory", daemon.memory.trouble()),
         ("lost processes", lost),

@@ -18,7 +18,7 @@ use tokio::sync::MutexGuard;
 use super::disk::Job;
 use super::peers::{self, Offer};
 use super::tasks::{self, Running};
-use super::{Jobs, blocking};
+use super::{Jobs, blocking, protection};
 use crate::peer_stream::{hear, is_name, pass};
 
 /// For the old home to end the original.
@@ -125,7 +125,7 @@ async fn take<'a>(
     ensure!(tokio::time::timeout(COMMIT_TIMEOUT, hear::<bool>(stream)).await??, "the handover was cancelled");
     // A drain that has begun meanwhile does not know of this job.
     expect_open(jobs)?;
-    peers::working(stream, release(job, keeper)).await
+    peers::working(stream, release(jobs, job, keeper)).await
 }
 
 /// Deletes all that an offer has brought.
@@ -157,7 +157,7 @@ pub(super) async fn resume(jobs: &Jobs, job: &mut Job, force: bool) -> Result<()
         tasks::settle(jobs, job).await?;
     }
     match restore(jobs, job, force).await {
-        Ok(keeper) => release(job, keeper).await.inspect(|()| jobs.note(&name, "has resumed")),
+        Ok(keeper) => release(jobs, job, keeper).await.inspect(|()| jobs.note(&name, "has resumed")),
         Err(error) => {
             let why = format!("{error:#}");
             if job.record.error.replace(why.clone()).as_ref() != Some(&why) {
@@ -185,9 +185,11 @@ async fn restore(jobs: &Jobs, job: &Job, force: bool) -> Result<Running> {
     attempt(Place::Isolated).await
 }
 
-async fn release(job: &mut Job, keeper: Running) -> Result<()> {
+async fn release(jobs: &Jobs, job: &mut Job, keeper: Running) -> Result<()> {
     (job.record.resumes_after, job.record.error) = (None, None);
     job.enter(Ledger { state: State::Running, ..job.record.ledger }).await?;
     FailPoint::Running.reach();
-    keeper.finish().await
+    keeper.finish::<()>().await?;
+    protection::resume(jobs, job).await;
+    Ok(())
 }

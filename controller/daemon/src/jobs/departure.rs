@@ -15,8 +15,8 @@ use mosix_wire::jobs::{Answer, Goal, JobRow, JobState, Subject, Taken};
 
 use super::disk::Job;
 use super::gather::{Anchor, Pin, Processes};
-use super::{Caller, Claim, Jobs, actions, blocking, handover, list, peers, tasks, upkeep};
-use crate::checkpoints::{self, now_ms};
+use super::{Caller, Claim, Jobs, actions, blocking, handover, list, peers, protection, tasks, upkeep};
+use crate::checkpoints::now_ms;
 use crate::paging::Hold;
 
 /// For a job that starts or ends processes while it is examined.
@@ -206,16 +206,17 @@ impl Departure<'_> {
                 None => None,
             };
             FailPoint::Accepted.reach();
+            protection::suspend(jobs, job, members, target).await?;
             blocking(&job.folder, |folder| Frozen::load(&folder)?.map_or(Ok(()), |frozen| frozen.expect_untouched())).await?;
-            for pid in members {
-                // A restart from a periodic checkpoint would be a second copy. Most processes have none.
-                let _ = checkpoints::end(&jobs.checkpoints, 0, *pid).await;
-            }
             committed.store().await.map(|()| stream)
         };
         let stream = match committing.await {
             Ok(stream) => stream,
-            Err(error) => return tasks::settle(jobs, job).await.and(Err(error)),
+            Err(error) => {
+                tasks::settle(jobs, job).await?;
+                protection::resume(jobs, job).await;
+                return Err(error);
+            }
         };
         *job = committed;
         FailPoint::Committed.reach();

@@ -6,6 +6,7 @@
 //! | [`list`], [`actions`] | `mosixctl jobs`, `logs`, `attach`, `wait`, `kill` and `fetch` |
 //! | [`departure`], [`handover`] | parks a job or hands it over, after [`gather`] has brought it home |
 //! | [`arrival`] | accepts or resumes one |
+//! | [`protection`] | continues its periodic checkpoints |
 //! | [`upkeep`] | completes what a crash or a reboot has interrupted |
 //! | [`peers`], [`tasks`], [`disk`] | other nodes, helper processes, `jobs.dir` |
 
@@ -17,6 +18,7 @@ mod gather;
 mod handover;
 pub(crate) mod list;
 pub(crate) mod peers;
+pub(crate) mod protection;
 mod tasks;
 pub(crate) mod upkeep;
 

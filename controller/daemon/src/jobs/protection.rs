@@ -123,7 +123,8 @@ fn find_running(job: &Job) -> Result<Option<Vec<(i32, Schedule)>>> {
 }
 
 fn report_loss(jobs: &Jobs, job: &Job, home: &str, error: &anyhow::Error) {
-    let text = format!("cannot continue its periodic checkpoints on {home}: {error:#}. Start them there with `mosixctl checkpoint --every`");
+    let text =
+        format!("cannot continue its periodic checkpoints on {home}: {error:#}. Start them there with `mosixctl checkpoint --every`");
     jobs.note(&job.record.name, &text);
     jobs.checkpoints.set_discontinued(&job.record.name, true);
 }

@@ -10,7 +10,7 @@ use mosix_keeper::store::{self, State};
 use mosix_policy::Stance;
 
 use super::disk::Job;
-use super::{Jobs, arrival, blocking, handover, tasks};
+use super::{Jobs, arrival, blocking, handover, protection, tasks};
 
 /// The pause after a failure doubles between these. A file system may be mounted late, and another node may be down.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -52,6 +52,7 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool) -> Result<()> {
     let has_work = match job.state() {
         State::New | State::Arriving | State::Leaving(_) => true,
         State::Parked => is_due(&job),
+        State::Running if protection::is_suspended(&job.folder) => true,
         _ => has_expired(&job, keep),
     };
     if !has_work && Frozen::load(&job.folder)?.is_none() {
@@ -62,6 +63,7 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool) -> Result<()> {
     if *job.state() == State::New || Frozen::load(&job.folder)?.is_some() {
         tasks::settle(jobs, &job).await?;
     }
+    protection::resume(jobs, &job).await;
     if let State::Leaving(target) = job.state().clone() {
         handover::ask_verdict(jobs, &mut job, &target).await?;
     }
