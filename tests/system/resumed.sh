@@ -37,3 +37,122 @@ protected() {
     [ "$(pgrep -cu 4242)" = 1 ]
     mosixctl kill node1-1
 }
+
+# The counter, which fails if its PID changes.
+checked_counter='$pid = syscall 39; END { $? = 1 if $pid != syscall 39 } '$counter
+
+# Parks and resumes the job with the stand-in $inner. Sets its name, and its PID on the node.
+isolate() {
+    job=$(mosixctl --json park "$inner" | grep -oP '"job": "\K[^"]+')
+    mosixctl resume "$job"
+    outer=$(mosixctl --json jobs | grep -oP '"pid": \K\d+')
+    grep -P "^NSpid:\t$outer\t$inner$" "/proc/$outer/status"
+}
+
+isolated() {
+    filed out "$@"
+    inner=$!
+    await test -s out
+    isolate
+}
+
+runs_on() { mosixctl ps --all | grep -E "^ *$outer .*$1"; }
+logged() { mosixctl events | grep "$1"; }
+
+finish() {
+    mosixctl kill -s usr1 "$job"
+    exits 7 wait "$inner"
+}
+
+travels() {
+    piped job perl -e "$checked_counter"
+    inner=$!
+    grows job.out
+    isolate
+    await runs_on node1
+    for node in node2 node3 node1 node2; do
+        move "$outer" $node | grep "\"pid\": $outer"
+        await runs_on $node
+        grows job.out
+    done
+    mosixctl renew
+    await listed "^$job .*node1 +node2 +$outer"
+    isolate
+    move "$outer" node3
+    finish
+    await counted job.out
+    exits 1 logged lost
+}
+
+# A child that is born elsewhere gets a stub in the namespace, and moves without its parent.
+forks() {
+    isolated perl -e '$| = 1; print "ready\n"; select undef, undef, undef, 0.05 until -e "fork";
+        if ($child = fork) { close STDOUT; close STDERR; $SIG{USR1} = "IGNORE"; exit(wait == $child ? $? >> 8 : 1) } eval shift' "$checked_counter"
+    move "$outer" node2
+    touch fork
+    outer=$(await pgrep -P "$outer")
+    await runs_on node2
+    grows out
+    move "$outer" node3
+    grows out
+    finish
+}
+
+listens() {
+    isolated perl -MIO::Socket::INET -e '$| = 1; $SIG{USR1} = sub { exit 7 };
+        $server = IO::Socket::INET->new(Listen => 1, LocalAddr => "127.0.0.1:7000") or die; print "ready\n";
+        $client = $server->accept; print $client syscall(39), "\n" while <$client>'
+    exec 7<>/dev/tcp/127.0.0.1/7000
+    answers() { echo >&7; [ "$(head -n 1 <&7)" = "$inner" ]; }
+    answers
+    for node in node2 node1 node3; do
+        move "$outer" $node
+        answers
+    done
+    finish
+}
+
+shares() {
+    isolated perl -e "$checked_counter"
+    refused 'outside the PID namespace' mosixctl migrate "$outer" node2 7>>out
+    move "$outer" node2 7<out
+    finish
+    counted out
+}
+
+# More workers than the node has CPUs.
+balanced() {
+    isolated perl -e '$| = 1; $SIG{USR1} = sub { 1 while wait > 0; exit 7 }; print "ready\n";
+        select undef, undef, undef, 0.05 until -e "work"; for (1 .. 3) { next if fork; 1 while 1 } sleep'
+    mosixctl balance on
+    touch work
+    await listed '^- .*node1 +node[23]'
+    finish
+}
+
+ends() {
+    isolated perl -e "$checked_counter"
+    mosixctl checkpoint "$outer" ../saved
+    refused 'in a resumed job' mosixctl restore --own-pids ../saved
+    mosixctl checkpoint "$outer" --every 1s --restart --copy-to node2
+    isolate
+    await plans '"number": [2-9]'
+    plans '"error": null'
+    move "$outer" node2
+    finish
+    await exits 1 plans perl
+    exits 1 logged lost
+    counted out
+}
+
+restarts() {
+    isolated perl -e "$checked_counter"
+    move "$outer" node2
+    mosixctl checkpoint "$outer" --every 10min --restart --cut-files
+    touch away
+    exits 137 wait "$inner"
+    await plans "\"pid\": $inner"
+    grows out
+    kill -USR1 "$inner"
+    await counted out
+}

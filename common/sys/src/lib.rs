@@ -7,6 +7,7 @@
 //! * [`park`]: a thread waits for its move before it makes a call.
 //! * [`pause`]: a process stands still for a while.
 //! * [`hold`]: a new process sleeps until it is placed.
+//! * [`job_namespace`]: the two PIDs of a job that has resumed in a PID namespace.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`memory_limits`]: those of cgroups. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
 //! * [`descriptors`]: passing one over a socket. [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`. [`userfaultfd`]: page faults of other processes.
@@ -23,6 +24,7 @@ pub mod descriptors;
 #[doc(hidden)]
 pub mod fail_point;
 pub mod hold;
+pub mod job_namespace;
 pub mod memory_limits;
 pub mod park;
 pub mod partial;

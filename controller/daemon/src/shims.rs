@@ -3,6 +3,7 @@
 //! A shim is a process that carries what has been moved, and lives on when `mosixd` ends. There is one with the node's port, one for each login session with processes that
 //! have moved ([`sessions`]), one for each guest, and perhaps older ones that are being emptied. [`crate::link`] connects with them and enters here what they tell.
 
+mod pids;
 mod sessions;
 mod table;
 
@@ -13,14 +14,16 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use mosix_policy::{NodeId, Request, Urgency};
-use mosix_protocol::local::{Guest, Hello, MoveError, Process, ToShim};
+use mosix_protocol::local::{FromShim, Guest, Hello, MoveError, Process, ToShim};
 use mosix_scheduler::migrator::{GuestFigures, Migration};
 use mosix_scheduler::{Departure, Migrator, Node, Reservation, process};
+use mosix_sys::job_namespace::JobNamespace;
 use mosix_wire::checkpoint::Checkpoint;
 use mosix_wire::control::{Check, Moved};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use self::pids::PidMap;
 use self::table::Table;
 use crate::older::OldDaemons;
 use crate::paging::Hold;
@@ -29,6 +32,8 @@ use crate::paging::Hold;
 pub(crate) struct Shim {
     pub(crate) hello: Hello,
     orders: mpsc::UnboundedSender<ToShim>,
+    /// Set if it runs in a job's namespace.
+    pids: Option<RefCell<PidMap>>,
     /// Its state is known.
     pub(crate) ready: watch::Sender<bool>,
     /// It is for a session, and about to end.
@@ -43,6 +48,7 @@ impl Shim {
     /// One that has said who it is. It gets what comes out of the queue behind `orders`.
     pub(crate) fn new(hello: Hello, orders: mpsc::UnboundedSender<ToShim>) -> Self {
         Self {
+            pids: JobNamespace::of(hello.pid).map(|namespace| RefCell::new(PidMap::new(namespace))),
             hello,
             orders,
             ready: watch::Sender::new(false),
@@ -53,8 +59,21 @@ impl Shim {
     }
 
     /// One that has just ended gets nothing, and is noticed elsewhere.
-    pub(crate) fn tell(&self, order: ToShim) {
+    pub(crate) fn tell(&self, mut order: ToShim) {
+        if let Some(pids) = &self.pids {
+            pids.borrow_mut().translate_order(&mut order);
+        }
         let _ = self.orders.send(order);
+    }
+
+    /// One of its messages with this node's PIDs; `None` if it is to be ignored.
+    pub(crate) fn translate(&self, mut message: FromShim) -> Option<FromShim> {
+        self.pids.as_ref().is_none_or(|pids| pids.borrow_mut().translate_message(&mut message)).then_some(message)
+    }
+
+    /// Whether it ran in the namespace of a job that has ended. The kernel may have killed it before it could report that.
+    pub(crate) fn has_ended_with_job(&self) -> bool {
+        self.pids.as_ref().is_some_and(|pids| pids.borrow().namespace.has_ended())
     }
 
     /// Whether it takes orders.
@@ -128,6 +147,10 @@ impl Migrator for Shims {
     }
 
     fn request_hop(&self, group: u64, part: Option<u64>, target: NodeId, request: Request) -> bool {
+        // A shim in a job's namespace could not name an exited process in its answer.
+        if part.is_some_and(|key| process::uid(key as i32).is_none()) {
+            return false;
+        }
         let order = match part {
             Some(key) => ToShim::WishPart { group, key, target, request },
             None => ToShim::Wish { group, target, request },

@@ -174,7 +174,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         let is_twin = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|comm| comm.trim_end() == "mosix-twin");
         group.members_mut().for_each(|member| member.shared_with.retain(|other| !is_twin(other.pid)));
         group.ask();
-        Ok((group, facts::Own::collect(&[]).context("cannot inspect the daemon's own process")?))
+        Ok((group, facts::Own::for_process(pid).context("cannot inspect the daemon's own process")?))
     });
     let (group, own) = inspection.await??;
     let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {

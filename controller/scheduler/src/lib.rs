@@ -61,6 +61,7 @@ pub mod process_tree;
 mod programs;
 mod recalls;
 mod results;
+mod resumed;
 pub mod speed;
 pub mod trips;
 mod troubles;

@@ -82,6 +82,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     let config = &scheduler.node.config;
     let guest_cgroups = || config.node.guest_cgroups.iter().cloned().chain(config.freezer_root().ok()).collect();
     scheduler.measured.memory.borrow_mut().apply_limits(&mut sample, guest_cgroups);
+    crate::resumed::count_as_native(&mut sample.processes);
     clear_stub_demand(&mut sample.processes, &scheduler.stubs());
     let uncommitted_copies = uncommitted_copies(scheduler, &sample);
     let arriving_bytes = arriving_bytes(&sample, &uncommitted_copies);

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use mosix_policy::{Balancing, Growth, Pool, Shortage, Urgency, relieve};
 use mosix_probe::{ProcessSample, Sample};
 use mosix_protocol::local::PostCopyEnd;
+use mosix_sys::job_namespace::JobNamespace;
 use mosix_sys::pause::Pause;
 use mosix_wire::format::bytes;
 
@@ -64,7 +65,8 @@ impl Scheduler {
         }
         let own = sample.processes.iter().filter(|process| !process.nested && process.uid >= self.node.config.automatic.min_uid);
         let large = own.filter(|process| memory.of(process.pid).bytes >= sample.memory_total_bytes / TELLING_SIZE);
-        large.map(|process| (process.pid.cast_signed(), process.uid)).collect()
+        // A pager works only in the node's PID namespace.
+        large.map(|process| (process.pid.cast_signed(), process.uid)).filter(|(pid, _)| JobNamespace::of(*pid).is_none()).collect()
     }
 
     /// Whether processes have to leave whatever that costs: the node is being emptied, or is short of memory.

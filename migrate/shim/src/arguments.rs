@@ -24,6 +24,12 @@ pub(crate) struct Arguments {
     /// Internal: run as the shim of a login session, see `session_shim`.
     #[arg(long, hide = true, value_name = "SID")]
     pub(crate) session: Option<i32>,
+    /// Internal: start a session shim in the namespaces of this keeper, see `job_shim`.
+    #[arg(long, hide = true, value_name = "PID")]
+    pub(crate) enter_job: Option<i32>,
+    /// Internal: the session shim runs in those namespaces, and its standard output is the node's `/proc`.
+    #[arg(long, hide = true, requires = "session")]
+    pub(crate) in_job: bool,
     /// Internal: run as the shim for network connections, see `network_shim`.
     #[arg(long, hide = true)]
     pub(crate) network: bool,

@@ -14,6 +14,7 @@ use anyhow::{Context, Result};
 use mosix_holder::MAX_GUESTS;
 use mosix_protocol::local::{Edition, FromShim, guests_dir, sessions_dir};
 use mosix_runtime::{Node, routes, sys};
+use mosix_sys::job_namespace::JobNamespace;
 use mosix_transfer::Precopy;
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Member;
@@ -90,12 +91,16 @@ pub(crate) async fn start(node: &Rc<Node>, offer: TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// Starts a shim for the processes of a login session. Returns its pid, or `None` if none can be started.
+/// Starts a shim for the processes of a login session, or of the job namespace whose PID 1 is `session`. Returns its pid, or `None` if none can be started.
 pub(crate) async fn start_session(node: &Rc<Node>, session: i32) -> Option<i32> {
     if node.closing.get() || node.guest_shims() >= MAX_GUESTS {
         return None;
     }
-    match spawn(node, &["--session", &session.to_string()], Stdio::null()).await {
+    let started = match JobNamespace::of(session) {
+        Some(namespace) => spawn_in_job(node, &namespace).await,
+        None => spawn(node, &["--session", &session.to_string()], Stdio::null()).await,
+    };
+    match started {
         Ok(started) => started.map(|(pid, _)| pid),
         Err(error) => {
             tracing::warn!("processes of session {session} are carried by the node's shim: {error:#}");
@@ -119,17 +124,35 @@ pub(crate) async fn serve_networks(node: &Rc<Node>, listener: OwnedFd) -> Result
 /// Starts a shim with these arguments and standard output. Returns its pid and the connection to it ([`Inherited::parent`]) once it listens, or `None` if it
 /// exits before that; it then reports the reason itself.
 async fn spawn(node: &Rc<Node>, arguments: &[&str], output: Stdio) -> Result<Option<(i32, UnixStream)>> {
+    let (child, connection) = execute(arguments, output)?;
+    let pid = child.id() as i32;
+    spawn_local(watch(node.clone(), pid, Some(child)));
+    configure(node, pid, connection).await
+}
+
+/// The same for a [shim in a job's namespaces](crate::job_shim).
+async fn spawn_in_job(node: &Rc<Node>, namespace: &JobNamespace) -> Result<Option<(i32, UnixStream)>> {
+    let (starter, connection) = execute(&["--enter-job", &namespace.init().to_string()], Stdio::piped())?;
+    let output = spawn_blocking(|| starter.wait_with_output()).await??;
+    let Ok(pid) = String::from_utf8_lossy(&output.stdout).trim().parse() else { return Ok(None) };
+    spawn_local(watch(node.clone(), pid, None));
+    configure(node, pid, connection).await
+}
+
+/// Runs this program. Returns the other end of its standard input, too.
+fn execute(arguments: &[&str], output: Stdio) -> Result<(Child, StdUnixStream)> {
     let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
     ours.set_nonblocking(true)?;
     let mut command = Command::new(OWN_PROGRAM);
     command.arg0("mosix-shim").args(arguments).stdin(OwnedFd::from(theirs)).stdout(output).stderr(Stdio::inherit());
     let child = command.spawn().context("cannot start another mosix-shim")?;
-    // Closes this process's copies of the child's descriptors.
-    drop(command);
-    let pid = child.id() as i32;
-    spawn_local(watch(node.clone(), pid, Some(child)));
+    Ok((child, ours))
+}
+
+/// Sends a new shim its parameters, and waits until it listens.
+async fn configure(node: &Node, pid: i32, connection: StdUnixStream) -> Result<Option<(i32, UnixStream)>> {
     let start = Start { file: node.config.file.clone(), edition: node.edition.clone(), precopy: node.precopy() };
-    let mut parent = UnixStream::from_std(ours)?;
+    let mut parent = UnixStream::from_std(connection)?;
     // If the child has exited, the read below fails.
     let _ = parent.write_all(&serde_json::to_vec(&start)?).await;
     let _ = parent.shutdown().await;
@@ -145,7 +168,7 @@ pub(crate) fn adopt_existing(node: &Rc<Node>) {
             if routes::lives(&dir, pid) {
                 spawn_local(watch(node.clone(), pid, None));
             } else {
-                clean_up(node, pid);
+                clean_up(node, pid, false);
             }
         }
     }
@@ -154,20 +177,23 @@ pub(crate) fn adopt_existing(node: &Rc<Node>) {
 /// Waits for a shim to exit, then cleans up after it.
 async fn watch(node: Rc<Node>, pid: i32, child: Option<Child>) {
     let _counted = node.guest_shims.clone();
+    let namespace = JobNamespace::of(pid);
     if let Ok(process) = sys::process_descriptor(pid) {
         let _ = process.readable().await;
     }
     if let Some(mut child) = child {
         let _ = child.try_wait();
     }
-    clean_up(&node, pid);
+    clean_up(&node, pid, namespace.is_some_and(|namespace| namespace.has_ended()));
 }
 
 /// Removes the routes of a shim that has exited. Its leftovers are removed, or thawed.
-fn clean_up(node: &Node, pid: i32) {
+fn clean_up(node: &Node, pid: i32, has_ended_with_job: bool) {
     let groups = routes::remove(&node.config.state_dir, pid);
     if !groups.is_empty() {
-        tracing::error!(pid, "the mosix-shim of a guest or a session was killed, along with its processes");
+        if !has_ended_with_job {
+            tracing::error!(pid, "the mosix-shim of a guest or a session was killed, along with its processes");
+        }
         let (cgroups, config) = (node.cgroups.clone(), node.config.clone());
         spawn_blocking(move || recover::clean_up(&cgroups, &config, &groups));
     } else {

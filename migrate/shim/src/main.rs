@@ -9,6 +9,7 @@
 //! | module | duty |
 //! |---|---|
 //! | [`guest_shim`], [`session_shim`], [`network_shim`], [`launch`] | one shim per guest or burst, one per login session, and one for network connections |
+//! | [`job_shim`] | a session shim in the PID namespace of a resumed job |
 //! | [`port`], [`group_streams`], [`members`] | connections from other nodes |
 //! | [`control`], [`examine`] | orders of `mosixd` |
 //! | [`handover`], [`shutdown`] | replacement by a newer shim; shutdown |
@@ -21,6 +22,7 @@ mod examine;
 mod group_streams;
 mod guest_shim;
 mod handover;
+mod job_shim;
 mod journal;
 mod launch;
 mod members;
@@ -85,6 +87,9 @@ fn main() -> ExitCode {
 }
 
 fn start(args: &Arguments) -> Result<()> {
+    if let Some(init) = args.enter_job {
+        return job_shim::enter(init).with_context(|| format!("cannot start a shim in the namespaces of process {init}"));
+    }
     // Detach from the terminal of `mosixd`, so that its keyboard signals do not arrive here. This fails if the process already leads its group.
     let _ = nix::unistd::setsid();
     let inherited = (args.guest || args.network || args.session.is_some()).then(Inherited::take).transpose()?;
@@ -125,7 +130,7 @@ fn start(args: &Arguments) -> Result<()> {
     let result = runtime.block_on(async {
         spawn_local(keep_a_thread());
         match (inherited, args.session) {
-            (Some(inherited), Some(session)) => session_shim::run(config, identity, inherited, session).await,
+            (Some(inherited), Some(session)) => session_shim::run(config, identity, inherited, session, args.in_job).await,
             (Some(inherited), None) if args.network => network_shim::run(config, identity, inherited).await,
             (Some(inherited), None) => guest_shim::run(config, identity, inherited).await,
             (None, _) => run(config, identity).await,

@@ -16,6 +16,7 @@ use mosix_home::Home;
 use mosix_protocol::local::{FromShim, Hello, sessions_dir};
 use mosix_runtime::Node;
 use mosix_runtime::routes::{self, Routes};
+use mosix_sys::job_namespace::outsiders;
 use mosix_wire::cluster::Identity;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -33,14 +34,19 @@ const MAX_LINGER_TIME: Duration = Duration::from_secs(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Carries the processes of a session until the last of them has ended.
-pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited, session: i32) -> Result<()> {
-    let Inherited { start: Start { edition, precopy, .. }, parent, .. } = inherited;
+pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited, session: i32, is_in_job: bool) -> Result<()> {
+    let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
     let (routes, passed) = Routes::bind(sessions_dir(&config.state_dir))?;
     let mut node = Node::new((config, edition.clone()), identity, Vec::new(), precopy)?;
     node.routes = Some(routes);
     let node = Rc::new(node);
     let home = Rc::new(Home::new(&node));
     let host = Rc::new(Host::new(home.clone()));
+    if is_in_job {
+        outsiders::watch(output);
+        // Each PID namespace has its own cursor.
+        spawn_local(crate::keep_pids_free(home.clone()));
+    }
     let (commands, orders) = mpsc::unbounded_channel();
     let pid = std::process::id() as i32;
     let hello = Hello { session: Some(session), ..Hello::beside_the_nodes(pid, edition) };

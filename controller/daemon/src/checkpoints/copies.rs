@@ -52,8 +52,7 @@ enum Answer {
 }
 
 /// Has another node remove those of a process.
-pub(super) async fn forget(node: &Node, to: &str, plan: &Plan) -> Result<()> {
-    let (dir, pid) = (plan.dir.clone(), plan.pid);
+pub(super) async fn forget(node: &Node, to: &str, dir: PathBuf, pid: i32) -> Result<()> {
     offer(node, to, &Header { dir, number: 0, keep: 0, max_bytes: 0, pid, time_ms: 0, files: Vec::new() }).await.map(drop)
 }
 
@@ -76,11 +75,12 @@ async fn offer(node: &Node, to: &str, header: &Header) -> Result<Option<Stream>>
 /// Sends one to another node.
 pub(super) async fn send(node: &Node, to: &str, plan: &Plan, number: u32, Bounds { keep, max_bytes }: Bounds) -> Result<()> {
     let from = plan.dir.join(number.to_string());
-    let (own, dir, pid) = (from.clone(), plan.dir.clone(), plan.pid);
+    let (own, dir) = (from.clone(), plan.dir.clone());
     let header = spawn_blocking(move || {
         let name = |entry: std::fs::DirEntry| Ok((entry.file_name().to_string_lossy().into_owned(), entry.metadata()?.len()));
         let files = std::fs::read_dir(&own)?.map(|entry| name(entry?)).collect::<std::io::Result<_>>()?;
-        anyhow::Ok(Header { dir, number, keep, max_bytes, pid, time_ms: Checkpoint::read(&own)?.time_ms, files })
+        let Checkpoint { pid, time_ms, .. } = Checkpoint::read(&own)?;
+        anyhow::Ok(Header { dir, number, keep, max_bytes, pid, time_ms, files })
     });
     let header = header.await??;
     let Some(mut stream) = offer(node, to, &header).await? else { return Ok(()) };

@@ -27,7 +27,8 @@ use jobs::{Job, Kept, left_for};
 use mosix_config::Config;
 use mosix_scheduler::process::Process;
 use mosix_scheduler::{Node, Scheduler, moves};
-use mosix_wire::checkpoint::{CRIU_LINK, Last, Plan};
+use mosix_sys::procfs::innermost_pid;
+use mosix_wire::checkpoint::{CRIU_LINK, Checkpoint, Last, Plan, newest};
 use mosix_wire::control::Reply;
 pub(crate) use restart::lost;
 pub(crate) use schedules::Schedule;
@@ -251,15 +252,23 @@ async fn remove_own(own: &Checkpoints, plan: &Plan) {
     if !plan.dir.starts_with(&own.base) {
         return;
     }
+    let pid = saved_pid(plan).await;
     let dir = plan.dir.clone();
     if let Ok(Err(error)) = spawn_blocking(move || std::fs::remove_dir_all(dir)).await {
         tracing::warn!("cannot remove {}: {error}", plan.dir.display());
     }
     if let Some(other) = &plan.copy_to
-        && let Err(error) = copies::forget(&own.node, other, plan).await
+        && let Err(error) = copies::forget(&own.node, other, plan.dir.clone(), pid).await
     {
         tracing::info!("{other} keeps {} for some weeks: {error:#}", plan.dir.display());
     }
+}
+
+/// The PID of a process in its checkpoints, which is another one than on this node if its job has a PID namespace.
+async fn saved_pid(plan: &Plan) -> i32 {
+    let dir = plan.dir.clone();
+    let saved = spawn_blocking(move || Checkpoint::read(&newest(&dir)).ok()).await;
+    saved.ok().flatten().map_or(plan.pid, |saved| saved.pid)
 }
 
 async fn save_again(own: &Rc<Checkpoints>, pid: i32) {
@@ -292,7 +301,8 @@ async fn save(own: &Rc<Checkpoints>, uid: u32, plan: &Plan) -> Result<(Last, Res
     let request = moves::copy(&own.scheduler, plan.pid);
     let left = left_for(&own.jobs.borrow(), uid, plan.pid, own.node.config.checkpoints.user_mib << 20);
     let (dir, bounds, needed) = (plan.dir.clone(), Bounds::of(plan).at_most(left), request.memory_bytes);
-    let (home, pid) = (own.node.identity.name().to_owned(), plan.pid);
+    let home = own.node.identity.name().to_owned();
+    let pid = innermost_pid(plan.pid).context("the process has exited")?;
     let number = spawn_blocking(move || {
         folder::expect_of(&dir, &home, pid)?;
         folder::make_room(&dir, bounds, needed)

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 
-use super::{Checkpoints, Job, keep, now_ms};
+use super::{Checkpoints, Job, keep, now_ms, saved_pid};
 
 /// The rule under which it is told.
 const RESTORED: &str = "restored";
@@ -48,8 +48,10 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
     let pid = plan.pid;
     tokio::time::sleep(within).await;
     let Some(before) = own.jobs.borrow().iter().find(|job| job.plan.pid == pid).map(|job| job.process.clone()) else { return };
+    // The stand-in of a job may have this PID, and exits after the job.
+    let needed = saved_pid(&plan).await;
     for _ in 0..PATIENCE.as_millis() / PAUSE.as_millis() {
-        if kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH) {
+        if [pid, needed].iter().all(|pid| kill(Pid::from_raw(*pid), None) == Err(Errno::ESRCH)) {
             break;
         }
         tokio::time::sleep(PAUSE).await;
@@ -59,13 +61,17 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
         return own.update(pid, |job| job.is_lost = false).await;
     }
     match restore(&plan, &own.node.config.control_socket).await {
-        Ok(Restored { from, notes }) => {
+        Ok(Restored { pid: new_pid, own_pids, from, mut notes }) => {
+            notes.extend(own_pids.then(|| "its PID is in use, so its periodic checkpoints end".to_owned()));
             let what = notes.iter().fold(format!("the process was lost, and resumes from {from}"), |all, note| format!("{all}; {note}"));
             tracing::warn!(pid, "{what}");
             own.scheduler.remember(RESTORED, Some(pid as u64), what);
-            match Process::with_pid(pid) {
+            match Process::with_pid(new_pid).filter(|_| !own_pids) {
                 Some(process) => {
-                    let change = |job: &mut Job| (job.process, job.is_lost, job.status, job.tried_ms) = (process, false, None, now_ms());
+                    let change = |job: &mut Job| {
+                        job.plan.pid = new_pid;
+                        (job.process, job.is_lost, job.status, job.tried_ms) = (process, false, None, now_ms());
+                    };
                     own.update(pid, change).await;
                 }
                 // It has its number in a namespace only.
@@ -79,6 +85,9 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
 /// The line that `mosixctl --json restore` prints, in part.
 #[derive(Deserialize)]
 struct Restored {
+    pid: i32,
+    /// It has that PID only in a new namespace.
+    own_pids: bool,
     /// The checkpoint that was used.
     from: String,
     /// What has become of its files.

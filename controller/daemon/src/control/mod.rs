@@ -19,6 +19,7 @@ use mosix_policy::Balancing;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_scheduler::birth::birthplace;
 use mosix_scheduler::{Migrator as _, Recorder as _, capacity, explain, moves, writes};
+use mosix_sys::job_namespace::JobNamespace;
 use mosix_wire::checkpoint::Plan;
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request, Stance};
 use mosix_wire::events::What;
@@ -249,6 +250,7 @@ async fn borrow(daemon: &Daemon, uid: u32, pid: i32) -> Result<()> {
         !daemon.shims.processes().contains_key(&pid),
         "process {pid} has moved, and can borrow memory only as an ordinary process at home"
     );
+    ensure!(JobNamespace::of(pid).is_none(), "process {pid} cannot borrow memory: its job has resumed in a PID namespace");
     daemon.memory.cover(pid, owner, false).await.context("cannot borrow memory")?;
     rules::set(&daemon.rules, uid, RuleOrder { kind: RuleKind::Stay, who: vec![pid.to_string()], nodes: Vec::new() }).await.map(drop)
 }

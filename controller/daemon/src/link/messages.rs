@@ -13,7 +13,7 @@ use crate::{checkpoints, rules};
 /// It has ended, and all that it had.
 pub(super) fn forget(daemon: &Rc<Daemon>, shim: &Rc<Shim>) {
     let (processes, guests) = daemon.shims.remove(shim);
-    if !daemon.shims.is_stopping.get() {
+    if !daemon.shims.is_stopping.get() && !shim.has_ended_with_job() {
         for (pid, process) in processes {
             if process.has_left(daemon.node.id()) {
                 const WHY: &str = "mosix-shim, which carried it, has ended";
@@ -36,6 +36,7 @@ pub(super) fn forget(daemon: &Rc<Daemon>, shim: &Rc<Shim>) {
 
 /// Hands a message to those whom it concerns.
 pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
+    let Some(message) = shim.translate(message) else { return };
     let (shims, scheduler) = (&daemon.shims, &daemon.scheduler);
     match message {
         // Of the connection itself.

@@ -1,6 +1,7 @@
 //! Which shim carries a process that leaves home for the first time: that of its login session, so that a crash costs no other one.
 //!
 //! The shim of a relative that has already moved takes precedence, so a pipeline mostly shares one shim.
+//! The PID namespace of a resumed job counts as one session, whose shim runs inside it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use mosix_eligibility::facts::descendants;
 use mosix_eligibility::judging::parent_of;
 use mosix_protocol::local::ToShim;
+use mosix_sys::job_namespace::JobNamespace;
 use nix::unistd::{Pid, getsid};
 use tokio::sync::oneshot;
 
@@ -70,16 +72,18 @@ impl Shims {
             return Some(shim);
         }
         let newest = self.newest()?;
+        let namespace = JobNamespace::of(pid);
         // One of an older version carries all itself.
         let session = getsid(Some(Pid::from_raw(pid))).ok().filter(|_| newest.hello.starts_sessions);
         let Some(session) = session.map(Pid::as_raw) else { return Some(newest) };
+        let session = namespace.as_ref().map_or(session, JobNamespace::init);
         loop {
             if let Some(shim) = self.carrier_of_relative(pid).or_else(|| self.of_session(session)) {
                 return Some(shim);
             }
             if self.starting.borrow_mut().insert(session) {
                 let _starting = Starting { shims: self, session };
-                return Some(self.start_session(&newest, session).await.unwrap_or(newest));
+                return self.start_session(&newest, session).await.or(namespace.is_none().then_some(newest));
             }
             self.started.notified().await;
         }
