@@ -57,7 +57,7 @@ pub fn leave_out_stubs(group: &mut Group, stubs: &BTreeSet<i32>) {
 /// # Errors
 /// The process has to stay, or has ended.
 pub fn judge_process(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result<(Plan, Facts), JudgeError> {
-    judge_by(pid, &Own::collect(&[])?, stubs, before, |group| obstacle(group))
+    judge_by(pid, &Own::for_process(pid)?, stubs, before, |group| obstacle(group))
 }
 
 /// The same before a move. Has the processes also tell what nobody else can find out ([`Group::ask`]).
@@ -190,7 +190,7 @@ fn judge_once(
     let mut group = if is_guest { facts::collect_group(pid)? } else { facts::collect_group_ignoring(pid, is_our_process)? };
     leave_out_stubs(&mut group, stubs);
     forget_our_own(&mut group, stubs, is_guest);
-    let obstacle = but(&mut group);
+    let obstacle = but(&mut group).or_else(|| crate::outsiders::shared_file(&group));
     conclude(group, own, before, obstacle).map(|(plan, group)| (plan, group.root))
 }
 

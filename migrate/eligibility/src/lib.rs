@@ -17,3 +17,4 @@ pub mod hazards;
 pub mod in_progress;
 pub mod io_uring;
 pub mod judging;
+mod outsiders;

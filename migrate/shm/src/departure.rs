@@ -14,6 +14,7 @@ use mosix_files::trees::is_shim_or_stub;
 use mosix_files::trees::nameless::Nameless;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::shared_memory::{Kind, MAX_OBJECTS, StandIn};
+use mosix_sys::job_namespace::outsiders;
 use mosix_sys::procfs::{self, MapEntry};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, XattrFlags, statx};
 use serde::{Deserialize, Serialize};
@@ -188,6 +189,9 @@ fn mapped(pids: &[i32]) -> BTreeMap<String, Mapped> {
 
 /// Those of `files` that no process but `pids` has mapped or open.
 fn without_other_users(mut files: BTreeSet<FileId>, pids: &[i32]) -> BTreeSet<FileId> {
+    for used in outsiders::uses(files.iter().copied()) {
+        files.remove(&used.file);
+    }
     // The parent is the most likely one.
     let parent = pids.first().and_then(|pid| procfs::Stat::read(pid).ok()?.ppid());
     let all = std::iter::once(()).flat_map(|()| procfs::pids().unwrap_or_default());

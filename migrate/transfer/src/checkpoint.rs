@@ -12,6 +12,7 @@ use mosix_criu::images::messages::{PstreeItem, RegFile};
 use mosix_criu::images::written::{self, path_of};
 use mosix_criu::images::{mapped, processes_in, unnamed};
 use mosix_sys::fail_point::FailPoint;
+use mosix_sys::job_namespace::{CHECKPOINT_MARK, outsiders};
 use mosix_sys::procfs::innermost_pid;
 use mosix_wire::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, written_by_others};
 use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
@@ -62,11 +63,22 @@ pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoi
     // A process that has come home is a guest here, and its agent has copies of some descriptors.
     let is_agent = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|name| mosix_eligibility::judging::is_ours(name.trim_end()));
     let is_own = |pid| innermost_pid(pid).is_none_or(|pid| checkpoint.processes.contains(&pid)) || is_agent(pid);
-    let shared_files = written_by_others(&checkpoint.files, is_own);
+    let mut shared_files = written_by_others(&checkpoint.files, is_own);
+    if outsiders::exist() {
+        shared_files.extend(written_by_outsiders(&checkpoint.files));
+        File::create_new(staged.join(CHECKPOINT_MARK))?;
+    }
     let manifest = Manifest::write(staged, checkpoint, shared_files)?;
     fs::rename(staged, dir)?;
     dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
     Ok(manifest.checkpoint)
+}
+
+/// The indexes of those `files` that a process outside the job's PID namespace has open for writing.
+fn written_by_outsiders(files: &[SavedFile]) -> Vec<usize> {
+    let ids: Vec<_> = files.iter().map(|file| fs::metadata(&file.path).ok().map(|found| (found.dev(), found.ino()))).collect();
+    let uses = outsiders::uses(ids.iter().flatten().copied());
+    (0..files.len()).filter(|index| uses.iter().any(|used| used.writes && Some(used.file) == ids[*index])).collect()
 }
 
 /// Opens a mapped file with the rights of the process's owner, who may have put a link in its place meanwhile.

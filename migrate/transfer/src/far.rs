@@ -31,6 +31,10 @@ pub(crate) struct Frozen(BTreeMap<i32, RangeSet>);
 impl Far {
     /// Asks the pagers of a node about a process and its descendants. A dump refuses a process that has far pages and is not found here.
     pub fn find(state_dir: &Path, root: i32) -> Self {
+        // The pagers would take the PIDs of a job's namespace for those of other processes.
+        if mosix_sys::job_namespace::outsiders::exist() {
+            return Self::default();
+        }
         let sockets = Role::existing(state_dir).into_iter().filter(|role| *role != Role::Lender).map(|role| role.socket(state_dir));
         let of_pager = |socket: std::path::PathBuf| {
             let pids = with_orphans(root).unwrap_or_default().into_iter();

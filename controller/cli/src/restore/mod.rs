@@ -21,6 +21,7 @@ use mosix_criu::images::descriptors_of;
 use mosix_criu::{Criu, Reply as Answer, RestoreOptions, RestoreRequest, Stage};
 use mosix_keeper::images::Images;
 use mosix_keeper::rights::Rights;
+use mosix_sys::job_namespace::CHECKPOINT_MARK;
 use mosix_wire::checkpoint::{CRIU_LINK, Checkpoint, Intact, Manifest};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -70,7 +71,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     skipped.iter().for_each(|why| eprintln!("mosixctl: an older checkpoint is used: {}", clean(&why.to_string())));
     let saved = &manifest.checkpoint;
     let is_home = !options.force && only_one::expect_gone(client, saved)?;
-    let taken = only_one::taken(saved, is_home);
+    let taken = only_one::taken(saved, is_home && !dir.join(CHECKPOINT_MARK).exists());
     if let Some(taken) = taken.as_ref().filter(|taken| !options.own_pids || taken.is_same && !options.force) {
         let hint = if taken.is_same { "" } else { ", or add --own-pids" };
         bail!(

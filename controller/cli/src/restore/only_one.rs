@@ -6,7 +6,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use mosix_sys::procfs::Stat;
+use mosix_sys::job_namespace::JobNamespace;
+use mosix_sys::procfs::{self, Stat};
 use mosix_wire::checkpoint::Checkpoint;
 use mosix_wire::control::{Reply, Request};
 use nix::errno::Errno;
@@ -44,6 +45,9 @@ pub(super) fn claim(saved: &Checkpoint) -> Result<File> {
 /// Fails if the process may run on another node. Returns whether this node is its home, or may be.
 pub(super) fn expect_gone(client: &Client, saved: &Checkpoint) -> Result<bool> {
     let Checkpoint { pid, home, lease_ms, .. } = saved;
+    if let Some(outer) = resumed_as(saved) {
+        bail!("process {pid} runs here in a resumed job, with the PID {outer}: terminate it first");
+    }
     let status = match client.ask(&Request::Status) {
         Ok(Reply::Status(status)) => status,
         _ => {
@@ -65,6 +69,13 @@ pub(super) fn expect_gone(client: &Client, saved: &Checkpoint) -> Result<bool> {
     Ok(false)
 }
 
+/// This node's PID of the saved process, if that runs in the PID namespace of a job.
+fn resumed_as(saved: &Checkpoint) -> Option<i32> {
+    let uid = |pid: i32| procfs::number(&procfs::text(pid, "status").ok()?, "Uid");
+    let is_same = |pid: &i32| procfs::innermost_pid(*pid) == Some(saved.pid) && uid(*pid) == Some(saved.uid);
+    procfs::pids().ok()?.into_iter().filter(is_same).find(|pid| JobNamespace::of(*pid).is_some())
+}
+
 /// A process that has a number of the saved ones.
 pub(super) struct Taken {
     pub(super) pid: i32,
@@ -79,7 +90,7 @@ pub(super) fn taken(saved: &Checkpoint, is_home: bool) -> Option<Taken> {
     let boot_s = now_s - ClockId::CLOCK_BOOTTIME.now().map_or(0.0, |since| Duration::from(since).as_secs_f64());
     let look = |pid: &i32| {
         let stat = Stat::read(pid).ok()?;
-        let (name, started_s) = (stat.name().to_owned(), boot_s + stat.start_ticks()? as f64 / mosix_sys::procfs::TICKS_PER_S as f64);
+        let (name, started_s) = (stat.name().to_owned(), boot_s + stat.start_ticks()? as f64 / procfs::TICKS_PER_S as f64);
         // It had this number at the time of the checkpoint, whatever it is called now.
         let is_original = is_home && started_s * 1000.0 <= saved.time_ms as f64;
         let is_same = !stat.has_exited() && (is_original || *pid == saved.pid && name == saved.command);

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use mosix_sys::job_namespace::JobNamespace;
 use mosix_sys::procfs::TICKS_PER_S;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,11 @@ impl Own {
     /// Reads the caller's namespaces and ancestors; `helpers` are further pids that must stay (agents, stubs, CRIU).
     pub fn collect(helpers: &[i32]) -> Result<Self, FactsError> {
         Self::beside(nix::unistd::getpid().as_raw(), helpers)
+    }
+
+    /// The same for the shim that would move process `pid`: that of a resumed job runs in the job's namespaces.
+    pub fn for_process(pid: i32) -> Result<Self, FactsError> {
+        JobNamespace::of(pid).map_or_else(|| Self::collect(&[]), |namespace| Self::beside(namespace.init(), &[]))
     }
 
     /// The same for a judge that would live where process `pid` does.

@@ -5,11 +5,14 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::{fs, io};
 
+use mosix_sys::job_namespace::outsiders;
 use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// Maximum number of looks for processes that were forked during the search.
 const MAX_ROUNDS: usize = 8;
+/// The PID of a process outside the caller's PID namespace, as the kernel reports it.
+pub(crate) const OUTSIDER: i32 = 0;
 
 /// Device and inode number.
 pub(crate) type FileId = (u64, u64);
@@ -46,6 +49,7 @@ pub(crate) fn openers(file: FileId) -> Vec<Opener> {
             found.extend(mapped.filter_map(|mapping| opener(file, &mapping.link(pid), pid, None)));
         }
     }
+    found.extend(outsiders::uses([file]).iter().map(|used| Opener { pid: OUTSIDER, fd: used.fd, writes: used.writes, reads: used.reads }));
     found
 }
 

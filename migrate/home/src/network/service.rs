@@ -11,6 +11,7 @@ use mosix_network::IdentitySpec;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::local::{Receiver, send, sessions_dir};
 use mosix_runtime::Node;
+use mosix_sys::job_namespace::JobNamespace;
 use mosix_transfer::failure::classify;
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
@@ -98,6 +99,7 @@ async fn serve(home: Rc<Home>, needed: Rc<()>, stream: UnixStream) {
 }
 
 async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> Result<()> {
+    let namespace = stream.peer_cred()?.pid().and_then(JobNamespace::of);
     let (reader, mut writer) = stream.into_split();
     let mut orders = Receiver::new(reader);
     let mut order = match orders.next().await? {
@@ -110,6 +112,9 @@ async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> 
         Err(error) => return Ok(send(&mut writer, &Reply::Failed { why: classify(&error).encode() }).await?),
     };
     loop {
+        if let (Some(namespace), Order::Close { pids } | Order::Shut { pids }) = (&namespace, &mut order) {
+            *pids = pids.iter().filter_map(|pid| namespace.outer(*pid)).collect();
+        }
         let reply = match order {
             Order::Identity => Reply::Identity(tunnels.identity()),
             Order::Connect { target, stamp } => {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
 use mosix_protocol::shared_memory::Kind;
+use mosix_sys::job_namespace::outsiders;
 use mosix_sys::procfs;
 
 use super::rivals::is_stub;
@@ -22,7 +23,8 @@ pub fn shared_deleted_file(pids: &[i32]) -> Option<(String, i32)> {
     let namespace = |pid: &i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let guests = pids.iter().find_map(namespace);
     let shares = |pid: i32| Some((deleted_files(pid).iter().find_map(|(id, _)| own.get(id))?.clone(), pid)).filter(|_| !is_stub(pid));
-    procfs::pids().unwrap_or_default().into_iter().filter(|pid| namespace(pid) != guests).find_map(shares)
+    let outsider = || outsiders::uses(own.keys().copied()).iter().find_map(|used| Some((own.get(&used.file)?.clone(), used.outer_pid)));
+    procfs::pids().unwrap_or_default().into_iter().filter(|pid| namespace(pid) != guests).find_map(shares).or_else(outsider)
 }
 
 fn deleted_files(pid: i32) -> Vec<(FileId, String)> {

@@ -14,7 +14,7 @@ use super::guards::{Claimant, Excludes};
 use super::service::Held;
 use super::visitor::Visitor;
 use crate::holder::shared_descriptors::filesystem::process_of;
-use crate::trees::openers::{id_of, openers};
+use crate::trees::openers::{OUTSIDER, id_of, openers};
 
 /// Maximum number of stopped processes. Each takes a thread.
 const MAX_STOPPED: usize = 256;
@@ -54,6 +54,9 @@ impl Rivals {
             running.retain(|pid| !self.0.contains_key(pid) && !held.guards.is_own(*pid) && !is_shim_or_stub(*pid));
             if running.is_empty() {
                 return Ok(());
+            }
+            if running.contains(&OUTSIDER) {
+                return Err("a process outside the job's PID namespace has it open".into());
             }
             if self.0.len() + running.len() > MAX_STOPPED {
                 break;
