@@ -175,7 +175,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         let is_twin = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|comm| comm.trim_end() == "mosix-twin");
         group.members_mut().for_each(|member| member.shared_with.retain(|other| !is_twin(other.pid)));
         group.ask();
-        let own = facts::Own::collect(&[]).context("cannot inspect the daemon's own process")?;
+        let own = facts::Own::for_process(pid).context("cannot inspect the daemon's own process")?;
         let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {
             Verdict::Movable(plan) => {
                 let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));

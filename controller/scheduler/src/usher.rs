@@ -10,6 +10,7 @@ use mosix_eligibility::batch;
 use mosix_policy::{Balancing, Growth, Pool, Shortage, Urgency, relieve};
 use mosix_probe::{ProcessSample, Sample};
 use mosix_protocol::local::PostCopyEnd;
+use mosix_sys::job_namespace::JobNamespace;
 use mosix_sys::pause::Pause;
 use mosix_wire::format::bytes;
 
@@ -65,7 +66,9 @@ impl Scheduler {
         }
         let own = sample.processes.iter().filter(|process| !process.nested && process.uid >= self.node.config.automatic.min_uid);
         let large = own.filter(|process| memory.of(process.pid).bytes >= sample.memory_total_bytes / TELLING_SIZE);
-        large.filter(|process| !is_batch_job(process)).map(|process| (process.pid.cast_signed(), process.uid)).collect()
+        let large = large.filter(|process| !is_batch_job(process)).map(|process| (process.pid.cast_signed(), process.uid));
+        // A pager works only in the node's PID namespace.
+        large.filter(|(pid, _)| JobNamespace::of(*pid).is_none()).collect()
     }
 
     /// Whether processes have to leave whatever that costs: the node is being emptied, or is short of memory.

@@ -21,3 +21,4 @@ pub mod hazards;
 pub mod in_progress;
 pub mod io_uring;
 pub mod judging;
+mod outsiders;

@@ -292,7 +292,7 @@ fn table(rows: &[JobRow]) -> String {
         let (pid, command) = (row.pid.map_or("-".into(), |pid| pid.to_string()), clean(&row.command).chars().take(COMMAND_CHARS).collect());
         table.add_row([name(row), row.uid.to_string(), state(row), clean(&row.home), clean(&row.node), pid, command]);
     }
-    let notes = rows.iter().filter_map(|row| Some(format!("{}: {}\n", name(row), clean(row.note.as_ref()?))));
+    let notes = rows.iter().filter_map(|row| Some(format!("  {}: {}\n", name(row), clean(row.note.as_ref()?))));
     show::text_of(&table) + &notes.collect::<String>()
 }
 

@@ -4,6 +4,7 @@
 //! * [`folder`] numbers checkpoints and removes old ones.
 //! * [`copies`] sends them to another node, and takes those of others.
 //! * [`restart`] has a lost process go on.
+//! * [`schedules`] lets them continue after a job was parked or handed over.
 //!
 //! One process is saved at a time: the disk would be slower for two.
 
@@ -11,8 +12,10 @@ mod copies;
 mod folder;
 mod jobs;
 mod restart;
+mod schedules;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -24,9 +27,11 @@ use jobs::{Job, Kept, left_for};
 use mosix_config::Config;
 use mosix_scheduler::process::Process;
 use mosix_scheduler::{Node, Scheduler, moves};
-use mosix_wire::checkpoint::{CRIU_LINK, Last, Plan};
+use mosix_sys::procfs::innermost_pid;
+use mosix_wire::checkpoint::{CRIU_LINK, Checkpoint, Last, Plan, newest};
 use mosix_wire::control::Reply;
 pub(crate) use restart::lost;
+pub(crate) use schedules::Schedule;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
@@ -59,6 +64,8 @@ pub(crate) struct Checkpoints {
     /// Has the folders of those for whom none was named.
     base: PathBuf,
     jobs: RefCell<Vec<Job>>,
+    /// Names of the jobs whose checkpoints could not continue, and since when.
+    discontinued: RefCell<BTreeMap<String, Instant>>,
     /// Why the file could not be read. It is not written then.
     damage: Option<String>,
     /// One who writes it at a time.
@@ -88,10 +95,16 @@ impl Checkpoints {
             path,
             base,
             jobs: RefCell::new(jobs),
+            discontinued: RefCell::default(),
             damage,
             writing: tokio::sync::Mutex::default(),
             changed: Notify::new(),
         }
+    }
+
+    /// The directory of a process for which none was named. Another home's process with that PID may have a copy here.
+    fn default_dir(&self, pid: i32) -> PathBuf {
+        self.base.join(format!("{}-{pid}", self.node.identity.name()))
     }
 
     /// Keeps what is wanted now.
@@ -138,7 +151,10 @@ pub(crate) async fn run(own: Rc<Checkpoints>) {
         }
         drop_ended(&own).await;
         let now = now_ms();
-        let next = own.jobs.borrow().iter().filter(|job| job.is_active()).map(|job| (job.due_ms(now), job.plan.pid)).min();
+        // A process that is being parked is frozen, or is about to be.
+        let earliest = |job: &Job| if own.shims.is_pinned(job.plan.pid) { now + LOOK.as_millis() as u64 } else { 0 };
+        let next =
+            own.jobs.borrow().iter().filter(|job| job.is_active()).map(|job| (job.due_ms(now).max(earliest(job)), job.plan.pid)).min();
         let pause = match next {
             Some((due, pid)) if due <= now => {
                 save_again(&own, pid).await;
@@ -236,15 +252,23 @@ async fn remove_own(own: &Checkpoints, plan: &Plan) {
     if !plan.dir.starts_with(&own.base) {
         return;
     }
+    let pid = saved_pid(plan).await;
     let dir = plan.dir.clone();
     if let Ok(Err(error)) = spawn_blocking(move || std::fs::remove_dir_all(dir)).await {
         tracing::warn!("cannot remove {}: {error}", plan.dir.display());
     }
     if let Some(other) = &plan.copy_to
-        && let Err(error) = copies::forget(&own.node, other, plan).await
+        && let Err(error) = copies::forget(&own.node, other, plan.dir.clone(), pid).await
     {
         tracing::info!("{other} keeps {} for some weeks: {error:#}", plan.dir.display());
     }
+}
+
+/// The PID of a process in its checkpoints, which is another one than on this node if its job has a PID namespace.
+async fn saved_pid(plan: &Plan) -> i32 {
+    let dir = plan.dir.clone();
+    let saved = spawn_blocking(move || Checkpoint::read(&newest(&dir)).ok()).await;
+    saved.ok().flatten().map_or(plan.pid, |saved| saved.pid)
 }
 
 async fn save_again(own: &Rc<Checkpoints>, pid: i32) {
@@ -277,7 +301,8 @@ async fn save(own: &Rc<Checkpoints>, uid: u32, plan: &Plan) -> Result<(Last, Res
     let request = moves::copy(&own.scheduler, plan.pid);
     let left = left_for(&own.jobs.borrow(), uid, plan.pid, own.node.config.checkpoints.user_mib << 20);
     let (dir, bounds, needed) = (plan.dir.clone(), Bounds::of(plan).at_most(left), request.memory_bytes);
-    let (home, pid) = (own.node.identity.name().to_owned(), plan.pid);
+    let home = own.node.identity.name().to_owned();
+    let pid = innermost_pid(plan.pid).context("the process has exited")?;
     let number = spawn_blocking(move || {
         folder::expect_of(&dir, &home, pid)?;
         folder::make_room(&dir, bounds, needed)
@@ -316,8 +341,7 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         plan.restart = true;
     }
     if plan.dir.as_os_str().is_empty() {
-        // Another home's process with that pid may have a copy here.
-        plan.dir = own.base.join(format!("{}-{pid}", own.node.identity.name()));
+        plan.dir = own.default_dir(pid);
     }
     if !plan.dir.is_absolute() {
         bail!("{} is not an absolute path", plan.dir.display());
@@ -347,18 +371,11 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
         let _ = std::fs::remove_dir(&plan.dir);
     }
     let (last, copied) = saved.with_context(|| format!("process {pid} was not saved and runs on"))?;
-    let job = Job {
-        plan,
-        process,
-        uid,
-        last: Some(last),
-        error: None,
-        not_copied: copied.err(),
-        tried_ms: now_ms(),
-        is_lost: false,
-        status: None,
-        kept_until_ms: None,
-    };
+    // A restart would be a second copy of a parked job.
+    if own.shims.is_pinned(pid) || !process.lives() {
+        bail!("process {pid} was saved once, but has exited, runs another program, or is being parked: try again");
+    }
+    let job = Job { last: Some(last), not_copied: copied.err(), tried_ms: now_ms(), ..Job::new(plan, process, uid) };
     let row = job.row();
     {
         let mut jobs = own.jobs.borrow_mut();

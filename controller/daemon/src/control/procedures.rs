@@ -3,15 +3,16 @@
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
+use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
+use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_wire::drain::Drain;
 use mosix_wire::procedure::{Invocation, Ping, Procedure};
 use serde_json::Value;
 
 use crate::daemon::Daemon;
 use crate::jobs::drain::drain;
-use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
+use crate::jobs::protection::{self, PassSchedules};
 use crate::jobs::{Caller, directories, overview};
-use mosix_keeper::taken::{Fetched, ForceRemove};
 
 pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
@@ -23,6 +24,7 @@ pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: In
         ListUncollected::NAME => run(arguments, async |ListUncollected| overview::uncollected(&daemon.jobs, caller).await).await,
         Fetched::NAME => run(arguments, async |report| directories::fetched(&daemon.jobs, caller, report).await).await,
         ForceRemove::NAME => run(arguments, async |request| directories::force_remove(&daemon.jobs, caller, request).await).await,
+        PassSchedules::NAME => run(arguments, async |passed| protection::receive(&daemon.jobs, caller, passed).await).await,
         name => bail!("the mosixd of {} is too old for `{name}`: upgrade it", daemon.node.config.name),
     }
 }

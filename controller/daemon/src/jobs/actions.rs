@@ -49,6 +49,10 @@ pub(crate) async fn act(jobs: &Jobs, caller: Caller, name: &str, action: Action)
         Action::Fetch { dir, offset, token } => return directories::download(jobs, job, dir, offset, token).await,
         Action::Remove => return directories::remove(jobs, &job).await.map(|()| Answer::Done),
     }
+    if claim.is_some() {
+        // Parked jobs may have waited for this one.
+        jobs.due.notify_one();
+    }
     drop(claim);
     Ok(Answer::Job(row(jobs, &job).await?.into()))
 }

@@ -10,6 +10,7 @@
 //! | [`saving`], [`resumption`] | the steps into and out of images, for one job or several |
 //! | [`arrival`] | accepts a job of another node |
 //! | [`directories`] | the directories that it takes along |
+//! | [`protection`] | continues its periodic checkpoints |
 //! | [`upkeep`] | completes what a crash or a reboot has interrupted |
 //! | [`peers`], [`tasks`], [`disk`] | other nodes, helper processes, `jobs.dir` |
 
@@ -25,6 +26,7 @@ mod handover;
 pub(crate) mod list;
 pub(crate) mod overview;
 pub(crate) mod peers;
+pub(crate) mod protection;
 mod resumption;
 mod saving;
 mod tasks;

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::condition::Condition;
 use super::disk::{Disk, Job};
-use super::{Caller, Jobs, blocking, tasks};
+use super::{Caller, Jobs, blocking, directories, tasks};
 
 /// Maximum wait for `jobs.dir`: `status` must answer even if that disk does not.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,7 +87,7 @@ pub(crate) async fn uncollected(jobs: &Jobs, caller: Caller) -> Result<Uncollect
         for job in disk.all() {
             let name = job.record.name.clone();
             if job.is_here() {
-                found.directories.insert(name.clone(), job.record.taken.iter().map(|taken| taken.dir.clone()).collect());
+                found.directories.insert(name.clone(), directories::unfetched(&job));
                 if delivered(&job.folder) < Log::open(&job.folder)?.end {
                     found.output.insert(name);
                 }

@@ -14,7 +14,7 @@ use mosix_sys::fail_point::FailPoint;
 
 use super::disk::Job;
 use super::tasks::{self, Running};
-use super::{Claim, Jobs, blocking};
+use super::{Claim, Jobs, blocking, protection};
 
 /// A job in its images.
 pub(super) struct Saved<'a> {
@@ -220,7 +220,7 @@ pub(super) async fn release(jobs: &Jobs, mut all: Vec<&mut Job>, mut keepers: Ve
     let mut result = Ok(());
     for (job, mut keeper) in all.into_iter().zip(keepers) {
         result = result.and(keeper.answer().await);
-        //P protection::resume(jobs, job).await;
+        protection::resume(jobs, job).await;
     }
     result
 }

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use super::disk::Job;
 use super::gather::{Pin, Processes};
 use super::tasks::{self, Running};
-use super::{Caller, Claim, Jobs, blocking, peers};
+use super::{Caller, Claim, Jobs, blocking, peers, protection};
 use crate::checkpoints::now_ms;
 use crate::paging::Hold;
 
@@ -284,7 +284,7 @@ pub(super) async fn commit(jobs: &Jobs, all: &mut [Commit<'_>]) -> Result<()> {
     }
     for Commit { job, .. } in all {
         result = result.and(tasks::settle(jobs, job).await);
-        //P protection::resume(jobs, job).await;
+        protection::resume(jobs, job).await;
     }
     result
 }
@@ -292,7 +292,7 @@ pub(super) async fn commit(jobs: &Jobs, all: &mut [Commit<'_>]) -> Result<()> {
 async fn store_records(jobs: &Jobs, all: &[Commit<'_>]) -> Result<()> {
     for Commit { job, members, record } in all {
         let target = if let State::Leaving(node) = &record.ledger.state { Some(node.as_str()) } else { None };
-        //P protection::suspend(jobs, job, members, target).await?;
+        protection::suspend(jobs, job, members, target).await?;
         expect_untouched(job).await?;
     }
     let records: Vec<_> = all.iter().map(|commit| (commit.job.folder.clone(), commit.record.clone())).collect();

@@ -104,9 +104,9 @@ impl UsedFile {
     }
 
     /// A directory that the job may write to later.
-    pub(super) fn possible(dir: PathBuf) -> Result<Self> {
+    pub(super) fn possible(dir: PathBuf) -> Option<Self> {
         // Below `/usr` only this use makes the nodes compare more than the name.
-        Self::describe(dir.clone(), Use::Contents).with_context(|| format!("cannot examine {}", dir.display()))
+        Self::describe(dir, Use::Contents)
     }
 }
 

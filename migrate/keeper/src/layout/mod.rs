@@ -121,14 +121,7 @@ impl Layout {
 
     /// Runs `work` on a thread with the job's user and group.
     pub(crate) fn as_user<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
-        let run = || {
-            set_thread_groups(&[])?;
-            set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
-            set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        mosix_copy::User::new((self.uid, self.gid), None).run(work)
     }
 
     /// The paths of its archives.

@@ -46,7 +46,9 @@ impl Layout {
             }
         }
         for dir in found {
-            self.files.push(UsedFile::possible(dir)?);
+            let described = UsedFile::possible(dir.clone());
+            ensure!(described.is_some() || matches!(dir.try_exists(), Ok(false)), "cannot examine {}", dir.display());
+            self.files.extend(described);
         }
         Ok(())
     }
