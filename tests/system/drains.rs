@@ -77,7 +77,7 @@ fn lab_a_drain_hands_over_only_if_all_writable_directories_are_shared() {
 #[test]
 fn lab_fault_home_in_a_drain_saves_all_jobs_or_none() {
     let disk = Disk::new();
-    let Some(mut bed) = steps::are_enabled().then(|| disk.boot("draining")).flatten() else { return };
+    let Some(bed) = steps::are_enabled().then(|| disk.boot("draining")).flatten() else { return };
     for point in [FailPoint::Dumped, FailPoint::Committed, FailPoint::Restored, FailPoint::Running] {
         let path = Route { source: 0, target: 0 }.socket(&bed, point);
         let listener = UnixListener::bind(&path).unwrap();
