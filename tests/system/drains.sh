@@ -28,7 +28,7 @@ drain_jobs() {
 }
 
 finish() {
-    await exits 1 listed 'parked|moving'
+    await exits 1 listed '(parked|moving) +node1'
     touch end
     for name; do await test -e "$name.done"; done
 }
@@ -91,7 +91,7 @@ shells() {
     echo "touch \$1.up; $until_end; echo \$1" >step
     typed idle 'bash --norc'
     typed loop 'bash --norc' 'for n in 1 2 3; do sh step $n; done >rounds; touch loop.done; (exit 7)'
-    typed waits 'zsh -f' 'sh step waits & wait; touch waits.done'
+    typed waits 'zsh -f' 'zsh -f' 'sh step waits & wait; touch waits.done'
     typed ahead 'bash --norc' 'sh step ahead'
     for name in 1 waits ahead; do await test -e $name.up; done
     terminals send -t ahead 'touch ahead.done' Enter

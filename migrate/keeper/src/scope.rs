@@ -37,7 +37,7 @@ struct Process {
     is_launcher: bool,
     /// It is an interactive shell.
     is_shell: bool,
-    /// It waits in the place of a saved job.
+    /// It waits in the place of a saved job other than a nested shell.
     is_stand_in: bool,
     /// The last part of the path of its cgroup.
     unit: String,
@@ -75,7 +75,7 @@ impl Process {
             started: stat.start_ticks()?,
             is_launcher: pid == 1 || is_shell || is_launcher(&program, has_pty || has_title),
             is_shell,
-            is_stand_in: arguments.contains(&format!("\0--stand-in={pid}\0")),
+            is_stand_in: arguments.contains(&format!("\0--stand-in={pid}\0")) && !arguments.contains("\0--shell\0"),
             unit: cgroup.rsplit('/').next().unwrap_or_default().to_owned(),
             name,
             pipes,

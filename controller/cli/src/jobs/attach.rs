@@ -47,6 +47,9 @@ pub(crate) struct Options {
     /// The process was stopped
     #[arg(long, hide = true)]
     stopped: bool,
+    /// The process was an interactive shell. A drain reads this from the command line
+    #[arg(long = "shell", hide = true)]
+    _shell: bool,
     /// Be the watchdog of the stand-in with this PID
     #[arg(long, hide = true, requires = "parent")]
     watchdog: Option<i32>,

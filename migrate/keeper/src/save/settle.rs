@@ -135,6 +135,7 @@ fn attach_roots(site: &Site, folder: &Folder, record: &Record, freezer: &Freezer
         }
         leave(freezer, root)?;
         let is_shell = links.foreground.is_some() && record.roots.first() == Some(&root);
+        words.extend(is_shell.then(|| "--shell".into()));
         watcher.lend(move |lender| execute(lender, root, words, &streams, is_shell))??;
     }
     Ok(())
