@@ -27,7 +27,6 @@ int main(void) {
     char *mapping = mmap(NULL, STEP, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     for (int round = 1;; round++) {
         size_t old = (size_t)round * STEP;
-        use_stack(old);
         assert(sbrk(STEP) == heap + old);
         mapping = mremap(mapping, old, old + STEP, MREMAP_MAYMOVE);
         assert(mapping != MAP_FAILED);
@@ -39,5 +38,6 @@ int main(void) {
         int order;
         sigwait(&orders, &order);
         if (order == SIGUSR2) close(socket(AF_INET, SOCK_RAW, 0));
+        use_stack(old);
     }
 }

@@ -9,14 +9,15 @@ memory() {
     local pid=$! round=1
     grow() { kill -"$1" $pid; says $pid job.out $((++round)); }
     says $pid job.out 1
+    # First with a small stack: a large one is copied in another way.
+    move $pid node2
+    grow USR2
+    await runs_on $pid node1
     for node in node2 node3 home; do
         move $pid $node
         grow USR1
     done
     grep '"rebuilt": true' "$here.said"
-    move $pid node2
-    grow USR2
-    await runs_on $pid node1
     mosixctl park $pid
     mosixctl resume $pid
     grow USR1
@@ -54,14 +55,16 @@ large_guest() {
     says $pid "pool$1" large
 }
 
+is_too_large() { mosixctl explain $pid | grep 'cannot move: .* more than 64 processes'; }
 finish() { kill -USR1 $pid; wait $pid; }
 
 # The test evicts the guests of node2.
 children() {
-    large_guest 200
+    large_guest 66
     kill -USR2 $pid
-    says $pid pool200 recalled
+    says $pid pool66 recalled
     await runs_on $pid node1
+    await is_too_large
     finish
 
     large_guest 64

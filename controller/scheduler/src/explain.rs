@@ -168,8 +168,10 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     let stubs = scheduler.stubs();
     // On a blocking thread, because the kernel may stall the inspection for seconds.
     let inspection = tokio::task::spawn_blocking(move || -> Result<_> {
-        let mut group =
-            facts::check_size(pid).and_then(|()| facts::collect_group(pid)).with_context(|| format!("cannot inspect process {pid}"))?;
+        if let Err(refusal @ facts::FactsError::TooMany { .. }) = facts::check_size(pid) {
+            return Ok((facts::alone(pid)?, vec![refusal.to_string()], Vec::new()));
+        }
+        let mut group = facts::collect_group(pid).with_context(|| format!("cannot inspect process {pid}"))?;
         leave_out_stubs(&mut group, &stubs);
         // The pager removes the twin of a borrowing process before a move.
         let is_twin = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|comm| comm.trim_end() == "mosix-twin");
