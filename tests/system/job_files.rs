@@ -33,7 +33,7 @@ fn lab_a_copy_is_removed_only_if_that_loses_nothing() {
     let Some(mut bed) = Bed::boot_prepared("copies", 2, false, |lab| vec![format!("jobs.dir={}", lab.dir().join("jobs").display())]) else {
         return;
     };
-    run(&bed, &["unfetched", "fetched", "next_run", "forced", "round_trips"]);
+    run(&bed, &["unfetched", "fetched", "next_run", "forced", "round_trips", "parked"]);
     at_new_home(&bed, "next_run", r#"[ ! -e "$1/result" ]"#);
     at_new_home(&bed, "forced", r#"[ -s "$1/result" ]"#);
 

@@ -9,7 +9,7 @@ launch() {
     pid=$(setsid "${user[@]}" perl -e '$SIG{USR1} = sub { $go = 1 }; print $$; open STDOUT, ">/dev/null";
         sleep 1 until $go; exec "sh", "-ec", @ARGV' "$1" </dev/null 2>/dev/null &)
 }
-hand_over() { job=$(ctl handover $pid node2 --take . | grep -o 'node1-[0-9]*'); }
+hand_over() { job=$(ctl handover $pid node2 --take . "$@" | grep -o 'node1-[0-9]*'); }
 conclude() { ctl kill -s USR1 $job; ctl wait $job; }
 run_away() { launch "$1"; hand_over; conclude; }
 # A keeper exits a moment after its job.
@@ -124,6 +124,21 @@ round_trips() {
     remove
     [ "$(ls -A | xargs) $(xargs <result)" = 'input notes result 1 2' ]
     [ "$(identity input)" = "$before" ]
+}
+
+# The job has nothing open in its directory in /tmp, which is deleted as by a boot.
+parked() {
+    local dir=$("${user[@]}" mktemp -d -p /tmp)
+    mine "echo 1 >$dir/result"
+    launch true
+    hand_over --take "$dir"
+    ctl handover $job node1
+    ctl park $job
+    rm -r "$dir"
+    ctl resume $job
+    conclude
+    grep 1 "$dir/result"
+    rm -r "$dir"
 }
 
 # For `releases.rs`, with the node's own mosixctl. The test may upgrade nodes between `saved` and `continue`.

@@ -60,6 +60,16 @@ impl Results {
     }
 }
 
+/// Adds the taken directories that a reboot would delete to the paths that are parked with a job. It need not have a file open in them.
+pub(crate) fn with_taken(mut paths: Vec<PathBuf>, folder: &Folder) -> Result<Vec<PathBuf>> {
+    if let Some(record) = folder.record()? {
+        paths.extend(volatile(folder, &record).map(|dir| dir.path().to_owned()));
+    }
+    paths.sort();
+    paths.dedup_by(|inner, outer| inner.starts_with(outer));
+    Ok(paths)
+}
+
 fn dir_of(folder: &Folder) -> PathBuf {
     folder.0.join("results")
 }
