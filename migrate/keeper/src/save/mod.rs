@@ -72,7 +72,8 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order) -> Result<Layout
     terminals::prepare(&dir, true)?;
     external::prepare(&dir, &layout.external())?;
     save_streams(folder, &dir, &layout)?;
-    for (index, path) in order.take.clone().unwrap_or_else(|| layout.volatile()).iter().enumerate() {
+    let paths = order.take.clone().map_or_else(|| crate::results::with_taken(layout.volatile(), folder), Ok)?;
+    for (index, path) in paths.iter().enumerate() {
         expect_no_walk(&freezer.members(), path)?;
         let archive = Archive::of(path)?.with_groups_of(root)?;
         room -= archive.pack((layout.uid, layout.gid), &archive::file_in(&dir, index), room)?;
