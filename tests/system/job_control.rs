@@ -16,7 +16,9 @@ fn run(bed: &Bed, scenarios: &[&str]) {
 #[test]
 fn lab_saved_jobs_obey_the_usual_commands() {
     let Some(bed) = Bed::boot("job-verbs", 3, false) else { return };
-    run(&bed, &["spellings", "evicted", "permissions", "announced"]);
+    run(&bed, &["spellings", "evicted", "permissions", "announced", "guest"]);
+    let guests = crate::members::ctl(&bed, 1, &["guests"]).unwrap();
+    assert_eq!(guests.matches("perl (job node1-").count(), 1, "{guests}");
 }
 
 #[test]

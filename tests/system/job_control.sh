@@ -18,11 +18,13 @@ spellings() {
     local names=($(save park $first $! $(pgrep -P $!)))
     [ ${#names[@]} = 2 ]
     local one=${names[0]} two=${names[1]}
+    kill $!
+    exits 143 wait $!
     refused 'is parked' mosixctl explain $one
     refused 'no job node1-99' mosixctl resume ${one^^} node1-99 $two
     says "$two .*running" mosixctl jobs $two
     exits 1 grep $one "$here.said"
-    says 'stay .*perl' mosixctl stay $one gcc-14
+    says 'stay .*perl' mosixctl stay $two gcc-14
     mosixctl rules remove --all
     mosixctl handover $one node2
     says 'perl.* runs on node2' "${user[@]}" mosixctl explain $one
@@ -41,6 +43,11 @@ spellings() {
     says '^setenv' mosixctl env --shell /usr/bin/tcsh
 }
 
+guest() {
+    start job
+    mosixctl handover $! node2
+}
+
 evicted() {
     start job
     local job=$(save handover $! node2)
@@ -51,6 +58,7 @@ evicted() {
     mosixctl node open node1
     mosixctl node open node2
     says "$job runs on node1" mosixctl node evict node3
+    mosixctl node open node3
     says 'no guests' mosixctl guests
     kill -USR1 $!
     exits 7 wait $!

@@ -68,6 +68,11 @@ pub(super) fn job_of_stand_in(pid: i32) -> Option<String> {
     line.split('\0').zip(line.split('\0').skip(1)).find(|(_, next)| *next == flag).map(|(name, _)| name.to_owned())
 }
 
+/// The stand-ins on this node: the name of the job, and the PID.
+pub(super) fn stand_ins() -> impl Iterator<Item = (String, i32)> {
+    mosix_sys::procfs::pids().into_iter().flatten().filter_map(|pid| Some((job_of_stand_in(pid)?, pid)))
+}
+
 pub(super) fn token() -> u64 {
     RandomState::new().hash_one(0)
 }
@@ -147,17 +152,21 @@ pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
             (Some(sinks(&STANDARD)?), input.map(|stream| (stream, 0)).into_iter().collect())
         }
     };
-    if options.stopped {
-        // This process was stopped, too, and has been continued.
-        job.wait_until(|row| row.state == JobState::Running || row.status.is_some())?;
-        // It may have ended.
-        let _ = job.insist(&Action::Signal { number: SIGCONT, root: None });
-    }
     let (signals, copy, relays) =
         (Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2])?, job.clone(), outputs.is_some());
     // Only now, because until here other signals than SIGKILL end this process without notice. It can do without a watchdog.
     let _watchdog = root.and_then(|root| Watchdog::start(client, &job.name, root).ok());
     thread::Builder::new().spawn(move || forward_signals(copy, signals, root, relays))?;
+    if options.stopped {
+        // This process was stopped, too, and has been continued.
+        let row = job.describe()?;
+        if relays && row.state == JobState::Parked {
+            announce_parked(&job.name, &row);
+        }
+        job.wait_until(|row| row.state == JobState::Running || row.status.is_some())?;
+        // It may have ended.
+        let _ = job.insist(&Action::Signal { number: SIGCONT, root: None });
+    }
     for (stream, fd) in inputs {
         let (job, file) = (job.clone(), duplicate(fd)?);
         thread::Builder::new().spawn(move || copy_input(job, stream, &file, root.is_none()))?;

@@ -244,10 +244,10 @@ fn cluster_status(client: &Client) -> Result<Status> {
 fn save(client: &Client, which: &Which, goal: Goal) -> Result<JobRow> {
     let subject = which.subject();
     let call = Call::Save { subject: subject.clone(), goal, dry_run: false };
-    remote::row(match subject {
-        Subject::Pid(_) => remote::call(client, None, &call)?,
-        Subject::Job(name) => Remote::new(client, name).call(&call)?,
-    })
+    match subject {
+        Subject::Pid(_) => remote::row(remote::call(client, None, &call)?).inspect(|row| watchdog::await_started(&name(row))),
+        Subject::Job(name) => remote::row(Remote::new(client, name).call(&call)?),
+    }
 }
 
 fn name(row: &JobRow) -> String {

@@ -11,10 +11,7 @@ use crate::client::Client;
 
 /// Describes each such job, with the remedy.
 pub(crate) fn find(client: &Client) -> Result<Vec<String>> {
-    let here = Here {
-        node: super::cluster_status(client)?.this_node,
-        stand_ins: mosix_sys::procfs::pids()?.into_iter().filter_map(|pid| Some((attach::job_of_stand_in(pid)?, pid))).collect(),
-    };
+    let here = Here { node: super::cluster_status(client)?.this_node, stand_ins: attach::stand_ins().collect() };
     let mut rows = remote::list(client, None)?;
     let mut silence = None;
     for answer in remote::list_all(client)? {

@@ -12,11 +12,11 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, parent_id};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_keeper::queries::IsDrained;
-use mosix_sys::procfs::Stat;
+use mosix_sys::procfs::{self, Stat};
 use mosix_wire::jobs::{Action, JobRow, JobState};
 use nix::libc::{SIGABRT, SIGALRM, SIGKILL, SIGPROF, SIGVTALRM, SIGXCPU, SIGXFSZ};
 use nix::poll::{PollFd, PollFlags, poll};
@@ -65,6 +65,20 @@ pub(super) fn dismiss() {
     if let Some(mut socket) = SOCKET.get() {
         // It may have been killed.
         let _ = socket.write_all(&[0]);
+    }
+}
+
+/// Waits briefly until the new stand-ins of a job have their watchdogs, since the next command of a script may be `kill -9`.
+pub(super) fn await_started(job: &str) {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    const POLL: Duration = Duration::from_millis(5);
+    let started = Instant::now();
+    for (_, pid) in super::attach::stand_ins().filter(|(name, _)| name == job) {
+        let runs = || Stat::read(pid).is_ok_and(|stat| stat.state() != 'T' && !stat.has_exited());
+        // A stand-in starts its other threads after the watchdog.
+        while runs() && procfs::threads(pid).is_ok_and(|threads| threads.len() == 1) && started.elapsed() < TIMEOUT {
+            std::thread::sleep(POLL);
+        }
     }
 }
 
