@@ -66,6 +66,11 @@ evicted() {
 
 # The job reads one file through an ACL, and one through a group that only its process has.
 permissions() {
+    # A directory in /tmp would be saved with the job.
+    here=$(mktemp -d -p /var/tmp)
+    trap 'rm -rf "$here" "$here.said"' EXIT
+    chmod 755 "$here"
+    cd "$here"
     install -m 600 /dev/null by-acl
     install -m 640 -g 4300 /dev/null by-group
     python3 - <<'END' || { echo "skipped: no ACLs here"; return; }
