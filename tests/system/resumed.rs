@@ -1,9 +1,13 @@
 //! Jobs after they have resumed: their periodic checkpoints, and their moves out of a PID namespace. The scenarios are in `resumed.sh`.
 
+use std::os::unix::net::UnixListener;
+
+use mosix_sys::fail_point::FailPoint;
 use mosix_wire::checkpoint::{Checkpoint, newest};
 
 use crate::bed::{Bed, eventually};
 use crate::scenario::Scenario;
+use crate::steps::{self, Route};
 
 const SCRIPT: &str = include_str!("resumed.sh");
 
@@ -23,6 +27,23 @@ fn lab_periodic_checkpoints_continue_after_parking_a_drain_and_a_handover() {
     scenario.create("checked");
     scenario.finish();
     bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_periodic_checkpoints_continue_after_a_failed_commit() {
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot("uncommitted", 2, false)).flatten() else { return };
+    let scenario = Scenario::start(&bed, "uncommitted", SCRIPT, &["uncommitted"]);
+    scenario.await_file("saved");
+    let path = Route::AWAY.socket(&bed, FailPoint::Accepted);
+    let listener = UnixListener::bind(&path).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    scenario.create("armed");
+    let held = eventually("the job is frozen", || listener.accept().map_err(|error| error.to_string()));
+    std::fs::remove_file(path).unwrap();
+    scenario.create("frozen");
+    scenario.await_file("signalled");
+    drop(held);
+    scenario.finish();
 }
 
 #[test]

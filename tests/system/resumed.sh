@@ -38,6 +38,21 @@ protected() {
     mosixctl kill node1-1
 }
 
+# A signal to the frozen job makes its commit fail.
+uncommitted() {
+    filed out env -C / perl -e '$| = 1; $SIG{USR1} = sub {}; print "ready\n"; sleep while 1'
+    pid=$!
+    await test -s out
+    mosixctl checkpoint $pid --every 10min
+    touch saved
+    await test -e armed
+    { await test -e frozen; kill -USR1 $pid; touch signalled; } &
+    refused 'got a signal' mosixctl park $pid
+    await is_saved
+    plans "\"pid\": $pid"
+    kill $pid
+}
+
 # The counter, which fails if its PID changes.
 checked_counter='$pid = syscall 39; END { $? = 1 if $pid != syscall 39 } '$counter
 
