@@ -93,13 +93,14 @@ shells() {
     typed loop 'bash --norc' 'for n in 1 2 3; do sh step $n; done >rounds; touch loop.done; (exit 7)'
     typed waits 'zsh -f' 'zsh -f' 'sh step waits & wait; touch waits.done'
     typed ahead 'bash --norc' 'sh step ahead'
-    for name in 1 waits ahead; do await test -e $name.up; done
+    typed list dash 'sh step list && touch list.done'
+    for name in 1 waits ahead list; do await test -e $name.up; done
     terminals send -t ahead 'touch ahead.done' Enter
-    drain_jobs 3
+    drain_jobs 4
 }
 
 shells_after() {
-    finish loop waits ahead
+    finish loop waits ahead list
     cmp rounds <(seq 3)
     exits 7 mosixctl wait node1-1
     await running 0

@@ -122,7 +122,12 @@ async fn plan(jobs: &Jobs, saving: &mut Saving<'_>, goal: &Goal) -> Result<Optio
     let Goal::Handover { to, take } = goal else {
         return blocking(&jobs.disk, |disk| disk.expect_persistent()).await.map(|()| None);
     };
-    let layout = &saving.examination.layout;
+    let members = saving.processes.members.clone();
+    let search = move |mut layout: Layout| {
+        layout.add_temporary_files(&members);
+        Ok(layout)
+    };
+    let layout = &blocking(&saving.examination.layout, search).await?;
     let earlier = saving.record().into_iter().flat_map(|record| &record.taken).map(|taken| &taken.dir).filter(|dir| dir.exists());
     let take = blocking(&(earlier.chain(take).cloned().collect(), layout.uid), |(dirs, uid)| own_directories(dirs, uid)).await?;
     handover::choose(jobs, to.as_deref(), layout, saving.take.insert(take)).await.map(Some)

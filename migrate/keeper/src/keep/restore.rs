@@ -1,6 +1,7 @@
 //! Restores a job, and lets it run only if its record says so.
 
 use std::io::{Read, Write};
+use std::os::fd::AsFd;
 
 use anyhow::{Result, ensure};
 use mosix_attributes::Cpus;
@@ -76,7 +77,8 @@ pub(super) fn restore(
         ensure!(folder.record()?.is_some_and(|record| record.ledger.lets_run(order.epoch)), "mosixd has not committed the job");
         Ok(restored)
     };
-    let (inherit, mut prepared) = (streams.for_criu(layout), Ok(Restored::default()));
+    let (ends, mut prepared) = (streams.for_criu(layout)?, Ok(Restored::default()));
+    let inherit: Vec<_> = ends.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).collect();
     let request =
         RestoreRequest { images_dir: images.dir.path(), inherit: &inherit, terminal: streams.terminal(), shell_job: saved.shell_job };
     // A job that leads no process group joins that of CRIU, which must not be the keeper's.
@@ -91,6 +93,7 @@ pub(super) fn restore(
     let Restored { own, mut refused } = prepared?;
     resumed?;
     // The job runs, so nothing may fail any more.
+    drop(ends);
     streams.hand_over();
     images.unnamed.clear();
     refused.extend(

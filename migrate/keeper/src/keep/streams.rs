@@ -48,14 +48,11 @@ impl Streams {
         Ok(streams)
     }
 
-    /// The job's ends, by CRIU's names.
-    pub(super) fn for_criu(&self, layout: &Layout) -> Vec<(String, BorrowedFd<'_>)> {
-        layout
-            .ends
-            .iter()
-            .flat_map(|end| end.keys.iter().filter_map(|key| Some((key.clone(), self.theirs.get(&end.stream)?.as_fd()))))
-            .chain((0..=u16::MAX).map(inherit_key).zip(self.sockets.iter().map(AsFd::as_fd)))
-            .collect()
+    /// The job's ends, by CRIU's names. The terminal may have two names, and CRIU closes the descriptor of each.
+    pub(super) fn for_criu(&self, layout: &Layout) -> Result<Vec<(String, OwnedFd)>> {
+        let ends = layout.ends.iter().flat_map(|end| end.keys.iter().filter_map(|key| Some((key.clone(), self.theirs.get(&end.stream)?))));
+        let sockets = (0..=u16::MAX).map(inherit_key).zip(&self.sockets);
+        ends.chain(sockets).map(|(key, fd)| Ok((key, fd.try_clone()?))).collect()
     }
 
     pub(super) fn terminal(&self) -> Option<BorrowedFd<'_>> {

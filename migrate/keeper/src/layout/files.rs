@@ -91,7 +91,6 @@ pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
         // An output may not exist yet.
         arguments.map(Path::new).for_each(|path| add(path.ancestors().take(2).find_map(|it| it.canonicalize().ok()), Use::Argument));
     }
-    super::temporary::named_by(group).into_iter().for_each(|path| add(Some(path), Use::Argument));
     let is_kernels = |path: &Path| ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir)) && !path.starts_with("/dev/shm");
     let named = all.into_iter().filter(|(path, _)| path.is_absolute() && path.parent().is_some() && !is_kernels(path) && !is_copy(path));
     named.filter_map(|(path, how)| UsedFile::describe(path, how)).collect()
@@ -111,6 +110,13 @@ impl UsedFile {
 }
 
 impl Layout {
+    /// Adds the temporary files that these processes of the job name, its root first. This searches their memory.
+    pub fn add_temporary_files(&mut self, pids: &[i32]) {
+        let mut named = super::temporary::named_by(pids, self.uid);
+        named.retain(|path| !is_copy(path) && self.files.iter().all(|file| file.path != *path));
+        self.files.extend(named.into_iter().filter_map(|path| UsedFile::describe(path, Use::Argument)));
+    }
+
     /// On another node: fails unless that has all files of the job that are not below `taken`.
     pub fn expect_shared(&self, taken: &[PathBuf]) -> Result<()> {
         ensure!(!self.has_network, "the job has sockets or FIFOs that work only at its home");

@@ -6,7 +6,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use memchr::memmem;
-use mosix_eligibility::facts::Group;
 use mosix_sys::{procfs, sys};
 
 const DIRECTORIES: [&str; 3] = ["/tmp/", "/var/tmp/", "/dev/shm/"];
@@ -16,12 +15,12 @@ const OF_LOGIN: [&str; 6] = ["TMUX=", "SSH_", "KRB5", "XAUTH", "OLDPWD=", "PWD="
 const MAPPING_BYTES: u64 = 64 << 20;
 const PROCESS_BYTES: u64 = 256 << 20;
 
-/// The user's entries of those directories that the job names.
-pub(super) fn named_by(group: &Group) -> Vec<PathBuf> {
-    let (_, mut unseen) = entries(group.root.pid);
-    unseen.retain(|name| name.path.symlink_metadata().is_ok_and(|found| found.uid() == group.root.uids[0]));
+/// The user's entries of those directories that these processes name.
+pub(super) fn named_by(pids: &[i32], uid: u32) -> Vec<PathBuf> {
+    let (_, mut unseen) = pids.first().map(|root| entries(*root)).unwrap_or_default();
+    unseen.retain(|name| name.path.symlink_metadata().is_ok_and(|found| found.uid() == uid));
     let mut named = Vec::new();
-    for pid in group.members().map(|member| member.pid) {
+    for pid in pids.iter().copied() {
         if unseen.is_empty() {
             break;
         }
@@ -92,13 +91,20 @@ fn search_memory(pid: i32, mut found: impl FnMut(&'static str, &[u8])) {
     let private = procfs::maps(&maps).filter(|map| map.is_writable() && !map.is_shared());
     let mut ranges: Vec<_> = private.filter_map(|map| map.addresses()).collect();
     ranges.sort_by_key(|range| range.end - range.start);
-    let (mut bytes, mut left) = (Vec::new(), PROCESS_BYTES);
+    let mut left = PROCESS_BYTES;
     for range in ranges {
-        bytes.resize((range.end - range.start).min(MAPPING_BYTES).min(left) as usize, 0);
+        let mut bytes = vec![0; (range.end - range.start).min(MAPPING_BYTES).min(left) as usize];
         let length = sys::read_memory(pid, range.start, &mut bytes).unwrap_or(0);
         left -= length as u64;
-        search(&bytes[..length], &mut found);
+        used_parts(&bytes[..length]).for_each(|part| search(part, &mut found));
     }
+}
+
+/// Leaves out pages of zeros, which is most of a thread's stack.
+fn used_parts(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    let (pages, _) = bytes.as_chunks();
+    pages.split(|page| *page == ZEROS).filter(|pages| !pages.is_empty()).map(|pages| pages.as_flattened())
 }
 
 #[cfg(test)]

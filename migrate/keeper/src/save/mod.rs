@@ -79,6 +79,9 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u6
         Pace::Joint => drop(pace.barrier(Ok(()))?),
     }
     let mut layout = Layout { features: site.features, ..dumper.job.layout };
+    let mut members = freezer.members();
+    members.sort_by_key(|pid| *pid != root);
+    layout.add_temporary_files(&members);
     let mut links = dumper.job.links;
     links.batch = batch;
     links.capture_sockets(&dir)?;
@@ -92,7 +95,7 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u6
     save_streams(folder, &dir, &layout, order.take.is_some())?;
     let paths = order.take.clone().map_or_else(|| crate::results::with_taken(layout.volatile(), folder), Ok)?;
     for (index, path) in paths.iter().enumerate() {
-        expect_no_walk(&freezer.members(), path)?;
+        expect_no_walk(&members, path)?;
         let archive = Archive::of(path)?.with_groups_of(root)?;
         room -= archive.pack((layout.uid, layout.gid), &archive::file_in(&dir, index), room)?;
         layout.archives.push(archive);

@@ -1,6 +1,7 @@
 //! Finds the work that a reboot of this node would end.
 
 use anyhow::Result;
+use mosix_eligibility::batch;
 use mosix_keeper::scope::{Table, command};
 use mosix_keeper::store::State;
 use mosix_wire::jobs::JobRow;
@@ -39,7 +40,10 @@ pub(super) async fn take(jobs: &Jobs, caller: Caller, known: Vec<i32>) -> Result
             found.extend(describe(vec![shell], None, JobRow { note: Some(UNSAVABLE_SHELL.into()), ..JobRow::default() }));
         }
         for roots in table.jobs(min_uid, &[moved, known].concat()) {
-            found.extend(describe(roots.clone(), roots.first().copied().map(Anchor::Root), JobRow::default()));
+            let system = roots.iter().find_map(|root| batch::system_of(*root));
+            let anchor = roots.first().copied().map(Anchor::Root).filter(|_| system.is_none());
+            let note = system.map(|system| format!("it belongs to {system}, and would resume outside of it: drain the node there first"));
+            found.extend(describe(roots, anchor, JobRow { note, ..JobRow::default() }));
         }
         for job in disk.all().into_iter().filter(|job| *job.state() == State::Running) {
             let Some(keeper) = job.keeper() else { continue };
