@@ -63,6 +63,11 @@ fn lab_the_rest_of_a_typed_command_line_survives_a_reboot() {
 }
 
 #[test]
+fn lab_a_saved_shell_stays_usable_if_the_node_is_opened_instead() {
+    boots(&["reopened"]);
+}
+
+#[test]
 fn lab_a_job_that_cannot_resume_holds_back_only_those_that_may_need_it() {
     boots(&["stuck"]);
 }

@@ -106,6 +106,18 @@ shells_after() {
     await running 0
 }
 
+# Without a reboot the user goes on working in a saved shell, which its keeper checks once a second.
+reopened() {
+    typed shell 'bash --norc' "value=42; touch up; $until_end; touch loop.done"
+    await test -e up
+    mosixctl node drain --all
+    mosixctl node open
+    finish loop
+    exits 124 timeout 3 mosixctl wait node1-1
+    terminals send -t shell 'exit $value' Enter
+    exits 42 mosixctl wait node1-1
+}
+
 stuck() {
     adders
     detached setpriv --reuid 4244 --regid 4244 --clear-groups sh -c "touch other.up; $until_end; touch other.done"

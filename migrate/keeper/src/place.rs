@@ -25,6 +25,8 @@ impl Place {
     /// Returns in a child; the caller exits.
     pub(crate) fn enter(self) -> Result<()> {
         ensure!(mosix_sys::procfs::threads(std::process::id().cast_signed())?.len() == 1, "the caller has threads");
+        // A job's namespace has another PID 1.
+        crate::store::boot();
         match self {
             Self::Node => {}
             Self::Isolated => unshare(CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS)?,

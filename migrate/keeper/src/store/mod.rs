@@ -20,6 +20,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use anyhow::{Context, Result, ensure};
 pub use commit::commit;
@@ -137,10 +138,13 @@ impl Folder {
     }
 }
 
-/// Differs after each start of this machine or container.
+/// Differs after each start of this machine or container. The first call reads it, and must be made in the node's PID namespace.
 pub fn boot() -> String {
-    let init = mosix_sys::procfs::Stat::read(1).ok().and_then(|stat| stat.start_ticks());
-    format!("{} {}", kernel_boot(), init.unwrap_or(0))
+    static BOOT: LazyLock<String> = LazyLock::new(|| {
+        let init = mosix_sys::procfs::Stat::read(1).ok().and_then(|stat| stat.start_ticks());
+        format!("{} {}", kernel_boot(), init.unwrap_or(0))
+    });
+    BOOT.clone()
 }
 
 pub(crate) fn kernel_boot() -> String {
