@@ -102,8 +102,8 @@ shells() {
 shells_after() {
     finish loop waits ahead list
     cmp rounds <(seq 3)
-    exits 7 mosixctl wait node1-1
     await running 0
+    listed 'exit 7 .*sh step 1'
 }
 
 # Without a reboot the user goes on working in a saved shell, which its keeper checks once a second.

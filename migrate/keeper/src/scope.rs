@@ -192,7 +192,9 @@ impl Table {
     /// program such as sudo.
     pub fn include_busy_shells(&mut self, min_uid: u32) -> Vec<i32> {
         let shells = self.0.iter().filter(|(pid, it)| it.is_shell && it.is_launcher && self.ends_for_good(**pid));
-        let shells: Vec<i32> = shells.map(|(pid, _)| *pid).collect();
+        let mut shells: Vec<i32> = shells.map(|(pid, _)| *pid).collect();
+        // A shell can be saved only with those below it.
+        shells.sort_by_cached_key(|pid| std::cmp::Reverse(self.line(*pid).count()));
         let mut unsavable = Vec::new();
         for pid in shells {
             let below: Vec<&Process> = self.trees(&[pid]).iter().skip(1).map(|pid| &self.0[pid]).collect();

@@ -46,9 +46,13 @@ fn is_at_prompt(pid: i32) -> bool {
     reads_command && is_in_foreground(pid) && bash::is_in_compound(pid) != Some(true)
 }
 
-/// Whether an interactive shell is at its prompt, and has no jobs.
+/// Whether an interactive shell, or the innermost one below it, is at its prompt and has no jobs.
 pub(crate) fn has_finished(pid: i32) -> bool {
-    procfs::children(pid, pid).is_ok_and(|children| children.is_empty()) && is_at_prompt(pid)
+    match procfs::children(pid, pid).as_deref() {
+        Ok([]) => is_at_prompt(pid),
+        Ok(children) => children.iter().any(|child| is_interactive(*child) && has_finished(*child)),
+        Err(_) => false,
+    }
 }
 
 fn is_in_foreground(pid: i32) -> bool {
