@@ -50,10 +50,21 @@ impl std::error::Error for Conflict {}
 pub(crate) fn merge(base: &Entries, job: &Entries, local: &Entries) -> Result<Plan, Conflict> {
     let mut plan = Plan::new();
     let mut conflicts = BTreeSet::new();
+    let origins = link_origins(base, job);
     for name in job.keys().chain(base.keys().filter(|name| !job.contains_key(*name))) {
-        match decide(base.get(name), job.get(name), local.get(name)) {
+        // An interrupted merge may have made the link already. It then shares the local attributes of the file that it leads to.
+        let has_arrived = contents_of(local, name) == contents_of(job, name) && contents_of(base, name) != contents_of(job, name);
+        let origin = job.get(name).filter(|_| has_arrived).and_then(|entry| origins.get(&entry.links?).copied());
+        match decide(base.get(origin.unwrap_or(name)), job.get(name), local.get(name)) {
             Ok(step) => plan.extend(step.map(|step| (name.clone(), step))),
             Err(BothChanged) => _ = conflicts.insert(name.clone()),
+        }
+    }
+    // Any name of a replaced file may be the one that is written, so all get its merged attributes.
+    for (name, entry) in job {
+        let merged = entry.links.and_then(|links| plan.get(*origins.get(&links)?)).filter(|step| step.creates()).cloned();
+        if let (Some(merged), Some(step @ Step::Put(_))) = (merged, plan.get_mut(name)) {
+            *step = merged;
         }
     }
     // In reverse order, a decision about a directory propagates to its parent.
@@ -81,6 +92,19 @@ pub(crate) fn merge(base: &Entries, job: &Entries, local: &Entries) -> Result<Pl
     }
     link(&mut plan, job, local, |name| base.get(name).map(|it| it.links) != job.get(name).map(|it| it.links));
     Ok(plan)
+}
+
+/// For each set of hard links in the job's tree, the name that the file had in `base`. One with unchanged contents is preferred.
+fn link_origins<'a>(base: &Entries, job: &'a Entries) -> BTreeMap<u128, &'a Name> {
+    let mut origins = BTreeMap::new();
+    for (name, entry) in job {
+        match (entry.links, base.get(name)) {
+            (Some(links), Some(old)) if old.contents == entry.contents => _ = origins.insert(links, name),
+            (Some(links), Some(old)) if !old.is_directory() => _ = origins.entry(links).or_insert(name),
+            _ => {}
+        }
+    }
+    origins
 }
 
 struct BothChanged;

@@ -90,6 +90,21 @@ fn the_files_of_a_failed_return_are_no_conflict() {
 }
 
 #[test]
+fn a_repeat_keeps_the_local_mode_of_a_file_that_the_job_has_linked() {
+    as_user(|top| {
+        let pair = Pair::new(top);
+        for (name, link) in [("input", "alias"), ("log", "before"), ("log", "next")] {
+            fs::hard_link(pair.copy.join(name), pair.copy.join(link)).unwrap();
+            chmod(&pair.local.join(name), 0o400);
+        }
+        for _ in 0..2 {
+            pair.fetch(&pair.job_logs("new")).unwrap();
+            assert_eq!(["input", "log"].map(|name| pair.local.join(name).metadata().unwrap().mode() & 0o777), [0o400; 2]);
+        }
+    });
+}
+
+#[test]
 fn simultaneous_copies_take_turns() {
     let top = tempfile::tempdir_in("/dev/shm").unwrap();
     let pair = Pair::new(top.path());

@@ -1,4 +1,4 @@
-//! Random trees with random changes on both sides, and a fault at each step. `MOSIX_COPY_SEEDS` sets the number of seeds.
+//! Random trees with random changes on both sides, and a fault at each step. `MOSIX_COPY_SEEDS=100..200` chooses other seeds.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -17,7 +17,9 @@ const NAMES: [&[u8]; 8] = [b"a", b"a.b", b"b", b"-c *", b"new\nline", b"\xff\\",
 const BACKUP: &str = "deleted-by-job.tar";
 
 fn seeds(usual: u64) -> std::ops::Range<u64> {
-    0..std::env::var("MOSIX_COPY_SEEDS").map_or(usual, |count| count.parse().unwrap())
+    let Ok(range) = std::env::var("MOSIX_COPY_SEEDS") else { return 0..usual };
+    let (start, end) = range.split_once("..").unwrap();
+    start.parse().unwrap()..end.parse().unwrap()
 }
 
 /// Makes random changes. Those that the kernel refuses, as in a write-protected directory, are skipped.
