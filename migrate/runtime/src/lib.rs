@@ -266,6 +266,11 @@ impl Node {
         }
     }
 
+    /// Whether this node's shim with this PID has allocated the group number.
+    pub fn is_group_of(&self, group: u64, shim: i32) -> bool {
+        group == group_number(self.identity.id(), group >> PID_BITS, shim.cast_unsigned())
+    }
+
     /// The parent cgroup for a guest of `home`. Guests of other homes get their CPU weight here, not at the start: systemd can enable the
     /// `cpu` controller at any time.
     pub fn cgroup_for(&self, home: &str) -> &Path {

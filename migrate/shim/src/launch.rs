@@ -189,7 +189,10 @@ async fn watch(node: Rc<Node>, pid: i32, child: Option<Child>) {
 
 /// Removes the routes of a shim that has exited. Its leftovers are removed, or thawed.
 fn clean_up(node: &Node, pid: i32, has_ended_with_job: bool) {
-    let groups = routes::remove(&node.config.state_dir, pid);
+    let mut groups = routes::remove(&node.config.state_dir, pid);
+    if has_ended_with_job {
+        groups.extend(recover::ended_groups(node, pid));
+    }
     if !groups.is_empty() {
         if !has_ended_with_job {
             tracing::error!(pid, "the mosix-shim of a guest or a session was killed, along with its processes");

@@ -101,6 +101,13 @@ pub(crate) fn clean_up(cgroups: &CgroupRoots, config: &Config, groups: &BTreeSet
     kill_abandoned_stubs(cgroups);
 }
 
+/// The groups of the dead shim `pid` that have no route any more, but whose freezers or images it had not removed yet.
+pub(crate) fn ended_groups(node: &Node, pid: i32) -> BTreeSet<u64> {
+    let Ok(found) = Leftovers::list(&node.cgroups, &node.config) else { return BTreeSet::new() };
+    let groups = found.freezers.iter().chain(&found.images).filter_map(|path| group_of(path.file_name()?.to_str()?));
+    groups.filter(|group| node.is_group_of(*group, pid) && !routes::has(&node.config.state_dir, *group)).collect()
+}
+
 /// Removes the empty freezers of home's groups that have ended. A killed process can stay in its freezer until its tracer, the shim, has exited.
 pub(crate) fn remove_unowned_freezers(cgroups: &CgroupRoots, state_dir: &Path) {
     let is_unowned = |name: &str| name.starts_with(HOME_PREFIX) && group_of(name).is_some_and(|group| !routes::has(state_dir, group));
