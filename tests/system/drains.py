@@ -1,5 +1,6 @@
 """Jobs for drains.sh. Each creates NAME.up, waits for the file `end`, checks its result, and creates NAME.done."""
 
+import multiprocessing
 import os
 import socket
 import sqlite3
@@ -69,5 +70,13 @@ def database(name):
     assert db.execute("pragma integrity_check").fetchone() == ("ok",)
 
 
-globals()[sys.argv[1]](*sys.argv[2:])
-mark("done")
+def pool():
+    with multiprocessing.get_context("forkserver").Pool(2) as workers:
+        for _ in ticks():
+            assert workers.map(abs, [-1, -2]) == [1, 2]
+        assert workers.map(abs, range(-50, 0), 1) == list(range(50, 0, -1))
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](*sys.argv[2:])
+    mark("done")

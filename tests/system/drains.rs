@@ -58,6 +58,11 @@ fn lab_a_notebook_and_a_shared_wal_database_survive_a_reboot() {
 }
 
 #[test]
+fn lab_a_pool_with_named_semaphores_survives_a_reboot() {
+    boots(&["pool", "pool_after"]);
+}
+
+#[test]
 fn lab_the_rest_of_a_typed_command_line_survives_a_reboot() {
     boots(&["shells", "shells_after"]);
 }

@@ -87,6 +87,16 @@ servers() {
 
 servers_after() { finish notebook database-a database-b; }
 
+# Its named semaphores and the directory of its socket are deleted as by a boot.
+pool() {
+    detached setpriv --reuid 4246 --regid 4246 --clear-groups python3 ../jobs.py pool
+    await test -e pool.up
+    drain_jobs 1
+    find /dev/shm /tmp -ignore_readdir_race -maxdepth 1 -user 4246 -print -exec rm -r {} + | grep sem
+}
+
+pool_after() { finish pool; }
+
 shells() {
     echo "touch \$1.up; $until_end; echo \$1" >step
     typed idle 'bash --norc'
@@ -114,6 +124,9 @@ reopened() {
     mosixctl node open
     finish loop
     exits 124 timeout 3 mosixctl wait node1-1
+    typed waiter 'bash --norc' 'mosixctl wait node1-1; true'
+    await pgrep -f '^mosixctl wait'
+    refused 'further commands' mosixctl node drain --all --dry-run
     terminals send -t shell 'exit $value' Enter
     exits 42 mosixctl wait node1-1
 }

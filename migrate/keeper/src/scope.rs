@@ -37,8 +37,8 @@ struct Process {
     is_launcher: bool,
     /// It is an interactive shell.
     is_shell: bool,
-    /// It waits in the place of a saved job other than a nested shell.
-    is_stand_in: bool,
+    /// It is a `mosixctl` that waits for a saved job.
+    awaits_job: bool,
     /// The last part of the path of its cgroup.
     unit: String,
     /// Inodes of the pipes that it reads, and of those that it writes.
@@ -75,7 +75,7 @@ impl Process {
             started: stat.start_ticks()?,
             is_launcher: pid == 1 || is_shell || is_launcher(&program, has_pty || has_title),
             is_shell,
-            is_stand_in: arguments.contains(&format!("\0--stand-in={pid}\0")) && !arguments.contains("\0--shell\0"),
+            awaits_job: name == "mosixctl" && awaits_job(&arguments),
             unit: cgroup.rsplit('/').next().unwrap_or_default().to_owned(),
             name,
             pipes,
@@ -99,6 +99,12 @@ fn is_launcher(program: &Path, acts_as_one: bool) -> bool {
     let name = program.file_name().unwrap_or_default().to_string_lossy();
     let name = name.trim_end_matches(" (deleted)");
     is_among(OURS, name) || is_among(LAUNCHERS, name) && (acts_as_one || SYSTEM.iter().any(|dir| program.starts_with(dir)))
+}
+
+/// The stand-in of a shell does not count, because a drain has just put it there.
+fn awaits_job(arguments: &str) -> bool {
+    let has = |patterns| arguments.split('\0').any(|word| is_among(patterns, word));
+    has("attach wait logs fetch") && !has("--shell --watchdog=*")
 }
 
 /// All processes of this node.
@@ -200,7 +206,7 @@ impl Table {
             let below: Vec<&Process> = self.trees(&[pid]).iter().skip(1).map(|pid| &self.0[pid]).collect();
             let is_plain = below.iter().all(|it| !it.is_launcher && it.uid == self.0[&pid].uid);
             // Not so with a nested login, or the client of tmux.
-            let waits_for_job = !below.iter().any(|it| it.is_shell) && below.iter().any(|it| !it.is_launcher || it.is_stand_in);
+            let waits_for_job = !below.iter().any(|it| it.is_shell) && below.iter().any(|it| !it.is_launcher || it.awaits_job);
             if !self.0[&pid].is_of_user(min_uid) || !(is_plain || waits_for_job) || !shell::has_commands_left(pid) {
                 continue;
             }

@@ -77,7 +77,10 @@ pub(super) fn restore(
         ensure!(folder.record()?.is_some_and(|record| record.ledger.lets_run(order.epoch)), "mosixd has not committed the job");
         Ok(restored)
     };
-    let (ends, mut prepared) = (streams.for_criu(layout)?, Ok(Restored::default()));
+    let (mut ends, mut prepared) = (streams.for_criu(layout)?, Ok(Restored::default()));
+    for semaphore in &job.links.semaphores {
+        ends.push(semaphore.open(layout)?);
+    }
     let inherit: Vec<_> = ends.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).collect();
     let request =
         RestoreRequest { images_dir: images.dir.path(), inherit: &inherit, terminal: streams.terminal(), shell_job: saved.shell_job };

@@ -87,6 +87,7 @@ pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
                 !map.writes_to_file() && (code.contains(&map.name) || map.name.starts_with("/usr/") || is_copy(map.name.as_ref()));
             add(fs::read_link(map.link(pid)).ok(), if is_program { Use::Program } else { Use::Contents });
         }
+        member.maps.iter().for_each(|map| add(crate::links::semaphores::name_of(map), Use::Contents));
         let arguments = member.cmdline.iter().skip(1).filter_map(|word| word.rsplit('=').next()).filter(|word| word.starts_with('/'));
         // An output may not exist yet.
         arguments.map(Path::new).for_each(|path| add(path.ancestors().take(2).find_map(|it| it.canonicalize().ok()), Use::Argument));

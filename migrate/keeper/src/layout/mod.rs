@@ -204,7 +204,8 @@ fn expect_self_contained(group: &Group, members: &BTreeSet<i32>, ends: &[End]) -
         ensure!(member.uids.iter().all(|id| *id == uid), "process {pid} ({}) of the job runs as another user", member.comm);
         for map in member.maps.iter().filter(|map| map.shared && map.writable && (map.links == 0 || map.is_deleted())) {
             let is_own = map.links == 0 && map.holders.iter().all(|holder| members.contains(holder));
-            ensure!(is_own, "process {pid} ({}) has mapped {}, which other processes share or can open", member.comm, map.name);
+            let has_name = crate::links::semaphores::name_of(map).is_some();
+            ensure!(is_own || has_name, "process {pid} ({}) has mapped {}, which other processes share or can open", member.comm, map.name);
         }
         // The other process would keep the lock, and the job could not take it again.
         for fd in member.fds.iter().filter(|fd| fd.locks.iter().any(|lock| !lock.contains("POSIX"))) {

@@ -4,6 +4,7 @@
 mod fifo;
 mod locks;
 mod rules;
+pub(crate) mod semaphores;
 pub(crate) mod tcp;
 mod unix;
 
@@ -48,6 +49,7 @@ pub(crate) struct Links {
     pub(crate) tcp: Vec<tcp::Connection>,
     pub(crate) unix: Vec<unix::Connection>,
     pub(crate) fifos: Vec<fifo::Fifo>,
+    pub(crate) semaphores: Vec<semaphores::Semaphore>,
     partners: Vec<Partner>,
 }
 
@@ -81,7 +83,8 @@ impl Examination {
 
     /// What CRIU must leave out.
     pub(crate) fn external(&self) -> Vec<String> {
-        self.layout.external().into_iter().chain(self.links.unix.iter().map(unix::Connection::external)).collect()
+        let semaphores = self.links.semaphores.iter().map(|semaphore| semaphore.key.clone());
+        self.layout.external().into_iter().chain(semaphores).chain(self.links.unix.iter().map(unix::Connection::external)).collect()
     }
 }
 
@@ -106,6 +109,7 @@ impl Links {
             tcp: tcp::connections(group, is_held)?,
             unix: unix::connections(plan, group, is_held)?,
             fifos: fifo::fifos(group)?,
+            semaphores: semaphores::semaphores(group)?,
             partners,
         })
     }

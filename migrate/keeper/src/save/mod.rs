@@ -131,7 +131,11 @@ impl Order {
     /// The disk space that the job's memory leaves.
     pub fn room_after(&self, layout: &Layout) -> Result<u64> {
         let (needed, left) = (layout.memory_bytes >> 20, self.limit_bytes >> 20);
-        let why = || format!("it needs {needed} MiB, and {left} MiB are left on the disk of `jobs.dir`, or within `checkpoints.user_mib`");
+        let why = || {
+            format!(
+                "it needs {needed} MiB, and {left} MiB are left on the disk of `jobs.dir` besides its reserve, or within `checkpoints.user_mib`"
+            )
+        };
         self.limit_bytes.checked_sub(layout.memory_bytes).with_context(why)
     }
 }

@@ -40,7 +40,9 @@ fn is_at_prompt(pid: i32) -> bool {
     let reads_command = match current_call(pid) {
         // dash has no line editor. Its builtin `read` takes one byte at a time.
         Some((libc::SYS_read, [fd, _, count, ..])) => edits_line || fd == 0 && count > 1 && !is_bash,
-        Some((libc::SYS_select | libc::SYS_pselect6 | libc::SYS_poll | libc::SYS_ppoll, _)) => edits_line,
+        // A prompt waits without a timeout, unlike `read -t`.
+        Some((libc::SYS_select | libc::SYS_pselect6, [_, _, _, _, 0, _]) | (libc::SYS_ppoll, [_, _, 0, ..])) => edits_line,
+        Some((libc::SYS_poll, [_, _, timeout, ..])) => edits_line && (timeout as i32) < 0,
         _ => false,
     };
     reads_command && is_in_foreground(pid) && bash::is_in_compound(pid) != Some(true)

@@ -9,7 +9,8 @@ use mosix_wire::jobs::JobRow;
 use crate::jobs::gather::{self, Anchor};
 use crate::jobs::{Caller, Jobs, blocking, list};
 
-const UNSAVABLE_SHELL: &str = "this shell may have further commands to run, and cannot be saved while it waits for sudo, su or mosixctl";
+const UNSAVABLE_SHELL: &str = "this shell may have further commands to run, and cannot be saved while it waits for sudo, su or mosixctl. \
+    If it has none, use --force";
 
 /// A job with processes.
 pub(super) struct Found {
