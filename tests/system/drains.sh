@@ -179,3 +179,18 @@ faulty() {
     grep -x 11 sum
     await exits 1 pgrep 'flock|mosix-keeper'
 }
+
+# The daemon is the last release's until the test creates `continue`.
+across_releases() {
+    filed out perl -e "$counter"
+    grows out
+    mosixctl node drain --all 2>&1 | grep 'older mosixd'
+    parked 1
+    touch saved
+    await test -e continue
+    mosixctl node open
+    await running 1
+    mosixctl kill -USR1 node1-1
+    exits 7 mosixctl wait node1-1
+    counted out
+}

@@ -321,3 +321,13 @@ fn lab_directories_are_taken_and_fetched_across_versions() {
         scenario.finish();
     }
 }
+
+#[test]
+fn lab_a_released_node_is_drained_and_its_job_resumes_after_an_upgrade() {
+    let Some((programs, bed)) = boot("old-drain", &[Released, Current], Folders::Own) else { return };
+    let scenario = Scenario::start(&bed, "drain", include_str!("drains.sh"), &["across_releases"]);
+    scenario.await_file("saved");
+    programs.upgrade(&bed, 0);
+    scenario.create("continue");
+    scenario.finish();
+}

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use mosix_wire::jobs::{Input, Stream};
@@ -74,6 +74,7 @@ impl Keeper {
 
     /// `shell` is an interactive shell whose terminal has gone. It gets end-of-file when it has run all its commands.
     pub(super) fn serve(mut self, mut streams: Streams, shell: Option<i32>) {
+        let mut checked = Instant::now();
         loop {
             let has_children = self.reap(&mut streams);
             let has_room = self.write_out().is_ok() && self.log.make_room(self.limit).unwrap_or(false);
@@ -95,8 +96,12 @@ impl Keeper {
             let mut all: Vec<_> =
                 outputs.chain([self.listener.as_fd(), self.exits.as_fd()]).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
             let timeout = if flows { shell.map(|_| SHELL_POLL_MS) } else { Some(RETRY_MS) };
-            if poll(&mut all, PollTimeout::from(timeout)) == Ok(0) && shell.is_some_and(crate::shell::has_finished) {
-                let _ = streams.type_keys(END_OF_FILE);
+            let _ = poll(&mut all, PollTimeout::from(timeout));
+            if let Some(shell) = shell.filter(|_| checked.elapsed() >= Duration::from_millis(SHELL_POLL_MS.into())) {
+                checked = Instant::now();
+                if crate::shell::has_finished(shell) {
+                    let _ = streams.type_keys(END_OF_FILE);
+                }
             }
         }
     }
