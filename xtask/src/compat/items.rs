@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use syn::{Attribute, Fields, Ident, ImplItem, Meta, TraitItem, Type, UseTree, Visibility};
 
+use super::shapes;
+
 /// An item, by a path under which other crates can name it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Item {
@@ -39,7 +41,8 @@ pub(super) fn libraries(dir: &Path) -> Result<BTreeMap<String, PathBuf>> {
     }
     for entry in fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() {
+        let is_output = entry.file_name() == "target" || entry.file_name().as_encoded_bytes().starts_with(b".");
+        if entry.file_type()?.is_dir() && !is_output {
             found.extend(libraries(&entry.path())?);
         }
     }
@@ -48,21 +51,37 @@ pub(super) fn libraries(dir: &Path) -> Result<BTreeMap<String, PathBuf>> {
 
 /// All public items of `libraries`, under each of their paths.
 pub(super) fn public(libraries: &BTreeMap<String, PathBuf>) -> Result<Vec<Item>> {
+    Ok(interface(libraries)?.items.into_iter().collect())
+}
+
+/// Their [`shapes`], as sentences that begin with the path.
+pub(super) fn facts(libraries: &BTreeMap<String, PathBuf>) -> Result<BTreeSet<String>> {
+    Ok(interface(libraries)?.facts)
+}
+
+#[derive(Default)]
+struct Interface {
+    items: BTreeSet<Item>,
+    facts: BTreeSet<String>,
+}
+
+fn interface(libraries: &BTreeMap<String, PathBuf>) -> Result<Interface> {
     let mut index = Index::default();
     for (name, root) in libraries {
         index.add_file(name, root, &root.with_file_name(""))?;
     }
-    for (module, ty, members) in std::mem::take(&mut index.impls) {
+    for Impl { module, ty, members, facts } in std::mem::take(&mut index.impls) {
         for definition in index.resolve(&module, &ty, 0) {
+            index.facts.entry(definition.clone()).or_default().extend(facts.iter().cloned());
             index.members.entry(definition).or_default().extend(members.iter().cloned());
         }
     }
-    let mut items = BTreeSet::new();
+    let mut found = Interface::default();
     for name in libraries.keys() {
-        items.insert(Item { path: name.clone(), kind: Kind::Importable });
-        index.list(name, name, &mut items);
+        found.items.insert(Item { path: name.clone(), kind: Kind::Importable });
+        index.list(name, name, &mut found);
     }
-    Ok(items.into_iter().collect())
+    Ok(found)
 }
 
 /// Maximum number of imports that are followed for one name. Glob imports can form cycles.
@@ -91,8 +110,17 @@ struct Index {
     modules: BTreeMap<String, Vec<Binding>>,
     /// Paths are relative to the type or trait.
     members: BTreeMap<String, Vec<Item>>,
-    /// Module, type as written, and members of each inherent `impl`.
-    impls: Vec<(String, Vec<String>, Vec<Item>)>,
+    facts: BTreeMap<String, Vec<String>>,
+    impls: Vec<Impl>,
+}
+
+/// An `impl` block whose type has not been resolved.
+struct Impl {
+    module: String,
+    /// The path as written.
+    ty: Vec<String>,
+    members: Vec<Item>,
+    facts: Vec<String>,
 }
 
 impl Index {
@@ -105,6 +133,7 @@ impl Index {
     fn add_module(&mut self, module: &str, items: &[syn::Item], dir: &Path) -> Result<()> {
         let mut bindings = Vec::new();
         for item in items {
+            let facts = shapes::facts(item);
             let (attrs, vis, name, members) = match item {
                 syn::Item::Const(item) => (&item.attrs, &item.vis, &item.ident, Vec::new()),
                 syn::Item::Fn(item) => (&item.attrs, &item.vis, &item.sig.ident, Vec::new()),
@@ -119,10 +148,11 @@ impl Index {
                     imports(&item.tree, Vec::new(), is_public(&item.vis), &mut bindings);
                     continue;
                 }
-                syn::Item::Impl(item) if item.trait_.is_none() && is_compiled(&item.attrs) => {
+                syn::Item::Impl(item) if is_compiled(&item.attrs) => {
                     if let Type::Path(ty) = &*item.self_ty {
                         let ty = ty.path.segments.iter().map(|segment| segment.ident.to_string()).collect();
-                        self.impls.push((module.to_owned(), ty, item.items.iter().filter_map(impl_member).collect()));
+                        let members = item.items.iter().filter_map(impl_member).collect();
+                        self.impls.push(Impl { module: module.to_owned(), ty, members, facts });
                     }
                     continue;
                 }
@@ -138,7 +168,9 @@ impl Index {
             self.members.entry(path).or_default().extend(members);
             let is_value = matches!(item, syn::Item::Const(_) | syn::Item::Fn(_) | syn::Item::Static(_));
             let origin = if is_value { Origin::Value } else { Origin::Scope };
-            bindings.push(Binding { name: name.to_string(), is_public: is_public(vis), origin });
+            let binding = Binding { name: name.to_string(), is_public: is_public(vis), origin };
+            self.facts.extend(self.targets(module, &binding, 0).pop().map(|definition| (definition, facts)));
+            bindings.push(binding);
         }
         self.modules.insert(module.to_owned(), bindings);
         Ok(())
@@ -155,7 +187,7 @@ impl Index {
         }
     }
 
-    /// The modules, types and traits of this workspace that `path` names in `module`.
+    /// The definitions of this workspace that `path` names in `module`.
     fn resolve(&self, module: &str, path: &[String], depth: usize) -> Vec<String> {
         let Some((first, rest)) = path.split_first() else { return Vec::new() };
         let mut found = self.look_up(module, first, depth);
@@ -182,20 +214,21 @@ impl Index {
         match &binding.origin {
             Origin::Import(path) => self.resolve(module, path, depth),
             Origin::Scope => vec![format!("{module}::{}", binding.name)],
-            Origin::Value => Vec::new(),
+            Origin::Value => vec![format!("{module}::{} (value)", binding.name)],
         }
     }
 
     /// Adds all that is public within `definition`, which other crates know as `path`.
-    fn list(&self, definition: &str, path: &str, items: &mut BTreeSet<Item>) {
+    fn list(&self, definition: &str, path: &str, found: &mut Interface) {
+        found.facts.extend(self.facts.get(definition).into_iter().flatten().map(|fact| format!("{path} {fact}")));
         let members = self.members.get(definition).into_iter().flatten();
-        items.extend(members.map(|member| Item { path: format!("{path}::{}", member.path), kind: member.kind }));
+        found.items.extend(members.map(|member| Item { path: format!("{path}::{}", member.path), kind: member.kind }));
         for binding in self.modules.get(definition).into_iter().flatten().filter(|binding| binding.is_public && binding.name != "_") {
             let path = if binding.name == "*" { path.to_owned() } else { format!("{path}::{}", binding.name) };
             for target in self.targets(definition, binding, 0) {
-                self.list(&target, &path, items);
+                self.list(&target, &path, found);
             }
-            items.insert(Item { path, kind: Kind::Importable });
+            found.items.insert(Item { path, kind: Kind::Importable });
         }
     }
 }
@@ -257,12 +290,12 @@ fn associated(attrs: &[Attribute], name: &Ident) -> Option<Item> {
     is_compiled(attrs).then(|| Item { path: name.to_string(), kind: Kind::Associated })
 }
 
-fn is_public(vis: &Visibility) -> bool {
+pub(super) fn is_public(vis: &Visibility) -> bool {
     matches!(vis, Visibility::Public(_))
 }
 
 /// False for items of tests, optional features and BPF. Any other condition counts as true, so that the check errs towards failing.
-fn is_compiled(attrs: &[Attribute]) -> bool {
+pub(super) fn is_compiled(attrs: &[Attribute]) -> bool {
     !attrs.iter().any(|attr| match &attr.meta {
         Meta::List(list) if list.path.is_ident("cfg") => {
             let condition = list.tokens.to_string();

@@ -1,7 +1,7 @@
 //! `cargo xtask compat`: compares this tree with a release, which is exported to `target/compat/COMMIT/`.
 //!
 //! 1. [`items`] lists the public items of the release's libraries;
-//! 2. [`names`] asks the compiler which of them today's libraries lack;
+//! 2. [`names`] asks the compiler which of them today's libraries lack, and [`shapes`] finds those that have changed;
 //! 3. [`programs`] builds the release's programs, and runs the lab tests that mix them with today's.
 //!
 //! cargo-semver-checks cannot do the first two steps: it reports each item that is re-exported from another crate as removed.
@@ -9,6 +9,7 @@
 mod items;
 mod names;
 mod programs;
+mod shapes;
 
 use std::fs;
 use std::path::PathBuf;
@@ -70,12 +71,16 @@ impl Release {
     }
 }
 
-/// Fails if an item is missing, or a lab test fails.
+/// Fails if an item is missing or has changed, or a lab test fails.
 pub(crate) fn run(workspace: &Workspace, compat: &Compat) -> Result<()> {
     let release = Release::export(workspace, &compat.against)?;
     let libraries = items::libraries(&release.source())?;
     let items = items::public(&libraries)?;
     ensure!(!items.is_empty(), "commit {} has no public library items", release.commit);
+    let changed = &items::facts(&libraries)? - &items::facts(&items::libraries(workspace.root())?)?;
+    for fact in &changed {
+        println!("changed: in the release, {fact}");
+    }
     setup::ensure(workspace, setup::Scope::Everything)?;
 
     let compiled = workspace.target().join("debug");
@@ -91,10 +96,18 @@ pub(crate) fn run(workspace: &Workspace, compat: &Compat) -> Result<()> {
     for path in &missing {
         println!("missing: {path}");
     }
-    println!("{}: {} public items in {} libraries, {} missing", release.commit, items.len(), libraries.len(), missing.len());
+    println!(
+        "{}: {} public items in {} libraries, {} missing, {} changes",
+        release.commit,
+        items.len(),
+        libraries.len(),
+        missing.len(),
+        changed.len()
+    );
     if !compat.libraries {
         programs::test(workspace, &release)?;
     }
-    ensure!(missing.is_empty(), "public items of {} are missing: restore them as deprecated aliases", release.commit);
+    ensure!(missing.is_empty(), "public items of {} are missing: restore them with `pub use`", release.commit);
+    ensure!(changed.is_empty(), "public items of {} have changed: keep them, and add new ones beside them", release.commit);
     Ok(())
 }
