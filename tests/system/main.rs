@@ -20,6 +20,7 @@ mod victim;
 
 mod balancing;
 mod bursts;
+mod cases;
 mod causes;
 mod checkpoint_faults;
 mod checkpoints;
