@@ -108,6 +108,8 @@ pub(crate) fn run(workspace: &Workspace, compat: &Compat) -> Result<()> {
         programs::test(workspace, &release)?;
     }
     ensure!(missing.is_empty(), "public items of {} are missing: restore them with `pub use`", release.commit);
-    ensure!(changed.is_empty(), "public items of {} have changed: keep them, and add new ones beside them", release.commit);
+    // Changes that have been released cannot be undone.
+    let is_older = output_of(workspace.command("git").args(["merge-base", "--is-ancestor", LAST_RELEASE, &release.commit])).is_err();
+    ensure!(changed.is_empty() || is_older, "public items of {} have changed: keep them, and add new ones beside them", release.commit);
     Ok(())
 }

@@ -41,7 +41,7 @@ impl VisitMut for Normalise {
 
 fn text(tokens: &impl ToTokens) -> String {
     let spaced = tokens.to_token_stream().to_string();
-    let spacing = [(" <", "<"), ("< ", "<"), (" >", ">"), (" ,", ","), ("& ", "&"), (",>", ">")];
+    let spacing = [(" <", "<"), ("< ", "<"), (" >", ">"), (" ,", ","), ("& ", "&"), (",>", ">"), ("r#", "")];
     spacing.iter().fold(spaced, |text, (from, to)| text.replace(from, to))
 }
 
