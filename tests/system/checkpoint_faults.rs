@@ -103,7 +103,12 @@ fn lab_a_lost_job_goes_on_from_the_older_checkpoint_and_spares_a_shared_log() {
     grows(&file);
     [&file, &log].into_iter().for_each(|path| fs::write(path.with_extension("stop"), "").unwrap());
     assert_eq!(bed::status(&mut other).code(), Some(STATUS));
-    [&file, &log].into_iter().for_each(|path| assert_no_gap("job", &fs::read_to_string(path).unwrap()));
+    assert_no_gap("job", &fs::read_to_string(&file).unwrap());
+    // The log is the lost job's standard error.
+    let logged = fs::read_to_string(&log).unwrap();
+    let (reports, numbers): (Vec<&str>, Vec<&str>) = logged.split_inclusive('\n').partition(|line| line.contains("on node2) is lost"));
+    assert_eq!(reports.len(), 1, "{reports:?}");
+    assert_no_gap("other", &numbers.concat());
 }
 
 #[test]

@@ -73,6 +73,9 @@ fn lab_a_saved_process_goes_on_from_where_it_was() {
 fn lab_a_lost_process_goes_on_from_its_last_checkpoint() {
     // The node with the copy needs the job's file when its home is gone.
     let Some(bed) = Bed::boot_shared("lost", 3) else { return };
+    // All nodes begin with the same PIDs, so a thread of node3's daemon could have the job's.
+    let skip_pids = bed.script("pids", "echo 5000 >/proc/sys/kernel/ns_last_pid", &[]);
+    assert!(bed.node(0).output(skip_pids).unwrap().0.success());
     let file = bed.file("job");
     let mut job = bed.start(alone(&bed, &file));
     let pid = job.pid().to_string();
