@@ -156,7 +156,7 @@ stuck() {
     diagnosed $job
     for file in progress.json job.json; do
         echo '{' >"$dir/$job/$file"
-        says "^$job: .*damaged.*$file" "${user[@]}" mosixctl jobs
+        says "^  $job: .*damaged.*$file" "${user[@]}" mosixctl jobs
         says "damaged files: $job" mosixctl status
         says 'no job' "${stranger[@]}" mosixctl jobs
     done

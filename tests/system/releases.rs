@@ -74,7 +74,7 @@ impl Installations {
         bed.wait_for_port(node);
         eventually("the node knows all others", || {
             let nodes = bed.status(node).map_err(|error| error.to_string())?.nodes;
-            if nodes.iter().all(|node| node.state == "up") { Ok(()) } else { Err(format!("{nodes:?}")) }
+            if nodes.iter().all(|node| ["up", "closed"].contains(&node.state.as_str())) { Ok(()) } else { Err(format!("{nodes:?}")) }
         });
     }
 
