@@ -149,7 +149,8 @@ fn one(bed: &mut Bed, mark: &str, way: Way, point: FailPoint, victim: Victim) ->
     if let Some(node) = shim.filter(|_| is_hit) {
         bed.wait_for_port(node);
     }
-    let was_carrier = matches!((victim, point), (Victim::TargetAgent | Victim::TargetGuest, FailPoint::Done) | (Victim::TargetAgent, FailPoint::Running));
+    let was_carrier =
+        matches!((victim, point), (Victim::TargetAgent | Victim::TargetGuest, FailPoint::Done) | (Victim::TargetAgent, FailPoint::Running));
     if is_hit && (victim == Victim::Itself || was_carrier) {
         // A frozen guest gets the signal when the move has ended. A running one outlives its agent for a moment.
         eventually("its parent has reaped it", || job.status().ok_or_else(|| "it has not".into()));

@@ -388,6 +388,8 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     refuse_moving(home, pid, tree)?;
+    // `mosixd` may have mounted overlays during a rebuild. They would still show the stub, and its tracer.
+    mosix_sys::procfs::remove_overlays(pid);
     let of_held = move || Hold::find(pid).filter(|hold| hold.is_asleep()).and_then(|_| Fingerprint::of(pid).ok());
     let placed = tokio::task::spawn_blocking(of_held).await?;
     let (plan, facts) = plan_of(home, pid).await?;
