@@ -184,6 +184,12 @@ faulty() {
 across_releases() {
     filed out perl -e "$counter"
     grows out
+    filed other sleep 600
+    await test -e other
+    refused 'older mosixd' mosixctl node drain --all
+    parked 0
+    kill $!
+    exits 143 wait $!
     mosixctl node drain --all 2>&1 | grep 'older mosixd'
     parked 1
     touch saved

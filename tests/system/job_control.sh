@@ -52,13 +52,11 @@ evicted() {
     start job
     local job=$(save handover $! node2)
     mosixctl node evict node1
-    says "$job runs on node3" mosixctl node evict node2
-    mosixctl node evict node3 2>warned
+    mosixctl node evict node2 2>warned
     grep "$job stays" warned
     mosixctl node open node1
+    says "$job runs on node1" mosixctl node evict node2
     mosixctl node open node2
-    says "$job runs on node1" mosixctl node evict node3
-    mosixctl node open node3
     says 'no guests' mosixctl guests
     kill -USR1 $!
     exits 7 wait $!

@@ -232,8 +232,14 @@ impl Drain<'_> {
 
     /// For a node whose release cannot stop its jobs together.
     fn park_one_by_one(&self, jobs: &[JobRow]) -> Drained {
-        eprintln!("mosixctl: the node's older mosixd saves one job at a time, which breaks locks and connections between jobs: upgrade it");
+        const RISK: &str =
+            "the node's older mosixd saves one job at a time and no shells, which breaks locks, connections and loops: upgrade it";
         let mut drained = Drained::default();
+        if jobs.iter().filter(|job| job.pid.is_some()).count() > 1 && !self.options.force {
+            drained.at_risk.extend(jobs.iter().map(|job| JobRow { note: Some(RISK.into()), ..job.clone() }));
+            return drained;
+        }
+        eprintln!("mosixctl: {RISK}");
         for job in jobs {
             let subject = job.job.clone().map_or(Subject::Pid(job.pid.unwrap_or(0)), Subject::Job);
             match self

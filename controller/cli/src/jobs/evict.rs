@@ -11,9 +11,9 @@ use super::remote;
 use crate::client::Client;
 use crate::output::Output;
 
-/// Hands each running job of another node back to that node, or else to any. Returns a line for each job that has left.
+/// Hands each running job of another node back to that node. Returns a line for each job that has left.
 ///
-/// A job that no node accepts runs on, like a guest that cannot move.
+/// A job that it refuses runs on: a third node may lack a directory that the job writes to later.
 pub(crate) fn send_away(client: &Client, node: Option<&str>, output: Output) -> String {
     let mut text = String::new();
     // An older daemon has no jobs.
@@ -21,7 +21,7 @@ pub(crate) fn send_away(client: &Client, node: Option<&str>, output: Output) -> 
         let Some(name) = &row.job else { continue };
         let Some(origin) = origin(name).filter(|origin| *origin != row.home) else { continue };
         output.progress(&format!("handing job {name} over"));
-        match hand_over(client, node, name, Some(origin)).or_else(|_| hand_over(client, node, name, None)) {
+        match hand_over(client, node, name, origin) {
             Ok(moved) => text += &(clean(&format!("job {name} runs on {}, its new home", moved.home)) + "\n"),
             Err(error) => eprintln!("mosixctl: {}", clean(&format!("job {name} stays: {error:#}. `mosixctl park {name}` stops it"))),
         }
@@ -29,7 +29,7 @@ pub(crate) fn send_away(client: &Client, node: Option<&str>, output: Output) -> 
     text
 }
 
-fn hand_over(client: &Client, node: Option<&str>, name: &str, destination: Option<&str>) -> Result<JobRow> {
-    let goal = Goal::Handover { to: destination.map(str::to_owned), take: Vec::new() };
+fn hand_over(client: &Client, node: Option<&str>, name: &str, destination: &str) -> Result<JobRow> {
+    let goal = Goal::Handover { to: Some(destination.to_owned()), take: Vec::new() };
     remote::row(remote::call(client, node, &Call::Save { subject: Subject::Job(name.to_owned()), goal, dry_run: false })?)
 }
