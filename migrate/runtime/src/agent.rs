@@ -52,7 +52,11 @@ impl Ending {
         }
         if !self.waiting.is_finished() {
             tracing::warn!(pid = self.pid, "killing an agent that did not exit");
-            let _ = kill(Pid::from_raw(self.pid), Signal::SIGKILL);
+            // The kernel kills the rest of a PID namespace only after its init has closed its files. Closing a served file waits for
+            // the file server, which is a child of that init.
+            for pid in mosix_eligibility::facts::descendants(self.pid).unwrap_or_else(|_| vec![self.pid]) {
+                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            }
         }
         let _ = self.waiting.join();
     }
