@@ -146,8 +146,18 @@ fn is_pool_with_sockets(pid: i32) -> bool {
     has_semaphores(pid) && Sockets::of(&[pid]).is_ok_and(|sockets| !sockets.own.is_empty())
 }
 
-/// Whether the process has just closed the descriptor that was to be duplicated.
+/// Whether the process has just closed the descriptor that was to be duplicated, or has exited.
 fn is_closed(error: &anyhow::Error) -> bool {
     let errors = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>()?.raw_os_error());
-    errors.into_iter().any(|errno| [libc::ENOENT, libc::EBADF].contains(&errno))
+    errors.into_iter().any(|errno| [libc::ENOENT, libc::EBADF, libc::ESRCH].contains(&errno))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_child_that_has_exited_has_closed_its_descriptors() {
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        child.wait().unwrap();
+        assert!(super::is_closed(&mosix_sys::sys::fd_of(child.id().cast_signed(), 2).unwrap_err().into()));
+    }
 }
