@@ -5,6 +5,9 @@ use crate::control::Stance;
 use crate::events::{Event, Move, What};
 use crate::format::{bytes, clean, count, milliseconds};
 
+/// Begins the error of a [`What::MoveFailed`] for a rebuild that falls back to an ordinary move home.
+pub const GUEST_INSTEAD: &str = "it comes home as a guest instead: ";
+
 /// What has happened.
 pub fn sentence(event: &Event) -> String {
     clean(&match &event.what {
@@ -36,6 +39,9 @@ pub fn sentence(event: &Event) -> String {
             milliseconds(*freeze_ms),
             because(of)
         ),
+        What::MoveFailed { of, error } if let Some(why) = error.strip_prefix(GUEST_INSTEAD) => {
+            format!("{} comes home as a guest, because it cannot be rebuilt: {why}", own(of))
+        }
         What::MoveFailed { of, error } => format!("{} could not move from {} to {} and keeps running: {error}", own(of), of.from, of.to),
         What::Arrived(of) => format!("{} came from {}", guest(of), of.from),
         What::Left(of) if of.to == of.home => format!("{} went home{}", guest(of), because(of)),
@@ -65,7 +71,9 @@ pub fn sentence(event: &Event) -> String {
 pub fn short_sentence(event: &Event) -> String {
     match &event.what {
         What::Moved { of, .. } => clean(&format!("{} {} -> {}{}", own(of), of.from, of.to, because(of))),
-        What::MoveFailed { of, error } => clean(&format!("{} stays on {}, and does not move to {}: {error}", own(of), of.from, of.to)),
+        What::MoveFailed { of, error } if !error.starts_with(GUEST_INSTEAD) => {
+            clean(&format!("{} stays on {}, and does not move to {}: {error}", own(of), of.from, of.to))
+        }
         _ => sentence(event),
     }
 }
@@ -120,6 +128,8 @@ mod tests {
         );
         let moved = What::Moved { of: of.clone(), total_ms: 143.2, freeze_ms: 31.04, sent_bytes: 1 };
         assert_eq!(short_sentence(&Event { seq: 1, time_ms: 0, what: moved }), "bu?rn (7) a -> b: root asked for it");
+        let fallback = What::MoveFailed { of: of.clone(), error: format!("{GUEST_INSTEAD}it is traced") };
+        assert_eq!(said(fallback), "bu?rn (7) comes home as a guest, because it cannot be rebuilt: it is traced");
         assert_eq!(said(What::Arrived(of.clone())), "bu?rn (7 of a) came from a");
         assert_eq!(said(What::Left(Move { from: "b".into(), to: "a".into(), why: String::new(), ..of })), "bu?rn (7 of a) went home");
         assert_eq!(said(What::Node { name: "c".into(), state: "silent".into() }), "c has stopped responding");

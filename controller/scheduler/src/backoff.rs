@@ -21,6 +21,13 @@ const RECENT_LOSS: Duration = Duration::from_secs(60);
 /// Number of pins at which expired ones are removed.
 const MAX_PINS: usize = 10_000;
 
+impl Scheduler {
+    /// The nodes that balancing avoids after failed moves, in words.
+    pub fn avoided_nodes(&self) -> Option<String> {
+        self.backoff.node_failures.borrow_mut().describe(Instant::now(), |node| self.node.name_of(node))
+    }
+}
+
 /// Handles the failure of a move that this node requested.
 pub(crate) fn failed(scheduler: &Scheduler, key: u64, target: NodeId, error: &MoveError) {
     if error.cause == Cause::Refused {

@@ -9,7 +9,6 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use mosix_eligibility::batch;
 use mosix_eligibility::eligible::{Plan, automatic};
 use mosix_eligibility::facts::{Facts, check_size};
 use mosix_eligibility::hazards::{hazards, is_filtered};
@@ -27,15 +26,15 @@ use super::backoff::{failed, is_pinned, pin};
 use super::copies::{self, Verdict};
 use super::gains::Gain;
 use super::habits::ServedFiles;
+use super::holds::{self, is_too_large};
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
 use super::unfit::{ProcessRef, is_known_to_lack};
-use super::{Scheduler, bursts, constraints, measure, polling, pools, results, usher, yielding};
+use super::{Scheduler, bursts, constraints, measure, polling, results, usher, yielding};
 
-/// A process younger than this many periods may leave only once its communication has been measured.
-const IPC_WAIT_PERIODS: f64 = 3.0;
 /// A decision is repeated at most this often without a target whose link is too slow.
 const MAX_SLOW_LINKS: usize = 8;
+
 /// Runs the balancer: one decision per wake-up, at most eight per period. After a move has begun, the next decision follows at once.
 pub async fn run(scheduler: Rc<Scheduler>) {
     let pause = (scheduler.node.config.period() / 8).max(Duration::from_millis(2));
@@ -234,10 +233,9 @@ fn candidates(scheduler: &Scheduler, trees: &BTreeMap<Top, Tree>) -> Vec<Candida
         Some((group, guest)) => Some(guest_candidate(scheduler, process, trees.get(&Top::Agent(process.ppid))?, *group, guest)),
         None if process.nested => Some(split_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?, guest_of(process)?)),
         None => {
-            let candidate = native_candidate(scheduler, process, trees.get(&Top::Process(process.pid))?);
-            let is_starting = |parent| pools::is_starting(process, parent, pools::has_semaphores);
-            let waits = || scheduler.constraints.stance.get() == Stance::Open && family.line(process).nth(1).is_some_and(is_starting);
-            Some(Candidate { pinned: candidate.pinned || waits(), ..candidate })
+            let tree = trees.get(&Top::Process(process.pid))?;
+            let pinned = holds::of(scheduler, &family, process, tree).is_some();
+            Some(Candidate { pinned, ..native_candidate(scheduler, process, tree) })
         }
     };
     let mut candidates: Vec<Candidate> = sample.processes.iter().filter_map(candidate).collect();
@@ -245,13 +243,10 @@ fn candidates(scheduler: &Scheduler, trees: &BTreeMap<Top, Tree>) -> Vec<Candida
     candidates
 }
 
+/// The caller sets `pinned`.
 fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree) -> Candidate {
     let key = u64::from(process.pid);
-    let rules = &scheduler.node.config.automatic;
     let age_s = measure::age_s(process);
-    // Only the cheap rules are checked here; `may_leave` checks the rest for the chosen process.
-    let system = process.uid < rules.min_uid;
-    let has_subtrees = tree.has_subtrees && scheduler.constraints.stance.get() == Stance::Open;
     let learned = results::kappa(scheduler, process.pid, process.comm).max(polling::kappa_of_peer(scheduler, process));
     let leaves_alone = tree.busiest == process.pid && tree.cpu_ns == process.cpu_ns;
     let learned = if leaves_alone { learned.max(scheduler.measured.workers.borrow().kappa(process.pid)) } else { learned };
@@ -269,13 +264,7 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
         kappa: scheduler.measured.ipc.borrow().kappa(tree.busiest).max(learned),
         cost_s: scheduler.costs.borrow().whole(tree.rss_bytes, scheduler.measured.writes.borrow().of(process)),
         in_flight: scheduler.leaving.borrow().contains_key(&key) || scheduler.migrator.processes().contains_key(&(process.pid as i32)),
-        pinned: system
-            || scheduler.jobs.borrow().holds(process.pid.cast_signed())
-            || has_subtrees
-            || awaits_ipc_measurement(scheduler, tree, age_s)
-            || is_too_large(scheduler, tree)
-            || is_pinned(scheduler, key, Some(process.comm))
-            || batch::system_of(process.pid.cast_signed()).is_some(),
+        pinned: false,
         affinity: Affinity::default(),
         needs: scheduler.features,
         lag_s: scheduler.measured.fairness.borrow().lag_s(process.pid),
@@ -340,22 +329,10 @@ pub(crate) fn why_not_candidate(scheduler: &Scheduler, pid: i32) -> Option<&'sta
     match trees.get(&Top::Process(pid as u32)) {
         _ if scheduler.migrator.processes().get(&pid).is_some_and(|process| process.moving) => Some("it is being moved"),
         None if moves_with(scheduler, pid) == pid => Some("it needs less than half a CPU"),
-        Some(tree) if tree.has_subtrees => Some("its children move independently, and it stays here as their parent"),
-        Some(tree) if is_too_large(scheduler, tree) => Some("copying its memory would take longer than `timing.copy_ms` allows"),
+        Some(tree) if tree.has_subtrees => Some(holds::IS_PARENT),
+        Some(tree) if is_too_large(scheduler, tree) => Some(holds::IS_TOO_LARGE),
         _ => None,
     }
-}
-
-/// Whether a new process must wait until its communication has been measured. It waits for at most [`IPC_WAIT_PERIODS`].
-fn awaits_ipc_measurement(scheduler: &Scheduler, tree: &Tree, age_s: f64) -> bool {
-    scheduler.constraints.stance.get() == Stance::Open
-        && age_s < IPC_WAIT_PERIODS * scheduler.params.period_s
-        && !scheduler.measured.ipc.borrow().is_known(tree.busiest)
-}
-
-/// Whether copying the tree's memory would take too long for a move that is optional.
-fn is_too_large(scheduler: &Scheduler, tree: &Tree) -> bool {
-    !scheduler.must_shed() && scheduler.costs.borrow().copying_s(tree.rss_bytes) > scheduler.node.config.copy_timeout().as_secs_f64()
 }
 
 /// Work that a tree has done on this node, per CPU that it can use.

@@ -6,14 +6,14 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::automatic;
 use mosix_eligibility::judging::leave_out_stubs;
-use mosix_policy::{Balancing, Candidate, Conclusion, Features, NodeId, Outcome, Stance};
+use mosix_policy::{Balancing, Candidate, Conclusion, Features, Ineligible, NodeId, Outcome, Stance};
 use mosix_wire::control::{DecisionRow, Explained};
 use mosix_wire::format::natural;
 
 use super::balance::{self, moves_with, why_not_candidate};
 use super::moves::needs_of;
 use super::process_tree::Family;
-use super::{Pinned, Scheduler, constraints, results};
+use super::{Pinned, Scheduler, constraints, holds, results};
 
 /// Decisions shown for one process.
 const MAX_SHOWN: usize = 20;
@@ -98,6 +98,7 @@ fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, expla
     let why = match (explanation.left_out.first(), explanation.conclusion, explanation.rows.first()) {
         _ if candidate.in_flight => return "waits, because it is being moved".to_owned(),
         _ if candidate.affinity.stays => "a `stay` rule applies".to_owned(),
+        (Some((Ineligible::Pinned, _)), ..) if let Some(why) = holds::of_key(scheduler, candidate.key) => why.to_owned(),
         (Some((why, _)), ..) => why.to_string(),
         (_, Conclusion::DoesNotPay { factor }, Some(row)) => {
             format!(
@@ -105,6 +106,19 @@ fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, expla
                 scheduler.node.name_of(row.target),
                 row.gain_s,
                 row.cost_s
+            )
+        }
+        (_, Conclusion::Alone, _) if let Some(avoided) = scheduler.avoided_nodes() => avoided,
+        (_, Conclusion::Rest, _) if i32::try_from(candidate.key).is_ok_and(|pid| results::stays(scheduler, pid).is_some()) => {
+            "no node would make up for what it loses away from home".to_owned()
+        }
+        (_, Conclusion::Rest, _) if let Some(avoided) = scheduler.avoided_nodes() => {
+            format!("{avoided}; no other move would make it finish sooner")
+        }
+        (_, Conclusion::Rest, _) if let Some(node) = candidate.unfit.first() => {
+            format!(
+                "it cannot run on {} (`mosixctl events --pid`); no other move would make it finish sooner",
+                scheduler.node.name_of(*node)
             )
         }
         (_, Conclusion::Rest, _) if let Some(node) = crate::yielding::avoided(scheduler).first() => {

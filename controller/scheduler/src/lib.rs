@@ -16,6 +16,7 @@
 //! | `memory`, `usher` | limits and growth of memory; frees it before it runs out |
 //! | `habits`, `cost`, [`constraints`] | inputs against a move: files that home would serve, the cost of the move, rules of users and owners |
 //! | [`advance`] | reserves room on the target before the shims start a move |
+//! | `holds` | why balancing skips a busy process |
 //! | `asking`, `backoff` | pending requests; back-off for processes, for failing nodes (`troubles`) and for nodes that lack a file (`unfit`) |
 //! | `results` | evaluates moves after start-up (`loading`), brings back processes that were faster at home, and remembers their programs (`programs`) |
 //! | `log`, `decision_log`, `observe`, [`explain`] | decisions and their reasons |
@@ -42,6 +43,7 @@ mod gains;
 pub mod gossip;
 mod habits;
 pub mod history;
+mod holds;
 mod ipc;
 mod loading;
 mod loans;

@@ -108,6 +108,11 @@ impl Programs {
         self.known.get(program).filter(|known| known.until > now).map(|known| &known.slowdown)
     }
 
+    /// When the entry of a program expires.
+    pub(crate) fn until(&self, program: &Program) -> Option<Instant> {
+        self.known.get(program).map(|known| known.until)
+    }
+
     /// The slowdown of a process's program. Reads its command line only if there is an entry with its command name.
     pub(crate) fn of_process(&self, pid: u32, comm: Comm, now: Instant) -> Option<&Slowdown> {
         let first = Program { comm, script: String::new() };

@@ -44,6 +44,18 @@ impl Recalls {
         let own = self.processes.get(&pid).filter(|(_, until)| until.is_none_or(|until| until > now));
         own.map(|(slowdown, _)| slowdown).or_else(|| self.programs.of_process(pid.cast_unsigned(), comm?, now))
     }
+
+    /// The same in words, with its duration and the remedy.
+    pub(crate) fn describe(&self, pid: i32, comm: Option<Comm>, now: Instant) -> Option<String> {
+        let cause = format!("this program had to come home for {}", self.of(pid, comm, now)?.why);
+        let own = match self.processes.get(&pid) {
+            Some((_, None)) => return Some(format!("{cause}, and this process stays until it exits")),
+            own => own.and_then(|(_, until)| *until),
+        };
+        let until = own.max(comm.and_then(|comm| self.programs.until(&Program::of(pid.cast_unsigned(), comm))))?;
+        let minutes = (until - now).as_secs().div_ceil(60).max(1);
+        Some(format!("{cause}, and stays for another {minutes} min; `mosixctl migrate` can try sooner"))
+    }
 }
 
 /// Handles a shim's report that the group of this process is recalled by `call`, in the move with this admission request.
@@ -68,6 +80,8 @@ mod tests {
         let call = |pid, comm, at| recalls.of(pid, Some(comm), at).map(|slowdown| slowdown.why.as_str());
         assert_eq!([call(7, comm, now), call(9, comm, now), call(9, "other".into(), now)], [Some("shmget(2)"), Some("shmget(2)"), None]);
         assert_eq!([7, 8, 9].map(|pid| call(pid, comm, now + LIFETIME)), [None, Some("semget(2)"), None]);
+        let [own, for_good, of_program] = [7, 8, 9].map(|pid| recalls.describe(pid, Some(comm), now + LIFETIME / 2).unwrap());
+        assert!(own.contains("another 5 min") && own == of_program && for_good.ends_with("until it exits"), "{own}; {for_good}");
     }
 
     #[test]

@@ -328,8 +328,8 @@ pub(crate) fn kappa_of_returned(scheduler: &Scheduler, group: u64) -> f64 {
 pub(crate) fn stays(scheduler: &Scheduler, pid: i32) -> Option<String> {
     let (results, now) = (scheduler.results.borrow(), Instant::now());
     let comm = measure::comm_of(scheduler, pid);
-    if let Some(Slowdown { why, .. }) = results.recalls.of(pid, comm, now) {
-        return Some(format!("this program had to come home for {why}"));
+    if let Some(recall) = results.recalls.describe(pid, comm, now) {
+        return Some(recall);
     }
     let known = results.of_returned(pid, now).or_else(|| results.programs.of_process(pid.cast_unsigned(), comm?, now));
     let Slowdown { kappa, why } = known?;

@@ -11,6 +11,7 @@ use mosix_policy::NodeId;
 /// Initial back-off for a process or node; each consecutive failure doubles it.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_DOUBLINGS: u32 = 8;
+const MAX_NAMED: usize = 10;
 /// A node's failures are forgotten this long after its back-off has ended.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 
@@ -51,6 +52,18 @@ impl NodeFailures {
         self.by_node.remove(&node);
     }
 
+    /// The nodes in back-off and how long that lasts, in words.
+    pub(crate) fn describe(&mut self, now: Instant, name: impl Fn(NodeId) -> String) -> Option<String> {
+        let nodes = self.avoided(now);
+        let left = nodes.iter().filter_map(|node| self.by_node.get(node)).map(|streak| streak.until - now).max()?;
+        let names = nodes.iter().copied().take(MAX_NAMED).map(name).collect::<Vec<_>>().join(", ");
+        let more = if nodes.len() > MAX_NAMED { format!(" and {} more", nodes.len() - MAX_NAMED) } else { String::new() };
+        Some(format!(
+            "balancing avoids {names}{more} for up to {:.0} s, because moves there failed (`mosixctl events`)",
+            left.as_secs_f64().ceil()
+        ))
+    }
+
     /// Nodes that are currently in back-off.
     pub(crate) fn avoided(&mut self, now: Instant) -> Vec<NodeId> {
         self.by_node.retain(|_, streak| now < streak.until + FORGET_AFTER);
@@ -74,5 +87,15 @@ mod tests {
         assert_eq!(failures.avoided(now + backoff_after(2)), [node], "for twice as long");
         failures.clear(node);
         assert!(failures.avoided(now).is_empty());
+    }
+
+    #[test]
+    fn a_node_is_named_only_while_it_is_avoided() {
+        let (mut failures, now) = (NodeFailures::default(), Instant::now());
+        (1..=2).for_each(|key| failures.add(NodeId(7), key, now));
+        failures.add(NodeId(8), 1, now);
+        let mut after = |seconds| failures.describe(now + Duration::from_secs(seconds), |node| format!("ws{}", node.0));
+        assert_eq!(after(1).unwrap(), "balancing avoids ws7 for up to 3 s, because moves there failed (`mosixctl events`)");
+        assert_eq!(after(4), None);
     }
 }

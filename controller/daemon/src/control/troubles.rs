@@ -36,6 +36,7 @@ pub(super) fn own(daemon: &Daemon) -> Vec<(&'static str, String)> {
         ("checkpoints of jobs", ended),
         ("memory", daemon.scheduler.memory_trouble()),
         ("borrowed memory", daemon.memory.trouble()),
+        ("failed moves", daemon.scheduler.avoided_nodes()),
         ("lost processes", lost),
     ];
     all.into_iter().filter_map(|(what, text)| Some((what, text?))).collect()

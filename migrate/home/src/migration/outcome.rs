@@ -105,7 +105,7 @@ impl DeputyTask {
         let error = self.migration.as_mut().filter(|_| !is_gone).map_or_else(|| MoveError::gone(&why), |it| it.abort_error(why.clone()));
         if let Some(order) = self.fall_back(&error) {
             let of = self.movement(&order, self.info.borrow().node);
-            self.node.scheduler.record(0, What::MoveFailed { of, error: format!("it comes home as a guest instead: {why}") });
+            self.node.scheduler.record(0, What::MoveFailed { of, error: format!("{}{why}", mosix_wire::words::GUEST_INSTEAD) });
             let events = self.events.clone();
             tokio::task::spawn_local(async move { events.send(Event::Migration(MigrationEvent::Ordered(order))).await });
         } else if !self.order().is_some_and(MoveOrder::is_checkpoint) {

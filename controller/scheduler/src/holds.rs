@@ -1,0 +1,58 @@
+//! Why balancing skips a busy process of this home. Balancing and `explain` ask the same function.
+
+use mosix_eligibility::batch;
+use mosix_policy::Stance;
+use mosix_probe::ProcessSample;
+
+use super::backoff::is_pinned;
+use super::process_tree::{Family, Top, Tree};
+use super::{Scheduler, measure, pools};
+
+/// A process younger than this many periods may leave only once its communication has been measured.
+const IPC_WAIT_PERIODS: f64 = 3.0;
+
+pub(crate) const IS_PARENT: &str = "its children move independently, and it stays here as their parent";
+pub(crate) const IS_TOO_LARGE: &str = "copying its memory would take longer than `timing.copy_ms` allows";
+
+/// Only the cheap rules are checked here; `may_leave` checks the rest for the chosen process.
+pub(crate) fn of(scheduler: &Scheduler, family: &Family<'_>, process: &ProcessSample, tree: &Tree) -> Option<&'static str> {
+    let is_open = scheduler.constraints.stance.get() == Stance::Open;
+    Some(if process.uid < scheduler.node.config.automatic.min_uid {
+        "its user ID is below `automatic.min_uid`"
+    } else if scheduler.jobs.borrow().holds(process.pid.cast_signed()) {
+        "it is part of a burst, and waits to be placed"
+    } else if is_open && tree.has_subtrees {
+        IS_PARENT
+    } else if awaits_ipc_measurement(scheduler, tree, measure::age_s(process)) {
+        "it has just started, and waits a few periods until its communication has been measured"
+    } else if is_too_large(scheduler, tree) {
+        IS_TOO_LARGE
+    } else if is_pinned(scheduler, process.pid.into(), Some(process.comm)) {
+        "its last move failed, and the next attempt is not due yet"
+    } else if batch::system_of(process.pid.cast_signed()).is_some() {
+        "it belongs to a job of a batch system"
+    } else if is_open && family.line(process).nth(1).is_some_and(|parent| pools::is_starting(process, parent, pools::has_semaphores)) {
+        "it looks like a new worker of a pool, and waits until it has opened the pool's semaphores or finished its start-up"
+    } else {
+        return None;
+    })
+}
+
+/// The same for a candidate's key. `None` for a guest.
+pub(crate) fn of_key(scheduler: &Scheduler, key: u64) -> Option<&'static str> {
+    let (trees, sample) = (scheduler.trees(), scheduler.measured.sample.borrow());
+    let process = sample.processes.iter().find(|process| u64::from(process.pid) == key)?;
+    of(scheduler, &Family::new(&sample.processes), process, trees.get(&Top::Process(process.pid))?)
+}
+
+/// Whether a new process must wait until its communication has been measured. It waits for at most [`IPC_WAIT_PERIODS`].
+fn awaits_ipc_measurement(scheduler: &Scheduler, tree: &Tree, age_s: f64) -> bool {
+    scheduler.constraints.stance.get() == Stance::Open
+        && age_s < IPC_WAIT_PERIODS * scheduler.params.period_s
+        && !scheduler.measured.ipc.borrow().is_known(tree.busiest)
+}
+
+/// Whether copying the tree's memory would take too long for a move that is optional.
+pub(crate) fn is_too_large(scheduler: &Scheduler, tree: &Tree) -> bool {
+    !scheduler.must_shed() && scheduler.costs.borrow().copying_s(tree.rss_bytes) > scheduler.node.config.copy_timeout().as_secs_f64()
+}
