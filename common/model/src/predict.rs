@@ -61,6 +61,7 @@ impl Figures {
 
 /// Seconds that one process needs there for one second of work of a CPU of speed 1. `kappa` is the extra time per unit
 /// of work that it needs away from home; pass 0 for its home.
+#[inline]
 pub fn time_per_work(node: &Figures, kappa: f64) -> f64 {
     let share = (f64::from(node.cpus) / f64::from(node.committed.max(1))).min(1.0);
     let fill = node.memory_used_bytes as f64 / node.memory_total_bytes.max(1) as f64;
@@ -74,6 +75,7 @@ pub fn rate(node: &Figures) -> f64 {
 }
 
 /// Normalised load: committed processes for each unit of CPU speed. Ranks nodes; never compare it for equality.
+#[inline]
 pub fn cpu_load(node: &Figures) -> f64 {
     f64::from(node.committed) / (node.speed * f64::from(node.cpus.max(1)))
 }

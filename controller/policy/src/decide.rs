@@ -272,13 +272,19 @@ fn as_long_as_the_crowd(params: &Params, local: &Local, mut offers: Vec<Offer>) 
         return offers;
     }
     let lasted_s: Vec<f64> = std::iter::once(f64::INFINITY).chain(local.crowds_s()).collect();
+    // The processes of a crowd mostly have equal offers. Without reuse, the time grows with the square of their number.
+    let mut last = None;
     offers.retain_mut(|Offer { row, for_partner }| {
         let saved_s = |(processes, lasted_s): (u16, &f64)| {
             let here = row.here * f64::from(processes) / f64::from(committed);
             let counts = here - row.there > params.margin && *lasted_s >= params.period_s;
             if counts { lasted_s * (1.0 - row.there / here) } else { 0.0 }
         };
-        let most_s = (cpus..=committed).zip(&lasted_s).map(saved_s).fold(0.0, f64::max);
+        let most_s = match last {
+            Some((times, most_s)) if times == (row.here, row.there) => most_s,
+            _ => (cpus..=committed).zip(&lasted_s).map(saved_s).fold(0.0, f64::max),
+        };
+        last = Some(((row.here, row.there), most_s));
         row.gain_s = if *for_partner { row.gain_s } else { row.gain_s.min(most_s) };
         *for_partner || most_s > 0.0
     });
