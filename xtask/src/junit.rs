@@ -3,8 +3,21 @@
 //! A test that lacks something on the machine passes, but says `skipped: why`; here it counts as skipped.
 //! Only what nextest writes is understood: this is no general XML reader.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use crate::cpu_time;
+
+/// The lab tests print this before the cause when they repeat a move.
+const RETRY_PREFIX: &str = "retried move: ";
+
+/// What a test has used; ordered by CPU time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Cost {
+    pub(crate) cpu: Duration,
+    pub(crate) elapsed: Duration,
+    pub(crate) name: String,
+}
 
 /// Result of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,8 +30,9 @@ pub(crate) struct Counts {
     pub(crate) skipped: usize,
     /// Tests that only `--full` runs.
     pub(crate) deferred: usize,
-    /// The elapsed time of each test, with its name.
-    pub(crate) durations: BTreeSet<(Duration, String)>,
+    pub(crate) costs: BTreeSet<Cost>,
+    /// The number of moves that were repeated, for each transient cause.
+    pub(crate) retries: BTreeMap<String, usize>,
     /// `test: why` of those that said it.
     pub(crate) reasons: Vec<String>,
     /// Those that passed only when they were run again.
@@ -34,7 +48,10 @@ impl Counts {
         self.failed += other.failed;
         self.skipped += other.skipped;
         self.deferred += other.deferred;
-        self.durations.extend(other.durations);
+        self.costs.extend(other.costs);
+        for (cause, count) in other.retries {
+            *self.retries.entry(cause).or_default() += count;
+        }
         self.reasons.extend(other.reasons);
         self.flaky.extend(other.flaky);
         self.complaints.extend(other.complaints);
@@ -49,8 +66,11 @@ pub(crate) fn count(xml: &str) -> Counts {
         if is_auxiliary(&name()) && !case.contains("<failure") {
             continue;
         }
-        let duration = attribute(case, "time").and_then(|seconds| Duration::try_from_secs_f64(seconds.parse().ok()?).ok());
-        counts.durations.extend(duration.map(|duration| (duration, name())));
+        let (cpu, elapsed) = (seconds(values(case, cpu_time::PREFIX).last()), seconds(attribute(case, "time")));
+        counts.costs.insert(Cost { cpu, elapsed, name: name() });
+        for cause in values(case, RETRY_PREFIX) {
+            *counts.retries.entry(without_numbers(&unescape(cause))).or_default() += 1;
+        }
         if let Some(complaint) = complaint(case) {
             counts.complaints.push(format!("{}: {complaint}", name()));
         }
@@ -67,6 +87,22 @@ pub(crate) fn count(xml: &str) -> Counts {
         }
     }
     counts
+}
+
+/// The rest of each line after `prefix`.
+fn values<'a>(case: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    case.split(prefix).skip(1).filter_map(|rest| rest.split(['\n', '<']).next())
+}
+
+fn seconds(text: Option<&str>) -> Duration {
+    text.and_then(|text| Duration::try_from_secs_f64(text.parse().ok()?).ok()).unwrap_or_default()
+}
+
+/// Replaces each number by `N`, so that causes do not differ by PIDs and node names.
+fn without_numbers(text: &str) -> String {
+    let mut letters: Vec<char> = text.chars().collect();
+    letters.dedup_by(|next, last| next.is_ascii_digit() && last.is_ascii_digit());
+    letters.into_iter().map(|letter| if letter.is_ascii_digit() { 'N' } else { letter }).collect()
 }
 
 /// Whether this is a program that tests start, or a measurement. Test binaries contain them as tests that return at once.
@@ -141,6 +177,14 @@ mod tests {
         let case = "<testcase name=\"lab_late\"><flakyFailure message=\"panicked\">oh</flakyFailure></testcase>";
         let counts = count(case);
         assert_eq!((counts.passed, counts.failed, counts.flaky), (0, 1, vec!["lab_late".to_owned()]));
+    }
+
+    #[test]
+    fn cpu_time_and_retries_are_read_from_the_output() {
+        let output = "<system-out>test a ... retried move: 12 is busy\nretried move: 7 is busy\n</system-out><system-err>CPU seconds: 2.50</system-err>";
+        let counts = count(&format!("<testcase name=\"a\" time=\"9\">{output}</testcase>"));
+        assert_eq!(counts.retries, [("N is busy".to_owned(), 2)].into());
+        assert_eq!(counts.costs, [Cost { cpu: Duration::from_millis(2500), elapsed: Duration::from_secs(9), name: "a".into() }].into());
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Every command but `setup --check` and `vm` first makes sure that the set-up is done, so a fresh checkout needs no other step.
 
 mod compat;
+mod cpu_time;
 mod dist;
 mod doctests;
 mod junit;
@@ -18,6 +19,7 @@ mod workspace;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use anyhow::Result;
 use clap::{Parser, Subcommand};
 
 use selection::Selection;
@@ -122,8 +124,19 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    let done = Workspace::find().and_then(|workspace| match arguments.command {
+    let done = match std::env::args_os().collect::<Vec<_>>().as_slice() {
+        [_, verb, program, arguments @ ..] if verb == "measure" => cpu_time::measure(program, arguments),
+        _ => run(Arguments::parse().command),
+    };
+    done.unwrap_or_else(|error| {
+        eprintln!("xtask: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run(task: Task) -> Result<ExitCode> {
+    let workspace = Workspace::find()?;
+    match task {
         Task::Setup { check: true, .. } => setup::check(&workspace).map(|()| ExitCode::SUCCESS),
         Task::Setup { jobs: true, .. } => setup::run(&workspace, setup::Scope::Jobs).map(|()| ExitCode::SUCCESS),
         Task::Setup { .. } => {
@@ -148,9 +161,5 @@ fn main() -> ExitCode {
         Task::Dist(dist) => dist::run(&workspace, &dist),
         Task::Vm(vm) => vm::run(&workspace, &vm),
         Task::Lab { arguments } => release::lab(&workspace, &arguments),
-    });
-    done.unwrap_or_else(|error| {
-        eprintln!("xtask: {error:#}");
-        ExitCode::FAILURE
-    })
+    }
 }

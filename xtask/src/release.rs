@@ -7,11 +7,14 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Args;
 
 use crate::setup;
 use crate::workspace::Workspace;
+
+/// The programs that the demo starts.
+const DEMO_PROGRAMS: [&str; 8] = ["pvm-bench", "mosix-lab", "mosixd", "mosix-shim", "mosix-agent", "burn", "pvm-master", "pvm-worker"];
 
 /// Arguments of the demo; they go to `pvm-bench table1` as they are. What is left out and has no default here is its choice.
 #[derive(Debug, Args)]
@@ -25,6 +28,9 @@ pub(crate) struct Demo {
     /// Real seconds that stand for the 300 s of the paper
     #[arg(long, default_value = "10")]
     time_scale: String,
+    /// Leave out the row in which all processes start on one node
+    #[arg(long)]
+    no_home: bool,
     /// Move plain processes, not PVM's own tasks
     #[arg(long)]
     plain: bool,
@@ -53,6 +59,9 @@ impl Demo {
         arguments.extend(["--time-scale".into(), self.time_scale.clone().into()]);
         if self.rotation {
             arguments.push("--rotation".into());
+        }
+        if self.no_home {
+            arguments.push("--no-home".into());
         }
         if self.plain {
             arguments.push("--plain".into());
@@ -222,7 +231,8 @@ pub(crate) fn up(workspace: &Workspace, arguments: Vec<OsString>) -> Result<Exit
 /// Builds and becomes `pvm-bench table1`.
 pub(crate) fn demo(workspace: &Workspace, demo: &Demo) -> Result<ExitCode> {
     let arguments = demo.arguments()?;
-    prepare(workspace)?;
+    let programs = DEMO_PROGRAMS.into_iter().chain(demo.keep.then_some("mosixctl"));
+    build(workspace, "pvm-bench", &programs.flat_map(|name| ["--bin", name]).collect::<Vec<_>>())?;
     become_program(workspace, "pvm-bench", &arguments)
 }
 
@@ -260,19 +270,19 @@ pub(crate) fn lab(workspace: &Workspace, arguments: &[OsString]) -> Result<ExitC
 
 /// All programs of the project in release mode: the lab starts daemons and agents from beside itself.
 fn prepare(workspace: &Workspace) -> Result<()> {
-    setup::ensure(workspace, setup::Scope::Run)?;
-    let mut cargo = workspace.cargo();
-    cargo.args(["build", "--release", "--workspace", "--exclude", "xtask", "--bins"]);
-    if !workspace.target().join("release").exists() {
-        eprintln!("xtask: building the programs, once: 6 to 16 minutes on 2 cores; what was asked for follows");
+    build(workspace, "mosixctl", &["--bins"])
+}
+
+/// Selects targets, not packages: other packages would compile the dependencies again with other features.
+/// cargo shows its progress only if the program `witness` has never been built.
+fn build(workspace: &Workspace, witness: &str, targets: &[&str]) -> Result<()> {
+    let mut arguments = [&["--release", "--exclude", "xtask"], targets].concat();
+    if workspace.target().join("release").join(witness).exists() {
+        arguments.push("--quiet");
     } else {
-        cargo.arg("--quiet");
+        eprintln!("xtask: building the programs, once: up to 20 minutes on 2 cores; what was asked for follows");
     }
-    let status = cargo.status().context("cannot start cargo")?;
-    if !status.success() {
-        bail!("the programs could not be built; cargo's messages above say why");
-    }
-    Ok(())
+    setup::ensure_beside(workspace, setup::Scope::Run, || workspace.build(&arguments))
 }
 
 fn become_program(workspace: &Workspace, name: &str, arguments: &[OsString]) -> Result<ExitCode> {

@@ -5,14 +5,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// Integration tests of the policy; all of them are quick.
-const POLICY_TESTS: &str = "controller/policy/tests";
-/// Test target of the commit protocol's model.
-const COMMIT_MODEL: &str = "commit_model";
+/// The quick test targets: the policy, and the commit protocol's model.
+const MODELS: [&str; 2] = ["policy", "commit_model"];
 /// Test target of the lab tests, in `tests/`.
 pub(crate) const SYSTEM: &str = "system";
 
-/// Lists the tests of [`SYSTEM`] that run without `--full`.
+/// Lists the lab tests of [`SYSTEM`] that run without `--full`.
 const DEFAULT_SET: &str = "tests/default-set.txt";
 
 /// One short lab test for each subsystem.
@@ -39,7 +37,7 @@ pub(crate) enum Selection {
     Quick,
     /// Also the lab tests of [`SMOKE`].
     Smoke,
-    /// All tests but those of [`SYSTEM`] that [`DEFAULT_SET`] omits.
+    /// All tests but the lab tests of [`SYSTEM`] that [`DEFAULT_SET`] omits.
     Default,
     /// Everything.
     All,
@@ -59,21 +57,20 @@ impl Selection {
     /// Arguments for `cargo nextest run --workspace`. They select targets, not packages: other packages would compile the dependencies again
     /// with other features.
     pub(crate) fn arguments(self, root: &Path) -> Result<Vec<String>> {
-        if self == Self::All {
-            return Ok(Vec::new());
-        }
-        if self == Self::Default {
-            return Ok(vec!["-E".into(), format!("not binary({SYSTEM}) | test(/^({})$/)", default_set(root)?.join("|"))]);
-        }
-        let mut arguments = vec!["--lib".to_owned(), "--bins".to_owned()];
-        let mut targets = test_targets(&root.join(POLICY_TESTS))?;
-        targets.push(COMMIT_MODEL.into());
-        if self == Self::Smoke {
-            targets.push(SYSTEM.into());
-            let named: String = SMOKE.iter().map(|(_, test)| format!(" | test(={test})")).collect();
-            arguments.extend(["-E".into(), format!("not binary({SYSTEM}){named}")]);
-        }
-        arguments.extend(targets.into_iter().flat_map(|target| ["--test".into(), target]));
+        // `--tests` omits the examples, which have no tests.
+        let mut arguments: Vec<String> = match self {
+            Self::All | Self::Default => vec!["--tests".into()],
+            Self::Quick | Self::Smoke => {
+                let targets = MODELS.into_iter().chain((self == Self::Smoke).then_some(SYSTEM)).flat_map(|target| ["--test", target]);
+                ["--lib", "--bins"].into_iter().chain(targets).map(str::to_owned).collect()
+            }
+        };
+        let lab_tests = match self {
+            Self::All | Self::Quick => return Ok(arguments),
+            Self::Default => default_set(root)?.join("|"),
+            Self::Smoke => SMOKE.map(|(_, test)| test).join("|"),
+        };
+        arguments.extend(["-E".into(), format!("not (binary({SYSTEM}) & test(::lab_)) | test(/^({lab_tests})$/)")]);
         Ok(arguments)
     }
 
@@ -88,8 +85,8 @@ impl Selection {
             return Ok(0);
         }
         let (dir, mut all) = (root.join("tests").join(SYSTEM), 0_usize);
-        for module in test_targets(&dir)? {
-            all += fs::read_to_string(dir.join(module).with_extension("rs"))?.matches("#[test]").count();
+        for module in modules(&dir)? {
+            all += fs::read_to_string(dir.join(module).with_extension("rs"))?.matches("#[test]\nfn lab_").count();
         }
         Ok(all.saturating_sub(default_set(root)?.len()))
     }
@@ -109,7 +106,7 @@ fn default_set(root: &Path) -> Result<Vec<String>> {
     Ok(list.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect())
 }
 
-fn test_targets(dir: &Path) -> Result<Vec<String>> {
+fn modules(dir: &Path) -> Result<Vec<String>> {
     let entries = fs::read_dir(dir).with_context(|| format!("cannot list the tests in {}", dir.display()))?;
     Ok(entries.flatten().filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".rs")?.to_owned())).collect())
 }
@@ -140,6 +137,6 @@ mod tests {
     fn quick_tests_need_no_lab() {
         let arguments = Selection::Quick.arguments(Workspace::find().unwrap().root()).unwrap();
         let has = |target: &str| arguments.iter().any(|argument| argument == target);
-        assert!(has("--lib") && has("decide") && has(COMMIT_MODEL) && !has(SYSTEM), "{arguments:?}");
+        assert!(has("--lib") && MODELS.into_iter().all(has) && !has(SYSTEM), "{arguments:?}");
     }
 }

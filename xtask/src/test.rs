@@ -16,12 +16,12 @@ use crate::selection::Selection;
 use crate::setup;
 use crate::stress::{SEED_VARIABLE, Stress};
 use crate::workspace::Workspace;
-use crate::{compat, doctests};
+use crate::{compat, cpu_time, doctests};
 
 /// Exit code of nextest if no test was selected.
 const NO_TESTS: i32 = 4;
-/// Number of tests whose durations the summary shows.
-const SLOWEST: usize = 10;
+/// Number of tests whose costs the summary shows.
+const MOST_EXPENSIVE: usize = 10;
 
 /// Runs the tests of `selection`, or those of them that `arguments` (for nextest) select; exit code 1 if any failed, or none was selected.
 pub(crate) fn run(workspace: &Workspace, selection: Selection, arguments: &[OsString]) -> Result<ExitCode> {
@@ -57,26 +57,16 @@ fn run_once(workspace: &Workspace, selection: Selection, arguments: &[OsString])
     Ok(counts)
 }
 
+/// Integration tests start the daemon, the agent, the lab and so on: nextest would only build the programs of their own package.
 fn prepare(workspace: &Workspace, selection: Selection) -> Result<()> {
-    setup::ensure(workspace, setup::Scope::Everything)?;
-    if let Some(targets) = selection.programs() {
-        setup::patched_program(workspace).context("lab tests cannot run; `cargo xtask test --quick` runs the others")?;
-        build_programs(workspace, targets)?;
-    }
-    Ok(())
+    let scope = if selection == Selection::All { setup::Scope::Everything } else { setup::Scope::Tests };
+    let Some(targets) = selection.programs() else { return setup::ensure(workspace, scope) };
+    setup::ensure_beside(workspace, scope, || workspace.build(targets))?;
+    setup::patched_program(workspace).map(drop).context("lab tests cannot run; `cargo xtask test --quick` runs the others")
 }
 
 pub(crate) fn cpus() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
-}
-
-/// Integration tests start the daemon, the agent, the lab and so on: cargo would only build those of their own package.
-fn build_programs(workspace: &Workspace, targets: &[&str]) -> Result<()> {
-    let status = workspace.cargo().args(["build", "--workspace"]).args(targets).status().context("cannot start cargo")?;
-    if !status.success() {
-        bail!("the programs could not be built; cargo's messages above say why");
-    }
-    Ok(())
 }
 
 fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsString], seed: Option<u32>) -> Result<Counts> {
@@ -87,7 +77,8 @@ fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsStrin
 
     let mut nextest = own_session(workspace.cargo());
     nextest.args(["nextest", "run", "--workspace", "--profile", "default", "--no-tests", "fail"]);
-    nextest.args(selection.arguments(workspace.root())?);
+    nextest.args(selection.arguments(workspace.root())?).args(["--config", &cpu_time::runner()]);
+    nextest.env(setup::cache::VARIABLE, setup::cache::directory().unwrap_or_default());
     // Two more than there are CPUs: the tests of the group `lab-waits` mostly wait, and others in labs wait for half of their time.
     let threads = cpus() + 2;
     nextest.args(["--test-threads", &threads.to_string()]);
@@ -182,8 +173,11 @@ fn without_colours(text: &str) -> String {
 }
 
 fn report(counts: &Counts) -> ExitCode {
-    for (duration, name) in counts.durations.iter().rev().take(SLOWEST) {
-        println!("slowest: {:6.1} s {name}", duration.as_secs_f64());
+    for junit::Cost { cpu, elapsed, name } in counts.costs.iter().rev().take(MOST_EXPENSIVE) {
+        println!("expensive: {:5.1} s of CPU in {:5.1} s {name}", cpu.as_secs_f64(), elapsed.as_secs_f64());
+    }
+    for (cause, count) in &counts.retries {
+        println!("retried: {count:3} of the moves, because {cause}");
     }
     for reason in &counts.reasons {
         println!("skipped: {reason}");

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 /// Paths of the workspace that this xtask was started in.
 #[derive(Debug, Clone)]
@@ -79,6 +79,13 @@ impl Workspace {
         // Where we look, whatever else its configuration says.
         cargo.env("CARGO_TARGET_DIR", self.target());
         cargo
+    }
+
+    /// Runs `cargo build --workspace` with these arguments.
+    pub(crate) fn build(&self, arguments: &[&str]) -> Result<()> {
+        let status = self.cargo().args(["build", "--workspace"]).args(arguments).status().context("cannot start cargo")?;
+        ensure!(status.success(), "the programs could not be built; cargo's messages above say why");
+        Ok(())
     }
 
     fn search_path(&self) -> OsString {

@@ -88,7 +88,7 @@ impl Hierarchy {
     }
 
     /// The group of the lab's parent.
-    fn parent(&self, id: &str) -> CpuGroup {
+    pub(crate) fn parent(&self, id: &str) -> CpuGroup {
         let name = format!("mosix-lab-{id}");
         CpuGroup { cpu: self.cpu.join(&name), account: self.account.join(&name), is_v2: self.is_v2 }
     }

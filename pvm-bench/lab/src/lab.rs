@@ -128,6 +128,7 @@ impl Lab {
     pub fn down(&self) -> Result<()> {
         let mut owned = self.owned.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let Some(mut mine) = owned.take() else { return Ok(()) };
+        crate::record_cpu_time(self.cpu_time());
         // The life-line first: it also ends a holder that was started but not yet written down.
         drop(mine.lifeline.take());
         clean::remove(&self.state)?;
@@ -199,6 +200,11 @@ impl Lab {
     /// If it cannot be read.
     pub fn sys_usage(&self, node: &Node) -> Result<Duration> {
         node.sys_cgroup.usage()
+    }
+
+    /// CPU time used by all nodes since the lab is up, inside and outside of their quotas.
+    pub fn cpu_time(&self) -> Duration {
+        self.state.hierarchy.parent(self.id()).usage().unwrap_or_default()
     }
 
     /// The usage of all nodes now; two of them give the entitlement of the time between.

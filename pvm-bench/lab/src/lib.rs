@@ -58,4 +58,4 @@ pub use quota::Quota;
 pub use spec::{LabSpec, SlowNodes, default_run_dir, parse_fraction};
 pub use state::Node;
 pub use stop::StopFlag;
-pub use usage::UsageSnapshot;
+pub use usage::{UsageSnapshot, record_cpu_time};

@@ -1,5 +1,6 @@
 //! How much CPU the nodes got of what they were entitled to: every run's check of itself.
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::error::Result;
@@ -31,6 +32,13 @@ impl UsageSnapshot {
         let elapsed_s = later.at.saturating_duration_since(self.at).as_secs_f64().max(1e-9);
         let used = self.used_until(later);
         used.iter().zip(&self.speeds).map(|(used, speed)| used.as_secs_f64() / (elapsed_s * speed)).collect()
+    }
+}
+
+/// Appends the seconds as a line to the file that `MOSIX_LAB_CPU_LOG` names, if any. `cargo xtask test` adds them to the test's own.
+pub fn record_cpu_time(used: Duration) {
+    if let Some(Ok(mut log)) = std::env::var_os("MOSIX_LAB_CPU_LOG").map(|path| crate::client::append_to(path.as_ref())) {
+        let _ = writeln!(log, "{}", used.as_secs_f64());
     }
 }
 

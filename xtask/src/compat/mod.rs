@@ -81,7 +81,7 @@ pub(crate) fn run(workspace: &Workspace, compat: &Compat) -> Result<()> {
     for fact in &changed {
         println!("changed: in the release, {fact}");
     }
-    setup::ensure(workspace, setup::Scope::Everything)?;
+    setup::ensure(workspace, setup::Scope::Tests)?;
 
     let compiled = workspace.target().join("debug");
     let rlibs: Vec<_> = libraries.keys().map(|name| (name.as_str(), compiled.join(format!("lib{name}.rlib")))).collect();
@@ -89,8 +89,7 @@ pub(crate) fn run(workspace: &Workspace, compat: &Compat) -> Result<()> {
     for (_, rlib) in rlibs.iter().filter(|(_, rlib)| rlib.exists()) {
         fs::remove_file(rlib).with_context(|| format!("cannot remove {}", rlib.display()))?;
     }
-    let build = workspace.cargo().args(["build", "--workspace", "--lib", "--bins", "--test", SYSTEM]).status();
-    ensure!(build.context("cannot start cargo")?.success(), "cannot build the workspace: see cargo's messages above");
+    workspace.build(&["--lib", "--bins", "--test", SYSTEM])?;
 
     let missing = names::missing(workspace, &items, &rlibs, &release.dir)?;
     for path in &missing {

@@ -34,6 +34,10 @@ impl Step for BpfLinker {
         VERSION.into()
     }
 
+    fn products(&self) -> Vec<String> {
+        vec!["bin/bpf-linker".into()]
+    }
+
     fn check(&self, workspace: &Workspace) -> Result<State> {
         Ok(match output_of(workspace.command("bpf-linker").arg("--version")) {
             Ok(text) if text.split_whitespace().any(|word| word == VERSION) => State::Ready(text.trim().to_owned()),

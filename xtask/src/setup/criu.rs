@@ -107,6 +107,19 @@ impl Step for Criu {
         format!("{} {OLDEST:?}", criu_build::recipe())
     }
 
+    fn products(&self) -> Vec<String> {
+        let programs: &[&str] = if self.with_plain { &["criu-plain", "criu"] } else { &["criu"] };
+        let links = programs.iter().map(|name| format!("bin/{name}"));
+        links
+            .chain(
+                programs
+                    .iter()
+                    .chain([&criu_build::RECIPE_FILE])
+                    .flat_map(|name| criu_source::PINNED.map(|(version, _)| format!("criu-{version}/sbin/{name}"))),
+            )
+            .collect()
+    }
+
     fn check(&self, workspace: &Workspace) -> Result<State> {
         let (patched, plain) = (workspace.tools_bin().join("criu"), workspace.tools_bin().join("criu-plain"));
         let mut wanted = vec![&patched];

@@ -82,11 +82,12 @@ const BUILD_PACKAGES: &[&str] = &[
     "xz-utils",
 ];
 
-/// TLS between nodes is the daemon's duty, so CRIU is built without its own: one library less for each start of it.
-pub(super) const MAKE_ARGS: &[&str] = &["criu", "NO_GNUTLS=1"];
+/// TLS between nodes is the daemon's duty, so CRIU is built without its own: one library less for each start of it. Debug information
+/// would only lengthen the build.
+pub(super) const MAKE_ARGS: &[&str] = &["criu", "NO_GNUTLS=1", "USERCFLAGS=-g0"];
 
 /// Beside the patched program: hash of the recipe that made it.
-const RECIPE_FILE: &str = "recipe";
+pub(super) const RECIPE_FILE: &str = "recipe";
 
 /// What was built.
 pub(super) struct Built {

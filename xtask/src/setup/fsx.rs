@@ -33,6 +33,10 @@ impl Step for Fsx {
         VERSION.into()
     }
 
+    fn products(&self) -> Vec<String> {
+        vec!["bin/fsx".into()]
+    }
+
     fn check(&self, workspace: &Workspace) -> Result<State> {
         // Not one from PATH: the C program of xfstests has the same name and other options.
         let program = workspace.tools_bin().join("fsx");

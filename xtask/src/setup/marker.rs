@@ -32,6 +32,7 @@ pub(super) fn write(workspace: &Workspace, scope: Scope, recipes: &str) -> Resul
 fn file(scope: Scope) -> &'static str {
     match scope {
         Scope::Run => "setup-run.done",
+        Scope::Tests => "setup-tests.done",
         Scope::Everything => "setup.done",
         Scope::Zdtm => "setup-zdtm.done",
         Scope::Suites => "setup-suites.done",

@@ -6,6 +6,7 @@
 //! was made of has changed.
 
 mod bpf_linker;
+pub(crate) mod cache;
 mod criu;
 mod criu_build;
 mod criu_source;
@@ -58,6 +59,10 @@ trait Step {
     fn check(&self, workspace: &Workspace) -> Result<State>;
     /// Provides it.
     fn install(&self, workspace: &Workspace, log: &mut StepLog) -> Result<()>;
+    /// The paths below `.tools` that [`Step::install`] builds, for the [`cache`].
+    fn products(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// How much of it is wanted.
@@ -65,7 +70,9 @@ trait Step {
 pub(crate) enum Scope {
     /// To run the demo and the lab. The BPF object comes with the sources, so no linker for it is needed.
     Run,
-    /// To test and develop, too.
+    /// To run the default set of tests, and to develop.
+    Tests,
+    /// To run all tests.
     Everything,
     /// To run, and CRIU's own tests.
     Zdtm,
@@ -91,17 +98,19 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
         steps.push(Box::new(pvm::Pvm));
     }
     steps.push(Box::new(rust::RustComponents));
-    if scope == Scope::Everything {
+    let is_for_tests = matches!(scope, Scope::Tests | Scope::Everything);
+    if is_for_tests {
         steps.push(Box::new(packages::FOR_TESTS));
         steps.push(Box::new(unpacked::SSH));
         steps.push(Box::new(nextest::Nextest));
         steps.push(Box::new(bpf_linker::BpfLinker));
     }
-    steps.push(Box::new(criu::Criu { with_plain: scope == Scope::Everything }));
+    steps.push(Box::new(criu::Criu { with_plain: is_for_tests }));
     if scope == Scope::Report {
         steps.push(Box::new(packages::FOR_REPORT));
     }
     if matches!(scope, Scope::Zdtm | Scope::Everything) {
+        steps.push(Box::new(packages::FOR_ZDTM));
         steps.push(Box::new(zdtm::Zdtm));
     }
     if scope == Scope::Suites {
@@ -163,6 +172,27 @@ pub(crate) fn ensure(workspace: &Workspace, scope: Scope) -> Result<()> {
     if marker::is_current(workspace, scope, &recipes(&steps(scope))) { Ok(()) } else { run(workspace, scope) }
 }
 
+/// As [`ensure`], and runs `build` meanwhile.
+pub(crate) fn ensure_beside(workspace: &Workspace, scope: Scope, build: impl Fn() -> Result<()> + Sync) -> Result<()> {
+    if marker::is_current(workspace, scope, &recipes(&steps(scope))) {
+        return build();
+    }
+    // Without root the set-up fails at once if it has work to do, and its message should not wait for a build.
+    if packages::require_apt(workspace).is_err() {
+        return run(workspace, scope).and_then(|()| build());
+    }
+    std::thread::scope(|threads| {
+        let building = threads.spawn(&build);
+        run(workspace, scope).inspect_err(|error| {
+            if !building.is_finished() {
+                eprintln!("xtask: {error:#}\nxtask: the build continues; Ctrl-C ends it");
+            }
+        })?;
+        // The build may have needed a tool that was still being installed.
+        building.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).or_else(|_| build())
+    })
+}
+
 fn provide(step: &dyn Step, workspace: &Workspace) -> Result<()> {
     let why = match step.check(workspace)? {
         State::Ready(what) => {
@@ -171,6 +201,13 @@ fn provide(step: &dyn Step, workspace: &Workspace) -> Result<()> {
         }
         State::Missing(why) => why,
     };
+    let cached = cache::directory().and_then(|dir| cache::Entry::new(&dir, workspace, &step.recipe(), step.products()));
+    if cached.as_ref().is_some_and(|entry| entry.restore(workspace).is_ok())
+        && let State::Ready(what) = step.check(workspace)?
+    {
+        say(step, &format!("taken from the cache: {what}"));
+        return Ok(());
+    }
     say(step, &format!("{why}; {} ...", step.plan()));
     let start = Instant::now();
     let mut log = StepLog::create(&workspace.setup_log_dir(), step.log_name())?;
@@ -181,6 +218,9 @@ fn provide(step: &dyn Step, workspace: &Workspace) -> Result<()> {
     match done {
         Ok(what) => {
             say(step, &format!("done in {:.0} s: {what}", start.elapsed().as_secs_f64()));
+            if let Some(Err(error)) = cached.map(|entry| entry.store(workspace)) {
+                say(step, &format!("not cached for other clones: {error:#}"));
+            }
             Ok(())
         }
         Err(error) => Err(anyhow!(

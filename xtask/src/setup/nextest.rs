@@ -33,6 +33,10 @@ impl Step for Nextest {
         VERSION.into()
     }
 
+    fn products(&self) -> Vec<String> {
+        vec!["bin/cargo-nextest".into()]
+    }
+
     fn check(&self, workspace: &Workspace) -> Result<State> {
         Ok(match output_of(workspace.command("cargo-nextest").args(["nextest", "--version"])) {
             Ok(text) => State::Ready(text.lines().next().unwrap_or("found").trim().to_owned()),

@@ -1,6 +1,7 @@
 //! Debian packages: what the project needs from the system.
 
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -13,7 +14,7 @@ use crate::workspace::{Workspace, find_program};
 pub(super) struct Packages {
     name: &'static str,
     log_name: &'static str,
-    names: &'static [&'static str],
+    pub(super) names: &'static [&'static str],
 }
 
 /// Compiler and linker for native parts, network and process tools for the lab.
@@ -28,6 +29,13 @@ pub(super) const FOR_TESTS: Packages = Packages {
     name: "Moved programs",
     log_name: "moved-programs",
     names: &["bash", "chromium-headless-shell", "dash", "less", "lsof", "monit", "python3", "tmux", "vim", "zsh"],
+};
+
+/// What CRIU's tests are built and run with. Those that need more (BPF, tracing) are of no use for moves.
+pub(super) const FOR_ZDTM: Packages = Packages {
+    name: "Test libraries",
+    log_name: "zdtm-packages",
+    names: &["gcc", "libaio-dev", "libc6-dev", "libcap-dev", "make", "pkgconf", "tar", "xz-utils"],
 };
 
 /// Other tools that place processes once, with which the report compares.
@@ -129,8 +137,18 @@ pub(super) fn install(workspace: &Workspace, log: &mut StepLog, wanted: &[&str])
     log.run(apt_get(workspace).args(["install", "-o", "DPkg::Lock::Timeout=300", "--yes", "--no-install-recommends"]).args(wanted))
 }
 
-/// Gets apt's lists. Another apt may just have them, as on a machine that has just been started, and `update` does not wait for it.
+/// Gets apt's lists, unless this process has done so.
 pub(super) fn update(workspace: &Workspace, log: &mut StepLog) -> Result<()> {
+    static IS_DONE: AtomicBool = AtomicBool::new(false);
+    if !IS_DONE.load(Ordering::Relaxed) {
+        fetch_lists(workspace, log)?;
+        IS_DONE.store(true, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+/// Another apt may just hold the lists, as on a machine that has just been started, and `update` does not wait for it.
+fn fetch_lists(workspace: &Workspace, log: &mut StepLog) -> Result<()> {
     const PAUSES: usize = 6;
     const PAUSE: Duration = Duration::from_secs(10);
     for _ in 0..PAUSES {

@@ -17,9 +17,6 @@ use super::{State, Step};
 use crate::steplog::{StepLog, output_of};
 use crate::workspace::Workspace;
 
-/// What the tests are built with. Those that need more (BPF, tracing) are of no use for moves.
-const PACKAGES: &[&str] = &["gcc", "libaio-dev", "libc6-dev", "libcap-dev", "make", "pkgconf", "tar", "xz-utils"];
-
 /// Folders of tests.
 const FOLDERS: [&str; 2] = ["static", "transition"];
 
@@ -53,7 +50,11 @@ impl Step for Zdtm {
     }
 
     fn recipe(&self) -> String {
-        format!("{:?} {PACKAGES:?} {FOLDERS:?} {MAKE_ARGS:?} 2", criu_source::PINNED)
+        format!("{:?} {:?} {FOLDERS:?} {MAKE_ARGS:?} 2", criu_source::PINNED, packages::FOR_ZDTM.names)
+    }
+
+    fn products(&self) -> Vec<String> {
+        vec!["zdtm".into()]
     }
 
     fn check(&self, workspace: &Workspace) -> Result<State> {
@@ -66,7 +67,6 @@ impl Step for Zdtm {
     }
 
     fn install(&self, workspace: &Workspace, log: &mut StepLog) -> Result<()> {
-        packages::install(workspace, log, PACKAGES)?;
         let source = criu_source::fetch(workspace, log)?;
         let sources = workspace.tools().join("src-zdtm");
         let suite = unpack(workspace, log, &source, &sources)?;

@@ -14,5 +14,7 @@ mod ipc;
 mod kinds;
 mod lifetime;
 mod namespace;
+mod prebuilt;
 mod quota;
 mod talk;
+mod words;

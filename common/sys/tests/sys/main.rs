@@ -1,0 +1,7 @@
+//! Tests of ptrace with real processes.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test may panic")]
+
+mod hold;
+mod partial;
+mod visit;

@@ -1,0 +1,12 @@
+//! Tests of keys, membership and the transport between nodes.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod cluster;
+mod control;
+mod frame;
+mod gossip;
+mod join;
+mod list;
+mod resume;
+mod tls;

@@ -1,0 +1,73 @@
+//! Dumps with real CRIU: the machine's configuration of CRIU does not apply, and a dump that fails shortens no write.
+//!
+//! Needs root, CRIU and cgroup v2; says `skipped: why` otherwise.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use crate::bed;
+use crate::bed::DEADLINE;
+use mosix_criu::freezer::{Freezer, Moment, dump_and_hold};
+use mosix_criu::{Criu, DumpOptions, DumpRequest};
+
+#[test]
+fn configuration_files_are_not_read() {
+    let Some(criu) = bed::criu("criu") else { return };
+    let home = tempfile::tempdir().unwrap();
+    fs::create_dir(home.path().join(".criu")).unwrap();
+    fs::write(home.path().join(".criu/default.conf"), "no-such-option\n").unwrap();
+    let program = home.path().join("criu");
+    fs::write(&program, format!("#!/bin/sh\nHOME={} exec {} \"$@\"\n", home.path().display(), criu.path().display())).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    assert!(!Command::new(&program).arg("check").output().unwrap().status.success(), "CRIU does not read this file anyway");
+    let criu = Criu::at(program);
+    criu.version().unwrap();
+    criu.check().unwrap();
+    criu.kernel_features(DEADLINE).unwrap();
+}
+
+/// Dumps a process that waits in a long write, expects an error with `words`, and then the whole write.
+fn expect_whole_write(criu: &Criu, prelude: &str, veto: fn(Moment) -> bool, words: &str) {
+    let mounts = fs::read_to_string("/proc/mounts").unwrap();
+    let Some(root) = mounts.lines().find_map(|line| line.strip_prefix("cgroup2 ")?.split(' ').next()) else {
+        return println!("skipped: no cgroup v2");
+    };
+    let program = format!("{prelude} exit(syswrite(STDOUT, 'x' x 1000000) == 1000000 ? 0 : 1)");
+    let mut command = Command::new("setsid");
+    let child = command.args(["perl", "-e", &program]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let pid = child.id().cast_signed();
+    while !mosix_sys::procfs::text(pid, "syscall").unwrap().starts_with("1 0x1 ") {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    mosix_sys::partial::make_room(pid).unwrap();
+    let (images, freezer) = (tempfile::tempdir().unwrap(), Freezer::create(Path::new(root).join(format!("mosix-test-{pid}"))).unwrap());
+    freezer.enter(pid).unwrap();
+    let request = DumpRequest { pid, images_dir: images.path(), external: &[], shell_job: false };
+    let mut beside = |moment| if veto(moment) { Err("vetoed".to_owned()) } else { Ok(()) };
+    let dumped = dump_and_hold(criu, &request, &DumpOptions::default(), &freezer, &[], DEADLINE, &mut beside);
+    freezer.thaw().unwrap();
+    let output = child.wait_with_output().unwrap();
+    freezer.remove();
+    assert!(dumped.as_ref().is_err_and(|error| error.to_string().contains(words)), "{dumped:?}");
+    assert_eq!((output.status.code(), output.stdout.len()), (Some(0), 1_000_000));
+}
+
+#[test]
+fn a_veto_shortens_no_write() {
+    let Some(criu) = bed::criu("criu") else { return };
+    expect_whole_write(&criu, "", |moment| moment == Moment::Stopped, "vetoed");
+    expect_whole_write(&criu, "", |moment| matches!(moment, Moment::Held { .. }), "vetoed");
+}
+
+#[test]
+fn a_failure_of_criu_shortens_no_write() {
+    let Some(criu) = bed::patched() else { return };
+    if !criu.features().unwrap().patches.iter().any(|patch| patch == "mosix-failed") {
+        return println!("skipped: CRIU lacks the patch mosix-failed");
+    }
+    // CRIU cannot dump a userfaultfd.
+    expect_whole_write(&criu, "syscall(323, 1) > 0 or die;", |_| false, "CRIU could not dump");
+}

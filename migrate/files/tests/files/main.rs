@@ -1,0 +1,6 @@
+//! Tests of served files and directories, through real mounts.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod served;
+mod trees;
