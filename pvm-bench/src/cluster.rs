@@ -19,12 +19,16 @@ use crate::{BenchError, Result, failed, folders};
 
 /// TCP and UDP port of every daemon; each has its own address.
 pub(crate) const PORT: u16 = 7660;
+/// The folder for keys, configurations and logs, in that of the lab.
+const FOLDER: &str = "cluster";
 /// Shortest gossip and decision period.
 pub const SHORTEST_PERIOD_MS: u64 = 50;
 /// For all daemons to come up and hear of each other.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// For one answer; a move may take long on a busy machine.
 const ANSWER: Duration = Duration::from_secs(90);
+/// Before a request is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// How the daemons are to behave.
 #[derive(Debug, Clone)]
@@ -110,7 +114,8 @@ pub struct Cluster {
 #[derive(Debug)]
 struct Daemon {
     name: String,
-    child: Mutex<Child>,
+    /// `None` if another process has started it.
+    child: Mutex<Option<Child>>,
     socket: PathBuf,
     program: PathBuf,
     config: PathBuf,
@@ -121,7 +126,23 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn child(&self) -> MutexGuard<'_, Child> {
+    /// The paths of a node's daemon; starts nothing.
+    fn of(lab: &Lab, node: &Node, program: &Path, is_throttled: bool) -> Self {
+        let [config, log] = ["toml", "log"].map(|extension| lab.dir().join(FOLDER).join(format!("{}.{extension}", node.name)));
+        let socket = lab.dir().join(format!("{}.sock", node.name));
+        let shims = node.cgroup_v2_path.iter().flat_map(|path| ["mosix/shims", "mosix-home/shims"].map(|group| path.join(group))).collect();
+        Self { name: node.name.clone(), child: Mutex::new(None), socket, program: program.to_owned(), config, log, shims, is_throttled }
+    }
+
+    fn launch(&self, node: &Node) -> Result<()> {
+        let log = File::options().create(true).append(true).open(&self.log).map_err(failed("opening a log"))?;
+        let exec = Exec::new([self.program.as_os_str(), "--config".as_ref(), self.config.as_os_str()]);
+        let exec = exec.env("STATE_DIRECTORY", self.config.with_extension("disk")).throttled(self.is_throttled);
+        *self.child() = Some(node.spawn(exec.stderr(log))?);
+        Ok(())
+    }
+
+    fn child(&self) -> MutexGuard<'_, Option<Child>> {
         self.child.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -186,8 +207,17 @@ impl Cluster {
         Self::boot_with(lab, &spec, true, stop)
     }
 
+    /// Uses the daemons that another process has booted in this lab. They can be asked, but not killed, and outlive this value.
+    ///
+    /// # Errors
+    /// If `mosixd` is not beside this program.
+    pub fn attach(lab: &Lab) -> Result<Self> {
+        let program = find_beside("mosixd")?;
+        Ok(Self { daemons: lab.nodes().iter().map(|node| Daemon::of(lab, node, &program, false)).collect() })
+    }
+
     fn boot_with(lab: &Lab, spec: &ClusterSpec, is_throttled: bool, stop: &StopFlag) -> Result<Self> {
-        let dir = lab.dir().join("cluster");
+        let dir = lab.dir().join(FOLDER);
         make_keys(lab, &dir, spec.only_ipv6)?;
         let program = spec.daemon.clone().map_or_else(|| folders::install(lab, &find_beside("mosixd")?), Ok)?;
         let criu = folders::install(lab, &find_criu()?)?;
@@ -259,6 +289,7 @@ impl Cluster {
     pub fn kill_daemon(&self, node: usize) -> Result<()> {
         let daemon = self.daemons.get(node).ok_or_else(|| bad(format!("there is no node {node}")))?;
         let mut child = daemon.child();
+        let child = child.as_mut().ok_or_else(|| bad(format!("mosixd on {} belongs to another process", daemon.name)))?;
         // One that has ended cannot be told any more.
         let _ = child.kill(Signal::SIGKILL);
         match child.wait_for(Some(Duration::from_secs(10)))? {
@@ -273,8 +304,7 @@ impl Cluster {
     /// No such node, or a program that cannot be started.
     pub fn start_daemon(&self, lab: &Lab, node: usize) -> Result<()> {
         let daemon = self.daemons.get(node).ok_or_else(|| bad(format!("there is no node {node}")))?;
-        *daemon.child() = launch(lab.node(&daemon.name)?, &daemon.program, &daemon.config, &daemon.log, daemon.is_throttled)?;
-        Ok(())
+        daemon.launch(lab.node(&daemon.name)?)
     }
 
     /// Log file of a node's daemon.
@@ -287,8 +317,14 @@ impl Cluster {
     /// # Errors
     /// No such node, no answer, or an answer that is an error, in the daemon's words.
     pub fn ask(&self, node: usize, request: &Request) -> Result<Reply> {
+        self.ask_patiently(node, request, Duration::ZERO)
+    }
+
+    /// As [`Self::ask`], but repeats the request after transient failures for so long.
+    pub(crate) fn ask_patiently(&self, node: usize, request: &Request, patience: Duration) -> Result<Reply> {
         let daemon = self.daemons.get(node).ok_or_else(|| bad(format!("there is no node {node}")))?;
-        ask(&daemon.socket, request).map_err(|why| bad(format!("{}: {why}", daemon.name)))
+        let started = Instant::now();
+        ask_again(&daemon.socket, request, |_| started.elapsed() < patience).map_err(|why| bad(format!("{}: {why}", daemon.name)))
     }
 
     /// Control socket of a node.
@@ -303,7 +339,7 @@ impl Cluster {
 
     /// Pid of a node's daemon, as seen from outside the lab.
     pub fn daemon_pid(&self, node: usize) -> Option<i32> {
-        self.daemons.get(node)?.child().pid_outside()
+        self.daemons.get(node)?.child().as_ref()?.pid_outside()
     }
 
     /// Pids of a node's shims, as seen from outside the lab, the newest last.
@@ -413,7 +449,7 @@ impl Cluster {
                     break;
                 }
                 let Some(daemon) = self.daemons.get(index) else { break };
-                let ended = daemon.child().try_wait()?;
+                let ended = daemon.child().as_mut().map_or(Ok(None), Child::try_wait)?;
                 if ended.is_some() || Instant::now() > deadline {
                     let log = std::fs::read_to_string(&daemon.log).unwrap_or_default();
                     let tail: Vec<&str> = log.lines().rev().take(5).collect();
@@ -433,12 +469,13 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for daemon in &self.daemons {
+        let children: Vec<Child> = self.daemons.iter().filter_map(|daemon| daemon.child().take()).collect();
+        for child in &children {
             // One that has ended needs no signal; the lab kills what is left.
-            let _ = daemon.child().kill(Signal::SIGTERM);
+            let _ = child.kill(Signal::SIGTERM);
         }
-        for daemon in &self.daemons {
-            let _ = daemon.child().wait_for(Some(Duration::from_secs(5)));
+        for mut child in children {
+            let _ = child.wait_for(Some(Duration::from_secs(5)));
         }
     }
 }
@@ -459,6 +496,28 @@ pub(crate) fn moves_between(before: &[Stats], after: &[Stats]) -> (u32, Vec<f64>
 /// # Errors
 /// In words.
 pub fn ask(socket: &Path, request: &Request) -> std::result::Result<Reply, String> {
+    ask_again(socket, request, |_| false)
+}
+
+/// As [`ask`], but repeats the request after each transient failure for whose message `again` returns `true`.
+///
+/// # Errors
+/// In words.
+pub fn ask_again(socket: &Path, request: &Request, mut again: impl FnMut(&str) -> bool) -> std::result::Result<Reply, String> {
+    loop {
+        match last_reply(socket, request)? {
+            Reply::Error { message, passing, .. } => {
+                if !(passing.unwrap_or_else(|| mosix_wire::older::is_transient(&message)) && again(&message)) {
+                    return Err(message);
+                }
+                std::thread::sleep(RETRY_PAUSE);
+            }
+            reply => return Ok(reply),
+        }
+    }
+}
+
+fn last_reply(socket: &Path, request: &Request) -> std::result::Result<Reply, String> {
     let mut stream = UnixStream::connect(socket).map_err(|error| format!("{}: {error}", socket.display()))?;
     stream.set_read_timeout(Some(ANSWER)).map_err(|error| error.to_string())?;
     let mut line = serde_json::to_string(request).map_err(|error| error.to_string())?;
@@ -470,7 +529,6 @@ pub fn ask(socket: &Path, request: &Request) -> std::result::Result<Reply, Strin
         last = Some(serde_json::from_str::<Reply>(&line).map_err(|error| format!("{error}: {line}"))?);
     }
     match last {
-        Some(Reply::Error { message, .. }) => Err(message),
         // The daemon has ended before it could answer.
         Some(Reply::Progress { .. }) | None => Err("no answer".into()),
         Some(reply) => Ok(reply),
@@ -538,23 +596,14 @@ pub fn obstacle(programs: &[&str]) -> Option<String> {
 }
 
 fn start(lab: &Lab, node: &Node, dir: &Path, spec: &ClusterSpec, program: &Path, criu: &Path, is_throttled: bool) -> Result<Daemon> {
-    let socket = lab.dir().join(format!("{}.sock", node.name));
-    let config = dir.join(format!("{}.toml", node.name));
-    let text = with_items(&configuration(node, dir, &socket, spec, criu), &spec.config, &node.name).map_err(bad)?;
-    std::fs::write(&config, text).map_err(failed("writing a configuration"))?;
-    let log = dir.join(format!("{}.log", node.name));
+    let daemon = Daemon::of(lab, node, program, is_throttled);
+    let text = with_items(&configuration(node, dir, &daemon.socket, spec, criu), &spec.config, &node.name).map_err(bad)?;
+    std::fs::write(&daemon.config, text).map_err(failed("writing a configuration"))?;
     // On the node itself `mosixctl` finds the socket at its usual place; from outside it is a file of the lab.
-    let usual = format!("mkdir -p /run/mosix && ln -sfn '{}' /run/mosix/control.sock", socket.display());
+    let usual = format!("mkdir -p /run/mosix && ln -sfn '{}' /run/mosix/control.sock", daemon.socket.display());
     node.output(Exec::new(["sh", "-c", &usual]).throttled(false))?;
-    let child = launch(node, program, &config, &log, is_throttled)?;
-    let shims = node.cgroup_v2_path.iter().flat_map(|path| ["mosix/shims", "mosix-home/shims"].map(|group| path.join(group))).collect();
-    Ok(Daemon { name: node.name.clone(), child: Mutex::new(child), socket, program: program.to_owned(), config, log, shims, is_throttled })
-}
-
-fn launch(node: &Node, program: &Path, config: &Path, log: &Path, is_throttled: bool) -> Result<Child> {
-    let file = File::options().create(true).append(true).open(log).map_err(failed("opening a log"))?;
-    let argv = [program.as_os_str().to_owned(), "--config".into(), config.as_os_str().to_owned()];
-    Ok(node.spawn(Exec::new(argv).env("STATE_DIRECTORY", config.with_extension("disk")).throttled(is_throttled).stderr(file))?)
+    daemon.launch(node)?;
+    Ok(daemon)
 }
 
 /// A configuration with the settings that are for this node.

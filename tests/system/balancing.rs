@@ -86,6 +86,7 @@ fn lab_what_the_balancer_decided_can_be_decided_again() {
 #[test]
 fn lab_balancing_can_observe_before_it_moves() {
     let Some(bed) = Bed::boot("observe", 2, false) else { return };
+    bed.throttle();
     assert!(matches!(bed.ask(0, &Request::Balance { on: false, observe: true }), Ok(Reply::Done)));
     let _busy: Vec<Child> =
         (0..3).map(|_| bed.start(bed.program("busy", ["awk", "BEGIN { while (1) s++ }"].map(Into::into).into()))).collect();
@@ -115,6 +116,7 @@ while True:
 fn lab_who_loses_by_waiting_for_home_comes_back_and_says_why() {
     // Nobody else may leave.
     let Some(bed) = Bed::boot_with("results", 2, false, &["automatic.exclude_more=[\"awk\", \"mawk\"]"]) else { return };
+    bed.throttle();
     let start = |name: &str, argv: &[&str]| bed.start(bed.program(name, argv.iter().map(Into::into).collect()));
     let [file, go] = ["jobs.lock", "go"].map(|name| bed.file(name));
     let locker = || {
@@ -158,6 +160,7 @@ fn state_of(bed: &Bed, name: &str) -> String {
 #[test]
 fn lab_a_node_that_does_not_answer_is_no_target_until_it_is_back() {
     let Some(mut bed) = Bed::boot_with("silent", 3, false, &["policy.news_age_ms=150"]) else { return };
+    bed.throttle();
     let child = bed.start(bed.program("burns", ["awk", "BEGIN { while (1) s++ }"].map(Into::into).to_vec()));
     bed.kill_daemon(1);
     let why = bed.migrate(child.pid(), "node2").unwrap_err();
@@ -172,6 +175,7 @@ fn lab_a_node_that_does_not_answer_is_no_target_until_it_is_back() {
 fn lab_who_is_killed_on_the_way_stands_in_nobodys() {
     // Its copy would take half a minute, and only one may leave at a time.
     let Some(bed) = Bed::boot_with("killed", 2, false, &["moving.limit_mib_per_s=2", "policy.max_out=1"]) else { return };
+    bed.throttle();
     let large = r#"$x = "x" x (64 << 20); 1 while 1"#;
     let mut child = bed.start(bed.program("large", ["perl", "-e", large].map(Into::into).to_vec()));
     let is_moving = || match bed.ask(0, &Request::Ps { all: true }) {

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use mosix_criu::Criu;
 use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Link, Node, StopFlag};
-use mosix_wire::control::{Moved, Reply, Request, Stance};
+use mosix_wire::control::{Reply, Request, Stance};
 use nix::sys::signal::Signal;
 use pvm_bench::cluster::{Cluster, ClusterSpec, find_criu, obstacle};
 use tempfile::TempDir;
 
-use crate::processes;
+use crate::lending::Loan;
+use crate::{output, processes};
 
 /// After this, what should have happened is taken as never happening. Far more than it needs on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(40);
@@ -20,6 +21,8 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(40);
 pub(crate) const NO_REBUILD: &str = "moving.rebuild=false";
 /// Lines of each daemon's log that a failed test shows.
 const LOG_LINES: usize = 60;
+/// The folder for the lab's own files, in that of the test.
+const RUN_DIR: &str = "run";
 /// Environment variable by which a test's processes are found on all nodes.
 const MARK: &str = "MOSIX_TEST_MARK";
 
@@ -41,7 +44,7 @@ pub(crate) fn lab_linked(name: &str, nodes: usize, folders: Folders, link: Optio
     }
     let dir = tempfile::tempdir().unwrap();
     let id = format!("l-{name}-{}", std::process::id());
-    let spec = LabSpec { id, run_dir: dir.path().join("run"), nodes, speed: 0.2, ..LabSpec::default() };
+    let spec = LabSpec { id, run_dir: dir.path().join(RUN_DIR), nodes, speed: 0.2, ..LabSpec::default() };
     Some((Lab::up_linked(&spec, folders, link).unwrap(), dir))
 }
 
@@ -52,9 +55,19 @@ pub(crate) struct Bed {
     pub(crate) lab: Lab,
     dir: TempDir,
     id: String,
+    loan: Option<Loan>,
 }
 
 impl Bed {
+    /// Three nodes that do not balance, and that other tests [may have used](crate::lending). The test must not kill or configure
+    /// daemons, cut links or rely on counters and events.
+    pub(crate) fn borrow(name: &str) -> Option<Self> {
+        let Some((loan, lab)) = Loan::take() else { return Self::boot(name, 3, false) };
+        let (cluster, id) = (Cluster::attach(&lab).unwrap(), lab.id().to_owned());
+        println!("borrowed the lab {id}; after a failure its logs are in .lab/failed_runs");
+        Some(Self { cluster, lab, dir: tempfile::tempdir().unwrap(), id, loan: Some(loan) })
+    }
+
     /// Boots; `None` if that is impossible here, which has been said then.
     pub(crate) fn boot(name: &str, nodes: usize, balance: bool) -> Option<Self> {
         Self::boot_with(name, nodes, balance, &[])
@@ -107,12 +120,24 @@ impl Bed {
     pub(crate) fn boot_in(lab: Lab, dir: TempDir, spec: ClusterSpec, settings: Vec<String>) -> Self {
         let id = lab.id().to_owned();
         crate::steps::seed_delays(&lab);
+        lab.set_quota(spec.balance).unwrap();
         // Tests that cut links wait for leases.
         let settings = ["timing.lease_ms=4000".to_owned()].into_iter().chain(settings);
         let config = settings.map(|item| item.parse().unwrap()).collect();
         let log = format!("{},mosix_commit=debug", spec.log);
         let cluster = Cluster::boot(&lab, &ClusterSpec { period_ms: 100, config, log, ..spec }, &StopFlag::default()).unwrap();
-        Self { cluster, lab, dir, id }
+        Self { cluster, lab, dir, id, loan: None }
+    }
+
+    /// Limits each node to a fifth of a CPU, as in labs that balance. For tests whose programs never block.
+    pub(crate) fn throttle(&self) {
+        self.lab.set_quota(true).unwrap();
+    }
+
+    /// Switches balancing on all nodes. It needs the speeds that the daemons were told.
+    pub(crate) fn set_balance(&self, on: bool) -> pvm_bench::Result<()> {
+        self.throttle();
+        self.cluster.set_balance(on)
     }
 
     pub(crate) fn node(&self, index: usize) -> &Node {
@@ -210,9 +235,16 @@ impl Bed {
         self.program(mark, words.chain(args.iter().map(|path| path.as_os_str().to_owned())).collect())
     }
 
-    /// A program, found again by `mark`; killed when the test ends.
+    /// A program, found again by `mark`; killed when the test ends. A failed test shows its standard error.
     pub(crate) fn program(&self, mark: &str, argv: Vec<std::ffi::OsString>) -> Exec {
-        Exec::new(argv).env(MARK, self.mark(mark)).signal_on_disconnect(Signal::SIGKILL)
+        fs::create_dir_all(self.stderr_dir()).unwrap();
+        let file = tempfile::NamedTempFile::with_prefix_in(format!("{}.", mark.replace('/', "-")), self.stderr_dir()).unwrap();
+        let stderr = fs::File::create(file.keep().unwrap().1).unwrap();
+        Exec::new(argv).env(MARK, self.mark(mark)).stderr(stderr).signal_on_disconnect(Signal::SIGKILL)
+    }
+
+    pub(crate) fn stderr_dir(&self) -> PathBuf {
+        self.common_file("stderr")
     }
 
     /// Starts it on `node1`; it has become the program (and is no copy of the lab's first process any more) when this returns.
@@ -249,27 +281,14 @@ impl Bed {
         processes::with_environment(&self.mark_variable(mark))
     }
 
+    /// The same for all marks.
+    pub(crate) fn subjects(&self) -> Vec<i32> {
+        processes::with_environment(&format!("{MARK}={}-", self.id))
+    }
+
     /// The nodes of the processes with this mark.
     pub(crate) fn places(&self, mark: &str) -> Vec<String> {
         self.bodies(mark).into_iter().map(|pid| processes::lab_node(pid, &self.id)).collect()
-    }
-
-    /// Moves a process of `node1`, by the number that it has there.
-    pub(crate) fn migrate(&self, pid: i32, target: &str) -> Result<Moved, String> {
-        migrate(self.cluster.socket(0).unwrap(), pid, target)
-    }
-
-    /// As [`Self::migrate`], but asks again after each refusal that contains `passing`: the test's program races with the move.
-    pub(crate) fn migrate_despite(&self, pid: i32, target: &str, passing: &str) -> Result<Moved, String> {
-        eventually("the move is not refused for the same reason", || match self.migrate(pid, target) {
-            Err(why) if why.contains(passing) => Err(why),
-            result => Ok(result),
-        })
-    }
-
-    /// As [`Self::migrate`]; a process that stays fails the test.
-    pub(crate) fn must_move(&self, pid: i32, target: &str) -> Moved {
-        self.migrate(pid, target).unwrap_or_else(|why| panic!("process {pid} did not move to {target}: {why}"))
     }
 
     /// Says what becomes of a node's processes.
@@ -332,7 +351,7 @@ impl Bed {
         });
     }
 
-    fn remains(&self) -> Vec<String> {
+    pub(crate) fn remains(&self) -> Vec<String> {
         let mut left = Vec::new();
         for node in 0..self.lab.nodes().len() {
             let name = &self.node(node).name;
@@ -349,7 +368,8 @@ impl Bed {
                 self.freezers(node).iter().map(|group| format!("{group} with {:?} and {:?}", state(group), folders(group.as_ref()))),
             );
             left.extend(folders(&self.state_dir(node).join("images")));
-            let devices = fs::read_to_string(format!("/proc/{}/net/dev", self.daemon(node))).unwrap_or_default();
+            let devices =
+                fs::read_to_string(format!("/proc/{}/net/dev", self.node(node).holder.expect("the node is up").pid)).unwrap_or_default();
             left.extend(devices.lines().filter(|line| line.trim_start().starts_with("mosix")).map(|line| format!("{name}: {line}")));
         }
         left
@@ -387,6 +407,10 @@ impl Drop for Bed {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.show_logs();
+            print!("{}{}", output::recent(self.dir.path(), RUN_DIR), output::recent(&self.common_file(""), &self.id));
+        }
+        if let Some(loan) = self.loan.take() {
+            loan.end(&self.lab, !std::thread::panicking());
         }
     }
 }
@@ -405,38 +429,13 @@ impl DerefMut for Bed {
     }
 }
 
-/// Reasons to ask again: the last move is answered a moment before all of it is done, a shell opens files while it starts or is just starting a program, and of a busy server's
-/// connections one may always be ending.
-const PASSING: [&str; 6] = [
-    "a semaphore; try again",
-    "being moved already",
-    "open files changed meanwhile",
-    "while it was being frozen",
-    "may be about to start a program",
-    "is still sending",
-];
-
-/// Asks the daemon at `socket` for a move; an error is its reason in words.
-pub(crate) fn migrate(socket: &Path, pid: i32, target: &str) -> Result<Moved, String> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match pvm_bench::cluster::ask(socket, &Request::Migrate { pid, target: target.into() }) {
-            Ok(Reply::Moved(moved)) => return Ok(moved),
-            Ok(other) => return Err(format!("the daemon's last word was {other:?}")),
-            Err(why) if PASSING.iter().any(|passing| why.contains(passing)) && Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(2));
-            }
-            Err(why) => return Err(why),
-        }
-    }
-}
-
 fn folders(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path().display().to_string()).collect()
 }
 
 /// Waits until it is so; a panic, with the last reason why not, if it does not come.
+#[track_caller]
 pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
@@ -455,6 +454,7 @@ pub(crate) fn criu_has(patch: &str) -> bool {
 }
 
 /// The status of a program, which must end.
+#[track_caller]
 pub(crate) fn status(child: &mut Child) -> std::process::ExitStatus {
     child.wait_for(Some(PATIENCE)).unwrap().expect("the program did not end")
 }

@@ -6,12 +6,19 @@ use std::path::PathBuf;
 use crate::bed::Bed;
 use crate::scenario::Scenario;
 
+/// Editors' backup and swap files are no cases.
+fn is_case(name: &str) -> bool {
+    !name.starts_with(['.', '#']) && !name.ends_with('~')
+}
+
 /// The cases whose names contain the value of `MOSIX_CASE`.
 fn cases() -> Vec<PathBuf> {
     let wanted = std::env::var("MOSIX_CASE").unwrap_or_default();
     let entries = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/cases")).unwrap().map(Result::unwrap);
-    let mut cases: Vec<_> =
-        entries.filter(|entry| entry.file_name().to_string_lossy().contains(&wanted)).map(|entry| entry.path()).collect();
+    let mut cases: Vec<_> = entries
+        .filter(|entry| entry.file_name().to_str().is_some_and(|name| is_case(name) && name.contains(&wanted)))
+        .map(|entry| entry.path())
+        .collect();
     assert!(!cases.is_empty(), "tests/cases has no file with {wanted:?} in its name");
     cases.sort();
     cases

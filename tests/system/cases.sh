@@ -35,31 +35,44 @@ by_checkpoint() {
     pid=$!
 }
 
-# Leaves the output and the exit status of a run by the way $1 in the file $1.
+fail() {
+    { set +x; } 2>/dev/null
+    echo "the case $*"
+    exit 1
+}
+
+# Leaves the output of a run by the way $1 in the file $1.
 run() {
     install -d -o 4242 work
     cd work
     filed "$here/$1" setsid "$here/program" </dev/null
-    local pid=$! status=0
+    local pid=$! deadline=$((SECONDS + 40))
     until [ -e ready ]; do
-        kill -0 $pid || { cat "$here/$1"; false; }
+        kill -0 $pid || fail "exited before it created ready: $(tail -n 3 "$here/$1")"
+        ((SECONDS < deadline)) || fail "does not create ready: $(tail -n 3 "$here/$1")"
         sleep 0.05
     done
     "by_$1"
     touch go
-    wait $pid || status=$?
+    wait $pid || fail "exited with $? after $1: $(tail -n 3 "$here/$1")"
     cd "$here"
     rm -r work
-    echo "exit status $status" >>"$1"
 }
 
 compare() {
-    if [[ $1 = *.c ]]; then gcc -O1 -pthread -o program "$1"; else install "$1" program; fi
+    if [[ $1 = *.c ]]; then
+        gcc -O1 -pthread -o program "$1" -lm
+    else
+        [[ $(head -n 1 "$1") = '#!'*[!$'\r'] ]] || fail 'needs a first line with #!, and Unix line ends'
+        install "$1" program
+    fi
     run nothing
-    cat nothing
-    # A case that fails by itself, or prints nothing, proves nothing.
-    grep -x 'exit status 0' nothing
-    longer nothing 1
+    mv nothing expected
+    [ -s expected ] || fail 'prints nothing, so it proves nothing'
     run "$2"
-    diff nothing "$2"
+    if ! cmp expected "$2"; then
+        run nothing
+        diff expected nothing || fail 'differs between two unmoved runs'
+        diff expected "$2" || fail "notices the $2"
+    fi
 }

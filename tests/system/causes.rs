@@ -1,10 +1,6 @@
 //! The cause of a failed move reaches the client from agents and other nodes, whatever the message says.
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
-
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{self, Bed, eventually};
 use crate::home_trees::separate;
@@ -24,15 +20,12 @@ step("stop")
 
 /// The message of a failed move, and whether the daemon calls the failure transient.
 pub(crate) fn failure(bed: &Bed, pid: i32, target: &str) -> (String, bool) {
-    eventually("the previous move has ended", || {
-        let mut stream = UnixStream::connect(bed.socket(0).unwrap()).unwrap();
-        writeln!(stream, "{}", serde_json::to_string(&Request::Migrate { pid, target: target.into() }).unwrap()).unwrap();
-        match serde_json::from_str(&BufReader::new(stream).lines().last().unwrap().unwrap()).unwrap() {
-            Reply::Error { message, .. } if message.contains("being moved already") => Err(message),
-            Reply::Error { message, passing: Some(is_transient), .. } => Ok((message, is_transient)),
-            other => panic!("{other:?}"),
-        }
-    })
+    let mut is_transient = false;
+    let result = bed.migrate_unless(pid, target, |why| {
+        is_transient = !why.contains("being moved already");
+        is_transient
+    });
+    (result.unwrap_err(), is_transient)
 }
 
 /// A guest on `node2` locks the file `name` of its home. Returns the failure of its hop to `node3`, which is permanent, and that of its move
@@ -63,7 +56,7 @@ pub(crate) fn failures_with_lock(bed: &Bed, name: &str) -> [(String, bool); 2] {
 
 #[test]
 fn lab_the_name_of_a_file_does_not_make_a_failure_transient() {
-    let Some(bed) = Bed::boot("causes", 3, false) else { return };
+    let Some(bed) = Bed::borrow("causes") else { return };
     let failures = failures_with_lock(&bed, "try again");
     assert_eq!(failures.each_ref().map(|(_, is_transient)| *is_transient), [false, true], "{failures:?}");
     assert!(failures.iter().all(|(why, _)| why.contains("/srv/job/try again") && !why.contains("[cause")), "{failures:?}");

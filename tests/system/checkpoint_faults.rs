@@ -49,6 +49,7 @@ fn finish(bed: &Bed, dir: &str, file: &Path) {
 #[test]
 fn lab_each_damage_is_refused_by_name_and_changes_no_file() {
     let Some(bed) = Bed::boot("damage", 1, false) else { return };
+    bed.throttle();
     let file = bed.file("job");
     let job = bed.start(alone(&bed, &file));
     let dir = save(&bed, &job, &file);
@@ -81,6 +82,7 @@ fn lab_each_damage_is_refused_by_name_and_changes_no_file() {
 #[test]
 fn lab_a_lost_job_goes_on_from_the_older_checkpoint_and_spares_a_shared_log() {
     let Some(bed) = Bed::boot("older", 2, false) else { return };
+    bed.throttle();
     let (file, log) = (bed.file("job"), bed.file("log"));
     let mut job = bed.start(bed.script("job", &format!("exec </dev/null 2>>\"$2\"\n{SCRIPT}"), &[&file, &log]));
     let mut other = bed.start(bed.script("other", SCRIPT, &[&log]));
@@ -114,6 +116,7 @@ fn lab_a_lost_job_goes_on_from_the_older_checkpoint_and_spares_a_shared_log() {
 #[test]
 fn lab_a_file_that_has_replaced_an_output_is_neither_cut_nor_overwritten() {
     let Some(bed) = Bed::boot("rotated", 1, false) else { return };
+    bed.throttle();
     let [file, log, result] = ["job", "log", "result"].map(|name| bed.file(name));
     let script = format!("exec </dev/null 2>>\"$2\" 3>\"$3\"\n{SCRIPT}");
     let job = bed.start(bed.script("job", &script, &[&file, &log, &result]));
@@ -132,6 +135,7 @@ fn lab_a_file_that_has_replaced_an_output_is_neither_cut_nor_overwritten() {
 #[test]
 fn lab_a_job_with_a_deleted_file_is_restored_with_its_contents() {
     let Some(bed) = Bed::boot("scratch", 2, false) else { return };
+    bed.throttle();
     for node in ["node1", "node2"] {
         let [file, scratch] = ["job", "scratch"].map(|name| bed.file(&format!("{name}-{node}")));
         // The counter's status follows only if the deleted file is whole.
@@ -155,6 +159,7 @@ fn lab_a_job_with_a_deleted_file_is_restored_with_its_contents() {
 #[test]
 fn lab_a_checkpoint_outlives_an_upgrade_and_runs_only_once() {
     let Some(bed) = Bed::boot("upgrade", 1, false) else { return };
+    bed.throttle();
     let (file, shell) = (bed.file("job"), bed.file("shell"));
     fs::copy("/bin/sh", &shell).unwrap();
     let script = format!("exec </dev/null 2>/dev/null\n{SCRIPT}");
@@ -181,6 +186,7 @@ fn lab_a_checkpoint_outlives_an_upgrade_and_runs_only_once() {
 #[test]
 fn lab_a_job_larger_than_the_state_folder_is_saved_with_any_file_name() {
     let Some(bed) = Bed::boot("large", 1, false) else { return };
+    bed.throttle();
     run(&bed, "mount -o remount,size=16m /run");
     let file = bed.file("job").with_file_name(OsStr::from_bytes(b"caf\xe9"));
     let script = format!("exec </dev/null 2>/dev/null\nballast=$(head -c 30000000 /dev/zero | tr '\\0' x)\n{SCRIPT}");
@@ -194,6 +200,7 @@ fn lab_a_job_larger_than_the_state_folder_is_saved_with_any_file_name() {
 #[test]
 fn lab_a_guest_larger_than_its_holders_state_directory_is_saved() {
     let Some(bed) = Bed::boot("spill", 2, false) else { return };
+    bed.throttle();
     if !bed::criu_has("mosix-premem") {
         return println!("skipped: with this CRIU the guest does not fit on its way there");
     }
@@ -216,6 +223,7 @@ fn lab_a_guest_larger_than_its_holders_state_directory_is_saved() {
 #[test]
 fn lab_checkpoints_stay_after_a_signal_and_go_after_an_exit() {
     let Some(bed) = Bed::boot("kept", 1, false) else { return };
+    bed.throttle();
     let start = |name: &str| {
         let (file, job) = (bed.file(name), bed.start(alone(&bed, &bed.file(name))));
         grows(&file);
@@ -237,6 +245,7 @@ fn lab_checkpoints_stay_after_a_signal_and_go_after_an_exit() {
 #[test]
 fn lab_status_and_doctor_tell_of_failing_checkpoints_and_silent_nodes() {
     let Some(bed) = Bed::boot("told", 2, false) else { return };
+    bed.throttle();
     ctl(&bed, 0, &["doctor"]).unwrap();
     let (file, disk) = (bed.file("job"), bed.file("disk").display().to_string());
     let job = bed.start(alone(&bed, &file));

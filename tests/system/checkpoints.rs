@@ -31,6 +31,7 @@ pub(crate) fn alone(bed: &Bed, file: &Path) -> Exec {
 #[test]
 fn lab_a_saved_process_goes_on_from_where_it_was() {
     let Some(bed) = Bed::boot("checkpoint", 2, false) else { return };
+    bed.throttle();
     let file = bed.file("job");
     let mut job = bed.start(alone(&bed, &file));
     let goes_on = || {
@@ -73,6 +74,7 @@ fn lab_a_saved_process_goes_on_from_where_it_was() {
 fn lab_a_lost_process_goes_on_from_its_last_checkpoint() {
     // The node with the copy needs the job's file when its home is gone.
     let Some(bed) = Bed::boot_shared("lost", 3) else { return };
+    bed.throttle();
     // All nodes begin with the same PIDs, so a thread of node3's daemon could have the job's.
     let skip_pids = bed.script("pids", "echo 5000 >/proc/sys/kernel/ns_last_pid", &[]);
     assert!(bed.node(0).output(skip_pids).unwrap().0.success());
@@ -127,6 +129,7 @@ fn lab_a_lost_process_goes_on_from_its_last_checkpoint() {
 #[test]
 fn lab_a_job_goes_on_after_its_home_has_been_started_again() {
     let Some(mut bed) = Bed::boot("boot", 2, false) else { return };
+    bed.throttle();
     let file = bed.file("job");
     let mut job = bed.start(alone(&bed, &file));
     bed.must_move(job.pid(), "node2");
@@ -156,6 +159,7 @@ fn lab_a_job_goes_on_after_its_home_has_been_started_again() {
 #[test]
 fn lab_users_have_their_own_processes_saved() {
     let Some(bed) = Bed::boot("users", 3, false) else { return };
+    bed.throttle();
     let as_user = |words: &[&str]| {
         let user = ["setpriv", "--reuid", "1000", "--regid", "1000", "--clear-groups"];
         user.iter().chain(words).map(std::ffi::OsString::from).collect::<Vec<_>>()

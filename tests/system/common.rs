@@ -126,7 +126,7 @@ impl<'a> Writers<'a> {
 
 #[test]
 fn lab_parts_write_on_to_a_reader_that_is_away() {
-    let Some(bed) = Bed::boot("writers", 3, false) else { return };
+    let Some(bed) = Bed::borrow("writers") else { return };
     let writers = Writers::start(&bed, "writers", false);
     bed.must_move(writers.boss, "node2");
     let first = writers.start_writer(1);
@@ -142,7 +142,7 @@ fn lab_parts_write_on_to_a_reader_that_is_away() {
 
 #[test]
 fn lab_parts_write_on_to_a_relative_wherever_the_others_go() {
-    let Some(bed) = Bed::boot("relative", 3, false) else { return };
+    let Some(bed) = Bed::borrow("relative") else { return };
     let writers = Writers::start(&bed, "relative", true);
     bed.must_move(writers.boss, "node2");
     let first = writers.start_writer(1);
@@ -158,7 +158,7 @@ fn lab_parts_write_on_to_a_relative_wherever_the_others_go() {
     bed.must_move(writers.pid("reader"), "node1");
     writers.goes_on();
     for target in ["node2", "node3", "node1", "node2"] {
-        eventually("there is a moment when nothing waits for its reader", || bed.migrate(writers.boss, target));
+        bed.must_move(writers.boss, target);
         writers.goes_on();
     }
     writers.finish(2);
@@ -167,7 +167,7 @@ fn lab_parts_write_on_to_a_relative_wherever_the_others_go() {
 /// They left home before their boss does.
 #[test]
 fn lab_who_is_away_writes_on_when_the_others_follow() {
-    let Some(bed) = Bed::boot("follow", 3, false) else { return };
+    let Some(bed) = Bed::borrow("follow") else { return };
     let writers = Writers::start(&bed, "follow", true);
     let first = writers.start_writer(1);
     writers.start_writer(2);
@@ -176,7 +176,7 @@ fn lab_who_is_away_writes_on_when_the_others_follow() {
     writers.move_behind(writers.boss, "node3");
     bed.must_move(first, "node1");
     writers.goes_on();
-    eventually("there is a moment when nothing waits for its reader", || bed.migrate(writers.boss, "node1"));
+    bed.must_move(writers.boss, "node1");
     writers.goes_on();
     writers.finish(2);
 }

@@ -10,7 +10,14 @@ use crate::bed::{self, Bed, eventually};
 /// What it ends with when it is asked to.
 pub(crate) const STATUS: i32 = 7;
 
-/// No forks and no other files: dash and bash do all of this themselves.
+/// Sleeps between two numbers, but so briefly that a second copy would show. With a second argument it has a child that counts, too.
+pub(crate) const SLEEPER: &str = r#"exec perl -e '($file, $is_tree) = @ARGV;
+$is_child = $is_tree && !(fork // die);
+open STDOUT, ">>", $file . ($is_child ? ".child" : "") or die;
+until (-e "$file.stop") { syswrite STDOUT, $number++ . "\n"; select undef, undef, undef, 0.005 }
+wait; exit 7' "$@""#;
+
+/// Never sleeps. No forks and no other files: dash and bash do all of this themselves.
 pub(crate) const SCRIPT: &str = r#"exec >>"$1"; i=0
 while [ ! -e "$1.stop" ]; do
     echo $i; i=$((i+1)); j=0
@@ -29,7 +36,7 @@ impl Counter {
     /// Starts one and waits until it counts.
     pub(crate) fn start(bed: &Bed, mark: &str) -> Self {
         let file = bed.file(mark);
-        let child = bed.start(bed.script(mark, SCRIPT, &[&file]));
+        let child = bed.start(bed.script(mark, SLEEPER, &[&file]));
         let counter = Self { child, mark: mark.into(), file };
         counter.assert_goes_on();
         counter

@@ -83,7 +83,8 @@ fn verdict(bed: &Bed, name: &str, command: [&str; 3], targets: &[&str]) -> Strin
 
 #[test]
 fn lab_cpu_clocks_continue_across_moves() {
-    let Some(bed) = Bed::boot("cpu-clocks", 3, false) else { return };
+    let Some(bed) = Bed::borrow("cpu-clocks") else { return };
+    bed.throttle();
     let targets = ["node2", "node3", "home"];
     assert_eq!(verdict(&bed, "python", ["/usr/bin/python3", "-c", PYTHON], &targets), "back [], too much False");
     assert_eq!(verdict(&bed, "perl", ["perl", "-e", PERL], &targets), "back 0");

@@ -12,7 +12,7 @@ fn boot(name: &str, settings: &[&str]) -> Option<Bed> {
         println!("skipped: this CPU has no {FLAG} that a node could lack");
         return None;
     }
-    Bed::boot_with(name, 3, false, settings)
+    Bed::boot_with(name, 3, false, settings).inspect(Bed::throttle)
 }
 
 fn unfit(bed: &Bed, node: usize, pid: i32) -> Vec<String> {

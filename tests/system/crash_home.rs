@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use crate::bed::{Bed, eventually, migrate};
+use crate::bed::{Bed, eventually};
 use crate::counter::Counter;
 
 /// Kills home's daemon so many ms after the request to move to `target`; true if the process is alive afterwards.
@@ -13,9 +13,8 @@ fn one_crash(bed: &mut Bed, mark: &str, first: Option<&str>, target: &str, delay
         bed.must_move(counter.pid(), node);
     }
     let known = bed.commit_records().len();
-    let socket = bed.socket(0).unwrap().to_owned();
     thread::scope(|scope| {
-        let moving = scope.spawn(|| migrate(&socket, counter.pid(), target));
+        let moving = scope.spawn(|| bed.migrate(counter.pid(), target));
         thread::sleep(Duration::from_millis(delay_ms));
         bed.kill_daemon(0);
         let result = moving.join().unwrap();
@@ -35,7 +34,7 @@ fn one_crash(bed: &mut Bed, mark: &str, first: Option<&str>, target: &str, delay
     }
     counter.assert_one_at(bed, "node1");
     // And it can move again.
-    eventually("a move works again", || bed.migrate(counter.pid(), "node2").map(drop));
+    bed.must_move(counter.pid(), "node2");
     counter.assert_one_at(bed, "node2");
     counter.finish(bed);
     true

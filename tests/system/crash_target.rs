@@ -85,7 +85,7 @@ fn kill_named(bed: &Bed, node: usize, comm: &str) {
 /// A healthy move after all that was done.
 fn assert_moves_work(bed: &Bed, mark: &str) {
     let counter = Counter::start(bed, mark);
-    eventually("a move works again", || bed.migrate(counter.pid(), "node2").map(drop));
+    bed.must_move(counter.pid(), "node2");
     counter.assert_one_at(bed, "node2");
     counter.finish(bed);
     bed.assert_nothing_left();

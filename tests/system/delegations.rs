@@ -78,7 +78,7 @@ fn others_come_and_go(bed: &Bed, file: &Path, name: &Path, kind: &str) {
         sqlite(file, &format!("update sum set value = value + {ADDED_AT_HOME}"));
         wait_for_delegation(file);
         // With a lock in a tree it moves when it has given that back.
-        eventually("it moves", || bed.migrate(child.pid(), target).map(drop));
+        bed.must_move_between(child.pid(), target, "when it has released");
     }
     wait_for_delegation(file);
     fs::write(&end, "").unwrap();

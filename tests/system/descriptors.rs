@@ -6,7 +6,7 @@ use crate::bed::Bed;
 
 #[test]
 fn lab_descriptors_pass_between_home_and_guests() {
-    let Some(bed) = Bed::boot("descriptors", 3, false) else { return };
+    let Some(bed) = Bed::borrow("descriptors") else { return };
     let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let words = ["python3", "-c", include_str!("descriptors.py")].map(Into::into);
     let _parent = bed.start(bed.program("descriptors", words.into()).stdin(stdin).stdout(stdout));

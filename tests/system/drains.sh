@@ -152,6 +152,9 @@ stuck() {
 
 # The nodes share all directories, except for a disk that this function mounts.
 writable() {
+    # A drain gives its search up after a time that a cold disk cache exceeds. It skips read-only mounts.
+    mount --rbind -o ro /usr /usr
+    setpriv --reuid 4245 --regid 4245 --clear-groups find / -xdev -path /usr -prune -o -type d -perm -2 -prune 2>/dev/null >&2 || true
     mkdir ../disk
     mount -t tmpfs -o mode=755 scratch ../disk
     install -d -o 4245 ../disk/results

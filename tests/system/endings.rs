@@ -31,7 +31,8 @@ fn assert_bodies(bed: &Bed, mark: &str, nodes: &[&str]) {
 
 #[test]
 fn lab_a_parent_sees_the_true_exit_status() {
-    let Some(bed) = Bed::boot("status", 2, false) else { return };
+    let Some(bed) = Bed::borrow("status") else { return };
+    bed.throttle();
     let endings = [
         ("exit 0", Ok(0)),
         ("exit 42", Ok(42)),
@@ -78,7 +79,8 @@ fn assert_a_late_wait_tells_all(bed: &Bed) {
 
 #[test]
 fn lab_signals_sent_at_home_end_the_guest_as_they_would_at_home() {
-    let Some(bed) = Bed::boot("kill", 2, false) else { return };
+    let Some(bed) = Bed::borrow("kill") else { return };
+    bed.throttle();
     for signal in [Signal::SIGTERM, Signal::SIGSEGV, Signal::SIGKILL, Signal::SIGUSR1, Signal::SIGHUP, Signal::SIGABRT] {
         let name = signal.as_str().trim_start_matches("SIG");
         let mut child = bed.start(bed.script(name, "while :; do :; done", &[]));
@@ -95,7 +97,8 @@ fn lab_signals_sent_at_home_end_the_guest_as_they_would_at_home() {
 fn lab_handlers_run_at_the_guest_and_none_is_lost_by_moves() {
     const SCRIPT: &str = r#"trap 'n=$((n+1)); echo $n >>"$1"' USR1; n=0; echo ready >>"$1"
 while [ ! -e "$1.stop" ]; do :; done; exit $n"#;
-    let Some(bed) = Bed::boot("trap", 3, false) else { return };
+    let Some(bed) = Bed::borrow("trap") else { return };
+    bed.throttle();
     let file = bed.file("caught");
     let mut child = bed.start(bed.script("trap", SCRIPT, &[&file]));
     let lines = || fs::read_to_string(&file).unwrap_or_default().lines().count();
@@ -136,7 +139,8 @@ read -r go; wait $p; echo "then $?""#;
         println!("skipped: no bash, whose job control plays the parent");
         return;
     }
-    let Some(bed) = Bed::boot("stop", 2, false) else { return };
+    let Some(bed) = Bed::borrow("stop") else { return };
+    bed.throttle();
     let file = bed.file("told");
     let (theirs_in, mut stdin) = std::io::pipe().unwrap();
     let (stdout, theirs_out) = std::io::pipe().unwrap();

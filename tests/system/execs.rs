@@ -13,7 +13,8 @@ exec sh "$0" "$1" $(($2 + 1))
 
 #[test]
 fn lab_who_becomes_another_program_while_moving_is_neither_lost_nor_doubled() {
-    let Some(bed) = Bed::boot("execs", 3, false) else { return };
+    let Some(bed) = Bed::borrow("execs") else { return };
+    bed.throttle();
     let (script, numbers) = (bed.file("next"), bed.file("numbers"));
     fs::write(&script, NEXT).unwrap();
     let mut child = bed.start(bed.program("execs", ["sh".into(), script.into(), numbers.clone().into(), "0".into()].into()));

@@ -271,7 +271,7 @@ fn cells(name: &str, cells: impl IntoIterator<Item = (Way, Victim, FailPoint)>) 
         bed.assert_nothing_left();
     }
     let job = Job::start(&bed, "last");
-    eventually("a move works again", || bed.migrate(job.pid(), "node2").map(drop));
+    bed.must_move(job.pid(), "node2");
     assert_eq!(job.settled(&bed).as_deref(), Some("node2"));
     job.finish(&bed, End::Asked);
     bed.assert_nothing_left();

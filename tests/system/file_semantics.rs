@@ -34,8 +34,7 @@ fn lab_a_process_stays_while_a_move_would_break_its_mapping() {
     let pid = mapper.child.pid();
     let stays_at = |step: &str, reason: &str| {
         mapper.reaches(step);
-        let why = bed.migrate(pid, "node3").unwrap_err();
-        assert!(why.contains(reason), "{why}");
+        bed.must_stay(pid, "node3", reason);
         fs::write(job.join(step), "").unwrap();
     };
     stays_at("home", "only a mapping holds the lock");
@@ -66,7 +65,7 @@ assert flags() == before, (flags(), before)
 
 #[test]
 fn lab_a_guest_has_its_groups_and_sees_inode_flags() {
-    let Some(bed) = Bed::boot("groups", 3, false) else { return };
+    let Some(bed) = Bed::borrow("groups") else { return };
     let job = separate(&bed);
     let user = Program::start(&bed, "user", USER);
     user.reaches("away");
@@ -93,7 +92,7 @@ os.link(f"/proc/self/fd/{unnamed}", "own/result", src_dir_fd=unnamed)
 
 #[test]
 fn lab_private_files_without_a_name_are_not_copied() {
-    let Some(bed) = Bed::boot("private", 3, false) else { return };
+    let Some(bed) = Bed::borrow("private") else { return };
     let job = separate(&bed);
     fs::create_dir(job.join("own")).and_then(|()| std::os::unix::fs::chown(job.join("own"), Some(1000), None)).unwrap();
     let program = Program::start(&bed, "temporary", TEMPORARY);
@@ -108,7 +107,7 @@ fn lab_private_files_without_a_name_are_not_copied() {
 
 #[test]
 fn lab_served_descriptors_answer_as_the_real_ones() {
-    let Some(bed) = Bed::boot("servedcalls", 3, false) else { return };
+    let Some(bed) = Bed::borrow("servedcalls") else { return };
     let job = separate(&bed);
     let program = Program::start(&bed, "calls", include_str!("served_calls.py"));
     fs::write(job.join("unmoved"), "").unwrap();
@@ -144,7 +143,7 @@ sys.exit(status[1] != 0)
 
 #[test]
 fn lab_long_writes_and_copies_stay_whole() {
-    let Some(bed) = Bed::boot("longwrites", 3, false) else { return };
+    let Some(bed) = Bed::borrow("longwrites") else { return };
     let job = separate(&bed);
     let program = Program::start(&bed, "records", LONG_RECORDS);
     program.reaches("forked");
@@ -172,7 +171,7 @@ step("done")
 
 #[test]
 fn lab_stores_through_a_mapping_precede_holes_and_times() {
-    let Some(bed) = Bed::boot("sparsemap", 3, false) else { return };
+    let Some(bed) = Bed::borrow("sparsemap") else { return };
     let job = separate(&bed);
     let program = Program::start(&bed, "sparse", SPARSE_MAPPER);
     program.reaches("away");
@@ -197,7 +196,7 @@ sys.exit(child and os.wait()[1] != 0)
 
 #[test]
 fn lab_a_directory_that_mkdir_has_found_exists() {
-    let Some(bed) = Bed::boot("makedirs", 3, false) else { return };
+    let Some(bed) = Bed::borrow("makedirs") else { return };
     let job = separate(&bed);
     let makers = Program::start(&bed, "makers", MAKERS);
     makers.reaches("forked");
@@ -219,7 +218,7 @@ assert reader.tell() == 300
 
 #[test]
 fn lab_a_log_is_rotated_in_a_busy_directory() {
-    let Some(bed) = Bed::boot("rotation", 3, false) else { return };
+    let Some(bed) = Bed::borrow("rotation") else { return };
     separate(&bed);
     let rotator = Program::start(&bed, "rotator", ROTATOR);
     rotator.reaches("go");
@@ -243,7 +242,7 @@ fn lab_node_js_leaves_its_output_blocking_for_the_next_command() {
     if !std::path::Path::new("/usr/bin/node").exists() {
         return println!("skipped: no Node.js");
     }
-    let Some(bed) = Bed::boot("nodepipe", 3, false) else { return };
+    let Some(bed) = Bed::borrow("nodepipe") else { return };
     let job = separate(&bed);
     let shell = Program::start(&bed, "shell", NODE);
     shell.reaches("started");

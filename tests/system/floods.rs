@@ -31,7 +31,7 @@ $say->('said', $count . ' ' . ($? >> 8));
 
 #[test]
 fn lab_small_packets_wait_for_a_slow_reader() {
-    let Some(bed) = Bed::boot("heap", 2, false) else { return };
+    let Some(bed) = Bed::borrow("heap") else { return };
     let dir = bed.file("heap");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("heap", perl(HEAP, &dir)));
@@ -94,7 +94,7 @@ $say->('said', $good . ' ' . ($? >> 8));
 
 #[test]
 fn lab_a_storm_of_packets_both_ways_comes_to_its_end() {
-    let Some(bed) = Bed::boot("storm", 2, false) else { return };
+    let Some(bed) = Bed::borrow("storm") else { return };
     let dir = bed.file("storm");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("storm", perl(STORM, &dir)));
@@ -135,7 +135,7 @@ $say->('said', $? >> 8);
 
 #[test]
 fn lab_a_busy_socket_that_fills_both_ways_loses_nothing() {
-    let Some(bed) = Bed::boot("echo", 2, false) else { return };
+    let Some(bed) = Bed::borrow("echo") else { return };
     let dir = bed.file("echo");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("echo", perl(ECHO, &dir)));

@@ -98,7 +98,7 @@ fn numbers_at_home(bed: &Bed) -> Vec<i32> {
 fn lab_a_shell_that_has_talked_for_long_names_only_jobs_that_home_knows() {
     /// After a second without new processes the agent no longer reads each output.
     const TALK: Duration = Duration::from_secs(2);
-    let Some(bed) = Bed::boot("talks", 2, false) else { return };
+    let Some(bed) = Bed::borrow("talks") else { return };
     let mut shell = Shell::start(&bed, "talks", "sh");
     let root = shell.ask_number("echo $$");
     bed.must_move(root, "node2");
@@ -170,7 +170,7 @@ fn lab_groups_and_daemons_started_away_are_such_at_home() {
     if !Path::new("/bin/bash").exists() {
         return println!("skipped: no bash");
     }
-    let Some(bed) = Bed::boot("kin", 2, false) else { return };
+    let Some(bed) = Bed::borrow("kin") else { return };
     let mut shell = Shell::start(&bed, "kin", "bash");
     let file = bed.file("daemon");
     let daemon = format!("setsid sh -c 'sleep 1000 & echo $! >{0}.new; mv {0}.new {0}' &", file.display());
@@ -300,7 +300,8 @@ fn with_taken_pid(name: &str, is_freed: bool) {
 
 #[test]
 fn lab_a_thousand_short_children_leave_nothing_at_home() {
-    let Some(bed) = Bed::boot("short", 3, false) else { return };
+    let Some(bed) = Bed::borrow("short") else { return };
+    bed.throttle();
     let before = numbers_at_home(&bed);
     let (mut said, stdout) = std::io::pipe().map(|(reader, writer)| (BufReader::new(reader), writer)).unwrap();
     let script = "i=0; bad=0; while [ $i -lt 1000 ]; do i=$((i+1)); (j=0; while [ $j -lt 300 ]; do j=$((j+1)); done; exit $((i % 100))); s=$?; [ $s -eq $((i % 100)) ] || bad=$((bad+1)); echo $i $s; done; exit $bad";
@@ -342,7 +343,7 @@ fn lab_signals_reach_what_was_started_away() {
     if !Path::new("/bin/bash").exists() {
         return println!("skipped: no bash");
     }
-    let Some(bed) = Bed::boot("bornsig", 2, false) else { return };
+    let Some(bed) = Bed::borrow("bornsig") else { return };
     let file = bed.file("noted");
     let mut shell = Shell::start(&bed, "bornsig", "bash");
     let root = shell.ask_number("echo $$");

@@ -18,7 +18,7 @@ for line in sys.stdin:
 
 #[test]
 fn lab_a_guest_keeps_its_eventfd_semaphore_and_its_landlock_rules() {
-    let Some(bed) = Bed::boot("hidden-state", 2, false) else { return };
+    let Some(bed) = Bed::borrow("hidden-state") else { return };
     let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let child = bed.start(bed.program("hidden", ["python3", "-c", PYTHON].map(Into::into).into()).stdin(stdin).stdout(stdout));
     let (pid, mut answers) = (child.pid(), BufReader::new(answers).lines());
@@ -36,8 +36,7 @@ fn lab_a_guest_keeps_its_eventfd_semaphore_and_its_landlock_rules() {
     is_home();
     // Linux 6.1 does not show the flag.
     if run("'semaphore' in open(f'/proc/self/fdinfo/{kept[0]}').read()") == "True" {
-        let refusal = bed.migrate(pid, "node2").unwrap_err();
-        assert!(refusal.contains("eventfd semaphore"), "{refusal}");
+        bed.must_stay(pid, "node2", "eventfd semaphore");
     }
     assert_eq!(run("os.eventfd_read(kept[0]), os.close(kept[0])"), "(1, None)");
 
@@ -48,6 +47,5 @@ fn lab_a_guest_keeps_its_eventfd_semaphore_and_its_landlock_rules() {
     }
     assert_eq!(restricted, "None");
     is_home();
-    let refusal = bed.migrate(pid, "node2").unwrap_err();
-    assert!(refusal.contains("Landlock"), "{refusal}");
+    bed.must_stay(pid, "node2", "Landlock");
 }

@@ -26,7 +26,7 @@ open(my $out, '>', "$said.new") or die; print $out "$queued, $second"; close($ou
 
 #[test]
 fn lab_sockets_within_and_deleted_files_go_along() {
-    let Some(bed) = Bed::boot("holdings", 3, false) else { return };
+    let Some(bed) = Bed::borrow("holdings") else { return };
     let (told, gone, said) = (bed.file("told"), bed.file("gone"), bed.file("said"));
     let words = ["perl", "-e", HOLDER].map(Into::into).into_iter();
     let argv = words.chain([&told, &gone, &said].map(|path| path.clone().into_os_string())).collect();
@@ -58,7 +58,7 @@ fn lab_memory_with_a_descriptor_goes_along() {
     if !std::path::Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("memfd", 3, false) else { return };
+    let Some(bed) = Bed::borrow("memfd") else { return };
     let (told, said) = (bed.file("told"), bed.file("said"));
     let argv =
         ["python3", "-c", MEMORY].map(Into::into).into_iter().chain([&told, &said].map(|path| path.clone().into_os_string())).collect();
@@ -82,7 +82,7 @@ fn uptime_s(text: &str) -> f64 {
 
 #[test]
 fn lab_clocks_do_not_fall_behind_home() {
-    let Some(bed) = Bed::boot("clock", 3, false) else { return };
+    let Some(bed) = Bed::borrow("clock") else { return };
     let (theirs_in, mut stdin) = std::io::pipe().unwrap();
     let (stdout, theirs_out) = std::io::pipe().unwrap();
     let mut lines = BufReader::new(stdout).lines();
@@ -126,7 +126,7 @@ select(undef, undef, undef, 0.01) while -e $told;
 
 #[test]
 fn lab_who_depends_on_init_outlives_its_moves() {
-    let Some(bed) = Bed::boot("init", 3, false) else { return };
+    let Some(bed) = Bed::borrow("init") else { return };
     let told = bed.file("told");
     let argv = ["perl", "-e", DEPENDENT].map(Into::into).into_iter().chain([told.clone().into_os_string()]).collect();
     let mut child = bed.start(bed.program("init", argv));

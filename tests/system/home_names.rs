@@ -52,6 +52,7 @@ fn separate(bed: &Bed) -> PathBuf {
 #[test]
 fn lab_a_process_finds_homes_files_at_every_path_and_writes_nothing_elsewhere() {
     let Some(bed) = Bed::boot("names", 3, false) else { return };
+    bed.throttle();
     let dir = separate(&bed);
     let mut shell = bed.start(bed.script("names", OBEYS, &[&dir]));
     let at_home = ask(&dir, LOOKS);
@@ -105,6 +106,7 @@ fn lab_files_keep_their_device_and_inode_numbers_across_moves() {
 fn lab_a_program_that_was_started_away_keeps_its_device_numbers() {
     let Some(python) = crate::trees::python() else { return println!("skipped: no python3") };
     let Some(bed) = Bed::boot("alias", 3, false) else { return };
+    bed.throttle();
     let dir = separate(&bed);
     let compares = COMPARES.replace(" /usr/bin /media /media/disk /media/disk/input /dev/shm/input /usr/local/input", "");
     let waits = ["sh".into(), "-c".into(), r#"until [ -e "$3/go" ]; do :; done; exec "$0" "$@""#.into()];
@@ -149,7 +151,7 @@ fn lab_a_guest_sees_the_modes_that_its_calls_have_set() {
         ["setpriv", "--reuid", "1000", "--regid", "1000", "--clear-groups", "sh", "-c", &format!(": >{}/up; {script}", dir.display())];
     let mut shell = bed.start(bed.program("modes", words.map(Into::into).into()));
     eventually("it runs", || fs::metadata(dir.join("up")).map_err(|error| error.to_string()));
-    eventually("it moves", || bed.migrate(shell.pid(), "node2"));
+    bed.must_move(shell.pid(), "node2");
     fs::write(dir.join("go"), "").unwrap();
     assert!(bed::status(&mut shell).success());
     assert_eq!(fs::read_to_string(dir.join("said")).unwrap(), "runs\n755\n755\n755\n755\n");

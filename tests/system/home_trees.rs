@@ -61,7 +61,8 @@ fn lines(file: &Path) -> Vec<String> {
 
 #[test]
 fn lab_a_process_finds_its_files_on_nodes_that_have_none_of_them() {
-    let Some(bed) = Bed::boot("homes", 3, false) else { return };
+    let Some(bed) = Bed::borrow("homes") else { return };
+    bed.throttle();
     let job = separate(&bed);
     let input: Vec<String> = (0..500).map(|number| format!("line {number}")).collect();
     fs::write(job.join("input"), input.join("\n") + "\n").unwrap();
@@ -134,7 +135,7 @@ fn lab_whoever_hears_of_a_process_finds_what_it_has_written() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("teller", 3, false) else { return };
+    let Some(bed) = Bed::borrow("teller") else { return };
     let job = separate(&bed);
     let (input, mut words) = std::io::pipe().unwrap();
     let (mut answers, theirs) = std::io::pipe().unwrap();
@@ -172,7 +173,7 @@ os.link(f"/proc/self/fd/{unnamed}", "result", dst_dir_fd=os.open("/srv/job", os.
 
 #[test]
 fn lab_a_file_without_a_name_in_a_folder_of_home_gets_one_after_moves() {
-    let Some(bed) = Bed::boot("unnamed", 3, false) else { return };
+    let Some(bed) = Bed::borrow("unnamed") else { return };
     let job = separate(&bed);
     let ((stdin, mut orders), (mut answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let argv = ["/usr/bin/python3", "-c", PUBLISHER].map(Into::into).into();

@@ -83,7 +83,7 @@ for step in range(5):
 
 #[test]
 fn lab_a_program_with_the_vdso_of_another_kernel_is_rebuilt_and_leaves_again() {
-    let Some(bed) = Bed::boot("r-vdso", 3, false) else { return };
+    let Some(bed) = Bed::borrow("r-vdso") else { return };
     crate::home_trees::separate(&bed);
     let program = Program::start(&bed, "vdso", OTHER_VDSO);
     let pid = program.child.pid();

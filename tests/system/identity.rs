@@ -123,7 +123,7 @@ print(pid), step("stopped")
 
 #[test]
 fn lab_a_program_that_moves_before_it_has_loaded_glibc_stays_away() {
-    let Some(bed) = Bed::boot("loading", 3, false) else { return };
+    let Some(bed) = Bed::borrow("loading") else { return };
     separate(&bed);
     let parent = Program::start(&bed, "loading", LOADING);
     parent.reaches("stopped");

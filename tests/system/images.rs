@@ -125,7 +125,7 @@ fn lab_a_library_that_has_asked_a_better_cpu_stays_with_such() {
 
 #[test]
 fn lab_reserved_addresses_move_and_supplied_pages_do_not() {
-    let Some(bed) = Bed::boot("sparse", 2, false) else { return };
+    let Some(bed) = Bed::borrow("sparse") else { return };
     if !bed::criu_has("mosix-sparse") {
         return println!("skipped: CRIU lacks the patch mosix-sparse");
     }
@@ -144,7 +144,6 @@ fn lab_reserved_addresses_move_and_supplied_pages_do_not() {
         syscall(16, $faults, 0xc018aa3f, $api) == 0 && syscall(16, $faults, 0xc020aa00, $range) == 0 or die;
         if (!fork) { fork or await_stop(); exit } wait; syscall(3, $faults); ready(); await_stop()"#;
     let child = start(&bed, "supplied", program, |exec| exec);
-    let why = bed.migrate(child.pid(), "node2").unwrap_err();
-    assert!(why.contains("another process supplies (userfaultfd)"), "{why}");
+    bed.must_stay(child.pid(), "node2", "another process supplies (userfaultfd)");
     finish(&bed, "supplied", child);
 }

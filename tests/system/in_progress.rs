@@ -17,7 +17,7 @@ fn waits_in(bed: &Bed, call: i64, fd: u64) -> bool {
 
 #[test]
 fn lab_a_move_is_refused_while_it_would_damage_a_call() {
-    let Some(bed) = Bed::boot("progress", 3, false) else { return };
+    let Some(bed) = Bed::borrow("progress") else { return };
     let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let words = ["python3", "-c", include_str!("in_progress.py")].map(Into::into);
     let _parent = bed.start(bed.program("progress", words.into()).stdin(stdin).stdout(stdout));
@@ -29,8 +29,7 @@ fn lab_a_move_is_refused_while_it_would_damage_a_call() {
         if let Some(call) = call {
             eventually("a thread waits in the call", || if waits_in(&bed, call, fd) { Ok(()) } else { Err(case.into()) });
         }
-        let refusal = bed.migrate(pid, target).unwrap_err();
-        assert!(refusal.contains(reason), "{case}: {refusal}");
+        bed.must_stay(pid, target, reason);
         writeln!(orders, "finish").unwrap();
         assert_eq!(answers.next().unwrap(), "True", "{case}");
     };

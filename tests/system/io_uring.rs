@@ -49,8 +49,7 @@ impl Program {
     }
 
     fn assert_stays(&self, bed: &Bed, words: &str) {
-        let refusal = bed.migrate(self.child.pid(), "node2").unwrap_err();
-        assert!(refusal.contains(words), "{refusal}");
+        bed.must_stay(self.child.pid(), "node2", words);
     }
 }
 
@@ -72,7 +71,7 @@ fn move_to(bed: &Bed, pid: i32, node: &str) {
 
 #[test]
 fn lab_idle_rings_are_rebuilt_at_home() {
-    let Some(bed) = has_rings().then(|| Bed::boot("ringhome", 2, false)).flatten() else { return };
+    let Some(bed) = has_rings().then(|| Bed::borrow("ringhome")).flatten() else { return };
     let mut program = Program::with_rings(&bed);
     for node in ["node2", "node1", "node2", "node1"] {
         program.run("begin");
@@ -107,7 +106,7 @@ fn lab_idle_rings_move_and_other_operations_run_at_home() {
 
 #[test]
 fn lab_rings_in_use_stay() {
-    let Some(bed) = has_rings().then(|| Bed::boot("busy-rings", 2, false)).flatten() else { return };
+    let Some(bed) = has_rings().then(|| Bed::borrow("busy-rings")).flatten() else { return };
     let (mut native, mut returned) = (Program::with_rings(&bed), Program::with_rings(&bed));
     for node in ["node2", "node1"] {
         bed.must_move(returned.child.pid(), node);
@@ -148,7 +147,7 @@ require("readline").createInterface({ input: process.stdin }).on("line", (line) 
 fn lab_node_js_moves_with_its_rings() {
     let node = std::env::var_os("MOSIX_TOOLS").map(|tools| PathBuf::from(tools).join("jobs/conda/bin/node")).filter(|node| node.exists());
     let Some(node) = node else { return println!("skipped: needs the Node.js of `cargo xtask setup --jobs`") };
-    let Some(bed) = has_rings().then(|| Bed::boot("node", 3, false)).flatten() else { return };
+    let Some(bed) = has_rings().then(|| Bed::borrow("node")).flatten() else { return };
     let mut program = Program::start(&bed, vec![node.into(), "-e".into(), NODE.into()]);
     assert_eq!(program.ask("1"), "1");
     for (node, sum) in [("node2", "11"), ("node3", "21"), ("node1", "31"), ("node2", "41")] {

@@ -7,7 +7,7 @@ use mosix_lab::Child;
 use nix::sys::signal::Signal;
 
 use crate::bed::{self, Bed, eventually};
-use crate::counter::{SCRIPT, STATUS, assert_no_gap};
+use crate::counter::{SLEEPER, STATUS, assert_no_gap};
 use crate::processes;
 
 /// Notes the terminal's modes before and after, the counter's pid, and how it ended.
@@ -17,15 +17,6 @@ echo $p >"$1.tmp"; mv "$1.tmp" "$1.pid"
 wait $p
 echo $? >>"$1.status"
 stty -g >"$1.after""#;
-
-/// Two counters, one forked by the other, which waits for it.
-const FAMILY: &str = r#"count() { exec >>"$1"; i=0
-    while [ ! -e "$2.stop" ]; do
-        echo $i; i=$((i+1)); j=0
-        while [ $j -lt 200 ]; do j=$((j+1)); done
-    done; }
-(count "$1.child" "$1") & child=$!
-count "$1" "$1"; wait $child; exit 7"#;
 
 /// How a counter ended, as its parent saw it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +46,8 @@ impl Job {
 
     /// The same with a child, if it is to be a tree.
     pub(crate) fn start_as(bed: &Bed, mark: &str, is_tree: bool) -> Self {
-        let counter = if is_tree { FAMILY } else { SCRIPT };
+        let arguments = if is_tree { r#"set -- "$1" tree;"# } else { "" };
+        let counter = [arguments, SLEEPER].concat();
         let file = bed.file(mark);
         let script = file.with_extension("parent");
         let parent = format!("set -- '{}' '{}' '{}'\n{PARENT}\n", file.display(), bed.mark_variable(mark), counter.replace('\'', r"'\''"));

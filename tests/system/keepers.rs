@@ -41,7 +41,7 @@ fn lab_monit_starts_a_service_again_when_it_has_ended_and_not_when_it_has_moved(
     if !have(&["monit"]) {
         return;
     }
-    let Some(bed) = Bed::boot("monit", 3, false) else { return };
+    let Some(bed) = Bed::borrow("monit") else { return };
     let folder = bed.file("monit");
     fs::create_dir(&folder).unwrap();
     let path = folder.display();
@@ -85,7 +85,7 @@ fn lab_lsof_names_the_files_of_who_is_away() {
     if !have(&["lsof"]) {
         return;
     }
-    let Some(bed) = Bed::boot("lsof", 3, false) else { return };
+    let Some(bed) = Bed::borrow("lsof") else { return };
     let file = bed.file("open");
     let mut child = bed.start(bed.script("lsof", "exec 3>\"$1\" 4</etc/passwd; exec sleep 1234", &[&file]));
     let look = || at_home(&bed, &format!("lsof -w -a -p {0} -d 0-9,cwd -F fan; lsof -t {1} | grep -x {0}", child.pid(), file.display())).1;
@@ -110,7 +110,7 @@ fn lab_jcmd_asks_a_java_program_that_is_away() {
     if !have(&["java", "javac", "jcmd"]) {
         return;
     }
-    let Some(bed) = Bed::boot("jcmd", 3, false) else { return };
+    let Some(bed) = Bed::borrow("jcmd") else { return };
     let folder = bed.file("java");
     fs::create_dir(&folder).unwrap();
     fs::write(folder.join("Waits.java"), WAITS).unwrap();

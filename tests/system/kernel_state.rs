@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::bed::{Bed, eventually};
+use crate::bed::Bed;
 use crate::home_trees::separate;
 use crate::way_home::Program;
 
@@ -28,8 +28,8 @@ fn assert_unnoticed(bed: &Bed, cases: &[&str]) {
         program.reaches("ready");
         let pid = fs::read_to_string(&pid_file).unwrap().parse().unwrap();
         for node in ROUTE {
-            // Some moments are refused, such as those with a lock.
-            eventually(case, || bed.migrate(pid, node).map_err(|why| format!("{why}\n{}", program.said())));
+            // The program passes through many states that are refused, such as a lock or a deleted name.
+            bed.must_move_between(pid, node, "was not moved and runs on");
         }
         fs::remove_file(&pid_file).unwrap();
         program.succeeds();
@@ -38,12 +38,12 @@ fn assert_unnoticed(bed: &Bed, cases: &[&str]) {
 
 #[test]
 fn lab_a_process_moves_while_it_changes_itself() {
-    let Some(bed) = Bed::boot("churn-self", 3, false) else { return };
+    let Some(bed) = Bed::borrow("churn-self") else { return };
     assert_unnoticed(&bed, &["attributes", "threads", "signals", "memory", "zombies", "orphans"]);
 }
 
 #[test]
 fn lab_a_process_moves_while_it_changes_its_files() {
-    let Some(bed) = Bed::boot("churn-files", 3, false) else { return };
+    let Some(bed) = Bed::borrow("churn-files") else { return };
     assert_unnoticed(&bed, &["names", "mappings", "locks", "listings", "replacements", "redirections"]);
 }

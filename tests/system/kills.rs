@@ -22,7 +22,7 @@ fn await_states(bed: &Bed, session: i32, expected: &str) {
 /// Root's guest sees no process of another user, and the user's guest sees them as proxies.
 #[test]
 fn lab_a_guest_stops_and_kills_processes_and_groups_at_home() {
-    let Some(bed) = Bed::boot("kills", 2, false) else { return };
+    let Some(bed) = Bed::borrow("kills") else { return };
     for (starter, node) in [(&[][..], "node2"), (&USER[..], "node2"), (&[][..], "home")] {
         let mut victim = Shell::start_by(&bed, "victim", &USER, "sh");
         let leader = victim.ask_number("echo $$");
@@ -66,7 +66,7 @@ fn start(bed: &Bed) -> (mosix_lab::Child, i32, impl FnMut(&str) -> String + use<
 
 #[test]
 fn lab_signals_to_the_own_group_arrive_once_and_need_the_present_permissions() {
-    let Some(bed) = Bed::boot("groups", 3, false) else { return };
+    let Some(bed) = Bed::borrow("groups") else { return };
     let (mut parent, pid, mut run) = start(&bed);
     bed.must_move(pid, "node2");
     for case in ["own_group", "queued", "start_sending"] {

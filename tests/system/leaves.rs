@@ -124,7 +124,8 @@ fn lab_make_compiles_the_same_objects_while_its_compilers_move() {
         return println!("skipped: no make or no gcc");
     }
     const MODULES: usize = 10;
-    let Some(bed) = Bed::boot("make", 3, false) else { return };
+    let Some(bed) = Bed::borrow("make") else { return };
+    bed.throttle();
     let (moved, local) = (bed.file("moved"), bed.file("local"));
     [&moved, &local].iter().for_each(|dir| c_project(dir, MODULES));
     let status = Command::new("make").arg("-j2").arg("-s").current_dir(&local).status().unwrap();
@@ -159,7 +160,8 @@ fn sorted(mut lines: Vec<String>) -> Vec<String> {
 
 #[test]
 fn lab_two_hundred_children_write_to_one_file() {
-    let Some(bed) = Bed::boot("many", 3, false) else { return };
+    let Some(bed) = Bed::borrow("many") else { return };
+    bed.throttle();
     // The shells share the offset of their output; each of its lines comes by a write of its own. The statuses are checked by their parent.
     let script = "i=0; bad=0; while [ $i -lt 200 ]; do
           (j=0; while [ $j -lt 2000 ]; do j=$((j+1)); done; echo begin $i; sleep 0.2; echo end $i; exit $((i % 100))) & pids=\"$pids $!:$((i % 100))\"
@@ -181,7 +183,8 @@ fn lab_two_hundred_children_write_to_one_file() {
 
 #[test]
 fn lab_children_of_xargs_share_its_output() {
-    let Some(bed) = Bed::boot("xargs", 3, false) else { return };
+    let Some(bed) = Bed::borrow("xargs") else { return };
+    bed.throttle();
     let file = bed.file("out");
     // A tree that starts programs all the time may never be caught, so the second half waits for a move.
     let script = r#"{ seq 20; until [ -e "$2" ]; do sleep 1; done; seq 21 40; } |
@@ -198,7 +201,8 @@ fn lab_children_of_xargs_share_its_output() {
 #[test]
 fn lab_background_jobs_of_a_script_move_and_end_as_at_home() {
     let shell = if Path::new("/bin/bash").exists() { "bash" } else { "sh" };
-    let Some(bed) = Bed::boot("jobs", 3, false) else { return };
+    let Some(bed) = Bed::borrow("jobs") else { return };
+    bed.throttle();
     let (script, file) = (bed.file("script"), bed.file("out"));
     let job =
         "job() { i=0; while [ $i -lt 20 ]; do i=$((i+1)); j=0; while [ $j -lt 1500 ]; do j=$((j+1)); done; echo $1 $i; done; exit $1; }";
@@ -220,7 +224,8 @@ fn lab_background_jobs_of_a_script_move_and_end_as_at_home() {
 
 #[test]
 fn lab_what_a_guest_closes_is_closed_at_home() {
-    let Some(bed) = Bed::boot("close", 3, false) else { return };
+    let Some(bed) = Bed::borrow("close") else { return };
+    bed.throttle();
     let (stdin, mut keys) = std::io::pipe().unwrap();
     let (mut out, stdout) = std::io::pipe().unwrap();
     let go = bed.file("go");
@@ -244,7 +249,7 @@ fn lab_what_a_guest_closes_is_closed_at_home() {
 /// Much is on its way to it then.
 #[test]
 fn lab_a_writer_at_home_learns_that_a_guest_reads_no_more() {
-    let Some(bed) = Bed::boot("enough", 2, false) else { return };
+    let Some(bed) = Bed::borrow("enough") else { return };
     let (stdin, mut much) = std::io::pipe().unwrap();
     let go = bed.file("go");
     let script = "head -c 100000 >/dev/null; until [ -e \"$1\" ]; do sleep 0.01; done; exec <&-; while :; do sleep 0.1; done";

@@ -1,6 +1,6 @@
 //! The whole system at work: daemons, agents and CRIU in a small lab, with processes that are moved while they run.
 //!
-//! Each test has a lab of its own. What is looked at is what users and parents see at home (output, exit statuses, stops), and that
+//! Each test has a lab to itself. What is looked at is what users and parents see at home (output, exit statuses, stops), and that
 //! a process neither gets lost nor runs twice, whatever is killed meanwhile. Needs root, CRIU, cgroup v2, and the workspace's programs
 //! beside this test's (`cargo xtask test` builds them); else every test prints why it was skipped.
 
@@ -11,6 +11,9 @@ mod bed;
 mod counter;
 mod job;
 mod job_files;
+mod lending;
+mod moves;
+mod output;
 mod pools;
 mod processes;
 mod steps;
@@ -58,9 +61,11 @@ mod job_control;
 mod keepers;
 mod kernel_state;
 mod kills;
+mod layout;
 mod leaves;
 mod links;
 mod losses;
+mod manual;
 mod members;
 mod missing;
 mod neighbours;
@@ -93,6 +98,7 @@ mod served;
 mod service;
 mod shortage;
 mod sites;
+mod soak;
 mod sockets;
 mod software;
 mod splits;
@@ -100,11 +106,13 @@ mod steering;
 mod stopped;
 mod stopping;
 mod stubs;
+mod terminal;
 mod ties;
 mod timers;
 mod together;
 mod trees;
 mod turns;
+mod tutorial;
 mod units;
 mod unread;
 mod ushering;

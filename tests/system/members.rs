@@ -30,6 +30,7 @@ fn boot(name: &str) -> Option<Bed> {
 
 fn boot_with(name: &str, settings: &[&str]) -> Option<Bed> {
     let bed = Bed::boot_with(name, 3, false, settings)?;
+    bed.throttle();
     let authority = folder(&bed, 0).with_file_name("authority");
     fs::copy(authority.join("ca.key"), folder(&bed, 0).join("ca.key")).unwrap();
     Some(bed)
@@ -88,7 +89,7 @@ fn leave_with_jobs(name: &str, rebuilds: bool) {
     // One of its own is away.
     let (own, stop) = (bed.common_file("own"), bed.common_file("own.stop"));
     let mut child = bed.start_on(2, bed.script("own", crate::counter::SCRIPT, &[&own]));
-    bed::migrate(bed.socket(2).unwrap(), child.pid(), "node2").unwrap();
+    bed.must_move_of(2, child.pid(), "node2");
     let daemon = bed.shim_of(2, child.pid());
     let why = ctl(&bed, 0, &["leave"]).unwrap_err();
     assert!(why.contains("holds the cluster's authority"), "{why}");
@@ -109,8 +110,7 @@ fn leave_with_jobs(name: &str, rebuilds: bool) {
     assert_eq!(bed::status(&mut child).code(), Some(crate::counter::STATUS));
     crate::counter::assert_no_gap("own", &fs::read_to_string(&own).unwrap());
     wait_for_end(daemon);
-    let why = bed.migrate(other.pid(), "node3").unwrap_err();
-    assert!(why.contains("no node node3"), "{why}");
+    bed.must_stay(other.pid(), "node3", "no node node3");
     [guest, other].into_iter().for_each(|job| job.finish(&bed, End::Asked));
 }
 
@@ -155,7 +155,7 @@ fn lab_a_node_that_leaves_by_force_keeps_who_cannot_come_home() {
     let Some(bed) = boot("force") else { return };
     let file = bed.common_file("own");
     let mut child = bed.start_on(2, bed.script("own", CLINGS, &[&file]));
-    bed::migrate(bed.socket(2).unwrap(), child.pid(), "node2").unwrap();
+    bed.must_move_of(2, child.pid(), "node2");
     fs::write(file.with_extension("cling"), "").unwrap();
     let _debugger = crate::processes::Debugger::attach(&bed, "own", "node2");
     let daemon = bed.shim_of(2, child.pid());
@@ -185,8 +185,7 @@ fn lab_a_node_is_taken_out_while_it_has_a_guest() {
         wait_for_members(&bed, node, &["node1", "node2"]);
     }
     let other = Job::start(&bed, "other");
-    let why = bed.migrate(other.pid(), "node3").unwrap_err();
-    assert!(why.contains("no node node3"), "{why}");
+    bed.must_stay(other.pid(), "node3", "no node node3");
     bed.must_move(other.pid(), "node2");
     // Who is there is not concerned.
     job.assert_goes_on();

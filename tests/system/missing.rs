@@ -25,17 +25,16 @@ fn start_writer(bed: &Bed, name: &str) -> Child {
 #[test]
 fn lab_a_process_stays_where_its_files_are_and_is_told_which() {
     let Some(bed) = Bed::boot_with("missing", 3, false, &[LISTED]) else { return };
+    bed.throttle();
     let writer = start_writer(&bed, "one");
-    let why = bed.migrate(writer.pid(), "node2").unwrap_err();
-    assert!(why.contains("node2 does not have the same files: /run/jobs/one: No such file"), "{why}");
+    bed.must_stay(writer.pid(), "node2", "node2 does not have the same files: /run/jobs/one: No such file");
     let (status, said) = bed.node(1).output(Exec::new(["mkdir", "/run/jobs"])).unwrap();
     assert!(status.success(), "{said}");
     let (status, said) = bed.node(1).output(Exec::new(["touch", "/run/jobs/one"])).unwrap();
     assert!(status.success(), "{said}");
     bed.must_move(writer.pid(), "node2");
     // From there it is node2 that asks.
-    let why = bed.migrate(writer.pid(), "node3").unwrap_err();
-    assert!(why.contains("node3 does not have the same files: /run/jobs/one"), "{why}");
+    bed.must_stay(writer.pid(), "node3", "node3 does not have the same files: /run/jobs/one");
     assert_eq!(bed.places("writer"), ["node2"]);
 }
 

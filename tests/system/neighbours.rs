@@ -103,6 +103,7 @@ fn lab_two_that_talk_do_so_wherever_both_are() {
 #[test]
 fn lab_nothing_is_lost_when_the_way_between_two_nodes_breaks() {
     let Some(bed) = Bed::boot("breaks", 3, false) else { return };
+    bed.throttle();
     let dir = bed.file("breaks");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("breaks", perl(TALK, &dir)));
@@ -161,7 +162,8 @@ waitpid($_, 0) == $_ && $? == 0 or die "child $_ of @children has ended with $?"
 
 #[test]
 fn lab_a_flood_between_two_that_move_is_complete() {
-    let Some(bed) = Bed::boot("floods", 3, false) else { return };
+    let Some(bed) = Bed::borrow("floods") else { return };
+    bed.throttle();
     let dir = bed.file("floods");
     fs::create_dir(&dir).unwrap();
     let argv = perl(FLOOD, &dir).into_iter().chain(["3000000".into()]).collect();
@@ -216,7 +218,8 @@ while ((my $child = wait()) > 0) { $say->("$name{$child}.end", $?) }
 
 #[test]
 fn lab_the_end_of_one_is_seen_by_the_other_where_both_are() {
-    let Some(bed) = Bed::boot("pairs", 2, false) else { return };
+    let Some(bed) = Bed::borrow("pairs") else { return };
+    bed.throttle();
     let dir = bed.file("pairs");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("pairs", perl(PAIRS, &dir)));

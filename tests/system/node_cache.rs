@@ -30,7 +30,6 @@ fn received_bytes(bed: &Bed) -> u64 {
 #[test]
 fn lab_a_file_crosses_the_link_once_for_all_guests_and_again_when_it_has_changed() {
     let Some(bed) = Bed::boot("nodecache", 2, false) else { return };
-    bed.lab.set_quota(false).unwrap();
     let dir = bed.file("readers");
     fs::create_dir(&dir).unwrap();
     let argv = ["/usr/bin/python3".into(), "-c".into(), READERS.into(), dir.clone().into(), GUESTS.to_string().into()];

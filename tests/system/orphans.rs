@@ -59,7 +59,7 @@ fn with_orphans(bed: &Bed, wrapper: &[&str], mode: &str, meanwhile: impl Fn(&[i3
         let mut child = bed.start(bed.program("orphans", words).stdin(stdin).stdout(stdout));
         let mut lines = BufReader::new(output).lines().map(Result::unwrap);
         let root: i32 = lines.next().unwrap().parse().unwrap();
-        eventually("it moves", || bed.migrate(root, "node2"));
+        bed.must_move(root, "node2");
         writeln!(start).unwrap();
         let before: BTreeSet<String> = lines.by_ref().take(count).collect();
         await_state(bed, root, |state| state.is_empty() || state == "Z");
@@ -108,7 +108,7 @@ fn lab_orphans_keep_their_terminal_and_daemons_gain_none() {
 
 #[test]
 fn lab_orphans_of_any_session_are_recalled_with_their_locks() {
-    let Some(bed) = Bed::boot("locking-orphans", 3, false) else { return };
+    let Some(bed) = Bed::borrow("locking-orphans") else { return };
     with_orphans(&bed, &[], "locks", |pids| pids.iter().for_each(|pid| assert_eq!(bed.place_of(*pid), "node2")));
 }
 
@@ -128,7 +128,7 @@ step("done")
 
 #[test]
 fn lab_a_leader_that_has_exited_is_not_in_proc() {
-    let Some(bed) = Bed::boot("dead-leaders", 3, false) else { return };
+    let Some(bed) = Bed::borrow("dead-leaders") else { return };
     let job = separate(&bed);
     for (lead, parent_lives) in [("setsid", 0), ("setsid", 1), ("setpgrp", 0), ("setpgrp", 1)] {
         let code = format!("LEAD, PARENT_LIVES = os.{lead}, {parent_lives}{WATCHER}");

@@ -16,7 +16,7 @@ fn neighbour(bed: &Bed, script: &str) -> Child {
 
 #[test]
 fn lab_a_guest_sees_home_and_home_hears_it() {
-    let Some(bed) = Bed::boot("others", 3, false) else { return };
+    let Some(bed) = Bed::borrow("others") else { return };
     let mut sleeper = neighbour(&bed, "exec sleep 1234");
     let mut listener = neighbour(&bed, "trap 'exit 5' USR1; while :; do sleep 0.1; done");
     let mut shell = Shell::start_by(&bed, "others", &USER, "sh");
@@ -66,7 +66,7 @@ syscall(7, 0, 0, 1000000) while 1;
 
 #[test]
 fn lab_who_has_no_descriptor_left_moves_with_its_limit() {
-    let Some(bed) = Bed::boot("full", 3, false) else { return };
+    let Some(bed) = Bed::borrow("full") else { return };
     let argv = ["sh", "-c", "ulimit -S -n 64; exec perl -e \"$1\"", "sh", FULL].map(Into::into);
     let mut child = bed.start(bed.program("full", argv.into()));
     let open = || std::fs::read_dir(format!("/proc/{}/fd", child.pid_outside().unwrap())).map_or(0, Iterator::count);
@@ -84,7 +84,7 @@ const WATCHDOG: &str = "while :; do sleep 1234 & echo $! >\"$1.new\"; mv \"$1.ne
 
 #[test]
 fn lab_everyday_tools_deal_with_who_is_away() {
-    let Some(bed) = Bed::boot("tools", 3, false) else { return };
+    let Some(bed) = Bed::borrow("tools") else { return };
     let mut limited = bed.start(bed.program("limited", ["timeout", "10", "sleep", "1234"].map(Into::into).into()));
     for target in ["node2", "node3"] {
         bed.must_move(limited.pid(), target);

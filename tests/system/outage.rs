@@ -45,6 +45,7 @@ fn lab_a_guest_does_not_outlive_its_home_although_its_daemon_hangs() {
     bed.assert_nothing_left();
 }
 
+/// The counter's standard error is a served file, which the agent cannot close without its file server.
 #[test]
 fn lab_an_agent_that_hangs_leaves_nothing() {
     let Some(bed) = Bed::boot("stuck", 2, false) else { return };

@@ -42,7 +42,9 @@ impl Lab {
         let dir = self.bed.common_file(name);
         fs::create_dir(&dir).and_then(|()| fs::set_permissions(&dir, fs::Permissions::from_mode(0o777))).unwrap();
         let argv = ["/usr/bin/python3", "-c", include_str!("paging.py"), dir.to_str().unwrap(), &JOB_MIB.to_string()].map(Into::into);
-        Job { child: self.bed.start(self.bed.program(name, argv.into()).run_as(1000, 1000).cwd("/")), dir }
+        // A checkpoint refuses an open file that the process shares with its twin.
+        let null = std::fs::File::create("/dev/null").unwrap();
+        Job { child: self.bed.start(self.bed.program(name, argv.into()).stderr(null).run_as(1000, 1000).cwd("/")), dir }
     }
 
     /// The same with a pager and far pages.

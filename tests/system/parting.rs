@@ -33,6 +33,7 @@ fn assert_it_counts(dir: &Path) {
 #[test]
 fn lab_a_job_started_away_goes_on_by_itself() {
     let Some(bed) = Bed::boot_with("part", 3, false, &[crate::bed::NO_REBUILD]) else { return };
+    bed.throttle();
     let dir = bed.file("part");
     fs::create_dir(&dir).unwrap();
     let mut shell = Shell::start(&bed, "part", "dash");
@@ -72,7 +73,8 @@ fn parted(bed: &Bed, mark: &str) -> (Shell, i32, i32) {
 
 #[test]
 fn lab_signals_find_a_part_from_both_sides() {
-    let Some(bed) = Bed::boot("partsig", 3, false) else { return };
+    let Some(bed) = Bed::borrow("partsig") else { return };
+    bed.throttle();
     for by_parent in [true, false] {
         let (mut shell, _, job) = parted(&bed, "partsig");
         if by_parent {
@@ -98,7 +100,8 @@ fn lab_signals_find_a_part_from_both_sides() {
 
 #[test]
 fn lab_a_part_outlives_its_parent() {
-    let Some(bed) = Bed::boot("partorph", 3, false) else { return };
+    let Some(bed) = Bed::borrow("partorph") else { return };
+    bed.throttle();
     let dir = bed.file("partorph");
     fs::create_dir(&dir).unwrap();
     let mut shell = Shell::start(&bed, "partorph", "dash");
@@ -149,7 +152,8 @@ fn lab_what_a_guest_starts_spreads_by_itself() {
 /// The part has started others before it goes, and starts more where it is.
 #[test]
 fn lab_a_part_takes_its_children_along() {
-    let Some(bed) = Bed::boot("parttree", 3, false) else { return };
+    let Some(bed) = Bed::borrow("parttree") else { return };
+    bed.throttle();
     let dir = bed.file("parttree");
     fs::create_dir(&dir).unwrap();
     let mut shell = Shell::start(&bed, "parttree", "dash");
@@ -162,7 +166,7 @@ fn lab_a_part_takes_its_children_along() {
     eventually("it counts", || if numbers(&dir).len() > 10 { Ok(()) } else { Err("not yet".into()) });
     for target in ["node3", "node1", "node3"] {
         // Most of the time it is just starting a program.
-        eventually("it moves", || bed.migrate(job, target).map(drop));
+        bed.must_move(job, target);
         let before = numbers(&dir).len();
         eventually("it counts on", || if numbers(&dir).len() > before + 20 { Ok(()) } else { Err("it does not".into()) });
     }
@@ -253,6 +257,7 @@ fn parts_while(bed: &Bed, mark: &str, node: usize, helper: &str, delay_ms: u64) 
 
 fn parts_among_killers(name: &str, node: usize, helper: &str, step_ms: u64) {
     let Some(bed) = Bed::boot(name, 3, false) else { return };
+    bed.throttle();
     let places: Vec<&str> =
         (0..16).map(|step| step * step_ms).map(|delay| parts_while(&bed, &format!("{name}{delay}"), node, helper, delay)).collect();
     let count = |place: &str| places.iter().filter(|other| **other == place).count();
@@ -307,7 +312,7 @@ $say->('said', $? >> 8);
 
 #[test]
 fn lab_a_part_goes_on_talking_with_its_parent() {
-    let Some(bed) = Bed::boot("parttalk", 3, false) else { return };
+    let Some(bed) = Bed::borrow("parttalk") else { return };
     for kind in ["pipe", "stream", "packets"] {
         let dir = bed.file(kind);
         fs::create_dir(&dir).unwrap();
@@ -337,7 +342,8 @@ fn lab_a_part_goes_on_talking_with_its_parent() {
 /// Each signal comes once, whenever in the move of a part it is sent, and from whichever side.
 #[test]
 fn lab_a_signal_during_the_move_of_a_part_comes_once() {
-    let Some(bed) = Bed::boot("partonce", 3, false) else { return };
+    let Some(bed) = Bed::borrow("partonce") else { return };
+    bed.throttle();
     for (turn, delay_ms) in (0..120).step_by(6).enumerate() {
         let mut shell = Shell::start(&bed, "partonce", "dash");
         let parent = shell.ask_number("echo $$");
@@ -367,7 +373,7 @@ fn lab_a_signal_during_the_move_of_a_part_comes_once() {
 /// Its parent waits for stops, too.
 #[test]
 fn lab_a_parent_sees_its_part_stop_and_go_on() {
-    let Some(bed) = Bed::boot("partstop", 3, false) else { return };
+    let Some(bed) = Bed::borrow("partstop") else { return };
     let dir = bed.file("partstop");
     fs::create_dir(&dir).unwrap();
     let watch = r#"use POSIX ":sys_wait_h";
@@ -404,7 +410,7 @@ fn lab_a_parent_sees_its_part_stop_and_go_on() {
 /// Both ends of a pipeline are elsewhere; who has started it is killed, and nothing of what goes through is lost. The first has started another one, which leaves it.
 #[test]
 fn lab_a_pipeline_of_parts_outlives_its_shell() {
-    let Some(bed) = Bed::boot("partpipe", 3, false) else { return };
+    let Some(bed) = Bed::borrow("partpipe") else { return };
     let dir = bed.file("partpipe");
     fs::create_dir(&dir).unwrap();
     let path = dir.display();
@@ -446,7 +452,8 @@ fn with_job_away(bed: &Bed, mark: &str) -> (Shell, i32, i32) {
 
 #[test]
 fn lab_a_parent_leaves_home_after_its_child() {
-    let Some(bed) = Bed::boot("follows", 3, false) else { return };
+    let Some(bed) = Bed::borrow("follows") else { return };
+    bed.throttle();
     for (signal, status) in [("USR1", "9"), ("KILL", "137")] {
         for by_parent in [true, false] {
             let (mut shell, parent, job) = with_job_away(&bed, "follows");
@@ -473,6 +480,7 @@ fn lab_a_parent_leaves_home_after_its_child() {
 #[test]
 fn lab_a_parent_that_cannot_follow_its_child_keeps_it() {
     let Some(bed) = Bed::boot("keeps", 3, false) else { return };
+    bed.throttle();
     let (mut shell, parent, job) = with_job_away(&bed, "keeps");
     // It dies at once, and the move with it.
     bed.kill_daemon(2);

@@ -20,7 +20,7 @@ open(sys.argv[3], 'w').write(f'{count[queued]} {count[plain]}')
 #[test]
 fn lab_a_signal_that_waits_during_a_move_comes_once() {
     let Some(python) = python() else { return println!("skipped: no python3") };
-    let Some(bed) = Bed::boot("pending", 3, false) else { return };
+    let Some(bed) = Bed::borrow("pending") else { return };
     let files = ["ready", "go", "out"].map(|name| bed.file(name));
     let [ready, go, out] = &files;
     let argv = [python.into(), "-c".into(), TAKER.into()].into_iter().chain(files.iter().map(Into::into)).collect();

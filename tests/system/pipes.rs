@@ -39,7 +39,7 @@ fn collect(mut from: PipeReader) -> thread::JoinHandle<String> {
 
 /// Feeds lines while the process goes around, then the end of file; all must come back.
 fn feed_through_moves(name: &str, argv: &[&str], complaint: &str, code: i32) {
-    let Some(bed) = Bed::boot(name, 3, false) else { return };
+    let Some(bed) = Bed::borrow(name) else { return };
     let Piped { mut child, mut stdin, stdout, stderr } = start(&bed, argv);
     let (stdout, stderr) = (collect(stdout), collect(stderr));
     let moves_done = AtomicBool::new(false);
@@ -82,7 +82,8 @@ fn lab_every_line_comes_back_from_a_loop_that_reads() {
 
 /// Reads a program's numbers 1, 2, ... LAST, with a pause after each piece, while the program is moved again and again; gives the number of moves.
 fn read_through_moves(name: &str, argv: &[&str], pause: Duration, last: u32) -> Option<u32> {
-    let bed = Bed::boot(name, 3, false)?;
+    let bed = Bed::borrow(name)?;
+    bed.throttle();
     let Piped { mut child, mut stdout, .. } = start(&bed, argv);
     let pid = child.pid();
     let over = AtomicBool::new(false);
@@ -140,15 +141,16 @@ fn lab_output_is_complete_while_its_writer_hops_around() {
 
 #[test]
 fn lab_the_end_of_input_is_still_there_on_the_next_node() {
-    let Some(bed) = Bed::boot("end", 3, false) else { return };
+    let Some(bed) = Bed::borrow("end") else { return };
+    bed.throttle();
     let (saw, go) = (bed.file("saw"), bed.file("go"));
     let script = "while read -r line; do :; done; : >\"$1\"; until [ -e \"$2\" ]; do sleep 0.01; done; read -r line; exit $?";
     let (stdin, feeder) = std::io::pipe().unwrap();
     let mut child = bed.start(bed.script("end", script, &[&saw, &go]).stdin(stdin));
-    bed::eventually("it moves", || bed.migrate(child.pid(), "node2"));
+    bed.must_move(child.pid(), "node2");
     drop(feeder);
     bed::eventually("it has read all", || if saw.exists() { Ok(()) } else { Err("it has not".into()) });
-    bed::eventually("it moves on", || bed.migrate(child.pid(), "node3"));
+    bed.must_move(child.pid(), "node3");
     std::fs::write(&go, "").unwrap();
     assert_eq!(bed::status(&mut child).code(), Some(1), "nothing more to read");
     bed.assert_nothing_left();
@@ -156,7 +158,8 @@ fn lab_the_end_of_input_is_still_there_on_the_next_node() {
 
 #[test]
 fn lab_input_that_has_ended_and_was_not_read_moves_along() {
-    let Some(bed) = Bed::boot("rest", 3, false) else { return };
+    let Some(bed) = Bed::borrow("rest") else { return };
+    bed.throttle();
     let (file, text) = (bed.file("rest"), "what nobody has read yet\n".repeat(1000));
     let (reader, mut writer) = std::io::pipe().unwrap();
     let script = r#"while [ ! -e "$1.stop" ]; do :; done; exec cat >"$1""#;
@@ -197,7 +200,7 @@ waitpid($child, 0);
 $say->('said', $? >> 8);
 close $read;
 "#;
-    let Some(bed) = Bed::boot("fillers", 2, false) else { return };
+    let Some(bed) = Bed::borrow("fillers") else { return };
     let dir = bed.file("fillers");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("fillers", perl(SCRIPT, &dir)));
@@ -234,7 +237,7 @@ my $status = $? >> 8;
 local $/;
 $say->('said', $status . ' ' . length <$read>);
 "#;
-    let Some(bed) = Bed::boot("justso", 2, false) else { return };
+    let Some(bed) = Bed::borrow("justso") else { return };
     let dir = bed.file("justso");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("justso", perl(SCRIPT, &dir)));
@@ -251,11 +254,12 @@ fn lab_who_ends_while_a_hop_begins_keeps_its_status_and_its_unread_output() {
     // More than the pipe takes, so that home holds the rest.
     const BYTES: usize = 200_000;
     let Some(bed) = Bed::boot("last", 3, false) else { return };
+    bed.throttle();
     let (go, (stdout, writer)) = (bed.file("go"), std::io::pipe().unwrap());
     let script = format!(r#"until [ -e "$1" ]; do :; done; printf %{BYTES}s ""; exit 7"#);
     let mut child = bed.start(bed.script("last", &script, &[&go]).stdout(writer));
     let pid = child.pid();
-    bed::eventually("it moves", || bed.migrate(pid, "node2"));
+    bed.must_move(pid, "node2");
     // Without its daemon the target cannot accept the offer yet.
     let target = Pid::from_raw(bed.daemon(2));
     kill(target, Signal::SIGSTOP).unwrap();
@@ -277,7 +281,7 @@ fn lab_who_ends_while_a_hop_begins_keeps_its_status_and_its_unread_output() {
 fn lab_records_of_several_writers_are_never_split() {
     const RECORDS: usize = 20_000;
     const WRITER: &str = r#"my $record = "\n\0\0\0\0" x 20; <STDIN>; syswrite STDOUT, $record for 1 .. $ARGV[0]"#;
-    let Some(bed) = Bed::boot("records", 2, false) else { return };
+    let Some(bed) = Bed::borrow("records") else { return };
     let ((stdin, start), (mut reader, mut writer)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let argv = ["perl", "-e", WRITER, &RECORDS.to_string()].map(Into::into).to_vec();
     let mut child = bed.start(bed.program("records", argv).stdin(stdin).stdout(writer.try_clone().unwrap()));

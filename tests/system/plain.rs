@@ -35,7 +35,7 @@ pub(crate) fn boot(name: &str, programs: &[&str], settings: &[&str]) -> Option<B
         // Large processes on a busy machine: a lease that ends would be another test.
         settings.iter().copied().chain(["timing.lease_ms=30000", &program]).map(str::to_owned).collect()
     };
-    Bed::boot_prepared(name, programs.len(), false, settings)
+    Bed::boot_prepared(name, programs.len(), false, settings).inspect(Bed::throttle)
 }
 
 pub(crate) const PLAIN: &str = "criu-plain";
@@ -176,11 +176,8 @@ fn lab_a_guest_that_misses_pages_reads_no_zeros_when_its_holder_is_killed() {
         }
         assert!(hit > 0, "{holder:?}: all pages were there each time");
     }
-    eventually("a move works again", || {
-        let victim = Victim::start(&bed, "healthy", 8);
-        let moved = bed.migrate(victim.pid(), "node2").map(drop);
-        victim.finish(&bed);
-        moved
-    });
+    let victim = Victim::start(&bed, "healthy", 8);
+    bed.must_move(victim.pid(), "node2");
+    victim.finish(&bed);
     bed.assert_nothing_left();
 }

@@ -46,8 +46,7 @@ impl Program {
             for (worker, node) in self.workers.iter().zip(nodes.iter().cycle().skip(round)) {
                 if bed.place_of(*worker) != *node {
                     // A worker that is in the middle of sem_open(3) stays where it is.
-                    let moved = bed.migrate_despite(*worker, node, "cannot map");
-                    moved.unwrap_or_else(|why| panic!("{worker} to {node}: {why}\n{}", self.output()));
+                    bed.must_move_between(*worker, node, "cannot map");
                 }
             }
         }
@@ -106,8 +105,7 @@ fn lab_a_forkserver_does_not_leave_its_client() {
     let Some(bed) = boot("forkserver", 2) else { return };
     let program = Program::start(&bed, "futures", "forkserver");
     let server = crate::forks::at_home(&bed, &format!("ps -o ppid= -p {}", program.workers[0])).1;
-    let refusal = bed.migrate(server.trim().parse().unwrap(), "node2").unwrap_err();
-    assert!(refusal.contains("Python's forkserver"), "{refusal}");
+    bed.must_stay(server.trim().parse().unwrap(), "node2", "Python's forkserver");
     program.finish();
 }
 

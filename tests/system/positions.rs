@@ -32,7 +32,7 @@ for line in sys.stdin:
 #[test]
 fn lab_the_position_of_a_shared_output_is_that_at_home() {
     let round = format!("home\nguest\n{}", "gh".repeat(100));
-    let Some(bed) = Bed::boot("position", 3, false) else { return };
+    let Some(bed) = Bed::borrow("position") else { return };
     for flag in ["O_TRUNC", "O_APPEND"] {
         let (path, (stdin, mut orders), (answers, stdout)) = (bed.file(flag), std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let words = vec!["python3".into(), "-c".into(), SHARES.into(), path.clone().into(), flag.into()];
@@ -78,7 +78,8 @@ print(late_logs, late_files)
 
 /// Runs a script with the path of `file`, moves the process that it names, and compares its next line.
 fn assert_prints(name: &str, script: &str, file: &str, expected: &str) {
-    let Some(bed) = Bed::boot(name, 2, false) else { return };
+    let Some(bed) = Bed::borrow(name) else { return };
+    bed.throttle();
     let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let words = vec!["python3".into(), "-c".into(), script.into(), bed.file(file).into()];
     let _parent = bed.start(bed.program(name, words).stdin(stdin).stdout(stdout));

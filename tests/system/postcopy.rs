@@ -26,6 +26,7 @@ const HOME: Route = Route { source: 2, target: 0 };
 fn boot(name: &str, settings: &[&str]) -> Option<(Bed, PathBuf)> {
     let settings = [&SLOW_PAGES[..], &["timing.lease_ms=40000"], settings].concat();
     let bed = Bed::boot_shared_with(name, 3, &settings).filter(|_| steps::are_enabled())?;
+    bed.throttle();
     if !bed::criu_has("mosix-lazy") {
         println!("skipped: CRIU lacks the patch mosix-lazy");
         return None;
@@ -80,10 +81,10 @@ impl Writer {
     fn move_with(&self, bed: &Bed, route: Route, meanwhile: impl FnOnce()) -> Result<Moved, String> {
         let [copied, supplying] = [FailPoint::Copied, FailPoint::Supplying].map(|point| route.socket(bed, point));
         let listeners = [&copied, &supplying].map(|path| UnixListener::bind(path).unwrap());
-        let (control, pid, target) = (bed.socket(0).unwrap(), self.pid, &bed.node(route.target).name);
+        let (pid, target) = (self.pid, &bed.node(route.target).name);
         self.run("write");
         thread::scope(|scope| {
-            let moving = scope.spawn(|| bed::migrate(control, pid, target));
+            let moving = scope.spawn(|| bed.migrate_unless(pid, target, |_| !copied.exists()));
             let reach = |listener: &UnixListener, path: &Path| {
                 listener.set_nonblocking(true).unwrap();
                 let held = eventually("the move reaches a fail point", || match listener.accept() {

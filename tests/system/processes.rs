@@ -1,10 +1,13 @@
 //! Looking at the machine's processes from outside the lab, which sees those of all nodes and of all guests.
 
 use std::fs;
+use std::os::fd::AsFd;
 
 use mosix_stub::stub_image::is_stub;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use rustix::process::{PidfdFlags, pidfd_open};
 
 fn all() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").unwrap().flatten();
@@ -111,10 +114,10 @@ pub(crate) fn kill(pid: i32, signal: Signal) {
 
 /// SIGKILL, and the time that a busy machine takes to end it: only then its connections are closed.
 pub(crate) fn end(pid: i32) {
+    let Ok(pidfd) = pidfd_open(rustix::process::Pid::from_raw(pid).unwrap(), PidfdFlags::empty()) else { return };
     kill(pid, Signal::SIGKILL);
-    while state(pid).is_some_and(|state| !matches!(state, 'Z' | 'X')) {
-        std::thread::sleep(std::time::Duration::from_micros(200));
-    }
+    let timeout = PollTimeout::try_from(crate::bed::PATIENCE).unwrap();
+    assert_eq!(poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], timeout), Ok(1), "process {pid} does not end");
 }
 
 /// SIGKILL to a CRIU that dumps, at a moment at which nobody ends with it.

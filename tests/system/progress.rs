@@ -52,6 +52,7 @@ for number in range(3000):
 #[test]
 fn lab_a_process_is_not_judged_while_it_loads_libraries() {
     let Some(bed) = Bed::boot_with("loading", 3, false, &[ONLY_PYTHON_LEAVES]) else { return };
+    bed.throttle();
     bed.order(2, Stance::Evict);
     let job = separate(&bed);
     let names = (0..300).map(|number| format!("module{number}.py")).chain((0..3000).map(|number| format!("data{number}")));
@@ -89,6 +90,7 @@ const POLLING: [&str; 4] = [ONLY_PYTHON_LEAVES, "moving.home_network=true", "mea
 #[test]
 fn lab_a_process_that_only_polls_comes_home_and_stays() {
     let Some(bed) = Bed::boot_for_sockets("polling", 2, &POLLING) else { return };
+    bed.throttle();
     let go = bed.file("poll");
     let all = send_away(&bed, POLLS, &go);
     let pid = all[2].pid();
@@ -104,6 +106,7 @@ fn lab_a_process_that_only_polls_comes_home_and_stays() {
 #[test]
 fn lab_a_rank_that_still_polls_at_home_gets_its_peer_back() {
     let Some(bed) = Bed::boot_for_sockets("reunite", 3, &POLLING) else { return };
+    bed.throttle();
     let start = |argv: &[&str]| bed.start(bed.program("job", argv.iter().map(Into::into).collect()));
     let _busy = start(&["awk", "BEGIN { while (1) s++ }"]);
     let ranks = ["poll", "never"].map(|name| start(&["python3", "-c", POLLS, bed.file(name).to_str().unwrap()]));

@@ -33,7 +33,7 @@ fn assert_right(bed: Option<Bed>, parent_node: Option<&str>, cases: &[&str]) {
 
 #[test]
 fn lab_a_killed_child_has_exited_when_it_is_reaped() {
-    assert_right(Bed::boot("reaped", 2, false), None, &["input_is_closed", "writes_no_more", "keeps_its_lock_while_it_writes"]);
+    assert_right(Bed::borrow("reaped"), None, &["input_is_closed", "writes_no_more", "keeps_its_lock_while_it_writes"]);
 }
 
 #[test]
@@ -45,12 +45,12 @@ fn lab_a_child_is_reaped_before_its_output_is_read() {
         "terminated_at_a_full_socket",
         "terminated_at_a_full_terminal",
     ];
-    assert_right(Bed::boot("unreaped", 2, false), None, &cases);
+    assert_right(Bed::borrow("unreaped"), None, &cases);
 }
 
 #[test]
 fn lab_a_remote_parent_reaps_a_child_on_another_node() {
-    assert_right(Bed::boot("reaper", 3, false), Some("node3"), &["writes_no_more", "terminated_at_a_full_pipe", "killed_at_a_full_pipe"]);
+    assert_right(Bed::borrow("reaper"), Some("node3"), &["writes_no_more", "terminated_at_a_full_pipe", "killed_at_a_full_pipe"]);
 }
 
 #[test]
@@ -65,15 +65,15 @@ fn lab_a_port_is_reserved_exactly_while_a_guest_listens() {
 
 #[test]
 fn lab_input_does_not_overtake_a_signal() {
-    assert_right(Bed::boot("overtake", 2, false), None, &["signal_precedes_input", "signal_precedes_end_of_file"]);
+    assert_right(Bed::borrow("overtake"), None, &["signal_precedes_input", "signal_precedes_end_of_file"]);
 }
 
 #[test]
 fn lab_signals_reach_children_that_have_just_been_started() {
-    assert_right(Bed::boot("newborn", 2, false), None, &["group_is_terminated", "group_is_killed", "pid_file_names_a_process"]);
+    assert_right(Bed::borrow("newborn"), None, &["group_is_terminated", "group_is_killed", "pid_file_names_a_process"]);
 }
 
 #[test]
 fn lab_the_first_write_to_a_pipe_without_a_reader_fails() {
-    assert_right(Bed::boot("readerless", 2, false), None, &["sees_that_its_reader_has_closed"]);
+    assert_right(Bed::borrow("readerless"), None, &["sees_that_its_reader_has_closed"]);
 }

@@ -55,8 +55,7 @@ fn lab_calls_that_need_home_run_there() {
         assert_recalled(&bed, &mut sides, case);
     }
     let pid = sides.1.child.pid();
-    let refusal = bed.migrate(pid, "node2").unwrap_err();
-    assert!(refusal.contains("inotify"), "{refusal}");
+    bed.must_stay(pid, "node2", "inotify");
     let explained = ctl(&bed, 0, &["explain", "--details", &pid.to_string()]).unwrap();
     assert!(explained.contains("had to come home for inotify_init1(2)") && explained.contains("flock(2) of /srv/job"), "{explained}");
 }
@@ -80,21 +79,20 @@ fn lab_a_guest_stays_at_home_with_a_pipe_that_it_was_sent_there() {
     let mut sides = start(&bed);
     assert_recalled(&bed, &mut sides, "passed_pipe");
     let guest = &mut sides.1;
-    let refusal = bed.migrate(guest.child.pid(), "node2").unwrap_err();
-    assert!(refusal.contains("shares a pipe"), "{refusal}");
+    bed.must_stay(guest.child.pid(), "node2", "shares a pipe");
     assert_eq!(guest.run("close_pipe"), "close_pipe");
     bed.must_move(guest.child.pid(), "node2");
 }
 
 #[test]
 fn lab_a_guest_that_waits_for_the_other_end_of_a_shared_fifo_comes_home() {
-    let Some(bed) = Bed::boot("shared-fifo", 3, false) else { return };
+    let Some(bed) = Bed::borrow("shared-fifo") else { return };
     let (fifo, (stdin, mut orders)) = (bed.file("fifo"), std::io::pipe().unwrap());
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let script = r#"read -r line; read -r line <"$1"; exit "$line""#;
     let mut child = bed.start(bed.script("shared-fifo", script, &[&fifo]).stdin(stdin));
     let pid = child.pid();
-    eventually("it moves", || bed.migrate(pid, "node2"));
+    bed.must_move(pid, "node2");
     writeln!(orders).unwrap();
     eventually("it is home", || if bed.place_of(pid) == "node1" && !bed.is_moving(pid) { Ok(()) } else { Err(bed.place_of(pid)) });
     std::fs::write(&fifo, "7\n").unwrap();
@@ -124,7 +122,9 @@ fn lab_orphans_and_their_relatives_come_home_for_a_call() {
             guest = Side::start(&bed, "guest");
         }
         let pid = guest.child.pid();
-        eventually("it is away", || if bed.place_of(pid) == "node2" { Ok(()) } else { bed.migrate(pid, "node2").map(drop) });
+        if bed.place_of(pid) != "node2" {
+            bed.must_move(pid, "node2");
+        }
         assert_eq!(guest.run(case), case);
         eventually("its move has ended", || if bed.is_moving(pid) { Err(case.into()) } else { Ok(()) });
     }
@@ -158,7 +158,7 @@ fn lab_set_id_and_execute_only_programs_run_at_home() {
     assert_eq!(shell.run(":"), "ready");
     for command in ["./set-user-id secret", "./execute-only ran", "{ chage -l nobody 2>&1; echo $?; } | tail -n 1"] {
         let (pid, unmoved) = (shell.child.pid(), shell.run(command));
-        eventually("it moves", || bed.migrate(pid, "node2"));
+        bed.must_move(pid, "node2");
         assert_eq!(shell.run(command), unmoved, "{command}");
         eventually(command, || if bed.place_of(pid) == "node1" && !bed.is_moving(pid) { Ok(()) } else { Err(bed.place_of(pid)) });
     }
@@ -194,7 +194,7 @@ fn lab_an_exit_right_after_a_move_kills_no_relative() {
 
 #[test]
 fn lab_a_recall_outlasts_the_root_of_its_group() {
-    let Some(bed) = Bed::boot("rootless", 2, false) else { return };
+    let Some(bed) = Bed::borrow("rootless") else { return };
     for seconds in ["0.01", "0.03", "0.09"] {
         let ((stdin, mut orders), fifo) = (std::io::pipe().unwrap(), bed.file(seconds));
         let child = bed.start(bed.script("rootless", r#"read -r seconds; mkfifo "$1" & sleep "$seconds""#, &[&fifo]).stdin(stdin));

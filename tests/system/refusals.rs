@@ -9,7 +9,7 @@ use crate::bed::{self, Bed, eventually};
 
 /// It is refused by `migrate` and by `explain` with a reason that has these words, and it runs on.
 fn assert_stays(bed: &Bed, mark: &str, pid: i32, words: &str) {
-    let why = eventually("the process is what it is to be", || match bed.migrate(pid, "node2") {
+    let why = eventually("the process is what it is to be", || match bed.migrate_unless(pid, "node2", |why| why.contains(words)) {
         Err(why) if why.contains(words) => Ok(why),
         other => Err(format!("{other:?} does not say {words:?}")),
     });
@@ -24,6 +24,7 @@ fn assert_stays(bed: &Bed, mark: &str, pid: i32, words: &str) {
 #[test]
 fn lab_a_process_that_cannot_move_stays_with_a_reason() {
     let Some(bed) = Bed::boot("refuse", 2, false) else { return };
+    bed.throttle();
     if Path::new("/bin/bash").exists() {
         // The peer is the other daemon, which waits in vain for a greeting and hangs up; the socket stays open here, at two processes.
         let script = "exec 3<>/dev/tcp/node2/7660; (while :; do :; done) & echo $! >\"$1\"; wait";
@@ -43,10 +44,8 @@ fn lab_a_process_that_cannot_move_stays_with_a_reason() {
     let parent = bed.start(bed.script("parent", "tail -f \"$1\" & while :; do :; done", &[&watched]));
     assert_stays(&bed, "parent", parent.pid(), "a file watch");
     assert!(bed.migrate(1, "node2").is_err(), "the node's first process");
-    let none = bed.migrate(999_999, "node2").unwrap_err();
-    assert!(none.contains("no process"), "{none}");
-    let nowhere = bed.migrate(parent.pid(), "node9").unwrap_err();
-    assert!(nowhere.contains("no node"), "{nowhere}");
+    bed.must_stay(999_999, "node2", "no process");
+    bed.must_stay(parent.pid(), "node9", "no node");
     bed.assert_nothing_left();
 }
 
@@ -63,6 +62,7 @@ select(undef, undef, undef, 0.1) while 1;
 #[test]
 fn lab_who_has_restricted_itself_is_never_less_so() {
     let Some(bed) = Bed::boot("restrict", 3, false) else { return };
+    bed.throttle();
     let done = bed.file("done");
     let start =
         |mark, script| bed.start(bed.program(mark, ["perl".as_ref(), "-e".as_ref(), script, done.as_os_str()].map(Into::into).into()));
@@ -83,6 +83,7 @@ fn lab_who_has_restricted_itself_is_never_less_so() {
 fn lab_a_restore_that_fails_is_explained_at_home() {
     // The destination must open the file itself: by default home would serve a mount that differs.
     let Some(bed) = Bed::boot_shared_with("lacks", 2, &["files.home_trees=[]"]) else { return };
+    bed.throttle();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("written-here");
     std::fs::write(&file, "").unwrap();
@@ -98,6 +99,14 @@ fn lab_a_restore_that_fails_is_explained_at_home() {
     assert!(why.contains("Read-only file system") && why.contains("log there: /run/mosix/images/last-failed-restore.log"), "{why}");
     assert!(bed.state_dir(1).join("images/last-failed-restore.log").exists());
     assert_eq!(bed.places("reader"), ["node1"]);
+
+    drop(reader);
+    let busy = [(); 3].map(|()| bed.start(bed.script("busy", "exec perl -e '1 while 1' 5<>\"$1\"", &[&file])));
+    bed.set_balance(true).unwrap();
+    eventually("status and explain name the avoided node", || {
+        let texts = [bed.status(0).unwrap().health, format!("{:?}", bed.ask(0, &Request::Explain { pid: busy[0].pid(), cases: false }))];
+        if texts.iter().all(|text| text.contains("balancing avoids node2")) { Ok(()) } else { Err(texts.join("\n")) }
+    });
 }
 
 #[test]

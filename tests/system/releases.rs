@@ -104,6 +104,7 @@ fn boot_with(name: &str, versions: &[Version], folders: Folders, settings: &[&st
     }
     let spec = ClusterSpec { balance: false, daemon: Some(programs.mount_point.join("mosixd")), ..ClusterSpec::default() };
     let bed = Bed::boot_in(lab, lab_dir, spec, settings.iter().map(ToString::to_string).collect());
+    bed.throttle();
     (0..versions.len()).for_each(|node| programs.wait_until_in_charge(&bed, node));
     Some((programs, bed))
 }

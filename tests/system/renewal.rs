@@ -68,10 +68,10 @@ fn lab_a_daemon_that_is_killed_costs_nothing() {
     let came = there.iter().find(|event| matches!(event.what, What::Arrived(_))).and_then(Event::movement);
     assert!(left.is_some() && left.map(|of| &of.id) == came.map(|of| &of.id), "{home:?}, {there:?}");
     // What was ordered holds.
-    eventually("all nodes know each other", || if bed.migrate(away.pid(), "node3").is_err() { Ok(()) } else { Err("not yet".into()) });
+    assert!(bed.migrate(away.pid(), "node3").is_err());
     bed.order(2, Stance::Open);
     for job in [&away, &back, &native] {
-        eventually("it moves", || bed.migrate(job.pid(), "node3").map(drop));
+        bed.must_move(job.pid(), "node3");
         assert_eq!(job.settled(&bed).as_deref(), Some("node3"));
     }
     assert_eq!((0..3).map(|node| bed.shim(node)).collect::<Vec<_>>(), shims);
@@ -82,6 +82,7 @@ fn lab_a_daemon_that_is_killed_costs_nothing() {
 #[test]
 fn lab_a_daemon_is_replaced_and_no_process_notices() {
     let Some(bed) = Bed::boot("renew", 3, false) else { return };
+    bed.throttle();
     let [away, back, native] = jobs(&bed);
     // One reads on in a file that it shares with its shell.
     let (input, out, go) = (bed.file("input"), bed.file("out"), bed.file("go"));
@@ -155,7 +156,8 @@ fn lab_a_shim_that_is_killed_is_replaced() {
     eventually("the guest ends", || if bed.places("away").is_empty() { Ok(()) } else { Err("it runs".into()) });
     assert_eq!(away.settled(&bed), None);
     away.finish(&bed, End::Killed);
-    eventually("there is another one", || bed.migrate(native.pid(), "node2").map(drop));
+    bed.wait_for_port(0);
+    bed.must_move(native.pid(), "node2");
     assert_eq!(native.settled(&bed).as_deref(), Some("node2"));
     native.finish(&bed, End::Asked);
     bed.assert_nothing_left();

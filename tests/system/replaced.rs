@@ -63,13 +63,13 @@ for named, _, deleted in pairs: assert os.write(deleted, b"x") and os.fstat(name
 
 #[test]
 fn lab_a_redirection_during_a_hop_confuses_no_files() {
-    let Some(bed) = Bed::boot("redirected", 3, false) else { return };
+    let Some(bed) = Bed::borrow("redirected") else { return };
     let job = separate(&bed);
     let user = Program::start(&bed, "user", REDIRECTOR);
     user.reaches("ready");
     for node in ["node2", "node3"].repeat(4) {
         // A move may be refused if a descriptor changes while it is examined.
-        bed.migrate_despite(user.child.pid(), node, "Stale file handle").unwrap();
+        bed.must_move_between(user.child.pid(), node, "Stale file handle");
     }
     fs::write(job.join("moved"), "").unwrap();
     user.succeeds();

@@ -19,7 +19,6 @@ impl Scenario {
         fs::create_dir(&dir).unwrap();
         fs::set_permissions(bed.file(""), fs::Permissions::from_mode(0o755)).unwrap();
         fs::write(dir.with_extension("sh"), [include_str!("scenario.sh"), script, r#""$@""#].concat()).unwrap();
-        bed.lab.set_quota(false).unwrap();
         let words = ["env".into(), "-C".into(), dir.clone().into(), "bash".into(), dir.with_extension("sh").into()];
         let trace = File::create(dir.with_extension("trace")).unwrap();
         let exec = bed.program(mark, words.into_iter().chain(arguments.iter().map(Into::into)).collect());
@@ -36,16 +35,22 @@ impl Scenario {
     }
 
     pub(crate) fn finish(mut self) {
-        assert!(self.shell.wait_for(Some(PATIENCE * 2)).unwrap().expect("the script did not end").success());
+        let status = self.shell.wait_for(Some(PATIENCE * 2)).unwrap();
+        let end = status.map_or("did not end".into(), |status| format!("ended with {status}"));
+        assert!(status.is_some_and(|status| status.success()), "{} {end}:\n{}", self.dir.display(), self.last_lines(5));
+    }
+
+    fn last_lines(&self, count: usize) -> String {
+        let trace = fs::read(self.dir.with_extension("trace")).unwrap_or_default();
+        let trace = String::from_utf8_lossy(&trace);
+        trace.lines().skip(trace.lines().count().saturating_sub(count)).collect::<Vec<_>>().join("\n")
     }
 }
 
 impl Drop for Scenario {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let trace = fs::read_to_string(self.dir.with_extension("trace")).unwrap_or_default();
-            println!("--- the trace of {}", self.dir.display());
-            trace.lines().skip(trace.lines().count().saturating_sub(40)).for_each(|line| println!("{line}"));
+            println!("--- the trace of {}\n{}", self.dir.display(), self.last_lines(40));
         }
     }
 }

@@ -13,8 +13,8 @@ grows() { await test -s "$1"; await longer "$1" "$(wc -l <"$1")"; }
 counted() { cmp <(head -n -1 "$1") <(seq "$(tail -n 1 "$1")"); }
 exits() { local status=0; "${@:2}" || status=$?; [ $status = "$1" ]; }
 refused() { exits 1 "${@:2}" >"$here.said" 2>&1; cat "$here.said"; grep -q -- "$1" "$here.said"; }
-# A move is answered a moment before all of it is done.
-move() { until mosixctl --json migrate "$@" 2>&1 | tee "$here.said"; do grep -q 'being moved already' "$here.said" || return 1; done; }
+# mosixctl itself repeats a move after transient failures.
+move() { mosixctl --json migrate "$@" 2>&1 | tee "$here.said"; }
 listed() { mosixctl jobs | grep -E "$1"; }
 
 # Whether the process runs on this node.

@@ -27,13 +27,14 @@ pub(crate) fn wait_for_loss_of(bed: &Bed, node: usize, pid: Option<i32>, words: 
 /// A process of `node2` that is on `node3`.
 fn other_home(bed: &Bed) -> mosix_lab::Child {
     let child = bed.start_on(1, bed.script("other", counter::SCRIPT, &[&bed.common_file("other")]));
-    bed::migrate(bed.socket(1).unwrap(), child.pid(), "node3").unwrap();
+    bed.must_move_of(1, child.pid(), "node3");
     child
 }
 
 #[test]
 fn lab_a_killed_shim_of_a_guest_costs_that_guest_alone() {
     let Some(bed) = Bed::boot("one-guest", 3, false) else { return };
+    bed.throttle();
     let [lost, other] = ["lost", "stays"].map(|mark| Job::start(&bed, mark));
     [&lost, &other].into_iter().for_each(|job| drop(bed.must_move(job.pid(), "node2")));
     let mut own = other_home(&bed);
@@ -55,12 +56,13 @@ fn lab_a_killed_shim_of_a_guest_costs_that_guest_alone() {
 #[test]
 fn lab_a_killed_shim_of_a_session_costs_that_session_alone() {
     let Some(bed) = Bed::boot_with("one-session", 3, false, &[crate::bed::NO_REBUILD]) else { return };
+    bed.throttle();
     let [lost, other, back] = ["lost", "stays", "back"].map(|mark| Job::start(&bed, mark));
     [&lost, &other, &back].into_iter().for_each(|job| drop(bed.must_move(job.pid(), "node2")));
     bed.must_move(back.pid(), "home");
     // A guest of this node, of another home.
     let mut guest = bed.start_on(1, bed.script("guest", counter::SCRIPT, &[&bed.common_file("guest")]));
-    bed::migrate(bed.socket(1).unwrap(), guest.pid(), "node1").unwrap();
+    bed.must_move_of(1, guest.pid(), "node1");
     let (node, daemon, own) = (bed.shim(0), bed.daemon(0), bed.shim_of(0, lost.pid()));
     let others = [&other, &back].map(|job| bed.shim_of(0, job.pid()));
     assert!(![node, others[0], others[1]].contains(&own), "each session has its own");
@@ -93,7 +95,7 @@ fn lab_network_connections_end_with_the_shim_that_steers_them() {
     wait_for_loss(&bed, 0, "the mosix-shim that carried its network connections has ended");
     assert_eq!((job.settled(&bed).as_deref(), bed.shim(0)), (Some("node2"), node));
     // The next one steers for old and new sessions.
-    eventually("a server moves again", || bed.migrate(next.pid(), "node2").map(drop));
+    bed.must_move(next.pid(), "node2");
     bed.must_move(next.pid(), "home");
     bed.must_move(job.pid(), "home");
     job.finish(&bed, End::Asked);
@@ -116,11 +118,12 @@ fn lab_network_connections_outlive_the_shim_of_their_node() {
     let (node, steers) = (bed.shim(0), bed.network_shim(0));
     processes::end(node);
     talk("nobody has the port");
-    eventually("it moves on", || bed.migrate(server.pid(), "node3").map(drop));
+    bed.wait_for_port(0);
+    bed.must_move(server.pid(), "node3");
     talk("it has moved on");
     assert_ne!(bed.shim(0), node);
     // Sockets that leave from now on have another one.
-    eventually("another server leaves", || bed.migrate(next.pid(), "node2").map(drop));
+    bed.must_move(next.pid(), "node2");
     assert_ne!(bed.network_shim(0), steers);
     talk("another one has left");
     [&server, &next].into_iter().for_each(|server| drop(bed.must_move(server.pid(), "home")));
@@ -132,6 +135,7 @@ fn lab_network_connections_outlive_the_shim_of_their_node() {
 #[test]
 fn lab_a_killed_shim_of_a_node_costs_neither_guests_nor_sessions() {
     let Some(bed) = Bed::boot("one-home", 3, false) else { return };
+    bed.throttle();
     let [one, other] = ["one", "two"].map(|mark| Job::start(&bed, mark));
     [&one, &other].into_iter().for_each(|job| drop(bed.must_move(job.pid(), "node2")));
     let mut own = other_home(&bed);
@@ -139,15 +143,16 @@ fn lab_a_killed_shim_of_a_node_costs_neither_guests_nor_sessions() {
     processes::end(old);
     [&one, &other].into_iter().for_each(|job| assert_eq!(job.settled(&bed).as_deref(), Some("node2")));
     // The next shim brings connections to those who were there before it, and takes others.
-    eventually("it moves on", || bed.migrate(one.pid(), "node3").map(drop));
-    eventually("it comes back", || bed.migrate(one.pid(), "node2").map(drop));
+    bed.wait_for_port(1);
+    bed.must_move(one.pid(), "node3");
+    bed.must_move(one.pid(), "node2");
     assert_ne!(bed.shim(1), old);
     bed.must_move(other.pid(), "home");
     assert_eq!((one.settled(&bed).as_deref(), other.settled(&bed).as_deref()), (Some("node2"), Some("node1")));
     [one, other].into_iter().for_each(|job| job.finish(&bed, End::Asked));
     // Its session has a shim of its own, by which it also comes home.
     assert_eq!(bed.places("other"), ["node3"]);
-    bed::migrate(bed.socket(1).unwrap(), own.pid(), "home").unwrap();
+    bed.must_move_of(1, own.pid(), "home");
     eventually("the frozen copy is gone", || {
         let places = bed.places("other");
         if places == ["node2"] { Ok(()) } else { Err(format!("{places:?}")) }

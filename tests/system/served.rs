@@ -29,7 +29,8 @@ fn eventually_running(bed: &Bed, mark: &str, arguments: &[&str]) -> i32 {
 
 #[test]
 fn lab_who_reads_on_begins_where_the_guest_left_off() {
-    let Some(bed) = Bed::boot("offset", 3, false) else { return };
+    let Some(bed) = Bed::borrow("offset") else { return };
+    bed.throttle();
     let (input, out, go, guest) = (bed.file("input"), bed.file("out"), bed.file("go"), bed.file("guest"));
     let lines: String = (1..=3000).map(|number| format!("line {number}\n")).collect();
     fs::write(&input, &lines).unwrap();
@@ -77,7 +78,7 @@ fn lab_open_files_are_the_same_ones_everywhere() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("author", 3, false) else { return };
+    let Some(bed) = Bed::borrow("author") else { return };
     // Not UTF-8, and like the name of a deleted one.
     let (files, out) = (bed.file("files"), bed.file("out"));
     let dir = files.join(OsStr::from_bytes(b"Gr\xf6\xdfe\n(deleted)"));
@@ -139,7 +140,7 @@ fn lab_what_is_closed_away_is_closed_at_home() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("closes", 2, false) else { return };
+    let Some(bed) = Bed::borrow("closes") else { return };
     let (log, order) = (bed.file("log"), bed.file("order"));
     fs::write(&order, "").unwrap();
     let mut child = bed.start(bed.program(
@@ -192,7 +193,7 @@ fn lab_locks_are_kept_while_their_holder_hops_around() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("locks", 3, false) else { return };
+    let Some(bed) = Bed::borrow("locks") else { return };
     let dir = bed.file("locks");
     fs::create_dir(&dir).unwrap();
     let open = |name: &str| File::options().read(true).append(true).create(true).open(dir.join(name)).unwrap();
@@ -236,7 +237,7 @@ const TAKER: &str =
 
 #[test]
 fn lab_two_who_take_from_one_pipe_get_everything_once() {
-    let Some(bed) = Bed::boot("takers", 3, false) else { return };
+    let Some(bed) = Bed::borrow("takers") else { return };
     let (input, mut feed) = std::io::pipe().unwrap();
     let (mut output, theirs) = std::io::pipe().unwrap();
     // What it starts in the background a shell gives /dev/null, unless told otherwise.
@@ -281,7 +282,8 @@ while (1) {
 
 #[test]
 fn lab_both_ends_of_a_named_pipe_find_each_other() {
-    let Some(bed) = Bed::boot("named", 3, false) else { return };
+    let Some(bed) = Bed::borrow("named") else { return };
+    bed.throttle();
     let dir = bed.file("named");
     fs::create_dir(&dir).unwrap();
     for name in ["in", "out"] {
@@ -330,7 +332,7 @@ fn lab_who_is_told_of_a_change_by_home_reads_it() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("told", 3, false) else { return };
+    let Some(bed) = Bed::borrow("told") else { return };
     let (path, fifo) = (bed.file("state"), bed.file("fifo"));
     fs::write(&path, [0; 8]).unwrap();
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -384,7 +386,7 @@ fn lab_who_reads_what_others_change_can_be_killed_at_any_time() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("killed", 2, false) else { return };
+    let Some(bed) = Bed::borrow("killed") else { return };
     let path = bed.file("large");
     fs::write(&path, vec![1; 30_000_000]).unwrap();
     let file = File::options().write(true).open(&path).unwrap();

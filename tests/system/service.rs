@@ -95,7 +95,7 @@ fn lab_neither_restart_nor_stop_of_the_service_ends_a_process() {
     let (mut daemons, shim) = (vec![manager.daemon()], bed.shim(0));
     let jobs: Vec<Job> = (0..3).map(|number| Job::start(&bed, &format!("job{number}"))).collect();
     for job in &jobs {
-        eventually("it moves", || bed.migrate(job.pid(), "node2"));
+        bed.must_move(job.pid(), "node2");
         manager.restart().unwrap();
         daemons.push(manager.daemon());
     }
@@ -110,7 +110,7 @@ fn lab_neither_restart_nor_stop_of_the_service_ends_a_process() {
     manager.start().unwrap();
     assert_eq!(bed.shim(0), shim);
     // Ctrl-C ends all that the shims carry. The other jobs are ordinary processes again.
-    eventually("it moves", || bed.migrate(jobs[0].pid(), "node2"));
+    bed.must_move(jobs[0].pid(), "node2");
     bed.signal(manager.main, "INT");
     manager.main_ends();
     assert!(bed.shims(0).is_empty());
@@ -122,7 +122,7 @@ fn lab_a_restart_that_fails_costs_no_process() {
     let Some(bed) = Bed::boot("service-bad", 2, false) else { return };
     let mut manager = Manager::new(&bed);
     let job = Job::start(&bed, "job");
-    eventually("it moves", || bed.migrate(job.pid(), "node2"));
+    bed.must_move(job.pid(), "node2");
     let config = bed.config(0).unwrap();
     let good = fs::read_to_string(config).unwrap();
     fs::write(config, format!("{good}\nnonsense = 1\n")).unwrap();

@@ -103,6 +103,7 @@ fn lab_a_daemon_without_descriptors_costs_no_process_that_hops() {
 #[test]
 fn lab_a_process_too_large_for_the_state_folder_is_not_stopped_in_vain() {
     let Some(bed) = Bed::boot_with("room", 2, false, &["moving.precopy=false"]) else { return };
+    bed.throttle();
     let victim = Victim::start(&bed, "room", 64);
     for short in 0..2 {
         Scarce::Disk.leave(&bed, short, Some(20 << 10));
@@ -128,8 +129,7 @@ fn lab_a_daemon_that_started_with_a_full_disk_recovers() {
     Scarce::Disk.leave(&bed, 1, Some(0));
     bed.restart(1);
     let counter = Counter::start(&bed, "full-start");
-    let why = bed.migrate(counter.pid(), "node2").unwrap_err();
-    assert!(why.contains("node2: /run/mosix has room for 0.0 MiB"), "{why}");
+    bed.must_stay(counter.pid(), "node2", "node2: /run/mosix has room for 0.0 MiB");
     Scarce::Disk.leave(&bed, 1, None);
     let restored = || {
         let way = bed.must_move(counter.pid(), "node2").record.restored;

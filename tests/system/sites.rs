@@ -12,7 +12,7 @@ fn lab_balancing_leaves_the_jobs_of_a_batch_system_alone() {
     let Some(bed) = Bed::boot("batch", 3, false) else { return };
     let cgroup = bed.node(0).cgroup_v2_path.as_ref().unwrap().to_str().unwrap();
     let scenario = Scenario::start(&bed, "batch", SCRIPT, &["batch", cgroup]);
-    bed.lab.set_quota(true).unwrap();
+    bed.throttle();
     scenario.await_file("started");
     bed.set_balance(true).unwrap();
     scenario.finish();

@@ -69,7 +69,8 @@ pub(crate) fn file_of(dir: &Path, name: &str) -> String {
 
 #[test]
 fn lab_a_child_talks_with_its_parent_at_home() {
-    let Some(bed) = Bed::boot("talk", 3, false) else { return };
+    let Some(bed) = Bed::borrow("talk") else { return };
+    bed.throttle();
     let dir = bed.file("talk");
     fs::create_dir(&dir).unwrap();
     let mut parent = bed.start(bed.program("talk", perl(TALK, &dir)));
@@ -150,7 +151,7 @@ exit($back ne "anybody there?");
 const CROWD: &str = r#"
 use strict; use Socket;
 my ($dir) = @ARGV;
-for (1 .. 2200) {
+for (1 .. 440) {
     socket(my $socket, AF_UNIX, SOCK_STREAM, 0) or die;
     connect($socket, pack_sockaddr_un("$dir/socket")) or die "connect: $!";
     syswrite($socket, "call $_");
@@ -166,7 +167,7 @@ pub(crate) fn perl(script: &str, dir: &Path) -> Vec<std::ffi::OsString> {
 
 #[test]
 fn lab_a_server_is_still_found_by_its_names() {
-    let Some(bed) = Bed::boot("server", 3, false) else { return };
+    let Some(bed) = Bed::borrow("server") else { return };
     let dir = bed.file("server");
     fs::create_dir(&dir).unwrap();
     let mut server = bed.start(bed.program("server", perl(SERVER, &dir)));
@@ -183,15 +184,17 @@ fn lab_a_server_is_still_found_by_its_names() {
             fs::write(dir.join("calm"), "").unwrap();
         }
         talk("they talk while it goes");
-        eventually("it moves", || bed.migrate(server.pid(), target));
+        bed.must_move(server.pid(), target);
         // From now on those who come meanwhile wait, as for a busy server.
         let _ = fs::remove_file(dir.join("calm"));
         talk("it takes new connections there");
     }
     fs::write(dir.join("stop"), "").unwrap();
     assert!(bed::status(&mut client).success());
-    let mut crowd = bed.start(bed.program("crowd", perl(CROWD, &dir)));
-    assert!(bed::status(&mut crowd).success());
+    // On a busy machine, one program would not finish all 2200 calls in time.
+    for _ in 0..5 {
+        assert!(bed::status(&mut bed.start(bed.program("crowd", perl(CROWD, &dir)))).success());
+    }
     // Who has not been accepted yet goes around with it.
     fs::write(dir.join("busy"), "").unwrap();
     let mut caller = bed.start(bed.program("caller", perl(CALLER, &dir)));
@@ -261,7 +264,7 @@ fn lab_a_guest_writes_to_homes_log() {
         text.parse::<u32>().unwrap_or_else(|_| panic!("the log got {text}"))
     };
     for target in ["node2", "node3", "home", "node2"] {
-        eventually("it moves", || bed.migrate(program.pid(), target));
+        bed.must_move(program.pid(), target);
         fs::write(dir.join("is-away"), "").unwrap();
         for from in ["home", "away", "new"] {
             let before = last(from);
@@ -320,6 +323,7 @@ defined send($kept[0][0], 'end', 0, pack_sockaddr_un("/run/answering")) or die;
 fn lab_a_guest_answers_by_the_names_that_it_sees() {
     // Each node has a /run of its own, and abstract names.
     let Some(bed) = Bed::boot("names", 3, false) else { return };
+    bed.throttle();
     let dir = bed.file("names");
     fs::create_dir(&dir).unwrap();
     let mut answering = bed.start(bed.program("answering", perl(ANSWERING, &dir)));
@@ -344,7 +348,7 @@ fn lab_a_guest_answers_by_the_names_that_it_sees() {
     fs::write(dir.join("calm"), "").unwrap();
     talk();
     for target in ["node3", "node2"] {
-        eventually("it moves", || bed.migrate(asking.pid(), target));
+        bed.must_move(asking.pid(), target);
         talk();
     }
     fs::write(dir.join("end"), "").unwrap();

@@ -51,13 +51,13 @@ assert text == LINES + b"END\n", (text.find(b"END"), len(text))
 
 #[test]
 fn lab_the_output_of_a_child_precedes_that_of_the_next_command() {
-    let Some(bed) = Bed::boot("exitorder", 3, false) else { return };
+    let Some(bed) = Bed::borrow("exitorder") else { return };
     let job = separate(&bed);
     for hops in [false, true] {
         let (tree, child) = tree_away(&bed, PIPELINE);
         bed.must_move(child, "node3");
         if hops {
-            eventually("the rest moves on", || bed.migrate(tree.child.pid(), "node1"));
+            bed.must_move(tree.child.pid(), "node1");
         }
         fs::write(job.join("go"), "").unwrap();
         tree.succeeds();
@@ -85,7 +85,7 @@ assert text == LINES + b"END\n", (text.find(b"END"), len(text))
 
 #[test]
 fn lab_the_output_of_a_job_precedes_its_exit_although_its_child_lives_on() {
-    let Some(bed) = Bed::boot("lingers", 3, false) else { return };
+    let Some(bed) = Bed::borrow("lingers") else { return };
     let job = separate(&bed);
     let shell = start(&bed, LINGERS);
     bed.must_move(number_in(&bed, "child"), "node2");
@@ -114,7 +114,7 @@ assert text.split()[:-1] == [b"%d" % number for number in range(40000)]
 
 #[test]
 fn lab_output_to_a_terminal_stays_in_order_across_a_split() {
-    let Some(bed) = Bed::boot("splittty", 3, false) else { return };
+    let Some(bed) = Bed::borrow("splittty") else { return };
     let job = separate(&bed);
     let terminal = start(&bed, TERMINAL);
     bed.must_move(number_in(&bed, "tree"), "node2");
@@ -135,7 +135,7 @@ assert os.read(source, 1 << 20) == LINES
 
 #[test]
 fn lab_a_parent_finds_all_output_after_wait() {
-    let Some(bed) = Bed::boot("waitfirst", 3, false) else { return };
+    let Some(bed) = Bed::borrow("waitfirst") else { return };
     let job = separate(&bed);
     let (tree, child) = tree_away(&bed, WAITS_FIRST);
     bed.must_move(child, "node3");
@@ -161,7 +161,8 @@ fn lab_a_child_stays_if_it_opens_a_socket_during_its_split() {
     bed.must_move(tree.child.pid(), "node1");
     let change = || fs::write(job.join("socket"), "").map(|()| tree.reaches("end")).unwrap();
     let why = Route::AWAY.move_with(&bed, child, FailPoint::Copied, change).0.unwrap_err();
-    assert!(why.contains("network socket"), "{why}");
+    assert!(why.contains("opened a pipe, socket"), "{why}");
+    bed.must_stay(child, "node2", "network socket");
     fs::write(job.join("end"), "").unwrap();
     tree.succeeds();
     bed.assert_nothing_left();
@@ -186,8 +187,7 @@ fn lab_a_move_does_not_hide_a_failed_write() {
     fs::write(job.join("write"), "").unwrap();
     tree.reaches("written");
     for pid in [child, tree.child.pid()] {
-        let why = bed.migrate(pid, "node3").unwrap_err();
-        assert!(why.contains("when it has closed"), "{why}");
+        bed.must_stay(pid, "node3", "when it has closed");
     }
     fs::write(job.join("written"), "").unwrap();
     tree.succeeds();

@@ -97,16 +97,14 @@ fn lab_an_owner_gets_an_empty_node() {
     // Somebody types.
     fs::read(&keyboard).unwrap();
     eventually("all five have left", || if left() == 0 { Ok(()) } else { Err(format!("{} are there", left())) });
-    let why = bed.migrate(jobs[0].pid(), "node2").unwrap_err();
-    assert!(why.contains("takes no guests"), "{why}");
+    bed.must_stay(jobs[0].pid(), "node2", "takes no guests");
     assert!(bed.status(1).unwrap().health.contains("the console is in use"));
     // The owner shares it again, but not with all.
     let terms = GuestTerms { max: Some(2), idle_min: Some(0), ..GuestTerms::default() };
     rules(&bed, 1, &Request::SetGuestTerms { terms, reset: false });
-    eventually("guests may come again", || bed.migrate(jobs[0].pid(), "node2").map(drop));
-    eventually("and a second one", || bed.migrate(jobs[1].pid(), "node2").map(drop));
-    let why = bed.migrate(jobs[2].pid(), "node2").unwrap_err();
-    assert!(why.contains("reached its limit of guests"), "{why}");
+    bed.must_move_between(jobs[0].pid(), "node2", "takes no guests");
+    bed.must_move(jobs[1].pid(), "node2");
+    bed.must_stay(jobs[2].pid(), "node2", "reached its limit of guests");
     let terms = GuestTerms { max: Some(1), ..GuestTerms::default() };
     rules(&bed, 1, &Request::SetGuestTerms { terms, reset: false });
     eventually("the last one goes home", || if left() == 1 { Ok(()) } else { Err(format!("{} are there", left())) });
@@ -125,6 +123,7 @@ fn lab_an_owner_gets_an_empty_node() {
 #[test]
 fn lab_two_processes_meet_by_one_move() {
     let Some(bed) = Bed::boot("meet", 3, false) else { return };
+    bed.throttle();
     let pids = [busy(&bed, 0), busy(&bed, 0)];
     let [first, second] = pids.each_ref().map(Child::pid);
     bed.must_move(first, "node3");

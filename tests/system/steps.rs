@@ -3,12 +3,13 @@
 use std::io::ErrorKind;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
 pub(crate) use mosix_sys::fail_point::FailPoint;
 
-use crate::bed::{self, Bed};
+use crate::bed::Bed;
 use crate::processes;
 
 /// Interval at which the socket is checked. The move waits meanwhile.
@@ -22,9 +23,14 @@ pub(crate) fn are_enabled() -> bool {
     mosix_sys::fail_point::IS_ENABLED
 }
 
+/// The seed of this run of `cargo xtask test --stress`.
+pub(crate) fn seed() -> Option<String> {
+    std::env::var("MOSIX_STRESS_SEED").ok()
+}
+
 /// Under `cargo xtask test --stress`, makes the nodes wait for a random time at each fail point.
 pub(crate) fn seed_delays(lab: &mosix_lab::Lab) {
-    let Ok(seed) = std::env::var("MOSIX_STRESS_SEED") else { return };
+    let Some(seed) = seed() else { return };
     for node in lab.nodes() {
         let path = format!("/proc/{}/root{}", node.holder.expect("the node is up").pid, mosix_sys::fail_point::SEED_FILE);
         fs::write(path, format!("{seed} {}", node.name)).unwrap();
@@ -49,9 +55,9 @@ impl Route {
         let path = self.socket(bed, point);
         let listener = UnixListener::bind(&path).unwrap();
         listener.set_nonblocking(true).unwrap();
-        let (control, target) = (bed.socket(0).unwrap(), &bed.node(self.target).name);
+        let (target, is_hit) = (&bed.node(self.target).name, AtomicBool::new(false));
         thread::scope(|scope| {
-            let moving = scope.spawn(|| bed::migrate(control, pid, target).map(drop));
+            let moving = scope.spawn(|| bed.migrate_unless(pid, target, |_| is_hit.load(Ordering::SeqCst)).map(drop));
             let held = loop {
                 match listener.accept() {
                     Ok((held, _)) => break held,
@@ -61,6 +67,7 @@ impl Route {
                 }
             };
             fs::remove_file(&path).unwrap();
+            is_hit.store(true, Ordering::SeqCst);
             let result = fault();
             drop(held);
             (moving.join().unwrap(), result)

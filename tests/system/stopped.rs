@@ -20,7 +20,7 @@ fn assert_stopped(bed: &Bed, mark: &str, node: &str, stopped: usize) {
 
 #[test]
 fn lab_a_stopped_process_moves_and_is_woken_from_home() {
-    let Some(bed) = Bed::boot("stopped", 3, false) else { return };
+    let Some(bed) = Bed::borrow("stopped") else { return };
     let counter = Counter::start(&bed, "stopped");
     let (pid, mut here) = (counter.pid(), "node1");
     for (target, node) in [("node2", "node2"), ("node3", "node3"), ("home", "node1")] {
@@ -47,7 +47,7 @@ fn lab_a_stopped_process_moves_and_is_woken_from_home() {
 
 #[test]
 fn lab_a_tree_moves_with_a_member_that_is_stopped() {
-    let Some(bed) = Bed::boot("stoptree", 3, false) else { return };
+    let Some(bed) = Bed::borrow("stoptree") else { return };
     let file = bed.file("out");
     // The root waits for its child, which stops itself, and is told by its own kernel, wherever that is.
     let script = r#"(kill -STOP $(sh -c 'echo $PPID'); echo woken; exit 3) & echo $! >"$1.pid"; wait $!; echo status $?"#;
@@ -71,7 +71,7 @@ fn lab_a_tree_moves_with_a_member_that_is_stopped() {
 /// The copy comes as a stopped one, and home's news that it goes on crosses with its own that it is stopped.
 #[test]
 fn lab_a_stopped_process_is_woken_right_after_its_move() {
-    let Some(bed) = Bed::boot("wakes", 3, false) else { return };
+    let Some(bed) = Bed::borrow("wakes") else { return };
     for _ in 0..12 {
         let mut child = bed.start(bed.program("wakes", vec!["sleep".into(), "1000".into()]));
         let pid = child.pid();
@@ -89,7 +89,7 @@ fn lab_a_stopped_process_is_woken_right_after_its_move() {
 /// It is woken while it is carried, and moves or not.
 #[test]
 fn lab_a_stopped_process_is_woken_during_its_move() {
-    let Some(bed) = Bed::boot("wakened", 2, false) else { return };
+    let Some(bed) = Bed::borrow("wakened") else { return };
     if !bed::criu_has("mosix-cont") {
         return println!("skipped: this CRIU stops once more what was woken while it dumped that");
     }
@@ -115,6 +115,7 @@ fn lab_a_stopped_process_is_woken_during_its_move() {
 #[test]
 fn lab_a_sigstop_during_the_dump_stops_the_process() {
     let Some(bed) = steps::are_enabled().then(|| Bed::boot("latestop", 2, false)).flatten() else { return };
+    bed.throttle();
     if !bed::criu_has("mosix-stop") {
         return println!("skipped: this CRIU drops a SIGSTOP that comes during a dump");
     }

@@ -32,7 +32,7 @@ fn lab_guests_go_home_when_their_node_stops() {
         // And they are as movable as before.
         for counter in &counters {
             let bed = &bed;
-            scope.spawn(move || eventually("it moves again", || bed.migrate(counter.pid(), "node2").map(drop)));
+            scope.spawn(move || bed.must_move(counter.pid(), "node2"));
         }
     });
     for counter in counters {
@@ -74,6 +74,7 @@ fn lab_a_node_is_drained_and_another_evicts_its_guests() {
 #[test]
 fn lab_a_node_that_evicts_keeps_its_own_while_balancing_is_off() {
     let Some(bed) = Bed::boot("evict", 2, false) else { return };
+    bed.throttle();
     let own: Vec<_> =
         (0..4).map(|_| bed.start(bed.program("evict", ["awk", "BEGIN { while (1) s++ }"].map(Into::into).to_vec()))).collect();
     bed.order(0, Stance::Evict);

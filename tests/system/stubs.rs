@@ -35,12 +35,11 @@ fn lab_a_body_that_cannot_become_a_stub_at_once_becomes_one_later() {
     if !steps::are_enabled() {
         return;
     }
-    let Some(bed) = Bed::boot("late-stub", 3, false) else { return };
+    let Some(bed) = Bed::borrow("late-stub") else { return };
     let (counter, body) = moved_without_stub(&bed, "late");
-    let why = bed.migrate(counter.pid(), "node3").unwrap_err();
-    assert!(why.contains("cannot become a stub yet"), "{why}");
+    bed.must_stay(counter.pid(), "node3", "cannot become a stub yet");
     limit_memory(body, None);
-    eventually("it has become one", || bed.migrate(counter.pid(), "node3").map(drop));
+    bed.must_move_between(counter.pid(), "node3", "cannot become a stub yet");
     counter.assert_one_at(&bed, "node3");
     assert!(is_stub(body));
     counter.finish(&bed);
@@ -52,7 +51,7 @@ fn lab_a_body_that_never_becomes_a_stub_ends_with_its_process() {
     if !steps::are_enabled() {
         return;
     }
-    let Some(bed) = Bed::boot("no-stub", 2, false) else { return };
+    let Some(bed) = Bed::borrow("no-stub") else { return };
     let (mut counter, body) = moved_without_stub(&bed, "killed");
     processes::kill(body, Signal::SIGKILL);
     counter.assert_gone(&bed);
@@ -64,7 +63,7 @@ fn lab_a_body_that_never_becomes_a_stub_ends_with_its_process() {
 /// The kernel cuts names at 15 bytes.
 #[test]
 fn lab_a_process_with_half_a_letter_at_the_end_of_its_name_moves() {
-    let Some(bed) = Bed::boot("half", 3, false) else { return };
+    let Some(bed) = Bed::borrow("half") else { return };
     let ready = bed.file("ready");
     let script = "$0 = \"\\xc3\\xa9\" x 8; open(my $file, '>', $ARGV[0]); close $file; sleep 1000";
     let mut child = bed.start(bed.program("half", vec!["perl".into(), "-e".into(), script.into(), ready.clone().into()]));
@@ -89,7 +88,7 @@ const LOOK: &str = r#"
 #[test]
 fn lab_home_shows_the_program_and_not_its_stub() {
     const USER: u32 = 65534;
-    let Some(bed) = Bed::boot("looks", 3, false) else { return };
+    let Some(bed) = Bed::borrow("looks") else { return };
     let script = "chdir '/usr/share'; $SIG{USR1} = sub { $0 = 'renamed away' }; sleep 1 while 1";
     let program = bed.program("looks", vec!["perl".into(), "-e".into(), script.into(), "an argument".into()]).run_as(USER, USER);
     let mut child = bed.start(program);

@@ -22,6 +22,7 @@ fn hook_works(socket: &Path) -> Result<(), String> {
 fn lab_two_that_talk_over_a_pipe_are_brought_together() {
     let settings = ["measuring.window_ms=100", "measuring.every_ms=500"];
     let Some(bed) = Bed::boot_with("ties", 3, false, &settings) else { return };
+    bed.throttle();
     if let Err(why) = hook_works(bed.socket(0).unwrap()) {
         return println!("skipped: {why}");
     }

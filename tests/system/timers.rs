@@ -63,7 +63,7 @@ open(my $out, '>', "$file.new") or die; print $out "$silent silent, $early early
 
 #[test]
 fn lab_a_timer_runs_out_once_whenever_its_process_moves() {
-    let Some(bed) = Bed::boot("timers", 3, false) else { return };
+    let Some(bed) = Bed::borrow("timers") else { return };
     if !bed::criu_has("mosix-timers") {
         return println!("skipped: this CRIU loses timers that run out while it dumps their process");
     }
@@ -109,7 +109,7 @@ while (!-e "$file.stop") {
 
 #[test]
 fn lab_a_process_with_clocks_of_its_own_keeps_them() {
-    let Some(bed) = Bed::boot("clocks", 3, false) else { return };
+    let Some(bed) = Bed::borrow("clocks") else { return };
     // As after a restore on another machine. The clocks change with the program, since Linux 6.3.
     let file = bed.file("clock");
     let ahead_s = 1e7;

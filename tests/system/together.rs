@@ -33,6 +33,7 @@ fn lab_workers_that_share_memory_go_together_where_cpus_are_free() {
 #[test]
 fn lab_what_starts_others_is_not_placed_elsewhere() {
     let Some(bed) = Bed::boot("starters", 2, false) else { return };
+    bed.throttle();
     let busy = busy(&bed, 2);
     let place = |pid| match bed.ask(0, &Request::Place { pid }) {
         Ok(Reply::Placed { node }) => node,

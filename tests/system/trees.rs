@@ -34,7 +34,8 @@ pub(crate) fn wait_for(bed: &Bed, mark: &str, count: usize) {
 
 #[test]
 fn lab_a_pipeline_moves_as_one() {
-    let Some(bed) = Bed::boot("pipeline", 3, false) else { return };
+    let Some(bed) = Bed::borrow("pipeline") else { return };
+    bed.throttle();
     const LAST: usize = 400;
     let file = bed.file("out");
     // Three shells: the root waits for both ends of a pipe, one of which is slow.
@@ -103,7 +104,7 @@ fn lab_each_member_of_a_tree_gets_its_own_signals() {
     let [a, b] = children.as_slice() else { panic!("children {children:?}") };
     for target in ["node2", "node3"] {
         // Their sleeps come and go.
-        eventually("the tree moves", || bed.migrate(root, target));
+        bed.must_move(root, target);
     }
     let rows = match bed.ask(0, &Request::Ps { all: false }) {
         Ok(Reply::Ps { processes }) => processes,
@@ -132,7 +133,8 @@ fn lab_each_member_of_a_tree_gets_its_own_signals() {
 
 #[test]
 fn lab_children_outlive_the_root_of_their_tree() {
-    let Some(bed) = Bed::boot("outlive", 3, false) else { return };
+    let Some(bed) = Bed::borrow("outlive") else { return };
+    bed.throttle();
     let (go, file) = (bed.file("go"), bed.file("out"));
     let script = r#"(until [ -e "$1.late" ]; do :; done; echo late) & until [ -e "$1" ]; do :; done; (sleep 0.3; echo born away) & echo root; exit 5"#;
     let mut child = bed.start(bed.script("outlive", &format!("{{ {script}; }} >\"$2\""), &[&go, &file]));
@@ -193,15 +195,14 @@ open(sys.argv[1], 'w').write(f'{ends} {bad}')
 #[test]
 fn lab_shared_memory_moves_with_its_tree() {
     let Some(python) = python() else { return println!("skipped: no python3") };
-    let Some(bed) = Bed::boot("shared", 3, false) else { return };
+    let Some(bed) = Bed::borrow("shared") else { return };
     let (file, stop) = (bed.file("out"), bed.file("stop"));
     let argv = vec![python.into(), "-c".into(), SHARED.into(), file.clone().into(), stop.clone().into()];
     let mut child = bed.start(bed.program("shared", argv));
     wait_for(&bed, "shared", 3);
     // A child alone would see only its own changes.
     let alone = find_child(&bed, child.pid());
-    let why = bed.migrate(alone, "node2").unwrap_err();
-    assert!(why.contains("such memory cannot span nodes"), "{why}");
+    bed.must_stay(alone, "node2", "such memory cannot span nodes");
     for target in ["node2", "node3", "home", "node2"] {
         let moved = bed.migrate(child.pid(), target).unwrap();
         assert!(!moved.record.rounds.is_empty(), "its memory was copied beforehand: {moved:?}");
@@ -236,13 +237,13 @@ if __name__ == '__main__':
 #[test]
 fn lab_a_pool_of_workers_moves_with_its_semaphores() {
     let Some(python) = python() else { return println!("skipped: no python3") };
-    let Some(bed) = Bed::boot("pool", 3, false) else { return };
+    let Some(bed) = Bed::borrow("pool") else { return };
     let (program, file) = (bed.file("pool.py"), bed.file("out"));
     fs::write(&program, POOL).unwrap();
     let mut child = bed.start(bed.program("pool", vec![python.into(), program.into(), file.clone().into()]));
     wait_for(&bed, "pool", 4);
     for target in ["node2", "node3", "home"] {
-        eventually("the pool moves", || bed.migrate(child.pid(), target));
+        bed.must_move(child.pid(), target);
         assert_all_on(&bed, "pool", if target == "home" { "node1" } else { target }, 4);
     }
     fs::write(file.with_extension("stop"), "").unwrap();
@@ -254,14 +255,14 @@ fn lab_a_pool_of_workers_moves_with_its_semaphores() {
 #[test]
 fn lab_a_tree_whose_move_fails_runs_on_whole() {
     let Some(mut bed) = Bed::boot("treefail", 3, false) else { return };
+    bed.throttle();
     let file = bed.file("out");
     let write = |word: &str| format!("while :; do j=0; while [ $j -lt 300 ]; do j=$((j+1)); done; echo {word}; done");
     let script = format!("({}) & ({}) & {}", write("a"), write("b"), write("r"));
     let child = bed.start(bed.script("treefail", &format!("{{ {script}; }} >\"$1\""), &[&file]));
     eventually("all write", || if fs::read_to_string(&file).unwrap_or_default().len() > 30 { Ok(()) } else { Err("not yet".into()) });
     bed.kill_daemon(1);
-    let why = bed.migrate(child.pid(), "node2").unwrap_err();
-    assert!(why.contains("runs on"), "{why}");
+    bed.must_stay(child.pid(), "node2", "runs on");
     bed.restart(1);
     // Killed when it has the copy, or has just not.
     for round in 0..6 {
@@ -333,7 +334,8 @@ fn hop_until_it_ends(bed: &Bed, child: &mut mosix_lab::Child, pid: i32) -> (std:
 
 #[test]
 fn lab_a_script_with_a_thousand_forks_moves_again_and_again() {
-    let Some(bed) = Bed::boot("forks", 3, false) else { return };
+    let Some(bed) = Bed::borrow("forks") else { return };
+    bed.throttle();
     let file = bed.file("out");
     // 200 children at once in groups of 20 with an output that they share, and 800 that come and go.
     let script = r#"i=0; bad=0; while [ $i -lt 200 ]; do
@@ -360,7 +362,8 @@ fn lab_make_with_all_its_compilers_moves_again_and_again() {
         return println!("skipped: no make or no gcc");
     }
     const MODULES: usize = 8;
-    let Some(bed) = Bed::boot("maketree", 3, false) else { return };
+    let Some(bed) = Bed::borrow("maketree") else { return };
+    bed.throttle();
     let (moved, local) = (bed.file("moved"), bed.file("local"));
     [&moved, &local].iter().for_each(|dir| c_project(dir, MODULES));
     assert!(Command::new("make").args(["-j2", "-s"]).current_dir(&local).status().unwrap().success());
@@ -390,7 +393,8 @@ fn keys_reach(name: &str, parts: bool) {
     if Command::new("script").arg("--version").output().is_err() {
         return println!("skipped: no script(1), which makes the terminal");
     }
-    let Some(bed) = Bed::boot(name, 3, false) else { return };
+    let Some(bed) = Bed::borrow(name) else { return };
+    bed.throttle();
     let (file, go) = (bed.file("out"), bed.file("go"));
     let (inner, outer) = (bed.file("inner"), bed.file("outer"));
     // Without its child, which is started away, the inner shell would wait for 1000 s.
@@ -416,7 +420,7 @@ fn keys_reach(name: &str, parts: bool) {
         child.and_then(|(pid, _)| processes::innermost(*pid)).ok_or_else(|| format!("{names:?}"))
     });
     if parts {
-        eventually("it leaves its parent", || bed.migrate(child, "node2").map(drop));
+        bed.must_move(child, "node2");
     }
     keys.write_all(b"\x03").unwrap();
     let status = bed::status(&mut terminal);
@@ -428,6 +432,7 @@ fn keys_reach(name: &str, parts: bool) {
 #[test]
 fn lab_a_tree_survives_its_home_or_ends_with_it_whole() {
     let Some(mut bed) = Bed::boot("treehome", 2, false) else { return };
+    bed.throttle();
     let write = |word: &str| format!("while :; do j=0; while [ $j -lt 300 ]; do j=$((j+1)); done; echo {word}; done");
     let script = format!("{{ ({}) & ({}) & {}; }} >\"$1\"", write("a"), write("b"), write("r"));
     let (mut survived, mut ended) = (0, 0);

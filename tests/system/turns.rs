@@ -79,7 +79,7 @@ fn take_turns(bed: &Bed, start: impl Fn(&str) -> Child, end: &Path) -> u64 {
     names.into_iter().for_each(goes_on);
     for target in ["node2", "node3", "home", "node2"] {
         // With a lock that it has taken away it moves when it has given that back.
-        eventually("it moves", || bed.migrate(both[0].pid(), target).map(drop));
+        bed.must_move_between(both[0].pid(), target, "when it has released");
         names.into_iter().for_each(goes_on);
     }
     fs::write(end, "").unwrap();
@@ -126,14 +126,15 @@ fn lab_two_who_add_to_a_database_that_only_home_has_both_have_their_turn() {
     if !Path::new("/usr/bin/python3").exists() {
         return println!("skipped: no python3");
     }
-    let Some(bed) = Bed::boot("turns", 3, false) else { return };
+    let Some(bed) = Bed::borrow("turns") else { return };
     let folder = separate(&bed);
     two_who_add(&bed, &folder, Path::new("/srv/job/sum.db"), "plain");
 }
 
 #[test]
 fn lab_two_who_append_under_a_lock_miss_no_number() {
-    let Some(bed) = Bed::boot("appenders", 3, false) else { return };
+    let Some(bed) = Bed::borrow("appenders") else { return };
+    bed.throttle();
     let (folder, end) = (separate(&bed), bed.file("end"));
     fs::write(folder.join("log"), "0\n").unwrap();
     let start = |name: &str| {
@@ -148,7 +149,7 @@ fn lab_two_who_append_under_a_lock_miss_no_number() {
 
 #[test]
 fn lab_a_lock_guards_other_files_however_each_is_served() {
-    let Some(bed) = Bed::boot("guarded", 3, false) else { return };
+    let Some(bed) = Bed::borrow("guarded") else { return };
     let folder = separate(&bed);
     for served in ["lock", "data", "neither"] {
         let (end, file) = (bed.file(&format!("end-{served}")), format!("/srv/job/with-{served}"));
@@ -190,7 +191,7 @@ assert other.read(6) == b"format" and descriptors() == before
 
 #[test]
 fn lab_a_process_that_locks_often_gets_the_real_file_back_home() {
-    let Some(bed) = Bed::boot("returner", 2, false) else { return };
+    let Some(bed) = Bed::borrow("returner") else { return };
     let [base, go, end] = ["sum.db", "go", "end"].map(|name| bed.file(name));
     let argv = ["/usr/bin/python3".into(), "-c".into(), RETURNER.into(), base.into(), go.clone().into(), end.clone().into()];
     let output = File::create(bed.file("said")).unwrap();
@@ -200,9 +201,9 @@ fn lab_a_process_that_locks_often_gets_the_real_file_back_home() {
     bed.must_move(child.pid(), "node2");
     fs::write(&go, "").unwrap();
     has_said("locked\nserved\n");
-    eventually("it comes home", || bed.migrate(child.pid(), "home").map(drop));
+    bed.must_move(child.pid(), "home");
     has_said("locked\nserved\nreal\n");
-    eventually("it leaves again", || bed.migrate(child.pid(), "node2").map(drop));
+    bed.must_move(child.pid(), "node2");
     fs::write(&end, "").unwrap();
     assert!(bed::status(&mut child).success(), "{}", said(&bed, "said"));
     bed.assert_nothing_left();

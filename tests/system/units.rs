@@ -54,6 +54,7 @@ impl Unit {
 #[test]
 fn lab_a_control_group_is_not_empty_while_its_only_process_moves() {
     let Some(bed) = Bed::boot("unit", 3, false) else { return };
+    bed.throttle();
     let mut child = bed.start(bed.program("alone", ["awk", "BEGIN { while (1) s++ }"].map(Into::into).into()));
     let mut unit = Unit::of(&bed, &child);
     let body = child.pid_outside().unwrap();

@@ -13,6 +13,7 @@ const LEAST_KIB: u64 = 64 << 10;
 /// A lab whose daemons have BPF; `None` if that is impossible here, which has been said then.
 fn boot(name: &str) -> Option<Bed> {
     let bed = Bed::boot(name, 3, false)?;
+    bed.throttle();
     match bed.ask(0, &Request::Stats).unwrap() {
         Reply::Stats(stats) if stats.probe.starts_with("bpf") => return Some(bed),
         other => println!("skipped: no BPF: {other:?}"),

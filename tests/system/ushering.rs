@@ -39,6 +39,7 @@ impl SmallNode {
     fn boot(name: &str, balance: bool) -> Option<Self> {
         MemoryLimit::parent().inspect_err(|why| println!("skipped: {why}")).ok()?;
         let bed = Bed::boot_with(name, 3, balance, &["timing.period_ms=1000", "timing.lease_ms=60000"])?;
+        bed.throttle();
         let limit = MemoryLimit::new(&bed.lab, 0, LIMIT_MIB).unwrap();
         eventually("the node knows its limit", || {
             let bytes = bed.status(0).map_err(|error| error.to_string())?.nodes[0].memory_total_bytes;
@@ -138,7 +139,7 @@ fn lab_a_guest_that_outgrows_the_limit_for_guests_leaves() {
 
 #[test]
 fn lab_a_guest_is_the_first_victim_only_while_it_is_away() {
-    let Some(bed) = Bed::boot("victim", 3, false) else { return };
+    let Some(bed) = Bed::borrow("victim") else { return };
     let child = bed.start(bed.script("job", "echo 200 >/proc/self/oom_score_adj; exec sleep 1000", &[]));
     let expect = |wanted: &str| {
         eventually("its oom_score_adj", || {
@@ -164,6 +165,7 @@ while True: memory[::4096] = os.urandom(16 << 10)
 "#;
     // A link that is slower than the writer on any machine.
     let Some(bed) = Bed::boot_with("writer", 2, false, &["moving.limit_mib_per_s=32", "timing.lease_ms=60000"]) else { return };
+    bed.throttle();
     let ready = bed.file("ready");
     let child = bed.start(bed.program("job", vec!["/usr/bin/python3".into(), "-c".into(), WRITER.into(), ready.clone().into()]));
     eventually("it writes", || if ready.exists() { Ok(()) } else { Err("it starts".into()) });

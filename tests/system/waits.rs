@@ -108,7 +108,8 @@ fn lab_moves_interrupt_no_wait_and_lose_no_datagram() {
 
 #[test]
 fn lab_a_limit_on_cpu_time_comes_to_its_end_however_often_one_moves() {
-    let Some(bed) = Bed::boot("ulimit", 3, false) else { return };
+    let Some(bed) = Bed::borrow("ulimit") else { return };
+    bed.throttle();
     let mut child = bed.start(bed.script("ulimit", "ulimit -t 3; while :; do :; done", &[]));
     let begun = Instant::now();
     let mut moves = 0;
@@ -126,7 +127,8 @@ fn lab_a_limit_on_cpu_time_comes_to_its_end_however_often_one_moves() {
 
 #[test]
 fn lab_a_time_limit_comes_to_its_end_however_often_one_moves() {
-    let Some(bed) = Bed::boot("limit", 3, false) else { return };
+    let Some(bed) = Bed::borrow("limit") else { return };
+    bed.throttle();
     // poll(2) of nothing, for 6 s: longer than between two moves.
     let argv = ["perl", "-e", "exit 3 if syscall(7, 0, 0, 6000) != 0"].map(Into::into).to_vec();
     let mut child = bed.start(bed.program("limit", argv));

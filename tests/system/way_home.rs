@@ -95,7 +95,7 @@ assert all(found := free(True)), found
 
 #[test]
 fn lab_a_process_comes_home_with_its_locks() {
-    let Some(bed) = Bed::boot("lockshome", 3, false) else { return };
+    let Some(bed) = Bed::borrow("lockshome") else { return };
     let job = separate(&bed);
     let allow = |step: &str| fs::write(job.join(step), "").unwrap();
     let locker = Program::start(&bed, "locker", LOCKER);
@@ -106,10 +106,9 @@ fn lab_a_process_comes_home_with_its_locks() {
     locker.reaches("locked");
     let rival = Program::start(&bed, "rival", RIVAL);
     rival.reaches("open");
-    let why = bed.migrate(pid, "node3").unwrap_err();
-    assert!(why.contains("can move when it has released the file"), "{why}");
-    let why = bed.migrate(pid, "node1").unwrap_err();
-    assert!(why.contains("/srv/job/posix") && why.contains("try again"), "{why}");
+    bed.must_stay(pid, "node3", "can move when it has released the file");
+    let why = bed.must_stay(pid, "node1", "/srv/job/posix");
+    assert!(why.contains("try again"), "{why}");
     allow("open");
     rival.reaches("trying");
     bed.must_move(pid, "node1");
@@ -149,15 +148,14 @@ assert (os.stat("locked").st_mode & 0o777, os.stat("locked").st_mtime) == (0o640
 
 #[test]
 fn lab_a_process_comes_home_when_another_one_opens_its_mapped_file() {
-    let Some(bed) = Bed::boot("mappedhome", 3, false) else { return };
+    let Some(bed) = Bed::borrow("mappedhome") else { return };
     let job = separate(&bed);
     let mapper = Program::start(&bed, "mapper", MAPPER);
     let pid = mapper.child.pid();
     mapper.reaches("mapped");
     let reader = Program::start(&bed, "reader", "fd = os.open('table', os.O_RDONLY)\nstep('open')");
     reader.reaches("open");
-    let why = bed.migrate(pid, "node2").unwrap_err();
-    assert!(why.contains("/srv/job/table"), "{why}");
+    bed.must_stay(pid, "node2", "/srv/job/table");
     fs::write(job.join("open"), "").unwrap();
     reader.succeeds();
     bed.must_move(pid, "node2");
@@ -187,7 +185,7 @@ assert os.pread(gone, 99, 0) == b"still there"
 
 #[test]
 fn lab_a_process_comes_home_though_its_files_were_renamed_or_deleted() {
-    let Some(bed) = Bed::boot("renamedhome", 3, false) else { return };
+    let Some(bed) = Bed::borrow("renamedhome") else { return };
     let job = separate(&bed);
     let writer = Program::start(&bed, "writer", WRITER);
     writer.reaches("open");
@@ -212,7 +210,7 @@ step("written")
 
 #[test]
 fn lab_a_process_comes_home_before_it_locks_the_index_of_a_database() {
-    let Some(bed) = Bed::boot("indexhome", 3, false) else { return };
+    let Some(bed) = Bed::borrow("indexhome") else { return };
     let job = separate(&bed);
     let (indexer, other) = (Program::start(&bed, "indexer", INDEXER), Program::start(&bed, "other", "opened('db-shm'); step('written')"));
     indexer.reaches("away");
@@ -247,7 +245,8 @@ assert (text := os.read(fd, 99)) == b"first again", text
 
 #[test]
 fn lab_a_write_lock_comes_home_while_others_want_it() {
-    let Some(bed) = Bed::boot("contended", 3, false) else { return };
+    let Some(bed) = Bed::borrow("contended") else { return };
+    bed.throttle();
     let job = separate(&bed);
     let allow = |step: &str| fs::write(job.join(step), "").unwrap();
     let holder = Program::start(&bed, "holder", HOLDER);
@@ -302,7 +301,7 @@ step("end")
 
 #[test]
 fn lab_a_guest_reads_what_home_stores_through_a_mapping() {
-    let Some(bed) = Bed::boot("stores", 3, false) else { return };
+    let Some(bed) = Bed::borrow("stores") else { return };
     let root = separate(&bed);
     for is_mapped_first in [true, false] {
         let name = format!("first-{is_mapped_first}");
@@ -346,7 +345,7 @@ assert os.pread(own, 9, 0) == b"own"
 
 #[test]
 fn lab_a_deleted_file_stays_shared() {
-    let Some(bed) = Bed::boot("deleted", 3, false) else { return };
+    let Some(bed) = Bed::borrow("deleted") else { return };
     let job = separate(&bed);
     let allow = |step: &str| fs::write(job.join(step), "").unwrap();
     let other = Program::start(&bed, "other", "fd = opened('shared'); step('written'); assert os.read(fd, 9) == b'both'");
@@ -363,8 +362,7 @@ fn lab_a_deleted_file_stays_shared() {
     assert_eq!(changed(), before, "the move has made or removed a name");
     allow("open");
     sharer.reaches("deleted");
-    let why = bed.migrate(pid, "node2").unwrap_err();
-    assert!(why.contains("/srv/job/shared"), "{why}");
+    bed.must_stay(pid, "node2", "/srv/job/shared");
     bed.must_move(pid, "node1");
     // Now home has the description, and serves it.
     bed.must_move(pid, "node2");
@@ -413,7 +411,7 @@ fn lab_connections_that_wait_to_be_accepted_come_home() {
     fs::write(job.join("listens"), "").unwrap();
     server.reaches("served");
     clients.succeeds();
-    eventually("it moves again", || bed.migrate(server.child.pid(), "node3"));
+    bed.must_move(server.child.pid(), "node3");
     fs::write(job.join("served"), "").unwrap();
     server.succeeds();
 }
@@ -447,7 +445,7 @@ fn lab_a_port_accepts_connections_when_listen_returns() {
     let announcer = Program::start(&bed, "announcer", ANNOUNCER);
     announcer.reaches("ready");
     let child = announcer.said().lines().next().unwrap().parse().unwrap();
-    eventually("it moves", || bed.migrate(child, "node2"));
+    bed.must_move(child, "node2");
     fs::write(job.join("ready"), "").unwrap();
     announcer.succeeds();
 }
@@ -461,7 +459,7 @@ assert view[:] == b"new", view[:]
 
 #[test]
 fn lab_all_who_have_mapped_a_file_come_home_for_a_writer() {
-    let Some(bed) = Bed::boot("viewers", 3, false) else { return };
+    let Some(bed) = Bed::borrow("viewers") else { return };
     let job = separate(&bed);
     fs::write(job.join("table"), "old").unwrap();
     let viewers = ["node2", "node3"].map(|node| {
@@ -505,7 +503,7 @@ for place in "abc":
 
 #[test]
 fn lab_a_shared_log_remains_a_regular_file() {
-    let Some(bed) = Bed::boot("log", 3, false) else { return };
+    let Some(bed) = Bed::borrow("log") else { return };
     let job = separate(&bed);
     let logger = Program::start(&bed, "logger", LOGGER);
     for (step, node) in [("a", "node2"), ("b", "node3"), ("c", "node1")] {
@@ -528,7 +526,7 @@ assert not is_free(lambda: os.truncate("own/file", 7))
 os.ftruncate(fd, 3)
 assert os.stat("own/file").st_size == 3
 "#;
-    let Some(bed) = Bed::boot("truncate", 3, false) else { return };
+    let Some(bed) = Bed::borrow("truncate") else { return };
     let job = separate(&bed);
     fs::create_dir(job.join("own")).and_then(|()| std::os::unix::fs::chown(job.join("own"), Some(1000), None)).unwrap();
     let program = Program::start(&bed, "truncater", CODE);
@@ -556,8 +554,7 @@ fn lab_a_process_stays_with_a_semaphore_that_it_has_taken_back_home() {
     ["node2", "node1"].into_iter().for_each(|node| drop(bed.must_move(program.child.pid(), node)));
     fs::write(job.join("home"), "").unwrap();
     program.reaches("taken");
-    let why = bed.migrate(program.child.pid(), "node2").unwrap_err();
-    assert!(why.contains("System V semaphore"), "{why}");
+    bed.must_stay(program.child.pid(), "node2", "System V semaphore");
     fs::write(job.join("taken"), "").unwrap();
     program.succeeds();
 }

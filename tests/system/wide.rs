@@ -15,6 +15,7 @@ fn assert_offers(bed: &Bed, what: &str, cpus: u32) {
 #[test]
 fn lab_nproc_follows_load_owners_and_rules() {
     let Some(bed) = Bed::boot_with("nproc", 3, false, &["node.cpus=2"]) else { return };
+    bed.throttle();
     assert_offers(&bed, "balancing is off", 2);
     assert!(ctl(&bed, 0, &["nproc", "--json"]).unwrap().contains("balancing is off at home"));
     bed.set_balance(true).unwrap();

@@ -65,7 +65,7 @@ impl<'a> Window<'a> {
 
 #[test]
 fn lab_less_in_a_window_of_tmux_moves_again_and_again() {
-    let Some(bed) = Bed::boot("tmux", 3, false) else { return };
+    let Some(bed) = Bed::borrow("tmux") else { return };
     let file = bed.file("numbers");
     let numbers = |from: usize, to: usize| (from..=to).map(|number| number.to_string());
     std::fs::write(&file, numbers(1, 1000).collect::<Vec<_>>().join("\n") + "\n").unwrap();
@@ -87,7 +87,7 @@ fn lab_less_in_a_window_of_tmux_moves_again_and_again() {
 
 #[test]
 fn lab_top_in_a_window_of_tmux_moves_again_and_again() {
-    let Some(bed) = Bed::boot("top", 3, false) else { return };
+    let Some(bed) = Bed::borrow("top") else { return };
     // It looks when told to: while it reads /proc it stays.
     let Some(window) = Window::open(&bed, &["top", "-d", "3600"]) else { return };
     let clock = || window.screen().lines().next().filter(|line| line.starts_with("top - ")).map(str::to_owned);

@@ -27,7 +27,7 @@ fn lab_a_process_that_had_to_yield_leaves_again_when_that_node_is_idle() {
     let owner = Exec::new(["nice", "-n", "-12", "perl", "-e", "1 while 1"]).signal_on_disconnect(Signal::SIGKILL);
     let owner = bed.node(1).spawn(owner).unwrap();
     let scenario = Scenario::start(&bed, "yields", SCRIPT, &["yields"]);
-    bed.lab.set_quota(true).unwrap();
+    bed.throttle();
     scenario.await_file("returned");
     drop(owner);
     scenario.finish();

@@ -16,10 +16,8 @@ use crate::{Result, failed};
 
 /// An operation without an answer after so many times its limit for streams hangs.
 const HANGS: u32 = 4;
-/// The daemon answers a move shortly before it accepts the next one.
-const BUSY: &str = "being moved already";
-const BUSY_PAUSE: Duration = Duration::from_millis(5);
-const BUSY_TRIES: usize = 400;
+/// A move is repeated after transient failures for so long.
+const TRANSIENT_FOR: Duration = Duration::from_secs(2);
 
 /// Killed when dropped.
 pub(super) struct Team {
@@ -84,16 +82,8 @@ impl Team {
     /// Asks for a move and counts it. The answer is `ok` also if the move is refused in words.
     pub(super) fn migrate(&mut self, cluster: &Cluster, who: usize, node: &str, moves: &mut Moves) -> String {
         let Some((index, pid)) = who.checked_sub(1).and_then(|index| Some((index, *self.pids.get(index)?))) else { return "ok".into() };
-        let ask = || cluster.ask(0, &Request::Migrate { pid, target: node.into() }).map_err(|error| error.to_string());
-        let mut result = ask();
-        for _ in 0..BUSY_TRIES {
-            if !result.as_ref().is_err_and(|why| why.contains(BUSY)) {
-                break;
-            }
-            std::thread::sleep(BUSY_PAUSE);
-            result = ask();
-        }
-        match result {
+        let request = Request::Migrate { pid, target: node.into() };
+        match cluster.ask_patiently(0, &request, TRANSIENT_FOR).map_err(|error| error.to_string()) {
             Ok(_) => {
                 moves.done += 1;
                 self.places[index] = Some(node.to_owned());

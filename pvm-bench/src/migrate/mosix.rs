@@ -62,15 +62,7 @@ impl<'a> ByMosix<'a> {
     /// Asks again while the move before is being tidied up.
     fn ask(&self, target: &str) -> Result<Reply> {
         let request = Request::Migrate { pid: self.child.pid(), target: target.into() };
-        let deadline = Instant::now() + STILL_MOVING;
-        loop {
-            match self.cluster.ask(0, &request) {
-                Err(error) if is_passing(&error.to_string()) && Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(20));
-                }
-                other => return other,
-            }
-        }
+        self.cluster.ask_patiently(0, &request, STILL_MOVING)
     }
 }
 
@@ -93,11 +85,6 @@ impl ByMosix<'_> {
 /// The post-copy in the daemon's record of a move.
 pub(crate) fn postcopy_in(record: &serde_json::Value) -> Option<PostCopy> {
     serde_json::from_value(record.get("postcopy")?.clone()).ok()
-}
-
-/// The move before is being tidied up, or the process has a child or an open file just now that it will not have in a moment.
-fn is_passing(why: &str) -> bool {
-    why.contains("being moved already") || why.contains("try again")
 }
 
 impl Mover for ByMosix<'_> {

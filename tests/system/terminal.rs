@@ -2,16 +2,15 @@
 //!
 //! `script` makes the terminal, on the node itself. Everything typed goes through its standard input, everything seen comes out of its standard output.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::io::{PipeReader, PipeWriter, Read, Write};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use mosix_lab::{Child, Exec, Lab, LabSpec, StopFlag, find_beside};
+use mosix_lab::{Child, Exec, Lab, find_beside};
 use mosix_wire::control::{Reply, Request};
-use pvm_bench::cluster::{Cluster, ClusterSpec};
+
+use crate::bed::Bed;
 
 /// The shell's prompt.
 const PROMPT: &str = "READY> ";
@@ -128,28 +127,19 @@ fn collect(mut output: PipeReader, screen: Screen) {
 }
 
 struct World {
-    cluster: Cluster,
-    lab: Lab,
+    bed: Bed,
     burn: PathBuf,
-    _dir: tempfile::TempDir,
 }
 
 impl World {
     fn boot(id: &str) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            println!("skipped: not root");
-            return None;
-        }
         if std::process::Command::new("script").arg("--version").output().is_err() {
             println!("skipped: no script(1)");
             return None;
         }
-        let dir = tempfile::tempdir().unwrap();
-        let id = format!("{id}-{}", std::process::id());
-        let lab = Lab::up(&LabSpec { id, run_dir: dir.path().to_owned(), nodes: 3, speed: 0.2, ..LabSpec::default() }).unwrap();
-        let spec = ClusterSpec { period_ms: 100, balance: false, ..ClusterSpec::default() };
-        let cluster = Cluster::boot(&lab, &spec, &StopFlag::install().unwrap()).unwrap();
-        Some(Self { cluster, lab, burn: find_beside("burn").unwrap(), _dir: dir })
+        let bed = Bed::boot(id, 3, false)?;
+        bed.throttle();
+        Some(Self { bed, burn: find_beside("burn").unwrap() })
     }
 
     /// Pid on node 1 of the newest process with this name.
@@ -158,48 +148,23 @@ impl World {
         loop {
             // The daemon's list is a period old.
             std::thread::sleep(Duration::from_millis(300));
-            let Reply::Ps { processes } = self.cluster.ask(0, &Request::Ps { all: true }).unwrap() else { panic!("not a list") };
+            let Reply::Ps { processes } = self.bed.ask(0, &Request::Ps { all: true }).unwrap() else { panic!("not a list") };
             if let Some(row) = processes.iter().rfind(|row| row.command == command) {
                 return row.pid;
             }
             assert!(Instant::now() < deadline, "no {command} among {processes:?}");
         }
     }
-
-    fn migrate(&self, pid: i32, target: &str) {
-        let ask = || self.cluster.ask(0, &Request::Migrate { pid, target: target.into() });
-        let (mut reply, deadline) = (ask(), Instant::now() + PATIENCE);
-        // A move is answered before home has finished with it. `mosixctl` asks again, too.
-        while reply.as_ref().is_err_and(|error| error.to_string().contains("being moved already")) && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(20));
-            reply = ask();
-        }
-        assert!(matches!(reply, Ok(Reply::Moved(_))), "{reply:?}\n{}", self.logs());
-    }
-
-    fn logs(&self) -> String {
-        let dir = self.lab.dir().join("cluster");
-        self.lab.nodes().iter().map(|node| std::fs::read_to_string(dir.join(format!("{}.log", node.name))).unwrap_or_default()).collect()
-    }
-}
-
-impl Drop for World {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", self.logs());
-        }
-        let _ = self.lab.down();
-    }
 }
 
 /// Plays the same scene with or without moves; returns what was on the screen, with the jobs' pids blotted out.
 fn job_control(world: &World, shell: &Shell, moved: bool) -> String {
-    let mut terminal = Terminal::start(&world.lab, shell);
+    let mut terminal = Terminal::start(&world.bed.lab, shell);
     let start = terminal.seen;
     let burn = format!("{} --cpu-s 1000 --no-barrier", world.burn.display());
     let migrate = |pid, target| {
         if moved {
-            world.migrate(pid, target);
+            world.bed.must_move(pid, target);
         }
     };
     // By somebody else: what a shell says of a job that it kills itself depends on which of the two is faster.
@@ -207,7 +172,7 @@ fn job_control(world: &World, shell: &Shell, moved: bool) -> String {
         terminal.foreground("wait %1; echo status $?");
         std::thread::sleep(Duration::from_millis(300));
         let kill = Exec::new(["kill".to_owned(), format!("-{signal}"), pid.to_string()]);
-        assert!(world.lab.nodes()[0].output(kill).unwrap().0.success());
+        assert!(world.bed.lab.nodes()[0].output(kill).unwrap().0.success());
         terminal.expect(PROMPT);
     };
     let first = terminal.background(&burn);
@@ -215,7 +180,7 @@ fn job_control(world: &World, shell: &Shell, moved: bool) -> String {
     let bring_to_front = |terminal: &mut Terminal| {
         terminal.foreground("fg");
         let deadline = Instant::now() + PATIENCE;
-        let foreground = || world.lab.nodes()[0].output(Exec::new(["ps", "-o", "tpgid=", "-p", &first.to_string()])).unwrap().1;
+        let foreground = || world.bed.lab.nodes()[0].output(Exec::new(["ps", "-o", "tpgid=", "-p", &first.to_string()])).unwrap().1;
         while foreground().trim() != first.to_string() {
             assert!(Instant::now() < deadline, "{first} is not in the foreground: {}", terminal.whole());
             std::thread::sleep(Duration::from_millis(5));
@@ -287,15 +252,15 @@ fn lab_zsh_job_control_looks_the_same_with_the_job_on_another_node() {
 #[test]
 fn lab_a_moved_job_reads_the_terminal_and_leaves_the_rest_to_the_shell() {
     let Some(world) = World::boot("read") else { return };
-    let mut terminal = Terminal::start(&world.lab, &BASH);
+    let mut terminal = Terminal::start(&world.bed.lab, &BASH);
     // The prompt of the job tells that it reads; what is typed afterwards is for it, and the line after that for the shell.
     terminal.foreground("sh -c 'echo ready; read x; echo \"got $x\"; read y; echo \"and $y\"; exit 4'");
     terminal.expect("ready");
     let pid = world.pid_of("sh");
-    world.migrate(pid, "node2");
+    world.bed.must_move(pid, "node2");
     terminal.press("first line\n");
     terminal.expect("got first line");
-    world.migrate(pid, "node3");
+    world.bed.must_move(pid, "node3");
     terminal.press("second line\necho for $((40 + 2)) the shell\n");
     terminal.expect("and second line");
     terminal.expect("for 42 the shell");
@@ -308,7 +273,7 @@ fn lab_a_moved_job_reads_the_terminal_and_leaves_the_rest_to_the_shell() {
     terminal.foreground("sh -c 'echo ready; read z || echo nothing to read; exit 6'");
     terminal.expect("ready");
     let pid = world.pid_of("sh");
-    world.migrate(pid, "node2");
+    world.bed.must_move(pid, "node2");
     terminal.press("\u{4}");
     terminal.expect("nothing to read");
     terminal.expect(PROMPT);
@@ -319,13 +284,13 @@ fn lab_a_moved_job_reads_the_terminal_and_leaves_the_rest_to_the_shell() {
 #[test]
 fn lab_a_job_that_was_stopped_in_a_timed_poll_gets_its_input() {
     let Some(world) = World::boot("poll") else { return };
-    let mut terminal = Terminal::start(&world.lab, &BASH);
+    let mut terminal = Terminal::start(&world.bed.lab, &BASH);
     // poll(2) of the terminal, for an hour. After a stop the kernel continues it as restart_syscall(2).
     terminal.foreground(
         r#"perl -e '$| = 1; print 6 * 7, "\n"; $in = pack("iss", 0, 1, 0); syscall(7, $in, 1, 3600000); print "got ", scalar <STDIN>'"#,
     );
     terminal.expect("42");
-    world.migrate(world.pid_of("perl"), "node2");
+    world.bed.must_move(world.pid_of("perl"), "node2");
     terminal.press("\u{1a}");
     terminal.expect("Stopped");
     terminal.expect(PROMPT);
@@ -338,21 +303,21 @@ fn lab_a_job_that_was_stopped_in_a_timed_poll_gets_its_input() {
 #[test]
 fn lab_full_screen_programs_are_usable_while_away() {
     let Some(world) = World::boot("screen") else { return };
-    let mut terminal = Terminal::start(&world.lab, &BASH);
+    let mut terminal = Terminal::start(&world.bed.lab, &BASH);
     let before = terminal.line("stty -a");
     if std::process::Command::new("vim").arg("--version").output().is_ok() {
-        let file = world.lab.dir().join("text");
+        let file = world.bed.lab.dir().join("text");
         terminal.foreground(&format!("TERM=xterm vim -u NONE -n {}", file.display()));
         terminal.expect("~");
         let pid = world.pid_of("vim");
-        world.migrate(pid, "node2");
+        world.bed.must_move(pid, "node2");
         terminal.press("ihello");
         terminal.expect("hello");
-        world.migrate(pid, "node3");
+        world.bed.must_move(pid, "node3");
         // Escape alone, then the rest: together they would be a key of their own.
         terminal.press(" world\u{1b}");
         terminal.expect("world");
-        world.migrate(pid, "home");
+        world.bed.must_move(pid, "home");
         terminal.press(":x\r");
         terminal.expect(PROMPT);
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "hello world\n");
@@ -365,7 +330,7 @@ fn lab_full_screen_programs_are_usable_while_away() {
         terminal.expect("20");
         let pid = world.pid_of("less");
         for (place, key, text) in [("node2", "G", "1000"), ("node3", "g", "12"), ("home", "G", "1000")] {
-            world.migrate(pid, place);
+            world.bed.must_move(pid, place);
             terminal.press(key);
             terminal.expect(text);
         }
@@ -380,18 +345,18 @@ fn lab_full_screen_programs_are_usable_while_away() {
 #[test]
 fn lab_what_a_guest_does_to_its_terminal_is_done_at_home() {
     let Some(world) = World::boot("modes") else { return };
-    let mut terminal = Terminal::start(&world.lab, &BASH);
+    let mut terminal = Terminal::start(&world.bed.lab, &BASH);
     terminal.foreground(
         "sh -c 'tty; echo ready; read a; stty -echo; echo now; read x; stty echo; echo \"got $x, $(tty), $(stty size)\"; read b'",
     );
     let name = terminal.expect("ready").lines().next().unwrap_or_default().to_owned();
     let pid = world.pid_of("sh");
-    world.migrate(pid, "node2");
+    world.bed.must_move(pid, "node2");
     terminal.press("go\n");
     terminal.expect("now");
-    world.migrate(pid, "node3");
+    world.bed.must_move(pid, "node3");
     let resize = format!("stty -F {name} rows 33 cols 101");
-    assert!(world.lab.nodes()[0].output(Exec::new(["sh", "-c", &resize])).unwrap().0.success());
+    assert!(world.bed.lab.nodes()[0].output(Exec::new(["sh", "-c", &resize])).unwrap().0.success());
     terminal.press("secret\n");
     let shown = terminal.expect("got secret");
     assert_eq!(shown.matches("secret").count(), 1, "it was echoed: {shown:?}");
@@ -401,12 +366,12 @@ fn lab_what_a_guest_does_to_its_terminal_is_done_at_home() {
     // In the background nobody may read: there, too.
     terminal.line("sh -c 'while [ ! -e /tmp/no-such-file ] && [ $((n += 1)) -lt 90000 ]; do :; done; read x; echo \"got $x\"' &");
     let pid = world.pid_of("sh");
-    world.migrate(pid, "node2");
+    world.bed.must_move(pid, "node2");
     let deadline = Instant::now() + PATIENCE;
     while !terminal.line("jobs -l").contains("Stopped (tty input)") {
         assert!(Instant::now() < deadline, "{}", terminal.whole());
     }
-    world.migrate(pid, "node3");
+    world.bed.must_move(pid, "node3");
     terminal.foreground("fg");
     terminal.press("line\n");
     terminal.expect("got line");
@@ -417,13 +382,13 @@ fn lab_what_a_guest_does_to_its_terminal_is_done_at_home() {
 #[test]
 fn lab_a_job_that_wants_to_read_while_it_moves_is_stopped() {
     let Some(world) = World::boot("moves") else { return };
-    let mut terminal = Terminal::start(&world.lab, &BASH);
+    let mut terminal = Terminal::start(&world.bed.lab, &BASH);
     let mut count = 0;
     for delay_ms in (0..160).step_by(5) {
         let job = format!("perl -e 'select undef, undef, undef, {delay_ms} / 1000; $x = <STDIN>; print \"got $x\"'");
         let pid = terminal.background(&job);
         // Who is just being stopped may stay where it is.
-        let moves = ["node2", "node3"].map(|target| world.cluster.ask(0, &Request::Migrate { pid, target: target.into() }).is_ok());
+        let moves = ["node2", "node3"].map(|target| world.bed.ask(0, &Request::Migrate { pid, target: target.into() }).is_ok());
         count += moves.iter().filter(|moved| **moved).count();
         let deadline = Instant::now() + PATIENCE;
         while !terminal.line("jobs -l").contains("Stopped (tty input)") {
@@ -440,19 +405,19 @@ fn lab_a_job_that_wants_to_read_while_it_moves_is_stopped() {
 #[test]
 fn lab_what_was_typed_and_not_read_yet_goes_along() {
     let Some(world) = World::boot("typed") else { return };
-    let mut terminal = Terminal::start(&world.lab, &BASH);
+    let mut terminal = Terminal::start(&world.bed.lab, &BASH);
     // It is given what was typed when it waits for it, and reads it later.
     let program = r#"vec($r, 0, 1) = 1; print "ready\n"; select($r, undef, undef, undef); print "woken\n"; select(undef, undef, undef, 1.5);
         while ($text !~ /end/) { sysread(STDIN, $byte, 1); $text .= $byte } $text =~ s/\n/,/g; print "got $text\n""#;
-    let script = world.lab.dir().join("later.pl");
+    let script = world.bed.lab.dir().join("later.pl");
     std::fs::write(&script, format!("$| = 1; {program}")).unwrap();
     terminal.foreground(&format!("perl {}", script.display()));
     terminal.expect("ready");
     let pid = world.pid_of("perl");
-    world.migrate(pid, "node2");
+    world.bed.must_move(pid, "node2");
     terminal.press("one\ntwo\nend\n");
     terminal.expect("woken");
-    world.migrate(pid, "node3");
+    world.bed.must_move(pid, "node3");
     terminal.expect("got one,two,end");
     terminal.expect(PROMPT);
 }

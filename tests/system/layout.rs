@@ -1,7 +1,5 @@
 //! Imports run one way: `controller/` uses `migrate/`, and both use `common/`.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::Path;
 use std::process::Command;
 

@@ -1,7 +1,5 @@
 //! The manual's links resolve, and its promises name tests that exist and that CI runs.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
