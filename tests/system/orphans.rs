@@ -63,7 +63,12 @@ fn with_orphans(bed: &Bed, wrapper: &[&str], mode: &str, meanwhile: impl Fn(&[i3
         writeln!(start).unwrap();
         let before: BTreeSet<String> = lines.by_ref().take(count).collect();
         await_state(bed, root, |state| state.is_empty() || state == "Z");
-        println!("the workers of `{launcher}` wrote {before:?}");
+        if !before.iter().all(|line| line.starts_with(|first: char| first.is_ascii_digit())) {
+            // The rest of the message may never end.
+            std::thread::spawn(move || lines.for_each(|line| println!("{line}")));
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            panic!("the workers of `{launcher}` wrote {before:?}");
+        }
         let pids: Vec<i32> = before.iter().map(|line| line.split(' ').next().unwrap().parse().unwrap()).collect();
         meanwhile(&pids);
         pids.iter().for_each(|pid| bed.signal(*pid, "USR1"));
