@@ -8,6 +8,7 @@ use mosix_wire::control::Stance;
 use crate::bed::{Bed, eventually, status};
 use crate::forks::at_home;
 use crate::home_trees::separate;
+use crate::scenario::Scenario;
 use crate::way_home::Program;
 
 /// Locks a file, and prints its PID, process group, session and whether it has a controlling terminal. After SIGUSR1 it creates a FIFO, which needs home, and prints them again.
@@ -149,4 +150,35 @@ fn lab_a_leader_that_has_exited_is_not_in_proc() {
         allow("second");
         program.reaches("done");
     }
+}
+
+/// The first process closes a pipe that it shares with home. Its many descriptors slow the search for other users down. Meanwhile the only other
+/// user forks and exits.
+const HANDED_ON: &str = r#"
+handed_on() {
+    exec 5< <(echo kept)
+    filed out python3 -c '
+import os, time
+os.mkdir("ready")
+while not os.path.exists("go"): time.sleep(0.01)
+reader, writer = os.pipe()
+if not os.fork():
+    os.read(reader, 1), time.sleep(0.005)
+    if not os.fork(): os.read(reader, 1), os.write(1, os.read(5, 100))
+    os._exit(0)
+many = [os.dup(reader) for _ in range(1000)]
+os.write(writer, b"1"), os.close(5), os.wait(), os.write(writer, b"2")'
+    await test -e ready
+    move $! node2
+    touch go
+    wait $!
+    await test -s out
+    [ "$(cat out)" = kept ]
+}
+"#;
+
+#[test]
+fn lab_a_new_orphan_keeps_a_pipe_that_its_relatives_close() {
+    let Some(bed) = Bed::borrow("handed-on") else { return };
+    Scenario::start(&bed, "pipe", HANDED_ON, &["handed_on"]).finish();
 }

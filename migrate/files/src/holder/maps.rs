@@ -3,6 +3,7 @@
 use mosix_sys::procfs::{self, MapEntry};
 
 use super::shared_descriptors::handles::name_of;
+use crate::trees::openers::all_pids;
 
 /// Whether a process has mapped the file so that what it writes there goes to the file.
 pub(crate) fn writes_to(pid: i32, node: u16) -> bool {
@@ -21,7 +22,7 @@ pub(crate) fn shares(pid: i32, inode: u64) -> bool {
 
 /// Whether this is so for any process.
 pub(crate) fn anybody(is_so: impl Fn(i32) -> bool) -> bool {
-    procfs::pids().unwrap_or_default().into_iter().any(is_so)
+    all_pids().any(is_so)
 }
 
 fn has_mapping(pid: i32, is_wanted: impl Fn(MapEntry<'_>) -> bool) -> bool {

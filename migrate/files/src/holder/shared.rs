@@ -587,7 +587,9 @@ impl Shared {
         }
         // The two ends of a pipe are one file, and end one by one.
         let has_it = |holder: &Holder| holder.node == handle.node && stream.is_none_or(|end| end.access == holder.access);
-        let holders: Vec<Holder> = self.holders().into_iter().filter(has_it).collect();
+        let search = || self.holders().into_iter().filter(has_it).collect::<Vec<_>>();
+        // One search misses a descriptor that is duplicated and closed meanwhile. That close(2) waits for this server, so the next search finds it.
+        let holders = Some(search()).filter(|found| !found.is_empty()).unwrap_or_else(search);
         if !holders.is_empty() {
             if stream.is_none() {
                 self.close_if_unused(handle, file, &holders);

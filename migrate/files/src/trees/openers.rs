@@ -32,22 +32,23 @@ pub(crate) struct Opener {
     pub(crate) reads: bool,
 }
 
+/// All processes, followed by those that were forked while the caller examined these. A parent may have passed a file on, and closed it.
+pub(crate) fn all_pids() -> impl Iterator<Item = i32> {
+    let mut seen = BTreeSet::new();
+    let new = move |_| procfs::pids().unwrap_or_default().into_iter().filter(|pid| seen.insert(*pid)).collect::<Vec<_>>();
+    (0..MAX_ROUNDS).map(new).take_while(|new| !new.is_empty()).flatten()
+}
+
 /// All descriptors and mappings of a file, but for mere paths. Takes some ms for each hundred processes.
 pub(crate) fn openers(file: FileId) -> Vec<Opener> {
-    let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
-    for _ in 0..MAX_ROUNDS {
-        let new: Vec<i32> = procfs::pids().unwrap_or_default().into_iter().filter(|pid| seen.insert(*pid)).collect();
-        if new.is_empty() {
-            break;
-        }
-        for pid in new {
-            // Descriptors first: a file is mapped before it is closed.
-            let fds = procfs::fds(pid).unwrap_or_default().into_iter();
-            found.extend(fds.filter_map(|fd| opener(file, &format!("/proc/{pid}/fd/{fd}"), pid, Some(fd))));
-            let maps = procfs::text(pid, "maps").unwrap_or_default();
-            let mapped = procfs::maps(&maps).filter(|mapping| mapping.inode() == Some(file.1));
-            found.extend(mapped.filter_map(|mapping| opener(file, &mapping.link(pid), pid, None)));
-        }
+    let mut found = Vec::new();
+    for pid in all_pids() {
+        // Descriptors first: a file is mapped before it is closed.
+        let fds = procfs::fds(pid).unwrap_or_default().into_iter();
+        found.extend(fds.filter_map(|fd| opener(file, &format!("/proc/{pid}/fd/{fd}"), pid, Some(fd))));
+        let maps = procfs::text(pid, "maps").unwrap_or_default();
+        let mapped = procfs::maps(&maps).filter(|mapping| mapping.inode() == Some(file.1));
+        found.extend(mapped.filter_map(|mapping| opener(file, &mapping.link(pid), pid, None)));
     }
     found.extend(outsiders::uses([file]).iter().map(|used| Opener { pid: OUTSIDER, fd: used.fd, writes: used.writes, reads: used.reads }));
     found

@@ -9,6 +9,7 @@ use mosix_sys::procfs::{self, fdinfo, number, open_flags};
 use crate::lock;
 use crate::protocol::{Jump, Place};
 use crate::sys;
+use crate::trees::openers::all_pids;
 
 /// Which description a handle is, once that is known.
 #[derive(Debug)]
@@ -176,7 +177,7 @@ impl Holder {
 /// closes files).
 pub(crate) fn holders(copies: &[Copy], node_of: impl Fn(u64) -> Option<u16>) -> Vec<Holder> {
     let (mut found, mounts): (_, BTreeSet<i32>) = (Vec::new(), copies.iter().map(|copy| copy.mount()).collect());
-    for pid in procfs::pids().unwrap_or_default() {
+    for pid in all_pids() {
         let fds = procfs::numbers(&format!("/proc/{pid}/fdinfo")).unwrap_or_default();
         for fd in fds.into_iter().filter(|fd| !copies.contains(&Copy { pid, fd: *fd })) {
             let info = fdinfo(pid, fd).unwrap_or_default();
