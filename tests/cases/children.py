@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""A process reaps a zombie and a living child, with which it shares a pipe and a file offset."""
+"""A process signals and reaps a zombie and a living child, with which it shares a pipe and a file offset."""
 
 import os
 import time
@@ -18,6 +18,8 @@ os.mkdir("ready")
 while not os.path.exists("go"):
     time.sleep(0.05)
 
+os.kill(zombie, 15)
+print([line for line in open(f"/proc/{zombie}/status") if line.startswith(("Uid", "Gid"))])
 os.write(writer, b"child ")
 print([os.waitpid(pid, 0)[1] for pid in (zombie, child)])
 os.write(log, b"after")
