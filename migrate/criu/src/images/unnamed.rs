@@ -112,15 +112,13 @@ pub fn find(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
     find_by(dir, |file| folder_of(&file.name))
 }
 
-/// The regular files in the image folder `dir` that had a name. Programs are left out: the kernel runs none that is open for writing.
+/// The regular files in the image folder `dir` that had a name.
 ///
 /// # Errors
 /// An image cannot be read.
 pub fn find_deleted(dir: &Path) -> Result<Vec<Unnamed>, ImageError> {
     find_by(dir, |file| {
-        let is_written = file.flags.cast_signed() & libc::O_ACCMODE != libc::O_RDONLY;
-        let is_data = |mode: u32| mode & libc::S_IFMT == libc::S_IFREG && (is_written || mode & 0o111 == 0);
-        let had_name = folder_of(&file.name).is_none() && file.mode.is_some_and(is_data);
+        let had_name = folder_of(&file.name).is_none() && file.mode.is_some_and(|mode| mode & libc::S_IFMT == libc::S_IFREG);
         Path::new(OsStr::from_bytes(&file.name)).parent().filter(|_| had_name).map(Path::to_owned)
     })
 }
@@ -151,7 +149,7 @@ pub fn open_or_make_all(dir: &Path, owner: u32, original: impl Fn(u64, &[u8]) ->
     let creatable = [find(dir)?, find_deleted(dir)?].concat();
     let is_regular = |file: &RegFile| file.mode.is_none_or(|mode| mode & libc::S_IFMT == libc::S_IFREG);
     for unnamed in find_by(dir, |file| is_regular(file).then(PathBuf::new))? {
-        let make = || creatable.iter().find(|other| other.number == unnamed.number)?.make(dir).ok();
+        let make = || creatable.iter().find(|other| other.number == unnamed.number)?.make(dir).and_then(executable).ok();
         let original = unnamed.image(dir).ok().and_then(|(head, _)| original(head.inode?, &unnamed.path));
         // If that is impossible CRIU makes the file, which then gets no name.
         if let Some(file) = original.or_else(make) {
@@ -161,6 +159,12 @@ pub fn open_or_make_all(dir: &Path, owner: u32, original: impl Fn(u64, &[u8]) ->
     }
     provide(dir, &provided)?;
     Ok(files)
+}
+
+/// The kernel runs no program that is open for writing.
+fn executable(file: File) -> io::Result<File> {
+    let is_program = file.metadata()?.permissions().mode() & 0o111 != 0;
+    Ok(if is_program { File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or(file) } else { file })
 }
 
 /// `folder` says where a file is to be made, if at all.
