@@ -1,4 +1,4 @@
-/* A blocked signal stays pending with its value, and its handler runs on the alternate stack. */
+/* Blocked signals stay pending with their values, and their handler runs on the alternate stack. */
 #include <signal.h>
 #include <stdio.h>
 #include <sys/stat.h>
@@ -11,7 +11,7 @@ static void handle(int number, siginfo_t *info, void *context) {
     stack_t now;
     sigaltstack(NULL, &now);
     is_on_stack = now.ss_flags == SS_ONSTACK;
-    value = info->si_value.sival_int;
+    value += info->si_value.sival_int;
 }
 
 int main(void) {
@@ -21,7 +21,7 @@ int main(void) {
     sigprocmask(SIG_BLOCK, &blocked, NULL);
     sigaltstack(&(stack_t){.ss_sp = stack, .ss_size = sizeof stack}, NULL);
     sigaction(SIGRTMIN, &(struct sigaction){.sa_sigaction = handle, .sa_flags = SA_SIGINFO | SA_ONSTACK}, NULL);
-    sigqueue(getpid(), SIGRTMIN, (union sigval){.sival_int = 42});
+    for (int count = 0; count < 100; count++) sigqueue(getpid(), SIGRTMIN, (union sigval){.sival_int = 42});
 
     mkdir("ready", 0700);
     while (access("go", F_OK) != 0) usleep(50000);

@@ -44,13 +44,17 @@ impl Frozen {
 
     /// Fails if a process has been killed or signalled, of which the images know nothing.
     pub fn expect_untouched(&self) -> Result<()> {
-        use libc::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-        let of_users = [SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGUSR1, SIGUSR2, SIGTERM].iter().fold(0, |all, signal| all | 1 << (signal - 1));
         let members = Freezer::known(&self.freezer).read_members()?;
-        let is_untouched = |pid: &i32| procfs::status(*pid).is_ok_and(|status| status.pending & of_users == 0);
+        let is_untouched = |pid: &i32| procfs::status(*pid).is_ok_and(|status| status.pending & of_users() == 0);
         ensure!(members.len() == self.processes && members.iter().all(is_untouched), "the job got a signal while it was being saved");
         Ok(())
     }
+}
+
+/// The mask of the signals that must not be pending in a job that is saved.
+fn of_users() -> u64 {
+    use libc::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+    [SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGUSR1, SIGUSR2, SIGTERM].iter().fold(0, |all, signal| all | 1 << (signal - 1))
 }
 
 pub(crate) fn settle(site: &Site, folder: &Folder) -> Result<()> {
@@ -152,6 +156,9 @@ fn execute(lender: &mut Lender<'_>, pid: i32, mut words: Vec<OsString>, streams:
     // Its zombie children keep their PIDs in use.
     while stub.call(libc::SYS_wait4, &[u64::MAX, 0, libc::WNOHANG as u64])?.is_ok_and(|reaped| reaped > 0) {}
     let list = OWN_MEMORY.end - ARGUMENT_BYTES;
+    // Signals that the job has blocked are in its images, and would kill the new program. The mask is followed by a timeout of zero.
+    sys::write_memory(pid, list, &[!of_users(), 0, 0].map(u64::to_ne_bytes).concat())?;
+    while stub.call(libc::SYS_rt_sigtimedwait, &[list, 0, list + 8, 8])?.is_ok() {}
     if let Some((_, terminal)) = streams.iter().find(|(stream, _)| *stream == Stream::Terminal && is_shell) {
         // The shell had given the foreground to its child. A terminal that has hung up refuses this.
         sys::write_memory(pid, list, &pid.to_ne_bytes())?;
