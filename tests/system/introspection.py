@@ -3,13 +3,15 @@ import ctypes, fcntl, os, subprocess, sys, time
 
 os.chdir(sys.argv[1])
 children = []
+# No recall follows from this spelling, so the process sees what a static program would.
+UNCHECKED_PROC = "/./proc"
 if os.getuid() == 0:
     os.chmod(".", 0o777), os.setgid(1000), os.setuid(1000)
     ctypes.CDLL(None).prctl(4, 1)  # PR_SET_DUMPABLE
 
 
 def fields(pid):
-    with open(f"/proc/{pid}/stat") as file:
+    with open(f"{UNCHECKED_PROC}/{pid}/stat") as file:
         return [None] * 3 + file.read().rsplit(")", 1)[1].split()
 
 
@@ -37,7 +39,7 @@ def sees_addresses():
 
 
 def unreachable_mounts():
-    return [path for line in open("/proc/mounts") if (path := line.split()[1]).startswith("/proc") and not os.path.exists(path)]
+    return [path for line in open(f"{UNCHECKED_PROC}/mounts") if (path := line.split()[1]).startswith("/proc") and not os.path.exists(f"/.{path}")]
 
 
 def lock_of_read_only_file():

@@ -22,11 +22,18 @@ fn lab_a_guest_sees_home_and_home_hears_it() {
     let mut shell = Shell::start_by(&bed, "others", &USER, "sh");
     let root = shell.ask_number("echo $$");
     let first = sleeper.pid();
-    let sees = |pid: i32| format!("kill -0 {pid} && [ -d /proc/{pid} ] && ps -o args= -p {pid} || echo no");
+    let sees = |pid: i32| format!("kill -0 {pid} && [ -d /proc/{pid} ] && echo yes || echo no");
+    // These two recall the shell.
+    for (command, answer) in
+        [(format!("ps -o args= -p {first}"), "sleep 1234"), (format!("pgrep -f 'sleep 123[4]' | grep -cx {first}"), "1")]
+    {
+        bed.must_move(root, "node2");
+        assert_eq!(shell.ask(&command), answer);
+        bed::eventually("the recall has ended", || if bed.is_moving(root) { Err(String::new()) } else { Ok(()) });
+    }
     for target in ["node2", "node3", "home", "node2"] {
         bed.must_move(root, target);
-        assert_eq!(shell.ask(&sees(first)), "sleep 1234", "on {target}");
-        assert_eq!(shell.ask(&format!("pgrep -f 'sleep 123[4]' | grep -cx {first}")), "1", "on {target}");
+        assert_eq!(shell.ask(&sees(first)), "yes", "on {target}");
         assert_eq!(shell.ask("kill -0 $PPID; echo $?"), "0", "its parent, on {target}");
         // The pipe at home is root's.
         if target != "home" {

@@ -178,8 +178,9 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         bail!("process {pid} is a guest: ask {home}, its home, where it is process {number}");
     }
     use mosix_eligibility::eligible::{Verdict, judge};
+    use mosix_eligibility::hazards::{hazards, missing_patch};
     use mosix_eligibility::{amx, facts};
-    let stubs = scheduler.stubs();
+    let (stubs, wants_patches) = (scheduler.stubs(), scheduler.node.config.moving.cpu_clocks);
     // On a blocking thread, because the kernel may stall the inspection for seconds.
     let inspection = tokio::task::spawn_blocking(move || -> Result<_> {
         if let Err(refusal @ facts::FactsError::TooMany { .. }) = facts::check_size(pid) {
@@ -195,7 +196,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {
             Verdict::Movable(plan) => {
                 let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));
-                (amx.into_iter().collect(), mosix_eligibility::hazards::hazards(&plan))
+                (amx.into_iter().collect(), hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect())
             }
             Verdict::Stays(refusals) => (refusals.iter().map(ToString::to_string).collect(), Vec::new()),
         };

@@ -9,16 +9,15 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
 use serde::{Deserialize, Serialize};
 
-use crate::cpu_time::{self, CpuClocks, Libraries};
-use crate::file_identity::{self, StatCalls};
 use crate::inside::{self, Inside};
 use crate::oom::OwnScores;
-use crate::signal_return::{self, SignalReturns};
+use crate::owners::{self, Owner, Survey};
+use crate::patch::mapping;
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
 /// In the image folder: JSON, one line for each attribute that is not the kernel's default. Lines of a newer version are skipped.
@@ -65,9 +64,9 @@ struct State {
     inside: BTreeMap<i32, Inside>,
     /// The [`layout`] of each process when it was examined.
     examined: BTreeMap<i32, Option<Layout>>,
-    cpu_clocks: CpuClocks,
-    stat_calls: StatCalls,
-    signal_returns: SignalReturns,
+    owners: Vec<Arc<dyn Owner>>,
+    /// See [`Survey::without_room`].
+    without_room: Vec<(i32, u64)>,
     oom_scores: OwnScores,
 }
 
@@ -88,6 +87,19 @@ pub struct Restored {
     pub refused: Vec<String>,
 }
 
+impl Restored {
+    /// The last step of every restore: makes the threads set their own attributes. That needs ptrace(2), so the restorer must have released them.
+    /// Returns all that could not be restored.
+    #[must_use]
+    pub fn finish(&self) -> Vec<String> {
+        let of_threads = self.own.iter().flat_map(|(thread, attributes)| {
+            let refused = own::set(*thread, attributes).unwrap_or_else(|error| vec![format!("{attributes:?}: {error}")]);
+            refused.into_iter().map(move |why| format!("cannot restore an attribute of thread {thread}: {why}"))
+        });
+        self.refused.iter().cloned().chain(of_threads).collect()
+    }
+}
+
 impl Group {
     /// A group that has nothing special yet. Who is not bound to any CPUs may run on `free`.
     #[must_use]
@@ -101,7 +113,7 @@ impl Group {
         Self { is_home: true, ..Self::new(free) }
     }
 
-    /// Sets whether the [CPU clocks](cpu_time) of its processes continue after their next move.
+    /// Sets whether the [CPU clocks](crate::cpu_time) of its processes continue after their next move.
     #[must_use]
     pub fn with_cpu_clocks(self, carries_cpu_clocks: bool) -> Self {
         Self { carries_cpu_clocks, ..self }
@@ -151,16 +163,30 @@ impl Group {
 
     /// Prepares what takes too long for the blackout. The processes still run.
     pub fn examine(&self, processes: &[i32]) {
-        let mut libraries = Libraries::default();
-        self.lock().examined = processes.iter().map(|pid| (*pid, layout(*pid))).collect();
-        let stat_calls = StatCalls::among(processes, &mut libraries, self.carries_cpu_clocks);
-        self.lock().stat_calls = stat_calls;
-        if self.carries_cpu_clocks {
-            let clocks = CpuClocks::among_with(processes, &mut libraries);
-            self.lock().cpu_clocks = clocks;
-            let signal_returns = SignalReturns::among(processes, &mut libraries);
-            self.lock().signal_returns = signal_returns;
+        let examined = processes.iter().map(|pid| (*pid, layout(*pid))).collect();
+        let survey = Survey::of(processes, self.carries_cpu_clocks);
+        let owners = owners::examine(&survey);
+        let mut state = self.lock();
+        (state.examined, state.owners, state.without_room) = (examined, owners, survey.without_room());
+    }
+
+    /// Makes the examined processes map memory for their [patches](crate::patch), where necessary. Returns those that were stopped for that.
+    pub fn make_room(&self, processes: &[i32]) -> Vec<i32> {
+        let wanted = self.lock().without_room.clone();
+        for (pid, address) in &wanted {
+            // `lacks_room` reports a failure.
+            let _ = mapping::create(*pid, *address, || (), || Ok(()));
         }
+        if !wanted.is_empty() {
+            self.examine(processes);
+        }
+        wanted.into_iter().map(|(pid, _)| pid).collect()
+    }
+
+    /// A process that would leave home without a patch, because it has no room for it. Guests are left out: their way home must stay open.
+    #[must_use]
+    pub fn lacks_room(&self) -> Option<i32> {
+        self.lock().without_room.iter().map(|(pid, _)| *pid).find(|pid| innermost_pid(*pid) == Some(*pid))
     }
 
     /// Call this before CRIU reads anything: from now on [`Self::change`] refuses, because the images might lack the change.
@@ -199,9 +225,7 @@ impl Group {
             self.examine(processes);
         }
         let state = self.lock();
-        state.cpu_clocks.store(dir)?;
-        state.stat_calls.store(dir)?;
-        state.signal_returns.store(dir)?;
+        state.owners.iter().try_for_each(|owner| owner.capture(dir))?;
         crate::stat_times::store(processes, dir)?;
         let mut text = String::new();
         for process in processes {
@@ -251,9 +275,7 @@ impl Group {
     /// # Errors
     /// The file cannot be read. Without one nothing is to be done.
     pub fn restore(&self, processes: &[i32], dir: &Path) -> io::Result<Restored> {
-        let mut restored = Restored { refused: cpu_time::restore(processes, dir), ..Restored::default() };
-        restored.refused.extend(file_identity::restore(processes, dir));
-        restored.refused.extend(signal_return::restore(processes, dir));
+        let mut restored = Restored { refused: owners::apply(processes, dir), ..Restored::default() };
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(restored),
             text => text?,
@@ -452,7 +474,7 @@ mod tests {
         group.examine(&[pid]);
         input.write_all(b"\n\n").and_then(|()| output.read_exact(&mut [0])).unwrap();
         group.store(&[pid], dir.path()).unwrap();
-        assert_eq!(file_identity::restore(&[pid], dir.path()), Vec::<String>::new());
+        assert_eq!(crate::file_identity::restore(&[pid], dir.path()), Vec::<String>::new());
         drop(input);
         assert!(child.wait().unwrap().success());
     }

@@ -3,7 +3,7 @@
 //! A served file has the device number of the guest's FUSE mount, and a file server's number differs from node to node. Results cannot be corrected
 //! from outside, for the reasons given in [`cpu_time`](crate::cpu_time). So the process corrects them itself, in the same way:
 //!
-//! 1. While it still runs, the source finds the system calls of the `stat` family in its C library, and padding for some code.
+//! 1. While it still runs, the source finds the system calls of the `stat` family in its C library, and room for some code.
 //! 2. Before the copy runs, the destination writes a [`thunk`] and a table of device numbers there, and makes each call a jump to the thunk. On later
 //!    moves only the table changes; at home it is empty.
 //!
@@ -21,23 +21,19 @@ pub mod started;
 mod thunk;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::{fs, io};
 
 use mosix_files::trees::identity::devices_of;
 use mosix_sys::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
-use crate::cpu_time::{Libraries, is_filtered};
+use crate::owners::{Owner, Survey, Surveyed};
+use crate::patch::{Memory, unexpected};
+use crate::side_file::SideFile;
 use alias::Alias;
-pub(crate) use thunk::{CALL_WINDOW_BYTES, Call, FUNCTIONS, Sites};
-use thunk::{Places, table};
-
-/// In the image directory: JSON, a [`Carried`] for each process, by its PID at home.
-const FILE: &str = "stat-calls";
+use thunk::table;
+pub(crate) use thunk::{Call, FUNCTIONS, Places, Sites};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Carried {
@@ -52,8 +48,13 @@ struct Carried {
     open: BTreeMap<i32, u64>,
 }
 
+impl SideFile for Carried {
+    const NAME: &str = "stat-calls";
+    const SUBJECT: &str = "the device numbers";
+}
+
 /// The `stat` calls of a group.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug)]
 pub(crate) struct StatCalls {
     /// The processes whose calls can be corrected, by their PIDs at home.
     corrected: BTreeMap<i32, Carried>,
@@ -61,14 +62,13 @@ pub(crate) struct StatCalls {
     may_patch: bool,
 }
 
-impl StatCalls {
-    /// Examines running processes. A process whose seccomp filter might forbid the thunk's getxattr(2) is not patched.
-    pub(crate) fn among(processes: &[i32], libraries: &mut Libraries, may_patch: bool) -> Self {
+impl Owner for StatCalls {
+    fn examine(Survey { processes, may_patch }: &Survey) -> Self {
         // The processes of a group have one mount namespace.
-        let devices = processes.iter().map(|pid| devices_of(*pid)).find(|devices| !devices.is_empty()).unwrap_or_default();
+        let devices = processes.iter().map(|process| devices_of(process.pid)).find(|devices| !devices.is_empty()).unwrap_or_default();
         let mut direct = direct::Code::default();
-        let examine = |&pid: &i32| {
-            let Some((places, generic)) = places_in(pid, libraries) else {
+        let examine = |&Surveyed { pid, ref plan, may_patch }| {
+            let Some((places, generic)) = plan.as_ref().and_then(|plan| Some((plan.stat.clone()?, plan.generic_call))) else {
                 direct.add_process(pid);
                 return None;
             };
@@ -77,76 +77,45 @@ impl StatCalls {
             }
             let table = table_of(pid, &places).ok()?;
             let (alias, open) = (Alias::of(table.as_deref(), &devices), served::seen_by(pid, table.as_deref().unwrap_or_default()));
-            Some((innermost_pid(pid)?, Carried { places, may_patch: may_patch && !is_filtered(pid), alias, open }))
+            Some((innermost_pid(pid)?, Carried { places, may_patch, alias, open }))
         };
-        Self { corrected: processes.iter().filter_map(examine).collect(), direct, may_patch }
+        Self { corrected: processes.iter().filter_map(examine).collect(), direct, may_patch: *may_patch }
     }
 
-    pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
+    fn capture(&self, dir: &Path) -> io::Result<()> {
         self.direct.store(dir)?;
         if self.may_patch && !self.corrected.values().any(|carried| carried.may_patch) {
             fs::write(dir.join(started::ALLOWED), [])?;
         }
-        if self.corrected.is_empty() { Ok(()) } else { fs::write(dir.join(FILE), serde_json::to_vec(&self.corrected)?) }
+        Carried::store(&self.corrected, dir)
     }
-}
 
-/// Where the thunk goes in a process, and the address of the call in syscall(3).
-fn places_in(pid: i32, libraries: &mut Libraries) -> Option<(Places, Option<u64>)> {
-    let (sites, paddings) = libraries.sites_of(pid)?;
-    Some((Places::among(&sites, &paddings)?, sites.generic))
-}
-
-/// The parts of `paddings` that the thunk does not need.
-pub(crate) fn unused(sites: &Sites, paddings: &[Range<u64>]) -> impl Iterator<Item = Range<u64>> {
-    let area = Places::among(sites, paddings).map(|places| places.area);
-    paddings.iter().map(move |padding| match area {
-        Some(area) if padding.contains(&area) => generic::stub_behind(area).end..padding.end,
-        _ => padding.clone(),
-    })
+    fn apply(processes: &[i32], dir: &Path) -> Vec<String> {
+        restore(processes, dir)
+    }
 }
 
 /// `None`: the process has no thunk.
 fn table_of(pid: i32, places: &Places) -> io::Result<Option<Vec<(u64, u64)>>> {
-    let mut area = vec![0; thunk::AREA_BYTES];
-    File::open(format!("/proc/{pid}/mem"))?.read_exact_at(&mut area, places.area)?;
-    Ok(thunk::devices_in(&area))
-}
-
-fn carried_in(dir: &Path) -> io::Result<BTreeMap<i32, Carried>> {
-    Ok(serde_json::from_slice(&fs::read(dir.join(FILE))?)?)
+    Ok(thunk::devices_in(&Memory::of(pid)?.read(places.area, thunk::AREA_BYTES)?))
 }
 
 /// Gives the restored `processes`, which must not run yet, the device numbers for this node. Returns why some do not get them.
 #[must_use]
 pub fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
-    let all = match carried_in(dir) {
-        Ok(all) => all,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
-        Err(error) => return vec![format!("device numbers of files change with this move: {FILE}: {error}")],
-    };
     // The processes of a group have one mount namespace.
     let mut devices = None;
-    let mut failure = |pid: &i32| {
-        let number = innermost_pid(*pid)?;
-        let carried = all.get(&number)?;
-        let devices = devices.get_or_insert_with(|| devices_of(*pid));
-        let aliased = carried.alias.as_ref().map(|alias| alias.table(devices, || alias::devices_used_by(*pid)));
-        let error = patch(*pid, carried, &served::with_served(*pid, &carried.open, aliased.unwrap_or_else(|| devices.clone()))).err()?;
-        Some(format!("device numbers of files change for process {number}: {error}"))
-    };
-    processes.iter().filter_map(&mut failure).collect()
+    Carried::apply(processes, dir, |pid, carried| {
+        let devices = devices.get_or_insert_with(|| devices_of(pid));
+        let aliased = carried.alias.as_ref().map(|alias| alias.table(devices, || alias::devices_used_by(pid)));
+        patch(pid, carried, &served::with_served(pid, &carried.open, aliased.unwrap_or_else(|| devices.clone())))
+    })
 }
 
 fn patch(pid: i32, Carried { places, may_patch, .. }: &Carried, devices: &[(u64, u64)]) -> io::Result<()> {
-    let unexpected = || io::Error::other("the C library is not as expected");
-    let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
-    let read = |address: u64, length: usize| {
-        let mut bytes = vec![0; length];
-        memory.read_exact_at(&mut bytes, address).map(|()| bytes)
-    };
+    let memory = Memory::of(pid)?;
     let (code, jumps) = places.patch().ok_or_else(unexpected)?;
-    let area = read(places.area, thunk::AREA_BYTES)?;
+    let area = memory.read(places.area, thunk::AREA_BYTES)?;
     let is_new = area.iter().all(|byte| *byte == 0);
     if is_new && (!may_patch || devices.is_empty() && !pipes::are_used_by(pid)) {
         return Ok(());
@@ -159,28 +128,12 @@ fn patch(pid: i32, Carried { places, may_patch, .. }: &Carried, devices: &[(u64,
         return Err(unexpected());
     }
     let [.., code] = known;
-    let mut missing = Vec::new();
-    for (call, jump) in places.calls.iter().zip(&jumps) {
-        let found = read(call.address, call.instructions().len())?;
-        if found == call.instructions() {
-            missing.push((call.address, jump));
-        } else if !found.starts_with(jump) {
-            return Err(unexpected());
-        }
-    }
-    memory.write_all_at(&[code, table(old_table, devices)].concat(), places.area)?;
-    missing.into_iter().try_for_each(|(address, jump)| memory.write_all_at(jump, address))?;
+    let jumps = places.calls.iter().zip(jumps).map(|(call, jump)| (call.address, call.instructions().to_vec(), jump));
+    memory.patch(places.area, &[code, table(old_table, devices)].concat(), jumps)?;
 
     let Some(call) = places.generic else { return Ok(()) };
-    let ((stub, jump), start) = (generic::patch(call, places.area).ok_or_else(unexpected)?, generic::stub_behind(places.area).start);
-    let (found, old_stub) = (read(call, generic::INSTRUCTIONS.len())?, read(start, generic::STUB_BYTES)?);
-    if found == generic::INSTRUCTIONS && old_stub.iter().all(|byte| *byte == 0) {
-        memory.write_all_at(&stub, start).and_then(|()| memory.write_all_at(&jump, call))
-    } else if found.starts_with(&jump) && old_stub == stub {
-        Ok(())
-    } else {
-        Err(unexpected())
-    }
+    let (stub, jump) = generic::patch(call, places.area).ok_or_else(unexpected)?;
+    memory.install(generic::stub_behind(places.area).start, &stub, [(call, generic::INSTRUCTIONS.to_vec(), jump)])
 }
 
 #[cfg(test)]
@@ -224,7 +177,7 @@ for line in sys.stdin:
         };
         let [proc, root] = ["/proc", "/"].map(|path| fs::metadata(path).unwrap().dev());
         assert_eq!(ask(), [proc, proc, proc, proc, root]);
-        let Some((_, carried)) = StatCalls::among(&[pid], &mut Libraries::default(), true).corrected.pop_first() else {
+        let Some((_, carried)) = StatCalls::examine(&Survey::of(&[pid], true)).corrected.pop_first() else {
             child.kill().and_then(|()| child.wait()).unwrap();
             return println!("skipped: needs root to read the mapped C library");
         };

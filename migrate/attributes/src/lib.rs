@@ -10,6 +10,9 @@
 //! | CPU clocks | [`cpu_time`] | no | added by the process itself |
 //! | device and inode numbers of files | [`file_identity`] | no | corrected by the process itself |
 //! | calls that never fail with EINTR | `signal_return` | no | restarted by the process itself |
+//! | home's `/proc` and `/sys` | [`kernel_paths`] | no | the process asks for a recall |
+//!
+//! The last four are [patches](patch) of the C library, which the module `owners` lists.
 //!
 //! [`inside`] and [`amx`] find what cannot be set again: Landlock, keys and the like.
 //!
@@ -22,9 +25,13 @@ pub mod carried;
 pub mod cpu_time;
 pub mod file_identity;
 pub mod inside;
+pub mod kernel_paths;
 mod mirror;
 pub mod oom;
 pub mod own;
+mod owners;
+pub mod patch;
+mod side_file;
 mod signal_return;
 pub mod stat_times;
 mod sys;

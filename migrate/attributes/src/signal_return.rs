@@ -11,19 +11,16 @@ pub(crate) mod static_program;
 mod thunk;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt as _;
+use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use mosix_sys::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
-use crate::cpu_time::{Libraries, is_filtered, jump};
-use crate::file_identity::{self, Sites};
-
-/// In the image directory: JSON, a [`Hook`] for each process, by its PID at home.
-const FILE: &str = "signal-returns";
+use crate::owners::{Owner, Survey};
+use crate::patch::{Memory, Plan, jump, unexpected};
+use crate::side_file::SideFile;
 
 /// The trampoline has no symbol, but lies at most [`WINDOW_BYTES`] before this function.
 pub(crate) const NEXT_FUNCTION: &str = "__libc_sigaction";
@@ -46,12 +43,20 @@ pub(crate) struct Hook {
     area: u64,
 }
 
+impl SideFile for Hook {
+    const NAME: &str = "signal-returns";
+    const SUBJECT: &str = "the restart of held calls";
+}
+
 impl Hook {
-    /// Uses the padding that the thunks of CPU clocks and of `stat` leave free. `None`: there is no trampoline, or no room.
-    pub(crate) fn new(sites: &Sites, paddings: &[std::ops::Range<u64>]) -> Option<Self> {
-        let trampoline = sites.trampoline?;
-        let free = file_identity::unused(sites, paddings).filter(|free| free.start + AREA_BYTES as u64 <= free.end);
-        free.map(|free| Self { trampoline, area: free.end - AREA_BYTES as u64 }).find(|hook| hook.patch().is_some())
+    /// At the end of `room`. `None`: that is too small or out of reach.
+    pub(crate) fn new(trampoline: u64, room: Range<u64>) -> Option<Self> {
+        let hook = Self { trampoline, area: room.end.checked_sub(AREA_BYTES as u64)? };
+        (hook.area >= room.start && hook.patch().is_some()).then_some(hook)
+    }
+
+    pub(crate) fn addresses(&self) -> Range<u64> {
+        self.area..self.area + AREA_BYTES as u64
     }
 
     /// The contents of the area, and the jump to it. `None`: out of reach.
@@ -62,50 +67,34 @@ impl Hook {
 
     /// Patches a process that does not run. One that has a thunk keeps it.
     pub(crate) fn install(&self, pid: i32) -> io::Result<()> {
-        let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
-        let (mut trampoline, mut area) = ([0; TRAMPOLINE.len()], [0; AREA_BYTES]);
-        memory.read_exact_at(&mut trampoline, self.trampoline)?;
-        if trampoline != TRAMPOLINE {
+        let memory = Memory::of(pid)?;
+        if memory.read(self.trampoline, TRAMPOLINE.len())? != TRAMPOLINE {
             return Ok(());
         }
-        memory.read_exact_at(&mut area, self.area)?;
-        let (code, jump) =
-            self.patch().filter(|_| area == [0; AREA_BYTES]).ok_or_else(|| io::Error::other("the C library is not as expected"))?;
-        memory.write_all_at(&code, self.area).and_then(|()| memory.write_all_at(&jump, self.trampoline))
+        let (code, jump) = self.patch().ok_or_else(unexpected)?;
+        memory.install(self.area, &code, [(self.trampoline, TRAMPOLINE.to_vec(), jump)])
     }
 }
 
 /// The hooks of a group, by PID at home.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug)]
 pub(crate) struct SignalReturns(BTreeMap<i32, Hook>);
 
-impl SignalReturns {
-    /// Examines running processes. Leaves out those without glibc, and those whose seccomp filter might forbid the thunk's poll(2).
-    pub(crate) fn among(processes: &[i32], libraries: &mut Libraries) -> Self {
+impl Owner for SignalReturns {
+    fn examine(survey: &Survey) -> Self {
         let mut programs = static_program::StaticPrograms::default();
-        let examine = |&pid: &i32| {
-            let hook = libraries.sites_of(pid).map_or_else(|| programs.hook_of(pid), |(sites, paddings)| Hook::new(&sites, &paddings))?;
+        let examine = |(pid, plan): (i32, Option<&Plan>)| {
+            let hook = plan.map_or_else(|| programs.hook_of(pid), |plan| plan.signals)?;
             Some((innermost_pid(pid)?, hook))
         };
-        Self(processes.iter().filter(|pid| !is_filtered(**pid)).filter_map(examine).collect())
+        Self(survey.patchable().filter_map(examine).collect())
     }
 
-    pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
-        if self.0.is_empty() { Ok(()) } else { fs::write(dir.join(FILE), serde_json::to_vec(&self.0)?) }
+    fn capture(&self, dir: &Path) -> io::Result<()> {
+        Hook::store(&self.0, dir)
     }
-}
 
-/// Patches the restored `processes`, which must not run yet. Returns why some stay unpatched.
-pub(crate) fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
-    let all: BTreeMap<i32, Hook> = match fs::read(dir.join(FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-        Ok(all) => all,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
-        Err(error) => return vec![format!("held calls can fail with EINTR: {FILE}: {error}")],
-    };
-    let failure = |pid: &i32| {
-        let number = innermost_pid(*pid)?;
-        let error = all.get(&number)?.install(*pid).err()?;
-        Some(format!("held calls of process {number} can fail with EINTR: {error}"))
-    };
-    processes.iter().filter_map(failure).collect()
+    fn apply(processes: &[i32], dir: &Path) -> Vec<String> {
+        Hook::apply(processes, dir, |pid, hook| hook.install(pid))
+    }
 }

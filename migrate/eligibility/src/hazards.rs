@@ -2,9 +2,9 @@
 
 use mosix_sys::{park, procfs};
 
-use crate::batch;
 use crate::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use crate::facts::Facts;
+use crate::{batch, measured};
 
 /// The reasons against an automatic move of a whole group. [`crate::eligible::automatic`] has those of its first process.
 #[must_use]
@@ -20,7 +20,14 @@ pub fn hazards(plan: &Plan) -> Vec<String> {
     };
     let of_streams = plan.channels.iter().find_map(|channel| of_standard_stream(channel, may_restore_mode));
     let of_batch = plan.members().find_map(|member| of_batch_job(member.pid));
-    [of_batch, filtered, of_channels, of_streams].into_iter().flatten().collect()
+    let measured = measured::reason_to_stay(plan.root.pid, plan.members().map(|member| member.pid));
+    [of_batch, filtered, of_channels, of_streams, measured].into_iter().flatten().collect()
+}
+
+/// A further hazard if the configuration `wants_patches`. This reads the programs, and so may wait for a disk.
+#[must_use]
+pub fn missing_patch(plan: &Plan, wants_patches: bool) -> Option<String> {
+    wants_patches.then(|| mosix_attributes::patch::obstacle(plan.members().map(|member| member.pid)))?
 }
 
 fn of_batch_job(pid: i32) -> Option<String> {
@@ -28,7 +35,8 @@ fn of_batch_job(pid: i32) -> Option<String> {
     Some(format!("process {pid} is in a cgroup of a batch system ({system}), whose limits and accounting would not follow it"))
 }
 
-/// Whether a process has no children, sockets, locks or non-blocking descriptors, and is no batch job. It then has no [`hazards`], whatever it shares.
+/// Whether a process has no children, sockets, locks or non-blocking descriptors, and is no batch job. It then has no [`hazards`] but those
+/// of its ancestors, whatever it shares.
 #[must_use]
 pub fn is_plain(facts: &Facts) -> bool {
     facts.children.is_empty()

@@ -21,4 +21,5 @@ pub mod hazards;
 pub mod in_progress;
 pub mod io_uring;
 pub mod judging;
+mod measured;
 mod outsiders;

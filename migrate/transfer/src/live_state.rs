@@ -34,12 +34,12 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
         LiveState { limited: CpuLimited::among(pids)?, restarts: Restarts::among(pids), oom_scores: attributes.oom_scores() };
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
     let mut woken: Vec<i32> = pids.iter().copied().filter(|pid| !is_running(pid)).collect();
-    let inside = attributes.ask(pids);
+    let (inside, enlarged) = (attributes.ask(pids), attributes.make_room(pids));
     let may_use_amx = |pid: &i32| attributes.may_use_amx(*pid) && !is_stub(*pid);
     if let Some(why) = amx::reason_to_stay(pids.iter().copied().filter(may_use_amx)) {
         bail!("{why}");
     }
-    woken.retain(|pid| inside.contains_key(pid) || may_use_amx(pid));
+    woken.retain(|pid| inside.contains_key(pid) || enlarged.contains(pid) || may_use_amx(pid));
     // It then continues a timed wait by restart_syscall(2).
     let asked = Instant::now();
     while woken.iter().any(is_running) && asked.elapsed() < WAIT_AGAIN {

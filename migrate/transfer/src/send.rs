@@ -281,6 +281,10 @@ fn send_images(
 fn store_stopped(pids: &[i32], attributes: &Group, dir: &Path) -> Result<()> {
     remote_flush::flush(pids)?;
     attributes.store(pids, dir).context("cannot store the attributes of the process")?;
+    if let Some(pid) = attributes.lacks_room() {
+        let why = format!("process {pid} has no memory for the patches of its C library: it has just started a program, or cannot map any");
+        return Err(mosix_protocol::local::MoveError::transient(why).into());
+    }
     nameless::record_deleted(pids, dir)?;
     reopened::record(pids, dir).context("cannot record the open files of the process")
 }

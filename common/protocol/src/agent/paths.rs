@@ -78,7 +78,7 @@ pub const TABLE: &[Row] = &[
     path("/libx32", Class::Identical, Source::Holder),
     // No package owns it.
     path("/usr/local", Class::Served, Source::Enclosing),
-    // That of the guest's PID namespace, with home's PIDs.
+    // That of the guest's PID namespace, with home's PIDs. The supervisor recalls the guest for files here and in /sys that describe home.
     path("/proc", Class::Local, Source::Holder),
     // CPUs, memory nodes and cgroups must be those that the process runs on.
     path("/sys", Class::Local, Source::Holder),

@@ -16,7 +16,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueHint};
 use files::Changed;
-use mosix_attributes::{cpu_time, oom};
+use mosix_attributes::carried::{Group, Restored};
+use mosix_attributes::{Cpus, oom};
 use mosix_criu::images::descriptors_of;
 use mosix_criu::{Criu, Reply as Answer, RestoreOptions, RestoreRequest, Stage};
 use mosix_keeper::images::Images;
@@ -103,23 +104,21 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
     let signals = Signals::new(run::watched(&run::own_status())).context("cannot watch signals")?;
     let rights = Rights::of(saved.uid);
     let look = || saved.processes.iter().try_for_each(|pid| rights.of_saved(dir, *pid)?.expect(*pid, &descriptors_of(dir, *pid)?));
-    let mut judge = |stage| {
-        if stage == Stage::PostRestore {
-            if let Some(error) = (!options.force).then(look).and_then(Result::err) {
-                return Answer::Veto(format!("{error:#}"));
-            }
-            let failures = [cpu_time::restore(&saved.processes, dir), mosix_attributes::file_identity::restore(&saved.processes, dir)];
-            failures.iter().flatten().for_each(|why| eprintln!("mosixctl: {why}"));
-            if let Err(error) = changed.cut() {
-                return Answer::Veto(format!("{error:#}"));
-            }
-        }
-        Answer::Continue
+    let mut restored = Restored::default();
+    let mut prepare = || {
+        (!options.force).then(look).transpose()?;
+        restored = Group::at_home(Cpus::of(0)?).restore(&saved.processes, dir).context("cannot read the saved attributes")?;
+        changed.cut()
+    };
+    let mut judge = |stage| match (stage == Stage::PostRestore).then(&mut prepare) {
+        Some(Err(error)) => Answer::Veto(format!("{error:#}")),
+        _ => Answer::Continue,
     };
     let pid = criu
         .restore(&request, &RestoreOptions::default(), PATIENCE, &mut judge)
         .map_err(|error| files::explain(saved, error))
         .with_context(|| format!("process {} could not be restored", saved.pid))?;
+    restored.finish().iter().for_each(|why| eprintln!("mosixctl: {why}"));
     images.unnamed.clear();
     let replaced =
         images.replaced.iter().map(|path| format!("{} has changed: the process uses the saved version", clean(&path.to_string_lossy())));

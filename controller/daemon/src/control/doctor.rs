@@ -32,7 +32,7 @@ pub(crate) async fn examine(daemon: &Rc<Daemon>) -> Result<Vec<Check>> {
     checks.extend(pairs?);
     checks.push(shims(daemon));
     checks.extend(moving);
-    checks.extend([tracking(daemon), probe(daemon)]);
+    checks.extend([c_library(), tracking(daemon), probe(daemon)]);
     checks.extend(daemon.scheduler.probe().1.iter().map(hook));
     checks.extend([ipc(daemon), speed(daemon), cpu(daemon, None), guest_weight(daemon), daemon.memory.check(), privileges()]);
     Ok(checks)
@@ -76,6 +76,17 @@ fn shims(daemon: &Daemon) -> Check {
         text += &format!("; shims of an earlier version or configuration, which exit with their last process: {}", others.replaced);
     }
     check("shims", Health::Good, text)
+}
+
+fn c_library() -> Check {
+    let (state, detail) = match mosix_attributes::patch::missing_in_own_library() {
+        None => (Health::Good, "all patches can be applied".to_owned()),
+        Some(what) => {
+            let advice = "if it has just been upgraded, restart mosixd";
+            (Health::Slow, format!("{what} cannot be patched, so balancing leaves the programs that use this library at home; {advice}"))
+        }
+    };
+    check("C library", state, detail)
 }
 
 fn tracking(daemon: &Daemon) -> Check {

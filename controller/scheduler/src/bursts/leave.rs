@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mosix_eligibility::eligible::{AutoRules, ChannelKind, Plan, automatic};
 use mosix_eligibility::facts::{alone, check_size, has_semaphores};
-use mosix_eligibility::hazards::{hazards, is_plain};
+use mosix_eligibility::hazards::{hazards, is_plain, missing_patch};
 use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{NodeId, Pace, Request};
 use mosix_protocol::local::Cause;
@@ -96,20 +96,22 @@ async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String>
     };
     let (rules, cpus, stubs) =
         (AutoRules { min_age_ms: 0, ..scheduler.node.config.automatic.clone() }, scheduler.free_cpus(), scheduler.stubs());
+    let wants_patches = scheduler.node.config.moving.cpu_clocks;
     let examination = spawn_blocking(move || {
         // This saves a scan of all processes. The shim still judges whether the job can move at all.
         if !is_due && alone(pid).is_ok_and(|facts| is_plain(&facts) && automatic(&facts, &rules, cpus).is_empty()) && !has_semaphores(pid) {
             return None;
         }
         let of_sibling = sibling.and_then(|sibling| {
-            match obstacle(sibling, &rules, cpus, &stubs) {
+            match obstacle(sibling, &rules, cpus, &stubs, wants_patches) {
                 Err(JudgeError::Stays { is_transient: false, is_brief: false, reasons, .. }) => Some(reasons),
                 other => other.ok().flatten(),
             }
             .filter(|_| !has_ended(sibling))
         });
-        of_sibling
-            .or_else(|| obstacle(pid, &rules, cpus, &stubs).unwrap_or_else(|error| Some(error.to_string())).filter(|_| !has_ended(pid)))
+        of_sibling.or_else(|| {
+            obstacle(pid, &rules, cpus, &stubs, wants_patches).unwrap_or_else(|error| Some(error.to_string())).filter(|_| !has_ended(pid))
+        })
     });
     let why = examination.await.unwrap_or_else(|error| Some(error.to_string()));
     if let Some(burst) = scheduler.jobs.borrow_mut().bursts.get_mut(kind).filter(|_| sibling.is_some() && why.is_none()) {
@@ -118,11 +120,16 @@ async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String>
     why
 }
 
-fn obstacle(pid: i32, rules: &AutoRules, cpus: usize, stubs: &BTreeSet<i32>) -> Result<Option<String>, JudgeError> {
+fn obstacle(pid: i32, rules: &AutoRules, cpus: usize, stubs: &BTreeSet<i32>, wants_patches: bool) -> Result<Option<String>, JudgeError> {
     check_size(pid)?;
     let (plan, facts) = judge_process(pid, stubs, &[])?;
     let cooperation = || cooperates(&plan).then(|| "they have sockets, locks or semaphores, whose use is measured first".to_owned());
-    Ok(automatic(&facts, rules, cpus).into_iter().chain(hazards(&plan)).next().or_else(cooperation))
+    Ok(automatic(&facts, rules, cpus)
+        .into_iter()
+        .chain(hazards(&plan))
+        .next()
+        .or_else(cooperation)
+        .or_else(|| missing_patch(&plan, wants_patches)))
 }
 
 /// Whether the process may depend on others, as a rank of MPI or a worker of a pool does.

@@ -75,7 +75,7 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
 }
 
 /// The beginning of a path. An address that cannot be read gives a path that is not empty, unless it is null.
-fn read_path(tid: i32, address: u64) -> String {
+pub(super) fn read_path(tid: i32, address: u64) -> String {
     if address == 0 {
         return String::new();
     }

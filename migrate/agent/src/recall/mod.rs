@@ -24,6 +24,7 @@ mod direct_stat;
 pub(crate) mod examine;
 mod fifos;
 mod handover;
+mod kernel_files;
 pub(crate) mod kills;
 mod listening;
 mod messages;

@@ -30,20 +30,34 @@ impl Starts {
         let program = std::fs::read_link(format!("/proc/{}/exe", call.tid)).unwrap_or_default();
         let is_among = |names: &[&str]| names.iter().any(|name| program.ends_with(name));
         let recall = |stay| Some(HeldCall { stay, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
-        match self.patcher.prepare(call.tid, devices()) {
+        // Home would serve a privileged program's files with the permissions of the group's user.
+        let needs_home = !is_home && (is_privileged(call.tid) || is_among(&DEBUGGERS));
+        let mut has_run = false;
+        let started = if needs_home {
+            self.patcher.prepare(call.tid, devices())
+        } else {
+            self.patcher.prepare_all(call.tid, devices(), || {
+                has_run = true;
+                notifier.run(call);
+            })
+        };
+        match started {
             Ok(_) if is_home => {}
-            // Home would serve its files with the permissions of the group's user.
-            Ok(_) if is_privileged(call.tid) => return recall(Stay::ForAWhile),
-            Ok(Started::Patched) if is_among(&DEBUGGERS) => return recall(Stay::ForAWhile),
+            Ok(_) if needs_home => return recall(Stay::ForAWhile),
             // The filter misses the `stat` calls of a program that lies among the libraries. The next move gives it that program's addresses.
             Ok(Started::WithoutLibrary) if !is_program_address(call.address) && !is_among(&LDCONFIG) => return recall(Stay::IfRepeated),
             // Other errors mean that the process was killed meanwhile.
             Err(error) if error.kind() == ErrorKind::Other => {
+                if !is_home && !has_run {
+                    return recall(Stay::ForAWhile);
+                }
                 eprintln!("mosix-agent: cannot patch process {}, so it may see the device numbers of this node: {error}", call.tid);
             }
             _ => {}
         }
-        notifier.run(call);
+        if !has_run {
+            notifier.run(call);
+        }
         // Init may be in its longest pause between scans, and the process needs a stub.
         if self.woken.is_none_or(|woken| woken.elapsed() >= LEAST_PAUSE) {
             self.woken = Some(Instant::now());

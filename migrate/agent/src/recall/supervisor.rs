@@ -28,7 +28,7 @@ use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{FileLayout, abstract_names, direct_stat, examine, messages, positions, served_pipes, starts};
+use super::{FileLayout, abstract_names, direct_stat, examine, kernel_files, messages, positions, served_pipes, starts};
 use crate::home_memory::{HomeMemory, buffers, server};
 use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
 use crate::sys::{self, Fork};
@@ -69,6 +69,7 @@ impl PendingProgram {
         let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
         let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
         let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.data_addresses());
+        let program = if self.site.is_home { program } else { filter::with_path_questions(&program) };
         ensure!(program.len() <= MAX_PROGRAM_BYTES, "the process has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
         Ok(())
@@ -193,7 +194,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
         let Some(listener) = handover.listener(socket)? else { return Ok(()) };
         let notifier = notifier.get_or_init(|| Notifier(listener));
         notifier.read_promptly();
-        let mut is_resumed = false;
+        let (mut is_resumed, mut paths) = (false, kernel_files::Questions::new(setup.numbers));
         loop {
             let Some(call) = notifier.next()? else {
                 if is_unused(notifier.0.as_fd()) {
@@ -204,6 +205,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
             is_resumed = is_resumed || has_resumed(socket);
             match (call.arch == filter::NATIVE_ARCH).then(|| calls::decide(call.number, &call.arguments, has_network)) {
                 _ if !is_resumed => notifier.run(&call),
+                Some(_) if paths.answer(notifier, &call) => {}
                 Some(_) if semaphores.as_ref().is_some_and(|semaphores| semaphores.take(&call)) => {}
                 Some(_) if buffers::touches_values(call.tid, call.number.into(), &call.arguments) => queue.send(call)?,
                 // New threads must not wait behind other calls.
@@ -236,6 +238,9 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     if call.arch != filter::NATIVE_ARCH {
         eprintln!("mosix-agent: system call {} of a 32-bit program fails: it needs the guest's home, and cannot move", call.number);
         return notifier.fail(call, libc::ENOSYS);
+    }
+    if let Some(held) = kernel_files::as_recall(call) {
+        return recall(notifier, call, held, libc::EIO);
     }
     if direct_stat::is_one(call) {
         return direct_stat::answer(notifier, call).into_iter().for_each(|held| recall(notifier, call, held, libc::EIO));

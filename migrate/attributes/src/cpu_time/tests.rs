@@ -60,7 +60,7 @@ impl Subject {
     fn carried(&self) -> Carried {
         let dir = tempfile::tempdir().unwrap();
         CpuClocks::among(&[self.pid()]).store(dir.path()).unwrap();
-        let mut all: BTreeMap<i32, Carried> = serde_json::from_slice(&fs::read(dir.path().join(FILE)).unwrap()).unwrap();
+        let mut all = Carried::load(dir.path()).unwrap();
         let mut carried = all.remove(&self.pid()).unwrap();
         for (key, times) in &mut carried.usage.accounts {
             let first = [(PROCESS, 1), (CHILDREN, 4)].iter().find(|(bit, _)| *key & bit != 0).map_or(7, |(_, first)| *first);

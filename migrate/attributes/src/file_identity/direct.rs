@@ -13,7 +13,7 @@ use std::path::Path;
 use mosix_files::trees::identity::{FILE_ATTRIBUTE, PLAIN_BLOCK_BYTES, as_in_statx, block_bytes_at_home};
 use mosix_sys::procfs;
 
-use crate::cpu_time::{LIBC, LOADER};
+use crate::patch::{LIBC, LOADER};
 use crate::sys;
 
 /// In the image directory: JSON, a list of pairs of a first address and an end.

@@ -5,12 +5,12 @@
 use std::ops::Range;
 
 use super::thunk::{AREA_BYTES, call_thunk};
-use crate::cpu_time::jump;
+use crate::patch::jump;
 
 pub(crate) const FUNCTION: &str = "syscall";
 pub(super) const STUB_BYTES: usize = 64;
 /// `mov r9, [rsp + 8]` and `syscall`.
-pub(super) const INSTRUCTIONS: [u8; 7] = [0x4c, 0x8b, 0x4c, 0x24, 0x08, 0x0f, 0x05];
+pub(crate) const INSTRUCTIONS: [u8; 7] = [0x4c, 0x8b, 0x4c, 0x24, 0x08, 0x0f, 0x05];
 const LOAD_BYTES: usize = 5;
 
 /// Each jump leads behind the next `jmp rel32`. A system call changes `rcx` and the flags, too.
@@ -20,11 +20,6 @@ const IF_STAT: [u8; 22] = [
     0x3d, 0x06, 0x01, 0, 0, 0x74, 13, // cmp eax, newfstatat; je
     0x8d, 0x48, 0xfc, 0x83, 0xf9, 2, 0x76, 5, // lea ecx, [rax - stat]; cmp ecx, lstat - stat; jbe
 ];
-
-/// The address of [`INSTRUCTIONS`] in the `code` of the function at `address`.
-pub(crate) fn find(address: u64, code: &[u8]) -> Option<u64> {
-    code.windows(INSTRUCTIONS.len()).position(|bytes| bytes == INSTRUCTIONS).map(|offset| address + offset as u64)
-}
 
 /// The place of the stub.
 pub(super) fn stub_behind(area: u64) -> Range<u64> {

@@ -1,4 +1,4 @@
-//! Gives a program that is started away home's device numbers, before its first `stat`, and the thunk that restarts held calls.
+//! Gives a program that is started away home's device numbers, before its first `stat`, and the other patches that a guest needs.
 //!
 //! The loader sets the thread pointer after it has mapped the C library, and before any of the library's code runs. The guest's supervisor holds that
 //! call. No signal can interrupt it, because execve(2) has just removed all handlers.
@@ -9,9 +9,10 @@ use std::path::Path;
 
 use mosix_sys::procfs;
 
-use super::{Carried, Places, carried_in, patch, table_of};
-use crate::cpu_time::{Libraries, is_filtered};
-use crate::signal_return::Hook;
+use super::{Carried, patch, table_of};
+use crate::cpu_time::is_filtered;
+use crate::patch::{Libraries, Plan, mapping};
+use crate::side_file::SideFile as _;
 use crate::signal_return::static_program::StaticPrograms;
 
 /// The cache of libraries, which gains at most two for each program, is emptied after this many programs.
@@ -42,7 +43,7 @@ pub enum Started {
 /// Whether the guest's home allows patches, according to the image directory.
 #[must_use]
 pub fn is_allowed(dir: &Path) -> bool {
-    dir.join(ALLOWED).exists() || carried_in(dir).is_ok_and(|all| all.values().any(|carried| carried.may_patch))
+    dir.join(ALLOWED).exists() || Carried::load(dir).is_ok_and(|all| all.values().any(|carried| carried.may_patch))
 }
 
 impl Patcher {
@@ -60,6 +61,18 @@ impl Patcher {
     /// # Errors
     /// As [`Self::patch`].
     pub fn prepare(&mut self, pid: i32, devices: &[(u64, u64)]) -> io::Result<Started> {
+        self.start(pid, devices, None)
+    }
+
+    /// The same, but no patch is left out. If the process must map memory for them, `resume` is called, and must let its call run.
+    ///
+    /// # Errors
+    /// As [`Self::patch`], or a patch is impossible.
+    pub fn prepare_all(&mut self, pid: i32, devices: &[(u64, u64)], mut resume: impl FnMut() + Send) -> io::Result<Started> {
+        self.start(pid, devices, Some(&mut resume))
+    }
+
+    fn start(&mut self, pid: i32, devices: &[(u64, u64)], resume: Option<&mut (dyn FnMut() + Send)>) -> io::Result<Started> {
         self.programs += 1;
         if self.programs == PROGRAMS_PER_CACHE {
             *self = Self::default();
@@ -67,16 +80,27 @@ impl Patcher {
         if procfs::number(&procfs::text(pid, "status")?, "Threads") != Some(1) || is_filtered(pid) {
             return Ok(Started::Skipped);
         }
-        let Some((sites, paddings)) = self.libraries.sites_of(pid) else {
+        let Some(plan) = self.libraries.plan(pid) else {
             // Static programs can have other data in their padding, which is no reason to leave their `stat` calls uncorrected.
             let _ = self.static_programs.hook_of(pid).map(|hook| hook.install(pid));
             return Ok(Started::WithoutLibrary);
         };
-        if let Some(places) = Places::among(&sites, &paddings)
-            && table_of(pid, &places)?.is_none()
-        {
-            patch(pid, &Carried { places, may_patch: true, alias: None, open: BTreeMap::new() }, devices)?;
+        install(pid, &plan, devices)?;
+        match (resume, plan.missing(), &plan.with_mapping) {
+            (Some(_), Some(what), _) => return Err(io::Error::other(format!("{what} cannot be patched in its C library"))),
+            (Some(resume), None, Some((address, complete))) => mapping::create(pid, *address, resume, || install(pid, complete, devices))?,
+            _ => {}
         }
-        Hook::new(&sites, &paddings).map_or(Ok(()), |hook| hook.install(pid)).map(|()| Started::Patched)
+        Ok(Started::Patched)
     }
+}
+
+fn install(pid: i32, plan: &Plan, devices: &[(u64, u64)]) -> io::Result<()> {
+    if let Some(places) = plan.stat.clone()
+        && table_of(pid, &places)?.is_none()
+    {
+        patch(pid, &Carried { places, may_patch: true, alias: None, open: BTreeMap::new() }, devices)?;
+    }
+    plan.signals.iter().try_for_each(|hook| hook.install(pid))?;
+    plan.paths.iter().try_for_each(|checks| checks.install(pid))
 }

@@ -17,12 +17,10 @@ use mosix_files::trees::identity::{FILE_ATTRIBUTE, MAX_DIRECT_DEVICES, PLAIN_BLO
 use serde::{Deserialize, Serialize};
 
 use super::generic;
-use crate::cpu_time::jump;
+use crate::patch::{call, jump};
 
 /// The functions of glibc that may make such a call themselves. The others call these.
 pub(crate) const FUNCTIONS: [&str; 9] = ["fstatat", "statx", "fstat", "stat", "lstat", "__xstat", "__fxstat", "__lxstat", "__fxstatat"];
-/// Each makes it within so many bytes.
-pub(crate) const CALL_WINDOW_BYTES: u64 = 48;
 const NUMBERS: [i64; 5] = [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
 
 const STUB_BYTES: usize = 32;
@@ -35,7 +33,6 @@ pub(super) const AREA_BYTES: usize = STUBS_BYTES + THUNK_BYTES + TABLE_BYTES;
 
 const MOV_EAX: u8 = 0xb8;
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
-const CALL: u8 = 0xe8;
 /// `lea rsp, [rsp - 128]` and `lea rsp, [rsp + 128]`.
 const BELOW_RED_ZONE: [u8; 5] = [0x48, 0x8d, 0x64, 0x24, 0x80];
 const BACK_FROM_RED_ZONE: [u8; 8] = [0x48, 0x8d, 0xa4, 0x24, 0x80, 0, 0, 0];
@@ -48,11 +45,9 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// The first one in the `code` of a function at `address`.
-    pub(crate) fn find(address: u64, code: &[u8]) -> Option<Self> {
-        let calls = (0..code.len()).flat_map(|offset| NUMBERS.map(|number| (offset, number as u32)));
-        let mut calls = calls.map(|(offset, number)| (offset, Self { address: address + offset as u64, number }));
-        calls.find(|(offset, call)| code[*offset..].starts_with(&call.instructions())).map(|(_, call)| call)
+    /// `None` unless the number is one of the `stat` family.
+    pub(crate) fn new(address: u64, number: u32) -> Option<Self> {
+        NUMBERS.contains(&number.into()).then_some(Self { address, number })
     }
 
     /// The same in a library that is loaded at `base`.
@@ -71,13 +66,11 @@ pub(crate) struct Sites {
     pub(crate) calls: Vec<Call>,
     /// That of syscall(3).
     pub(crate) generic: Option<u64>,
-    /// That by which [signal handlers return](crate::signal_return).
-    pub(crate) trampoline: Option<u64>,
 }
 
 /// The places in one process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Places {
+pub(crate) struct Places {
     pub(super) area: u64,
     pub(super) calls: Vec<Call>,
     /// The call of syscall(3), if there is room for its stub.
@@ -86,13 +79,13 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// In the first padding that has room.
-    pub(super) fn among(sites: &Sites, paddings: &[Range<u64>]) -> Option<Self> {
-        paddings.iter().find_map(|padding| Self::new(sites, padding.clone()))
+    /// Those of the area, and of the stub behind it.
+    pub(crate) fn addresses(&self) -> Range<u64> {
+        self.area..generic::stub_behind(self.area).end
     }
 
     /// `None`: there is no call, or the padding is too small or out of reach.
-    pub(super) fn new(sites: &Sites, padding: Range<u64>) -> Option<Self> {
+    pub(crate) fn new(sites: &Sites, padding: Range<u64>) -> Option<Self> {
         let area = padding.start.next_multiple_of(16);
         let generic = sites.generic.filter(|_| generic::stub_behind(area).end <= padding.end);
         let places = Self { area, calls: sites.calls.clone(), generic };
@@ -118,8 +111,7 @@ impl Places {
 /// Code for the address `start` that calls the thunk of `area`, and continues at `next`.
 pub(super) fn call_thunk(start: u64, area: u64, next: u64) -> Option<Vec<u8>> {
     let mut code = BELOW_RED_ZONE.to_vec();
-    // A call differs from a jump in its first byte.
-    code.extend([CALL].into_iter().chain(jump(start + code.len() as u64, area.checked_add(STUBS_BYTES as u64)?)?.into_iter().skip(1)));
+    code.extend(call(start + code.len() as u64, area.checked_add(STUBS_BYTES as u64)?)?);
     code.extend(BACK_FROM_RED_ZONE);
     code.extend(jump(start + code.len() as u64, next)?);
     Some(code)
@@ -273,10 +265,9 @@ mod tests {
 
     #[test]
     fn only_calls_of_the_stat_family_are_patched_and_only_with_room() {
-        let call = Call::find(0x1000, &[0x41, 0x89, 0xca, MOV_EAX, 6, 1, 0, 0, 0x0f, 0x05]).unwrap();
-        assert_eq!(call, Call { address: 0x1003, number: 262 });
-        assert_eq!(Call::find(0, &[MOV_EAX, 7, 0, 0, 0, 0x0f, 0x05]), None);
-        let sites = Sites { calls: vec![call], generic: Some(0x1100), trampoline: None };
+        let call = Call::new(0x1003, 262).unwrap();
+        assert_eq!(Call::new(0, 7), None);
+        let sites = Sites { calls: vec![call], generic: Some(0x1100) };
         assert_eq!(Places::new(&sites, 0x2000..0x3000).unwrap().generic, Some(0x1100));
         assert_eq!(Places::new(&sites, 0x2000..0x2000 + AREA_BYTES as u64).unwrap().generic, None);
         assert!(Places::new(&sites, 0x2f00..0x3000).is_none(), "no room");

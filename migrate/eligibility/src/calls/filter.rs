@@ -9,6 +9,8 @@ mod interpreter;
 
 use std::ops::Range;
 
+use mosix_attributes::kernel_paths;
+
 use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
@@ -138,6 +140,12 @@ pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
     let size = [vec![load(1)], hold_values(&[libc::F_GETPIPE_SZ, libc::F_SETPIPE_SZ])].concat();
     let calls = [(libc::SYS_splice, vec![HOLD]), (libc::SYS_fcntl, size), (libc::SYS_sendfile, on_pipes(1)), (libc::SYS_ioctl, unread)];
     calls.into_iter().fold(program.to_vec(), |program, (number, body)| prepend_native(if_call(number, body), &program))
+}
+
+/// Makes `program` hold the questions of [`kernel_paths`].
+#[must_use]
+pub fn with_path_questions(program: &[u8]) -> Vec<u8> {
+    prepend_native(if_call(kernel_paths::CALL, vec![load(0), Instruction(IF_EQUAL, 0, 1, kernel_paths::MARK), HOLD]), program)
 }
 
 fn if_call(number: i64, body: Vec<Instruction>) -> Vec<Instruction> {

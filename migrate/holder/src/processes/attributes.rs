@@ -1,17 +1,15 @@
 //! Restores the attributes that CRIU does not dump, which arrive in a file next to the images.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use mosix_attributes::carried::Restored;
-use mosix_attributes::{Attribute, own};
 use tokio::task::spawn_blocking;
 
 use super::group::GuestGroup;
 
-/// Attributes that the guest's threads must set themselves once they run, by thread.
+/// Attributes that the guest's threads must set themselves once they run.
 #[derive(Default)]
-pub(crate) struct OwnAttributes(BTreeMap<i32, Vec<Attribute>>);
+pub(crate) struct OwnAttributes(Restored);
 
 impl OwnAttributes {
     /// Sets all attributes that can be set from outside, and returns the rest. Call this when the guest is restored and does not run yet.
@@ -23,10 +21,7 @@ impl OwnAttributes {
         })
         .await;
         match restored.map_err(anyhow::Error::from).and_then(|restored| Ok(restored?)) {
-            Ok(Restored { own, refused }) => {
-                refused.iter().for_each(|why| tracing::warn!(group = group.id(), comm = group.process.comm, "{why}"));
-                Self(own)
-            }
+            Ok(restored) => Self(restored),
             Err(error) => {
                 tracing::warn!(group = group.id(), "the attributes of a guest are lost: {error:#}");
                 Self::default()
@@ -37,13 +32,8 @@ impl OwnAttributes {
     /// Makes the guest's threads set the remaining attributes themselves. This needs ptrace, which CRIU holds until the guest runs, so the guest
     /// lacks these attributes for about a millisecond. Only a program that it starts in that time is affected.
     pub(crate) fn set(self, group: u64) {
-        for (thread, attributes) in self.0 {
-            spawn_blocking(move || match own::set(thread, &attributes) {
-                Ok(refused) => {
-                    refused.iter().for_each(|why| tracing::warn!(group, thread, "cannot restore an attribute of a guest: {why}"))
-                }
-                Err(error) => tracing::warn!(group, "cannot restore the attributes {attributes:?} of a guest: {error}"),
-            });
+        if !self.0.own.is_empty() || !self.0.refused.is_empty() {
+            spawn_blocking(move || self.0.finish().iter().for_each(|why| tracing::warn!(group, "{why}")));
         }
     }
 }

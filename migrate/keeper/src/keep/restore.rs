@@ -93,15 +93,13 @@ pub(super) fn restore(
         }
         if prepared.is_ok() { Reply::Continue } else { Reply::Veto("the keeper has refused".into()) }
     });
-    let Restored { own, mut refused } = prepared?;
+    let restored = prepared?;
     resumed?;
     // The job runs, so nothing may fail any more.
     drop(ends);
     streams.hand_over();
     images.unnamed.clear();
-    refused.extend(
-        own.iter().flat_map(|(thread, all)| mosix_attributes::own::set(*thread, all).unwrap_or_else(|error| vec![error.to_string()])),
-    );
+    let mut refused = restored.finish();
     refused.extend(folder.remove_images().err().map(|error| format!("{error:#}")));
     refused.iter().for_each(|why| drop(writeln!(std::io::stderr(), "{NAME}: {why}")));
     Ok(images)

@@ -64,11 +64,7 @@ impl Hooks for Handoff {
 impl Handoff {
     /// Sets what needs ptrace, and so has had to wait until the processes were detached.
     fn finish(&self) {
-        self.restored.refused.iter().for_each(|why| tracing::warn!("a rebuilt process: {why}"));
-        for (thread, attributes) in &self.restored.own {
-            let refused = mosix_attributes::own::set(*thread, attributes).unwrap_or_else(|error| vec![error.to_string()]);
-            refused.iter().for_each(|why| tracing::warn!(thread, "cannot restore an attribute of a rebuilt process: {why}"));
-        }
+        self.restored.finish().iter().for_each(|why| tracing::warn!("a rebuilt process: {why}"));
         for (pid, changes) in &self.settings {
             self.attributes.change(*pid, *pid, changes);
         }

@@ -1,0 +1,53 @@
+//! Patches the C library in the memory of a process, so that the process corrects what the kernel cannot carry across a move.
+//!
+//! | step | module |
+//! |---|---|
+//! | find the functions in the library's file | `library` |
+//! | decode them, and choose an instruction of each | `decode` |
+//! | give each patch an address | `plan`, `mapping` |
+//! | compare the process's memory with the file, and write | `memory` |
+//!
+//! A jump replaces a single instruction, so no stopped thread or signal frame can point into the middle of it. The first instruction of a function is
+//! avoided: uprobes are set there, and removing one writes the file's byte back.
+
+mod decode;
+mod go;
+mod library;
+pub(crate) mod mapping;
+mod memory;
+mod plan;
+
+use mosix_sys::procfs;
+
+pub(crate) use decode::Site;
+pub(crate) use library::{LIBC, LOADER};
+pub(crate) use memory::{Memory, call, jump, jump_if_zero, unexpected};
+pub(crate) use plan::{Libraries, Plan};
+
+/// Why one of these processes would notice a move, for lack of a patch.
+#[must_use]
+pub fn obstacle(processes: impl IntoIterator<Item = i32>) -> Option<String> {
+    let mut libraries = Libraries::default();
+    processes.into_iter().find_map(|pid| Some(format!("process {pid} {}", obstacle_of(pid, &mut libraries)?)))
+}
+
+fn obstacle_of(pid: i32, libraries: &mut Libraries) -> Option<String> {
+    const RESTART: &str = "so its CPU clocks would restart in a move";
+    let maps = procfs::text(pid, "maps").ok().filter(|maps| !maps.is_empty())?;
+    let has = |name: &str| maps.lines().any(|line| line.ends_with(name));
+    match (go::reads_cpu_time(pid), libraries.plan(pid)) {
+        (Some(true), _) => Some(format!("is a Go program that reads its CPU time, {RESTART}")),
+        (_, Some(plan)) => plan.missing().map(|what| format!("has a C library in which {what} cannot be patched")),
+        (Some(false), None) => None,
+        // The loader has yet to map the library, which is patched then.
+        (None, None) if has(LOADER) => None,
+        (None, None) if has(&format!("{LIBC} (deleted)")) => Some(format!("uses a C library that has been replaced, {RESTART}")),
+        (None, None) => Some(format!("is linked statically, or with another C library than glibc 2.34 or newer, {RESTART}")),
+    }
+}
+
+/// What cannot be patched in the C library of the calling process, which must be root's.
+#[must_use]
+pub fn missing_in_own_library() -> Option<&'static str> {
+    Libraries::default().plan(std::process::id().cast_signed()).map_or(Some("the functions"), |plan| plan.missing())
+}

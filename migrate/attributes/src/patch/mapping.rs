@@ -1,0 +1,62 @@
+//! The patcher's own mapping in a process. It has a fixed slot for each patch, and lies within reach of a 32-bit jump from the C library.
+
+use std::io;
+use std::ops::Range;
+
+use mosix_sys::visit::visit_blocked;
+use mosix_sys::{Threads, procfs, sys};
+
+use super::Memory;
+use crate::own::LIMIT;
+
+/// The first bytes, by which later moves find the mapping.
+const HEADER: &[u8; 16] = b"mosix patches 1\0";
+const BYTES: u64 = 8192;
+
+/// Offsets of the slots. Processes keep them across upgrades.
+pub(super) const CLOCKS: Range<u64> = HEADER.len() as u64..3072;
+pub(super) const STAT: Range<u64> = 3072..6144;
+pub(super) const SIGNALS: Range<u64> = 6144..6656;
+pub(super) const PATHS: Range<u64> = 6656..BYTES;
+
+/// The address of the mapping, if the process has one.
+pub(super) fn find(pid: i32, maps: &str) -> Option<u64> {
+    let code = procfs::maps(maps).filter(|entry| entry.permissions == "r-xp" && entry.name.is_empty());
+    code.filter_map(|entry| Some(entry.addresses()?.start)).find(|address| {
+        let mut found = [0; HEADER.len()];
+        sys::read_memory(pid, *address, &mut found).is_ok() && found == *HEADER
+    })
+}
+
+/// The first free address behind the loader. The mapping before it is never generated code, with which the kernel would merge ours.
+pub(super) fn free_address(maps: &str, loader: u64) -> Option<u64> {
+    let used = procfs::maps(maps).filter_map(|entry| entry.addresses()).filter(|range| range.start >= loader);
+    let used: Vec<Range<u64>> = used.collect();
+    used.windows(2).find(|pair| pair[0].end + BYTES <= pair[1].start).map(|pair| pair[0].end)
+}
+
+/// Makes a process create the mapping, and runs `then` before it resumes. `unblock` is that of [`visit_blocked`].
+pub(crate) fn create(
+    pid: i32,
+    address: u64,
+    unblock: impl FnOnce() + Send,
+    then: impl FnOnce() -> io::Result<()> + Send,
+) -> io::Result<()> {
+    let protection = (libc::PROT_READ | libc::PROT_EXEC) as u64;
+    let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
+    let visited = visit_blocked(pid, Threads::One, LIMIT, unblock, |stopped| {
+        let mapped = stopped.call(libc::SYS_mmap, &[address, BYTES, protection, flags, u64::MAX, 0])?;
+        Ok(mapped.map_err(io::Error::other).and_then(|_| Memory::of(pid)?.write(address, HEADER)).and_then(|()| then()))
+    });
+    visited.map_err(io::Error::other)?
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_mapping_takes_the_first_sufficient_gap_behind_the_loader() {
+        let maps =
+            ["1000-2000", "10000-12000", "13000-14000", "20000-21000"].map(|range| format!("{range} r--p 00000000 00:00 0\n")).concat();
+        assert_eq!([0x10000, 0x20000].map(|loader| super::free_address(&maps, loader)), [Some(0x14000), None]);
+    }
+}

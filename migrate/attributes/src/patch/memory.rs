@@ -1,0 +1,73 @@
+//! Writes patches to a process that does not run.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+
+/// Size of `jmp rel32`.
+pub(super) const JUMP_BYTES: usize = 5;
+
+/// `jmp rel32`; `None` if the destination is out of reach.
+pub(crate) fn jump(from: u64, to: u64) -> Option<Vec<u8>> {
+    branch(&[0xe9], from, to)
+}
+
+/// The same for `call`.
+pub(crate) fn call(from: u64, to: u64) -> Option<Vec<u8>> {
+    branch(&[0xe8], from, to)
+}
+
+/// The same for `jz`.
+pub(crate) fn jump_if_zero(from: u64, to: u64) -> Option<Vec<u8>> {
+    branch(&[0x0f, 0x84], from, to)
+}
+
+fn branch(opcode: &[u8], from: u64, to: u64) -> Option<Vec<u8>> {
+    let distance = i32::try_from(to.checked_signed_diff(from.checked_add(opcode.len() as u64 + 4)?)?).ok()?;
+    Some([opcode, &distance.to_le_bytes()].concat())
+}
+
+/// The error for memory that is neither as in the library's file nor patched by us.
+pub(crate) fn unexpected() -> io::Error {
+    io::Error::other("the C library is not as expected")
+}
+
+/// The memory of a process, including its code.
+pub(crate) struct Memory(File);
+
+impl Memory {
+    pub(crate) fn of(pid: i32) -> io::Result<Self> {
+        File::options().read(true).write(true).open(format!("/proc/{pid}/mem")).map(Self)
+    }
+
+    pub(crate) fn read(&self, address: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        self.0.read_exact_at(&mut bytes, address).map(|()| bytes)
+    }
+
+    pub(super) fn write(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(bytes, address)
+    }
+
+    /// Writes `contents` to `area`, and then the jumps that are missing. Each of `jumps` is an address, the original bytes there, and the jump.
+    /// Nothing is written if an address has other bytes.
+    pub(crate) fn patch(&self, area: u64, contents: &[u8], jumps: impl IntoIterator<Item = (u64, Vec<u8>, Vec<u8>)>) -> io::Result<()> {
+        let mut missing = Vec::new();
+        for (address, original, jump) in jumps {
+            let found = self.read(address, original.len())?;
+            if found == original {
+                missing.push((address, jump));
+            } else if !found.starts_with(&jump) {
+                return Err(unexpected());
+            }
+        }
+        self.write(area, contents)?;
+        missing.into_iter().try_for_each(|(address, jump)| self.write(address, &jump))
+    }
+
+    /// The same for `code` that never changes. The area must be empty, or have it.
+    pub(crate) fn install(&self, area: u64, code: &[u8], jumps: impl IntoIterator<Item = (u64, Vec<u8>, Vec<u8>)>) -> io::Result<()> {
+        let found = self.read(area, code.len())?;
+        if found == code || found.iter().all(|byte| *byte == 0) { self.patch(area, code, jumps) } else { Err(unexpected()) }
+    }
+}
