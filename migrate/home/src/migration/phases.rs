@@ -118,6 +118,7 @@ impl DeputyTask {
         let Some(holder) = self.order().map(|order| order.target) else { return };
         let Member { pid, uid, pgid, sid, .. } = self.plan.root;
         if self.body.is_some() {
+            crate::processes::kill_log::start();
             self.members.set_cpu_bound(is_cpu_bound(pid));
         }
         let (leaders, is_cpu_bound) = (vec![pgid, sid].into(), self.members.is_cpu_bound());

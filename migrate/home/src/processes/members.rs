@@ -9,7 +9,8 @@ use mosix_runtime::signal_queue::SignalQueue;
 use mosix_stub::StubEvent;
 use nix::unistd::{Pid, getpgid};
 
-use super::group_signals::Stub;
+use super::group_signals::{self, GroupSignal, LateReports, Stub};
+use super::kill_log;
 use super::stub_handoff::HandoffRequest;
 
 /// Time to deliver the output of a killed process. After that the deputy ends, whatever the holder does.
@@ -44,6 +45,8 @@ pub(crate) struct Members {
     /// Messages from the holder that wait until the bodies are stubs: the first one that concerns stubs, and all later ones.
     deferred_reports: Vec<FromAgent>,
     signal_queue: Arc<SignalQueue>,
+    kill_log: kill_log::Reader,
+    late_reports: LateReports,
     /// Exit status of members that have ended while their stubs still exist.
     exits: Vec<(i32, End)>,
     /// One of `exits` is that of a root, which may have a successor by now.
@@ -67,6 +70,7 @@ impl Members {
     /// Sets the members as they were frozen at home.
     pub(crate) fn replace(&mut self, pids: impl IntoIterator<Item = i32>) {
         self.alive = pids.into_iter().collect();
+        self.forget_group_signals();
     }
 
     pub(crate) fn alive(&self) -> &BTreeSet<i32> {
@@ -82,7 +86,21 @@ impl Members {
         self.alive.contains(&pid)
     }
 
-    pub(super) fn stubs(&self) -> Vec<Stub> {
+    /// See [`group_signals::take`]. The caller must forward the result.
+    pub(super) fn take_group_signals(&mut self, events: &mut Vec<(i32, StubEvent)>) -> Vec<GroupSignal> {
+        let now = Instant::now();
+        self.late_reports.remove(events, now);
+        let found = group_signals::take(events, &self.stubs(), |pgid, signo, sender| self.kill_log.take(pgid, signo, sender));
+        found.iter().for_each(|signal| self.late_reports.expect(signal, now));
+        found
+    }
+
+    /// The signals so far have reached each member by itself.
+    pub(super) fn forget_group_signals(&mut self) {
+        self.kill_log = kill_log::Reader::default();
+    }
+
+    fn stubs(&self) -> Vec<Stub> {
         let is_new = |pid: i32| self.forked.get(&pid).is_some_and(|(_, created)| created.elapsed() < NEW_STUB_AGE);
         let stub = |&pid: &i32| Some(Stub { pid, pgid: getpgid(Some(Pid::from_raw(pid))).ok()?.as_raw(), is_new: is_new(pid) });
         self.alive.iter().filter_map(stub).collect()

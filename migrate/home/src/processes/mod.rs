@@ -9,6 +9,7 @@
 
 mod exit;
 mod group_signals;
+pub(crate) mod kill_log;
 pub(crate) mod kills;
 mod loss;
 mod members;

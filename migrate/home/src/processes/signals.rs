@@ -48,8 +48,10 @@ impl DeputyTask {
     pub(crate) async fn forward_signals(&mut self) {
         let mut events = self.members.stub_events().await;
         // A placeholder in the process group would get a signal that its process has got by its own stub.
-        if !self.splits.any_lives() && events.iter().any(|(_, event)| group_signals::is_candidate(event)) {
-            for GroupSignal { pgid, first, signo } in group_signals::take(&mut events, &self.members.stubs()) {
+        if self.splits.any_lives() {
+            self.members.forget_group_signals();
+        } else if events.iter().any(|(_, event)| group_signals::is_candidate(event)) {
+            for GroupSignal { pgid, first, signo, .. } in self.members.take_group_signals(&mut events) {
                 self.tell_guest(ToAgent::Signal { pid: first, signo, value: Some(pgid.into()), reach: Reach::Group });
             }
         }
