@@ -54,6 +54,8 @@
 //! * *Open files stream* (`Opening::OpenFiles`): home connects to the holder of a guest, and names files that it had open when it left. The holder
 //!   answers with those that the guest has closed since, as `Vec<(i32, i32)>`, each time when there are some. Older nodes close it: then the stubs
 //!   keep them.
+//! * *Used files stream* (`Opening::OpenFiles` without files): for each `true` from home, the holder sends a `Vec` of [`UsedFiles`]. Older nodes
+//!   close it.
 //! * *Process stream* (`Opening::Processes`): home connects to the node that is to hold a group, and reports other processes of home
 //!   ([`crate::agent::ProcessNews`]). The holder answers each report ([`ProcessReply::Taken`]); home commits the move after the first answer. The holder also
 //!   reports signals that the guest sends to these processes. Older nodes close the stream: then the guest does not see them.
@@ -91,7 +93,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use advance::{AdvanceAnswer, AdvanceRequest};
-pub use beside::{ImageFrame, OnBridge, PageRequest, ProcessReply, Settings, SettingsNews, Trusted};
+pub use beside::{ImageFrame, OnBridge, PageRequest, ProcessReply, Settings, SettingsNews, Trusted, UsedFiles};
 pub use group::{Crossing, FromHolder, Offer, Part, PartSignal, Process, Share, ToHolder};
 pub use opening::{AfterTrees, FileVersion, Inlet, Notice, Opening, PartOrder, TreeMark, Whom};
 

@@ -11,6 +11,7 @@
 //! same way a group whose leader has ended is founded by a process with its number that ends at once.
 
 use std::io;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use mosix_sys::procfs::Stat;
@@ -134,7 +135,7 @@ fn make(maker: &mut Injector, pid: i32, identity: &Identity) -> Result<Vec<SigIn
 }
 
 /// Only the death of the process that was told to clone may be taken for its own.
-fn of_another(failure: Failure) -> Failure {
+pub(crate) fn of_another(failure: Failure) -> Failure {
     match failure {
         Failure::Died(_) => Failure::Os("creating a new stub, which was killed,", io::Error::from_raw_os_error(libc::ESRCH)),
         other => other,
@@ -296,28 +297,33 @@ fn show_command_line(stub: &mut Injector, command_line: &[u8]) -> Result<(), Fai
         text.push(0);
     }
     let start = (stub.base.rsp - COMMAND_LINE_BELOW) & !63;
-    let end = start + text.len() as u64;
-    let code = stub_image::ENTRY & !0xfff;
-    let (code_end, heap) = (stub_image::ENTRY + 9, code + 0x10000);
-    let environment = Stat::of_thread(stub.pid, stub.pid).ok().and_then(|stat| stat.environment()).unwrap_or(end..end);
-    // struct prctl_mm_map: code, data, heap, stack, arguments, environment, no new auxiliary vector, no new program file
-    let texts = [start, end, environment.start, environment.end];
-    let map: [&[u64]; 3] = [&[code, code_end, code, code_end, heap, heap, stub.base.rsp], &texts, &[0, u64::from(u32::MAX) << 32]];
-    let bytes: Vec<u8> = map.concat().iter().flat_map(|word| word.to_le_bytes()).collect();
-    let place = (stub.base.rsp - 512) & !63;
-    let written = sys::write_memory(stub.pid, start, &text).and_then(|()| sys::write_memory(stub.pid, place, &bytes));
-    if let Err(error) = written {
+    if let Err(error) = sys::write_memory(stub.pid, start, &text) {
         // Its stack may be limited to less.
         note(stub.pid, "writing its command line", Err(error));
         return Ok(());
     }
-    let arguments = [libc::PR_SET_MM as u64, libc::PR_SET_MM_MAP as u64, place, bytes.len() as u64];
+    let arguments = memory_map(stub, start..start + text.len() as u64, -1)?;
     note(stub.pid, "PR_SET_MM_MAP", stub.call(libc::SYS_prctl, &arguments)?);
     Ok(())
 }
 
+/// Prepares a prctl(2) that sets the place of the command line and, unless its descriptor is -1, the program. Returns the arguments.
+pub(crate) fn memory_map(stub: &Injector, Range { start, end }: Range<u64>, program: i32) -> Result<[u64; 4], Failure> {
+    let code = stub_image::ENTRY & !0xfff;
+    let (code_end, heap) = (stub_image::ENTRY + 9, code + 0x10000);
+    let environment = Stat::of_thread(stub.pid, stub.pid).ok().and_then(|stat| stat.environment()).unwrap_or(end..end);
+    // struct prctl_mm_map: code, data, heap, stack, arguments, environment, no new auxiliary vector, program
+    let (texts, program) = ([start, end, environment.start, environment.end], u64::from(program.cast_unsigned()) << 32);
+    let map: [&[u64]; 3] = [&[code, code_end, code, code_end, heap, heap, stub.base.rsp], &texts, &[0, program]];
+    let bytes: Vec<u8> = map.concat().iter().flat_map(|word| word.to_le_bytes()).collect();
+    // Below the arguments of a clone3(2) that may come in between.
+    let place = (stub.base.rsp - 1024) & !63;
+    sys::write_memory(stub.pid, place, &bytes).map_err(tracee::os("writing to a stub"))?;
+    Ok([libc::PR_SET_MM as u64, libc::PR_SET_MM_MAP as u64, place, bytes.len() as u64])
+}
+
 /// What cannot be had stays as it was.
-fn note(pid: i32, call: &'static str, result: io::Result<u64>) {
+pub(crate) fn note(pid: i32, call: &'static str, result: io::Result<u64>) {
     if let Err(error) = result {
         tracing::debug!(pid, call, %error, "a stub could not be made like its guest");
     }

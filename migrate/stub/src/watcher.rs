@@ -19,6 +19,7 @@ use crate::killed::Killed;
 use crate::lender::Lender;
 use crate::locks::RecordLock;
 use crate::memory::KeptMemory;
+use crate::shown_files::ShownFiles;
 use crate::sys;
 use mosix_sys::sys::{End, wait};
 
@@ -132,6 +133,11 @@ impl Watcher {
     pub fn reduce_to_paths(&self, pid: i32, fds: &[i32]) -> Result<(), StubError> {
         let fds = fds.to_vec();
         self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.reduce_to_paths(pid, &fds))?
+    }
+
+    /// Changes the files that a stub shows in `/proc`, as far as its permissions allow. Errors as for [`Self::close`].
+    pub fn show_files(&self, pid: i32, changes: ShownFiles) -> Result<(), StubError> {
+        self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.inject(pid, Instant::now() + ORDER_LIMIT, |stub| changes.apply(stub)))?
     }
 
     /// Has a stub take, change or give back a lock of its own on a file that it has open, as the guest does. Never waits: the inner error is `EAGAIN`

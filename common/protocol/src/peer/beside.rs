@@ -37,6 +37,20 @@ pub enum ProcessReply {
     Signal(SentSignal),
 }
 
+/// From the holder on a used files stream: the targets of the links in `/proc/PID` of one process.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UsedFiles {
+    /// PID at home.
+    pub pid: i32,
+    /// The program.
+    pub program: ByteBuf,
+    /// The working directory.
+    pub directory: ByteBuf,
+    /// The open files.
+    pub open: Vec<ByteBuf>,
+}
+
 /// Message on a body stream, for the image files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ImageFrame {

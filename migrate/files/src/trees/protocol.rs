@@ -8,7 +8,7 @@ use crate::protocol::Lock;
 pub const MAX_LISTING_BYTES: usize = 192 << 10;
 
 /// The kernel's flag (`__FMODE_EXEC`) of a file that is opened to be run.
-pub(crate) const EXECUTES: i32 = 0x20;
+pub const EXECUTES: i32 = 0x20;
 
 /// Largest [`Value::Opened::contents`].
 pub const MAX_CONTENTS_BYTES: usize = 64 << 10;

@@ -26,6 +26,9 @@ pub async fn serve(host: &Host, mut stream: impl Connection, home: &str, group: 
         (found.freezer.clone(), found.events.clone())
     };
     frame::write_frame(&mut stream, &true).await?;
+    if files.is_empty() {
+        return tokio::select! { ended = super::used_files::serve(stream, freezer) => ended, () = events.closed() => Ok(()) };
+    }
     let mut open = files.into_iter().map(|file| (file, None)).collect();
     while !BTreeMap::is_empty(&open) {
         let closed = take_closed(&freezer, &mut open);

@@ -2,7 +2,7 @@
 
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Descriptor;
-use mosix_stub::StubError;
+use mosix_stub::{ShownFiles, StubError};
 
 use super::served::Connection;
 use super::{FileEvent, open_files};
@@ -32,11 +32,33 @@ impl DeputyTask {
                 self.propagate_closes().await;
                 let _ = done.send(());
             }
+            FileEvent::Activity(reply) => drop(reply.send(self.files.served().map(|served| served.trees().activity()).unwrap_or_default())),
+            FileEvent::Show(pid, changes, done) => {
+                if self.show_files(pid, *changes).await {
+                    let _ = done.send(());
+                }
+            }
             FileEvent::Closed(files) => {
                 self.files.files_closed(files);
                 self.propagate_closes().await;
             }
         }
+    }
+
+    /// Returns false if the stub cannot do that now.
+    async fn show_files(&mut self, pid: i32, mut changes: ShownFiles) -> bool {
+        if self.body.is_some() || self.migration.is_some() || !self.members.contains(pid) {
+            return false;
+        }
+        // The number of a closed channel must not get another meaning.
+        if self.plan.channels.iter().flat_map(|channel| &channel.fds).any(|end| end.pid == pid && ShownFiles::FDS.contains(&end.fd)) {
+            changes.opened.clear();
+        }
+        let result = self.watcher_call(pid, move |watcher, pid| watcher.show_files(pid, changes)).await;
+        if let Err(StubError::Gone { .. }) = result {
+            self.was_killed(pid).await;
+        }
+        result.is_ok()
     }
 
     fn serve_files(&self, stamp: MigrationId, peer: &str, stream: Box<dyn Connection>) {

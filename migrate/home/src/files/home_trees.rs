@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mosix_eligibility::eligible::{Descriptor, Plan};
 use mosix_files::protocol::{Done, UserCall};
-use mosix_files::trees::protocol::{Call, Changes, User};
+use mosix_files::trees::protocol::{Call, Changes, EXECUTES, Outcome, User};
 use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news};
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::agent::paths::{Class, class_of};
@@ -20,6 +20,7 @@ use mosix_runtime::sys;
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 
 use super::lock_turns::Turns;
+use super::used_files::Activity;
 use crate::Event;
 use crate::migration::recall::recall;
 
@@ -32,6 +33,9 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
 const LINGER_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval without change notifications from the kernel: then nothing is cached, and there is nothing to report.
 const PAUSE: Duration = LONGEST_WAIT;
+
+/// Maximum wait for a stub to release its program.
+const STUB_EXIT_LIMIT: Duration = Duration::from_secs(2);
 
 /// The trees served to one group.
 pub(crate) struct HomeTrees {
@@ -48,6 +52,8 @@ struct Group {
     rights: OnceCell<Rights>,
     deputy: mpsc::Sender<Event>,
     held: OnceCell<Arc<Held>>,
+    /// See [`Activity::opens`].
+    opens: Arc<Notify>,
 }
 
 impl Group {
@@ -86,14 +92,17 @@ impl HomeTrees {
         let pids = plan.members().map(|member| member.pid).collect();
         Self {
             folders,
-            group: Rc::new(Group { pids, rights: OnceCell::new(), deputy, held: OnceCell::new() }),
+            group: Rc::new(Group { pids, rights: OnceCell::new(), deputy, held: OnceCell::new(), opens: Arc::default() }),
             connected: RefCell::default(),
         }
     }
 
     pub(super) fn contain(&self, path: &Path) -> bool {
-        let is_served = |folder: &PathBuf| folder.parent().is_some() || class_of(path, libc::S_IFREG) == Class::Served;
-        self.folders.iter().any(|folder| path.starts_with(folder) && is_served(folder))
+        contain(&self.folders, path)
+    }
+
+    pub(super) fn activity(&self) -> Activity {
+        Activity { served: self.folders.clone(), opens: self.group.opens.clone() }
     }
 
     /// See [`Held::has_exclusive_mappings`].
@@ -139,7 +148,14 @@ impl Connected {
         let trees = self.trees.get_or_try_init(|| self.open()).await?;
         let Call::Await(after) = call else {
             let opens = matches!(call, Call::Open { .. } | Call::Create { .. });
-            let answer = run_call(trees, user, call).await;
+            let is_shown = match call {
+                Call::Open { flags, .. } => flags & (libc::O_ACCMODE | EXECUTES) != libc::O_RDONLY,
+                _ => opens,
+            };
+            let answer = if is_shown { run_open(trees, user, call).await } else { run_call(trees, user, call).await };
+            if is_shown {
+                self.group.opens.notify_one();
+            }
             let logged = trees.logged();
             if self.logged.replace(logged) != logged || opens && trees.polls() {
                 self.polls.notify_one();
@@ -202,6 +218,25 @@ impl Connected {
         let (folders, pids) = (self.folders.clone(), self.group.pids.clone());
         let rights = self.group.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await?.clone();
         blocking(move || Ok(Arc::new(Trees::open(&folders, rights, held)?))).await
+    }
+}
+
+/// Whether a regular file at `path` is in one of the served `folders`.
+pub(super) fn contain(folders: &[PathBuf], path: &Path) -> bool {
+    let is_served = |folder: &PathBuf| folder.parent().is_some() || class_of(path, libc::S_IFREG) == Class::Served;
+    folders.iter().any(|folder| path.starts_with(folder) && is_served(folder))
+}
+
+/// A guest may overwrite a program as soon as it has reaped the process, whose stub exits a moment later.
+async fn run_open(trees: &Trees, user: User, call: Call) -> Result<Done, i32> {
+    let deadline = Instant::now() + STUB_EXIT_LIMIT;
+    loop {
+        match run_call(trees, user, call.clone()).await {
+            Ok(Done::Tree(Outcome { result: Err(libc::ETXTBSY), .. })) if Instant::now() < deadline => {
+                tokio::time::sleep(BATCH_DELAY).await
+            }
+            answer => return answer,
+        }
     }
 }
 

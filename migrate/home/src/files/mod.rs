@@ -2,7 +2,8 @@
 //!
 //! - [`served`] answers requests for open file descriptions, and [`home_trees`] those for paths in home's directories;
 //! - [`lock_turns`] and [`lock_delegations`] make record locks fair and fast;
-//! - [`Files`] is the state in a deputy task, with [`calls`]; [`handlers`] has the deputy's part, and [`open_files`] finds what stubs can close.
+//! - [`Files`] is the state in a deputy task, with [`calls`]; [`handlers`] has the deputy's part, and [`open_files`] finds what stubs can close;
+//! - [`used_files`] finds what they must open.
 
 mod calls;
 mod handlers;
@@ -14,6 +15,7 @@ pub(crate) mod open_files;
 pub(crate) mod served;
 mod state;
 mod system_files;
+pub(crate) mod used_files;
 
 pub(crate) use state::FileEvent;
 pub(crate) use state::Files;

@@ -55,7 +55,7 @@ fn files_of(pid: i32) -> Vec<Descriptor> {
         name.starts_with(b"/") && !NO_FILES.iter().any(|other| name.starts_with(other))
     };
     let fds = numbers(&format!("/proc/{pid}/fd")).unwrap_or_default();
-    fds.into_iter().filter(is_file).map(|fd| Descriptor { pid, fd }).collect()
+    fds.into_iter().filter(is_file).filter(|fd| !mosix_stub::ShownFiles::has(pid, *fd)).map(|fd| Descriptor { pid, fd }).collect()
 }
 
 /// A stub's descriptors of the file with this inode number.

@@ -9,10 +9,12 @@ use mosix_eligibility::eligible::{Channel, Descriptor, Plan};
 use mosix_files::trees::Homecoming;
 use mosix_runtime::Node;
 use mosix_runtime::agent::OwnFiles;
+use mosix_stub::ShownFiles;
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Calls;
 use super::served::{Connection, Served};
+use super::used_files::Activity;
 use crate::Event;
 
 /// Events of the file service.
@@ -32,6 +34,10 @@ pub enum FileEvent {
     ServedClosed(u16, oneshot::Sender<()>),
     /// The guest has closed these files, which it had opened by path.
     Closed(Vec<Descriptor>),
+    /// Asks for the state of the served directories.
+    Activity(oneshot::Sender<Activity>),
+    /// A stub is to show other files. The sender is answered unless that must be repeated.
+    Show(i32, Box<ShownFiles>, oneshot::Sender<()>),
 }
 
 #[derive(Default)]

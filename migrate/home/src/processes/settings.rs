@@ -215,7 +215,17 @@ async fn exchange(
         tracing::debug!(group, "{holder} does not report closed files: {error:#}");
         std::future::pending().await
     };
-    tokio::select! { ended = read_reports(home, reader, reported) => ended, ended = write_changes(writer, queue) => ended, ended = files => ended }
+    let used = async {
+        let Err(error) = crate::files::used_files::follow(home, group, holder).await;
+        tracing::debug!(group, "{holder} does not report used files: {error:#}");
+        std::future::pending().await
+    };
+    tokio::select! {
+        ended = read_reports(home, reader, reported) => ended,
+        ended = write_changes(writer, queue) => ended,
+        ended = files => ended,
+        ended = used => ended,
+    }
 }
 
 async fn read_reports(home: &Home, mut reader: ReadHalf<Box<dyn Connection>>, reported: &Reported) -> Result<()> {
