@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 use crate::bed::Bed;
 use crate::scenario::Scenario;
@@ -24,13 +25,57 @@ fn cases() -> Vec<PathBuf> {
     cases
 }
 
+/// Runs the cases that `build` applies to, each as `copies` siblings that move at the same moment.
+fn run(bed: &Bed, way: &str, build: &str, copies: usize) {
+    for case in cases() {
+        let applies = match case.extension().and_then(|extension| extension.to_str()) {
+            Some("go") => build == "go",
+            Some("c") => build != "go",
+            _ => build == "glibc",
+        };
+        if applies {
+            let mark = format!("{way}{copies}-{}", case.file_name().unwrap().to_str().unwrap().replace('.', "-"));
+            Scenario::start(bed, &mark, include_str!("cases.sh"), &["compare", case.to_str().unwrap(), way, build, &copies.to_string()])
+                .finish();
+        }
+    }
+}
+
 fn run_all(way: &str, nodes: usize) {
     let Some(bed) = Bed::boot(&format!("cases-{way}"), nodes, false) else { return };
-    for case in cases() {
-        let mark = case.file_name().unwrap().to_str().unwrap().replace('.', "-");
-        Scenario::start(&bed, &mark, include_str!("cases.sh"), &["compare", case.to_str().unwrap(), way]).finish();
+    run(&bed, way, "glibc", 1);
+    bed.assert_nothing_left();
+}
+
+fn run_all_ways(build: &str, compiler: &str, copies: &[usize]) {
+    if Command::new(compiler).output().is_err() {
+        return println!("skipped: no {compiler}, which `cargo xtask setup` installs");
+    }
+    let Some(bed) = Bed::boot(&format!("cases-{build}"), 3, false) else { return };
+    for way in ["move", "hop", "rebuild", "park", "checkpoint"] {
+        copies.iter().for_each(|copies| run(&bed, way, build, *copies));
     }
     bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_no_case_notices_its_siblings() {
+    run_all_ways("glibc", "gcc", &[3]);
+}
+
+#[test]
+fn lab_no_case_notices_with_static_glibc() {
+    run_all_ways("static", "gcc", &[1, 3]);
+}
+
+#[test]
+fn lab_no_case_notices_with_musl() {
+    run_all_ways("musl", "musl-gcc", &[1, 3]);
+}
+
+#[test]
+fn lab_no_case_notices_in_go() {
+    run_all_ways("go", "go", &[1, 3]);
 }
 
 #[test]

@@ -30,9 +30,10 @@ by_checkpoint() {
     mosixctl checkpoint $pid "$here/saved"
     kill -KILL -- -$pid
     exits 137 wait $pid
-    await exits 1 pgrep -u 4242
-    mosixctl restore --own-pids "$here/saved" &
+    await exits 1 pgrep -s $pid
+    mosixctl --json restore --own-pids "$here/saved" >"$here/restored" &
     pid=$!
+    until [ -s "$here/restored" ]; do kill -0 $pid; sleep 0.05; done
 }
 
 fail() {
@@ -41,17 +42,24 @@ fail() {
     exit 1
 }
 
+# Waits until all siblings are ready.
+meet() {
+    touch "$here/met"
+    for copy in $(seq $copies); do await test -e "$top/$copy/met"; done
+}
+
 # Leaves the output of a run by the way $1 in the file $1.
 run() {
     install -d -o 4242 work
     cd work
-    filed "$here/$1" setsid "$here/program" </dev/null
+    filed "$here/$1" setsid "$top/program" </dev/null
     local pid=$! deadline=$((SECONDS + 40))
     until [ -e ready ]; do
         kill -0 $pid || fail "exited before it created ready: $(tail -n 3 "$here/$1")"
         ((SECONDS < deadline)) || fail "does not create ready: $(tail -n 3 "$here/$1")"
         sleep 0.05
     done
+    [ "$1" = nothing ] || meet
     "by_$1"
     touch go
     wait $pid || fail "exited with $? after $1: $(tail -n 3 "$here/$1")"
@@ -59,20 +67,37 @@ run() {
     rm -r work
 }
 
+build() {
+    case $2:$1 in
+        glibc:*.c) gcc -O1 -pthread -o program "$1" -lm ;;
+        static:*) gcc -O1 -pthread -static -o program "$1" -lm ;;
+        musl:*) musl-gcc -O1 -pthread -o program "$1" -lm ;;
+        go:*) GOCACHE=$top/../go-cache CGO_ENABLED=0 go build -o program "$1" ;;
+        *)
+            [[ $(head -n 1 "$1") = '#!'*[!$'\r'] ]] || fail 'needs a first line with #!, and Unix line ends'
+            install "$1" program
+            ;;
+    esac
+}
+
+# compare CASE WAY BUILD COPIES
 compare() {
-    if [[ $1 = *.c ]]; then
-        gcc -O1 -pthread -o program "$1" -lm
-    else
-        [[ $(head -n 1 "$1") = '#!'*[!$'\r'] ]] || fail 'needs a first line with #!, and Unix line ends'
-        install "$1" program
-    fi
+    local top=$here copies=$4 siblings=()
+    build "$1" "$3"
     run nothing
     mv nothing expected
     [ -s expected ] || fail 'prints nothing, so it proves nothing'
-    run "$2"
-    if ! cmp expected "$2"; then
-        run nothing
-        diff expected nothing || fail 'differs between two unmoved runs'
-        diff expected "$2" || fail "notices the $2"
-    fi
+    for copy in $(seq $copies); do
+        install -d -o 4242 $copy
+        (cd $copy; here=$PWD; run "$2") &
+        siblings+=($!)
+    done
+    for sibling in "${siblings[@]}"; do wait $sibling; done
+    for copy in $(seq $copies); do
+        if ! cmp expected "$copy/$2"; then
+            run nothing
+            diff expected nothing || fail 'differs between two unmoved runs'
+            diff expected "$copy/$2" || fail "notices the $2"
+        fi
+    done
 }

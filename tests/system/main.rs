@@ -49,6 +49,7 @@ mod hidden_state;
 mod holdings;
 mod home_names;
 mod home_trees;
+mod home_view;
 mod homecoming;
 mod hostile;
 mod identity;

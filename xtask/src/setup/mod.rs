@@ -6,6 +6,7 @@
 //! was made of has changed.
 
 mod bpf_linker;
+mod c_libraries;
 pub(crate) mod cache;
 mod criu;
 mod criu_build;
@@ -106,6 +107,10 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
         steps.push(Box::new(bpf_linker::BpfLinker));
     }
     steps.push(Box::new(criu::Criu { with_plain: is_for_tests }));
+    if scope == Scope::Everything {
+        steps.push(Box::new(packages::FOR_CASES));
+        steps.push(Box::new(c_libraries::CLibraries));
+    }
     if scope == Scope::Report {
         steps.push(Box::new(packages::FOR_REPORT));
     }

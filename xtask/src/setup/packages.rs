@@ -28,8 +28,11 @@ pub(super) const SYSTEM: Packages = Packages {
 pub(super) const FOR_TESTS: Packages = Packages {
     name: "Moved programs",
     log_name: "moved-programs",
-    names: &["bash", "chromium-headless-shell", "dash", "less", "lsof", "monit", "python3", "tmux", "vim", "zsh"],
+    names: &["bash", "chromium-headless-shell", "dash", "less", "lsof", "monit", "psmisc", "python3", "time", "tmux", "vim", "zsh"],
 };
+
+/// The full set of tests also builds its cases with these.
+pub(super) const FOR_CASES: Packages = Packages { name: "Other compilers", log_name: "compilers", names: &["golang-go", "musl-tools"] };
 
 /// What CRIU's tests are built and run with. Those that need more (BPF, tracing) are of no use for moves.
 pub(super) const FOR_ZDTM: Packages = Packages {

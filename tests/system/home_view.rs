@@ -1,0 +1,80 @@
+//! A guest sees home's processes and mounts, and home sees what the guest uses. Each test is a function of `home_view.sh`.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::bed::Bed;
+use crate::scenario::Scenario;
+
+fn run(arguments: &[&str]) {
+    static LABS: AtomicUsize = AtomicUsize::new(0);
+    let Some(bed) = Bed::borrow(&format!("view{}", LABS.fetch_add(1, Ordering::Relaxed))) else { return };
+    Scenario::start(&bed, "view", include_str!("home_view.sh"), arguments).finish();
+    bed.assert_nothing_left();
+}
+
+fn with_library(dir: &Path) {
+    if !dir.join("libc.so.6").exists() {
+        return println!("skipped: no C library in {}; `cargo xtask setup` fetches those of conda-forge with micromamba", dir.display());
+    }
+    run(&["other_library", dir.to_str().unwrap(), concat!(env!("CARGO_MANIFEST_DIR"), "/system/patched.c")]);
+}
+
+fn unpacked(name: &str) -> PathBuf {
+    PathBuf::from(std::env::var_os("MOSIX_TOOLS").unwrap_or_default()).join("libc").join(name)
+}
+
+#[test]
+fn lab_another_process_in_proc_needs_home() {
+    run(&["other_process"]);
+}
+
+#[test]
+fn lab_the_cpus_and_own_processes_in_proc_need_no_recall() {
+    run(&["local_files"]);
+}
+
+#[test]
+fn lab_home_sees_the_program_and_files_of_a_guest() {
+    run(&["used_files"]);
+}
+
+#[test]
+fn lab_a_signal_to_a_process_group_reaches_a_new_child() {
+    run(&["group_signal"]);
+}
+
+#[test]
+fn lab_a_kill_of_a_leader_spares_its_new_child() {
+    run(&["leader_killed"]);
+}
+
+#[test]
+fn lab_siblings_with_a_deleted_program_are_rebuilt() {
+    run(&["deleted_program"]);
+}
+
+#[test]
+fn lab_balancing_leaves_measured_and_unpatchable_programs() {
+    run(&["unsafe_programs"]);
+}
+
+#[test]
+fn lab_the_systems_glibc_is_patched() {
+    with_library(Path::new("/lib/x86_64-linux-gnu"));
+}
+
+#[test]
+fn lab_glibc_of_debian_13_is_patched() {
+    with_library(&unpacked("trixie"));
+}
+
+#[test]
+fn lab_glibc_2_34_is_patched() {
+    with_library(&unpacked("2.34"));
+}
+
+#[test]
+fn lab_glibc_2_39_is_patched() {
+    with_library(&unpacked("2.39"));
+}
