@@ -12,6 +12,8 @@ use crate::own::LIMIT;
 /// The first bytes, by which later moves find the mapping.
 const HEADER: &[u8; 16] = b"mosix patches 1\0";
 const BYTES: u64 = 8192;
+/// Half the reach of a jump.
+const MAX_DISTANCE: u64 = 1 << 30;
 
 /// Offsets of the slots. Processes keep them across upgrades.
 pub(super) const CLOCKS: Range<u64> = HEADER.len() as u64..3072;
@@ -28,9 +30,11 @@ pub(super) fn find(pid: i32, maps: &str) -> Option<u64> {
     })
 }
 
-/// The first free address behind the loader. The mapping before it is never generated code, with which the kernel would merge ours.
-pub(super) fn free_address(maps: &str, loader: u64) -> Option<u64> {
-    let used = procfs::maps(maps).filter_map(|entry| entry.addresses()).filter(|range| range.start >= loader);
+/// The first free address behind the loader. The mapping before it is never generated code, with which the kernel would merge ours. A
+/// process that has moved before it loaded the C library has that elsewhere, and then the search begins there.
+pub(super) fn free_address(maps: &str, libc: u64, loader: Option<u64>) -> Option<u64> {
+    let from = loader.filter(|loader| loader.abs_diff(libc) < MAX_DISTANCE).unwrap_or(libc);
+    let used = procfs::maps(maps).filter_map(|entry| entry.addresses()).filter(|range| range.start >= from);
     let used: Vec<Range<u64>> = used.collect();
     used.windows(2).find(|pair| pair[0].end + BYTES <= pair[1].start).map(|pair| pair[0].end)
 }
@@ -57,6 +61,9 @@ mod tests {
     fn the_mapping_takes_the_first_sufficient_gap_behind_the_loader() {
         let maps =
             ["1000-2000", "10000-12000", "13000-14000", "20000-21000"].map(|range| format!("{range} r--p 00000000 00:00 0\n")).concat();
-        assert_eq!([0x10000, 0x20000].map(|loader| super::free_address(&maps, loader)), [Some(0x14000), None]);
+        assert_eq!(
+            [0x10000, 0x20000, 1 << 40].map(|loader| super::free_address(&maps, 0x1000, Some(loader))),
+            [Some(0x14000), None, Some(0x2000)]
+        );
     }
 }

@@ -94,7 +94,7 @@ impl Libraries {
         if let Some(address) = mapping::find(pid, &maps) {
             return Some(plan(Some(address)));
         }
-        let address = mapping::free_address(&maps, loader.as_ref().unwrap_or(&libc).0);
+        let address = mapping::free_address(&maps, libc.0, loader.as_ref().map(|(base, _)| *base));
         let with_mapping = address.map(|address| (address, Box::new(plan(Some(address)))));
         Some(Plan { with_mapping: with_mapping.filter(|(_, plan)| plan.lacks().count() < in_padding.lacks().count()), ..in_padding })
     }
