@@ -155,6 +155,8 @@ impl DeputyTask {
         let pages = pages.map(|pages| pages.with_supplier(supplier.clone()));
         self.filling()?.offer(supplier);
         let sending = async move {
+            // If the process exits meanwhile, the shim must stay until the images are removed.
+            let _needed = node.needed.clone();
             let sent = events.clone();
             let announce = move |body| drop(sent.blocking_send(Event::Migration(MigrationEvent::Sent(migration_id, Box::new(body)))));
             let result = match expect(&node, pid as u64, files, &destination, migration_id).await {
