@@ -66,9 +66,11 @@ fn lab_monit_starts_a_service_again_when_it_has_ended_and_not_when_it_has_moved(
         rounds(2);
         assert_eq!(starts(&folder), 1, "with the service at {target}");
     }
-    for target in PLACES {
+    for target in ["node2", "node3"] {
         bed.must_move(monit.pid(), target);
         rounds(2);
+        let is_home = || bed.place_of(monit.pid()) == "node1" && !bed.is_moving(monit.pid());
+        eventually("its look at /proc has recalled monit", || if is_home() { Ok(()) } else { Err(String::new()) });
         assert_eq!(starts(&folder), 1, "with monit at {target}");
     }
     bed.signal(pid, "KILL");

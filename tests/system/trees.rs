@@ -420,6 +420,9 @@ fn keys_reach(name: &str, parts: bool) {
         child.and_then(|(pid, _)| processes::innermost(*pid)).ok_or_else(|| format!("{names:?}"))
     });
     if parts {
+        eventually("the child has a stub", || {
+            crate::forks::at_home(&bed, &format!("kill -0 {child}")).0.then_some(()).ok_or(String::new())
+        });
         bed.must_move(child, "node2");
     }
     keys.write_all(b"\x03").unwrap();

@@ -93,12 +93,14 @@ fn lab_top_in_a_window_of_tmux_moves_again_and_again() {
     let clock = || window.screen().lines().next().filter(|line| line.starts_with("top - ")).map(str::to_owned);
     let pid = window.pid();
     let mut before = eventually("top shows the time", || clock().ok_or_else(|| window.screen()));
-    for place in PLACES.iter().cycle().take(ROUNDS * PLACES.len()) {
+    for place in ["node2", "node3"].iter().cycle().take(ROUNDS * PLACES.len()) {
         bed.must_move(pid, place);
         before = eventually("top shows a later time", || {
             window.press("Space");
             clock().filter(|now| *now != before).ok_or_else(|| window.screen())
         });
+        let is_home = || bed.place_of(pid) == "node1" && !bed.is_moving(pid);
+        eventually("its look at /proc has recalled top", || if is_home() { Ok(()) } else { Err(String::new()) });
     }
     window.press("q");
     bed.assert_nothing_left();
