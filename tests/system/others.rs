@@ -22,7 +22,8 @@ fn lab_a_guest_sees_home_and_home_hears_it() {
     let mut shell = Shell::start_by(&bed, "others", &USER, "sh");
     let root = shell.ask_number("echo $$");
     let first = sleeper.pid();
-    let sees = |pid: i32| format!("kill -0 {pid} && [ -d /proc/{pid} ] && echo yes || echo no");
+    // No recall follows from `/./proc`, so this reads the proxy.
+    let sees = |pid: i32| format!("kill -0 {pid} && [ -d /proc/{pid} ] && xargs -0 </./proc/{pid}/cmdline || echo no");
     // These two recall the shell.
     for (command, answer) in
         [(format!("ps -o args= -p {first}"), "sleep 1234"), (format!("pgrep -f 'sleep 123[4]' | grep -cx {first}"), "1")]
@@ -33,7 +34,8 @@ fn lab_a_guest_sees_home_and_home_hears_it() {
     }
     for target in ["node2", "node3", "home", "node2"] {
         bed.must_move(root, target);
-        assert_eq!(shell.ask(&sees(first)), "yes", "on {target}");
+        assert_eq!(shell.ask(&sees(first)), "sleep 1234", "on {target}");
+        assert_eq!(shell.ask(&format!("ls /./proc | grep -cx {first}")), "1", "on {target}");
         assert_eq!(shell.ask("kill -0 $PPID; echo $?"), "0", "its parent, on {target}");
         // The pipe at home is root's.
         if target != "home" {
