@@ -60,6 +60,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0040-static.patch", include_str!("../../../migrate/criu/patches/0040-static.patch")),
     ("0041-lazy.patch", include_str!("../../../migrate/criu/patches/0041-lazy.patch")),
     ("0042-zombie-ids.patch", include_str!("../../../migrate/criu/patches/0042-zombie-ids.patch")),
+    ("0043-dispatch.patch", include_str!("../../../migrate/criu/patches/0043-dispatch.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.
