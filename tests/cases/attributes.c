@@ -1,5 +1,6 @@
 /* A process keeps the attributes that CRIU does not dump, its limits and its timers. */
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <stdio.h>
 #include <sys/personality.h>
 #include <sys/prctl.h>
@@ -20,6 +21,8 @@ int main(void) {
     personality(ADDR_NO_RANDOMIZE);
     setpriority(PRIO_PROCESS, 0, 3);
     setrlimit(RLIMIT_FSIZE, &(struct rlimit){1 << 30, 1 << 30});
+    int directory = open(".", O_RDONLY);
+    fcntl(directory, F_SETSIG, 40);
     umask(027);
     alarm(10000);
 
@@ -30,6 +33,7 @@ int main(void) {
     struct rlimit size;
     getrlimit(RLIMIT_FSIZE, &size);
     printf("core dumps %s", fgets(line, sizeof line, fopen("/proc/self/coredump_filter", "r")));
+    printf("signal for I/O %d\n", fcntl(directory, F_GETSIG));
     printf("I/O priority %ld, timer slack %d\n", syscall(SYS_ioprio_get, 1, 0), prctl(PR_GET_TIMERSLACK));
     printf("no new privileges %d, personality %x\n", prctl(PR_GET_NO_NEW_PRIVS, 0L, 0L, 0L, 0L), personality(0xffffffff));
     printf("nice %d, file size %ld, umask %o, alarm %d\n", getpriority(PRIO_PROCESS, 0), (long)size.rlim_cur, umask(0), alarm(0) > 0);

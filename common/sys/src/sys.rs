@@ -197,6 +197,13 @@ pub fn is_same_description(one: (pid_t, c_int), other: (pid_t, c_int)) -> bool {
     unsafe { libc::syscall(libc::SYS_kcmp, pid, other_pid, KCMP_FILE, fd, other_fd) == 0 }
 }
 
+/// fcntl(2) with `F_SETSIG`.
+pub fn set_io_signal(file: impl std::os::fd::AsFd, signal: c_int) -> io::Result<()> {
+    const F_SETSIG: c_int = 10;
+    // SAFETY: the command takes an integer, and touches no memory.
+    check(unsafe { libc::fcntl(std::os::fd::AsRawFd::as_raw_fd(&file.as_fd()), F_SETSIG, signal) }.into()).map(drop)
+}
+
 /// setsockopt(2) with an integer, for options that are known only by number.
 pub fn set_socket_option(socket: impl std::os::fd::AsFd, level: c_int, name: c_int, value: c_int) -> io::Result<()> {
     let (fd, length) = (std::os::fd::AsRawFd::as_raw_fd(&socket.as_fd()), size_of_val(&value) as libc::socklen_t);

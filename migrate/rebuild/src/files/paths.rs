@@ -43,7 +43,10 @@ pub(super) fn open_all(tree: &Tree, process: &Process, keys: &BTreeSet<Key>, sou
         let open = |key: &Key| {
             let (Key::File(id) | Key::Mapped(id, _)) = *key else { return Err(anyhow!("{key:?} has no path")) };
             let wanted = tree.regular(id)?;
-            let file = open(tree, &user, &sources.nameless, *key, wanted);
+            let file = open(tree, &user, &sources.nameless, *key, wanted).and_then(|file| match wanted.owner.signal {
+                0 => Ok(file),
+                signal => Ok(mosix_sys::sys::set_io_signal(&file, signal).map(|()| file)?),
+            });
             Ok((*key, file.with_context(|| format!("cannot open {}", String::from_utf8_lossy(&wanted.name)))?))
         };
         keys.iter().map(open).collect()

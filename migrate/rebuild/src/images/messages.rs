@@ -69,7 +69,7 @@ messages! {
         18 pipe: Option<Pipe> = message optional; 19 terminal: Option<Terminal> = message optional;
         22 pidfd: Option<Pidfd> = message optional; 1000 uring: Option<Uring> = message optional;
     }
-    Owner { 5 pid: u32 = uint32; }
+    Owner { 3 signal: i32 = int32; 5 pid: u32 = uint32; }
     Regular {
         2 flags: i32 = int32; 3 position: u64 = uint64; 5 owner: Owner = message required; 6 name: Vec<u8> = bytes;
         8 size: Option<u64> = uint64 optional; 11 build_id: Vec<u32> = uint32 repeated;
