@@ -240,7 +240,7 @@ impl Filesystem for TreeSystem {
         reply: ReplyAttr,
     ) {
         let changes = Changes { mode, uid, gid, size, accessed: accessed.map(time), modified: modified.map(time) };
-        let (guest, user) = (self.0.clone(), self.0.user(request));
+        let (guest, user, tid) = (self.0.clone(), self.0.user(request), request.pid());
         let set = move |allowed: Result<Value, Errno>| {
             some!(allowed, reply);
             if let Some(attributes) = guest.set_behind(node.0, user, &changes) {
@@ -249,6 +249,9 @@ impl Filesystem for TreeSystem {
             let file = some!(guest.place(node.0, handle.map(|handle| handle.0)), reply);
             let is_about_rights = mode.is_some() || uid.is_some() || gid.is_some();
             guest.change(user, vec![node.0], Call::Set { file, changes }, move |guest, moment, result| {
+                if matches!(&result, Ok(Value::Attributes(now)) if is_about_rights && now.mode & (libc::S_IFMT | libc::S_IXUSR) == libc::S_IFDIR) {
+                    return guest.close_folder(node.0, tid, move |guest| attributes_are(guest, node.0, moment, result, reply));
+                }
                 attributes_are(guest, node.0, moment, result, reply);
                 // Not before: the kernel has locked the folder for this call.
                 if is_about_rights {

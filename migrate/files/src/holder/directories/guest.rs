@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use fuser::{Errno, Request};
 use nix::sys::eventfd::EventFd;
@@ -19,6 +20,7 @@ use super::programs::OnPrivilegedProgram;
 use super::special::OnSpecialFile;
 use crate::holder::kernel::Kernel;
 use crate::holder::long_writes::LongWrites;
+use crate::holder::restart::hold_after;
 use crate::holder::shared::{FolderTrees, Shared};
 use crate::lock;
 use crate::lock_ranges::Ranges;
@@ -347,6 +349,21 @@ impl Guest {
         if !tasks.is_empty() {
             self.order((tasks, Box::new(|| ())));
         }
+    }
+
+    /// The same if thread `tid` may have lost the permission to search it. The kernel drops no name until it has the `answer`, so the thread
+    /// is held behind its call.
+    pub(super) fn close_folder(self: &Arc<Self>, node: u64, tid: u32, answer: impl FnOnce(&Self) + Send + 'static) {
+        const LIMIT: Duration = Duration::from_secs(1);
+        let (tasks, guest) = (lock(&self.names).reopen_folder(node), self.clone());
+        self.shared.waiters.take(move || {
+            let (done, dropped) = channel::<()>();
+            let answer = || {
+                answer(&guest);
+                guest.order((tasks, Box::new(|| drop(done))));
+            };
+            hold_after(tid, answer, |_| dropped.recv_timeout(LIMIT).or(Ok(())));
+        });
     }
 
     /// Calls `then` when the kernel has dropped the contents of a file, and home has what was written there through mappings.
