@@ -148,13 +148,18 @@ impl Client {
 
     /// [`Client::ask`] once more, and some times again, while the reason against it is one that soon does not hold any more.
     pub(crate) fn ask_patiently(&self, request: &Request, mut progress: impl FnMut(&str)) -> Result<Reply> {
-        for again in 1..=MOST_TRIES {
+        // A destination that is busy with other moves needs seconds.
+        let tries = |no: &Declined| if no.refused { 3 * MOST_TRIES } else { MOST_TRIES };
+        let mut again = 0;
+        loop {
+            again += 1;
             match self.ask_with_progress(request, &mut progress) {
-                Err(error) if error.downcast_ref::<Declined>().is_some_and(|no| no.passing) => thread::sleep(PAUSE * again),
+                Err(error) if error.downcast_ref::<Declined>().is_some_and(|no| no.passing && again <= tries(no)) => {
+                    thread::sleep(PAUSE * again)
+                }
                 result => return result,
             }
         }
-        self.ask_with_progress(request, progress)
     }
 
     fn connect(&self, usual: Duration) -> Result<UnixStream> {
