@@ -50,10 +50,10 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
         }
         _ => (first, 0, second, Form::Stat),
     };
-    let (fd, path, status) = (first as i32, read_path(call.tid, path), procfs::text(call.tid, "status").unwrap_or_default());
+    let (fd, path) = (first as i32, read_path(call.tid, path));
     let is_for_descriptor = path.is_empty() && flags & libc::AT_EMPTY_PATH != 0 && fd >= 0;
     // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
-    if is_for_descriptor && procfs::hex(&status, "SigCgt").is_some_and(restarts_calls) {
+    if is_for_descriptor && restarts_held_calls(call.tid) {
         let found = direct::status(&format!("/proc/{}/fd/{fd}", call.tid), form, devices()).map_err(|error| match error.raw_os_error() {
             Some(libc::ENOENT) | None => libc::EBADF,
             Some(errno) => errno,
@@ -82,6 +82,10 @@ pub(super) fn read_path(tid: i32, address: u64) -> String {
     let mut bytes = [0; MAX_PATH_BYTES];
     let Ok(length) = sys::read_memory(tid, address, &mut bytes) else { return format!("{address:#x}") };
     String::from_utf8_lossy(bytes[..length].split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+}
+
+pub(super) fn restarts_held_calls(tid: i32) -> bool {
+    procfs::text(tid, "status").ok().and_then(|status| procfs::hex(&status, "SigCgt")).is_some_and(restarts_calls)
 }
 
 /// Whether the handlers for the `caught` signals are known to restart an interrupted call.

@@ -7,10 +7,11 @@ use std::path::Path;
 
 use mosix_attributes::kernel_paths::{Kind, Question};
 use mosix_protocol::agent::{HeldCall, Numbers, Stay};
-use mosix_sys::procfs;
+use mosix_sys::{park, procfs};
 
-use super::direct_stat::read_path;
+use super::direct_stat::{read_path, restarts_held_calls};
 use super::notifier::{Held, Notifier};
+use crate::home_memory::buffers;
 use table::Subject;
 
 /// Maximum number of threads that are remembered as searching for a mount.
@@ -30,24 +31,35 @@ impl Questions {
 
     /// Returns false for another call, or the request for a recall.
     pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held) -> bool {
+        if is_direct_open(call) {
+            // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
+            let may_run = self.is_local(call.tid, call.arguments[1], true) && restarts_held_calls(call.tid);
+            // A filter of the process may kill it for the pause(2) in which it would be parked.
+            return (may_run || park::own_filters(call.tid) > 0).then(|| notifier.run(call)).is_some();
+        }
         let Some(question) = Question::of(call.number, call.arguments).filter(|question| question.kind != Kind::Recall) else {
             return false;
         };
-        let path = read_path(call.tid, question.path);
-        let is_local = match table::subject(&path, question.kind == Kind::Contents) {
-            Subject::Local => true,
-            // The agent's own processes and the proxies have no filter.
-            Subject::Process(pid) => procfs::status(pid).map_or(self.numbers.contains(pid), |status| status.seccomp),
-            Subject::Existence(pid) => self.numbers.contains(pid) || Path::new(&format!("/proc/{pid}")).exists(),
-            Subject::Home => self.searches.iter().any(|(tid, table)| *tid == call.tid && *table == path),
-        };
-        self.follow_search(call.tid, &path);
-        if is_local {
+        if self.is_local(call.tid, question.path, question.kind == Kind::Contents) {
             notifier.run(call)
         } else {
             notifier.succeed(call)
         }
         true
+    }
+
+    fn is_local(&mut self, tid: i32, address: u64, reads: bool) -> bool {
+        let path = read_path(tid, address);
+        let is_local = match table::subject(&path, reads) {
+            _ if !path.starts_with('/') => true,
+            Subject::Local => true,
+            // The agent's own processes and the proxies have no filter.
+            Subject::Process(pid) => procfs::status(pid).map_or(self.numbers.contains(pid), |status| status.seccomp),
+            Subject::Existence(pid) => self.numbers.contains(pid) || Path::new(&format!("/proc/{pid}")).exists(),
+            Subject::Home => self.searches.iter().any(|(other, table)| *other == tid && *table == path),
+        };
+        self.follow_search(tid, &path);
+        is_local
     }
 
     /// Runtimes find their CPU and memory limits through the mount table, and libselinux its file system. Both need this node's table.
@@ -65,12 +77,17 @@ impl Questions {
     }
 }
 
+/// Go and static programs ask no questions, so the filter holds their openat(2).
+fn is_direct_open(call: &Held) -> bool {
+    i64::from(call.number) == libc::SYS_openat && !buffers::touches_values(call.tid, libc::SYS_openat, &call.arguments)
+}
+
 fn has_selinux() -> bool {
     std::fs::read_to_string("/proc/filesystems").is_ok_and(|names| names.contains("selinuxfs"))
 }
 
 pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
-    let path = read_path(call.tid, Question::of(call.number, call.arguments)?.path);
+    let path = read_path(call.tid, if is_direct_open(call) { call.arguments[1] } else { Question::of(call.number, call.arguments)?.path });
     // Many programs examine the machine only while they start.
     Some(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("a lookup", &path, false) })
 }

@@ -5,7 +5,7 @@
 //!
 //! Calls that take a path are served as far as the path leads to home; `mosix_protocol::agent::paths` has that table. They are never held: a
 //! signal whose handler lacks `SA_RESTART` ends a held call with EINTR until the supervisor has read it, and programs do not expect that of
-//! stat(2) or open(2). The exception are `stat` calls that bypass glibc: see [`filter::away_with_stat_calls`].
+//! stat(2) or open(2). The exception are those two if they bypass glibc: see [`filter::away_with_stat_calls`].
 
 pub mod filter;
 mod table;

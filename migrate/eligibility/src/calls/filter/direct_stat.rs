@@ -1,5 +1,5 @@
 //! Holds the calls of the `stat` family that do not come from glibc. Nothing corrects their device and inode numbers
-//! (`mosix_attributes::file_identity`).
+//! (`mosix_attributes::file_identity`). The same holds for openat(2), whose path nothing checks (`mosix_attributes::kernel_paths`).
 
 use std::ops::Range;
 
@@ -18,7 +18,7 @@ const PROGRAMS: [(u32, u32); 2] = [(0, 0), (0x5555, 0x6555)];
 /// Maximum number of further ranges. With more, all these calls are held.
 const MAX_RANGES: usize = 256;
 
-/// [`away`], which also holds the calls of [`STAT_CALLS`] that a program makes itself, or that come from `code`.
+/// [`away`], which also holds openat(2) and the [`STAT_CALLS`] that a program makes itself, or that come from `code`.
 #[must_use]
 pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
     let mut body = vec![Instruction(LOAD, 0, 0, ADDRESS_HIGH)];
@@ -31,10 +31,11 @@ pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
     body.push(if pieces.len() > MAX_RANGES { HOLD } else { ALLOW });
     let body = encode(body);
 
-    let count = STAT_CALLS.len() as u8;
+    let calls = [&STAT_CALLS[..], &[libc::SYS_openat]].concat();
+    let count = calls.len() as u8;
     let mut head = vec![Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 0, count + 1, NATIVE_ARCH), Instruction(LOAD, 0, 0, NUMBER)];
     // Over the remaining comparisons, the skip, and the signature with which `encode` ends the head.
-    head.extend((0..count).zip(STAT_CALLS).map(|(index, number)| Instruction(IF_EQUAL, count - index + 1, 0, number as u32)));
+    head.extend((0..count).zip(calls).map(|(index, number)| Instruction(IF_EQUAL, count - index + 1, 0, number as u32)));
     head.push(Instruction(JUMP, 0, 0, 1 + (body.len() / size_of::<libc::sock_filter>()) as u32));
     [encode(head), body, away()].concat()
 }
