@@ -123,7 +123,9 @@ impl Twins {
     /// One for this process, if only Landlock can keep the two apart.
     fn of(&mut self, pid: i32, identity: &Identity, may_enter: bool) -> Option<i32> {
         let is_nested = innermost_pid(pid) != Some(pid);
-        if is_nested && !may_enter {
+        // No process can look out of its user namespace.
+        let users = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/user")).ok();
+        if is_nested && !may_enter || users(&pid.to_string()) != users("self") {
             return None;
         }
         let spawn = || command("/bin/true", identity).spawn().ok();
