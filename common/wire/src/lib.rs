@@ -6,6 +6,7 @@
 //!   and the list of members. Being in that list, with a certificate of that authority, *is* being a member.
 //! * [`tls`] opens and accepts TLS 1.3 connections on which both sides have proved which member they are.
 //! * [`transport`] lets such a connection outlive a reset or an outage of the network.
+//! * [`capabilities`] says what the shim at its other end can do.
 //! * [`join`] makes a node a member by a token.
 //! * [`subject`] says what a connection is about before its handshake, so that another process can accept it.
 //! * [`blocking`] hands such a connection to a thread that blocks.
@@ -22,6 +23,7 @@
 
 mod attempts;
 pub mod blocking;
+pub mod capabilities;
 pub mod checkpoint;
 pub mod cluster;
 pub mod control;

@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
+use crate::capabilities::Capabilities;
 use crate::cluster::{Identity, Members, Roster};
 use crate::frame::{self, FrameError};
 use crate::join::Joining;
@@ -40,6 +41,10 @@ pub(crate) type Dialer = Arc<dyn Fn(&TcpSocket) + Send + Sync>;
 
 /// The protocol (ALPN) of streams that are resumed. A client names it after the subject.
 const RESUMED: &[u8] = b"mosix-resumed";
+/// The same, and [`Capabilities`] follow the hello.
+const NEGOTIATED: &[u8] = b"mosix-negotiated";
+/// The better one first.
+const PROTOCOLS: [&[u8]; 2] = [NEGOTIATED, RESUMED];
 /// Label of the secret by which they are resumed (RFC 5705).
 const SECRET_LABEL: &[u8] = b"EXPORTER-mosix-resumed";
 /// Handshakes of one such connection: until its handshake is complete, a reset ends it.
@@ -213,7 +218,8 @@ impl Tls {
     /// As [`Tls::connect`].
     pub async fn connect_about(&self, subject: &str, member: &str, timeout: Duration) -> Result<Stream, TlsError> {
         let mut config = ClientConfig::clone(self.connector.config());
-        config.alpn_protocols = [subject.as_bytes()].into_iter().chain(self.patience.map(|_| RESUMED)).map(Vec::from).collect();
+        config.alpn_protocols =
+            [subject.as_bytes()].into_iter().chain(self.patience.into_iter().flat_map(|_| PROTOCOLS)).map(Vec::from).collect();
         // That process does not know the sessions of others.
         config.resumption = Resumption::disabled();
         let (connector, began) = (TlsConnector::from(Arc::new(config)), Instant::now());
@@ -251,7 +257,9 @@ impl Tls {
     /// `peer` is the port of the other node.
     fn resume_if_agreed(&self, stream: &Stream, peer: SocketAddr) -> io::Result<()> {
         let (transport, session) = stream.get_ref();
-        let Some(patience) = self.patience.filter(|_| session.alpn_protocol() == Some(RESUMED)) else { return Ok(()) };
+        let Some(patience) = self.patience.filter(|_| session.alpn_protocol().is_some_and(|name| PROTOCOLS.contains(&name))) else {
+            return Ok(());
+        };
         let (role, secret) = match stream {
             Stream::Client(stream) => (Role::Client, stream.get_ref().1.export_keying_material([0; SECRET_BYTES], SECRET_LABEL, None)),
             Stream::Server(stream) => (Role::Server, stream.get_ref().1.export_keying_material([0; SECRET_BYTES], SECRET_LABEL, None)),
@@ -292,7 +300,7 @@ impl Tls {
         let mut config = self.acceptor.config().clone();
         if self.patience.is_some() && start.client_hello().alpn().is_some_and(|mut protocols| protocols.any(|name| name == RESUMED)) {
             let config = Arc::make_mut(&mut config);
-            config.alpn_protocols = vec![RESUMED.into()];
+            config.alpn_protocols = PROTOCOLS.map(Vec::from).into();
             // A client that names a subject resumes no TLS session.
             config.send_tls13_tickets = 0;
         }
@@ -324,7 +332,19 @@ fn is_reset(error: &io::Error) -> bool {
 }
 
 async fn hello(stream: &mut Stream, peer: &str, accept: bool) -> Result<(), TlsError> {
-    frame::exchange_hello(stream, accept).await.map_err(|source| match source {
+    let exchange = async {
+        frame::exchange_hello(stream, accept).await?;
+        stream.get_mut().0.peer_capabilities = match stream.get_ref().1.alpn_protocol() {
+            Some(NEGOTIATED) => {
+                frame::write_frame(stream, &Capabilities::OWN).await?;
+                frame::read_frame(stream, Capabilities::MAX_BYTES).await?
+            }
+            Some(RESUMED) => Capabilities::IMPLIED,
+            _ => Capabilities::default(),
+        };
+        Ok(())
+    };
+    exchange.await.map_err(|source| match source {
         // In TLS 1.3 a client hears of a refused certificate only when it first reads.
         FrameError::Io(source) => TlsError::Handshake { peer: peer.to_owned(), source },
         source => TlsError::Hello { peer: peer.to_owned(), source },
