@@ -60,6 +60,50 @@ fn lab_balancing_leaves_measured_and_unpatchable_programs() {
 }
 
 #[test]
+fn lab_balancing_leaves_state_that_a_move_would_change() {
+    run(&["inexact_state"]);
+}
+
+#[test]
+fn lab_a_move_fails_if_the_destination_cannot_patch() {
+    run(&["foreign_hook"]);
+}
+
+#[test]
+fn lab_time_reports_the_usage_on_all_nodes() {
+    run(&["measured", "node2", "node3", "home", "node2"]);
+}
+
+#[test]
+fn lab_time_reports_the_usage_of_a_job_that_exits_at_home() {
+    run(&["measured", "node2", "home"]);
+}
+
+#[test]
+fn lab_a_moving_parent_counts_its_remote_child_once() {
+    run(&["measured_by_moving_parent"]);
+}
+
+#[test]
+fn lab_a_process_that_handles_its_own_system_calls_stays() {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    if release.split('.').map_while(|number| number.parse::<u32>().ok()).lt([6, 4]) {
+        return println!("skipped: needs Linux 6.4");
+    }
+    run(&["own_system_calls"]);
+}
+
+#[test]
+fn lab_a_guest_learns_the_senders_of_signals() {
+    run(&["senders"]);
+}
+
+#[test]
+fn lab_a_static_program_needs_home_for_another_process_in_proc() {
+    run(&["direct_open"]);
+}
+
+#[test]
 fn lab_the_systems_glibc_is_patched() {
     with_library(Path::new("/lib/x86_64-linux-gnu"));
 }

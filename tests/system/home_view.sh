@@ -119,9 +119,151 @@ unsafe_programs() {
     await explained static 'is linked statically'
     kill $!
     cp /usr/bin/time stopwatch
-    filed time.out ./stopwatch sh -c 'sleep 1000; exit' </dev/null
+    filed time.out ./stopwatch setsid sh -c 'sleep 1000; exit' </dev/null
     await explained sleep 'stopwatch .* measures the CPU time'
     pkill -u 4242 -x sleep
+}
+
+# Starts Python code of the user as $pid, which then waits.
+waiting() {
+    rm -rf ready
+    filed waiting.out python3 -c "
+import ctypes, os, resource, signal, threading
+libc = ctypes.CDLL(None)
+$1
+os.mkdir('ready'), signal.pause()" </dev/null
+    pid=$!
+    creates ready
+}
+
+inexact_state() {
+    stays() {
+        waiting "$2"
+        mosixctl --json explain $pid | grep "$1"
+        kill -KILL $(pgrep -P $pid) $pid
+    }
+    stays 'ulimit -t' 'resource.setrlimit(resource.RLIMIT_CPU, (999, 999))'
+    stays 'timer on a CPU clock' 'libc.timer_create(2, None, ctypes.byref(ctypes.c_long()))'
+    stays 'is stopped' 'os.fork() or signal.raise_signal(signal.SIGSTOP); os.waitpid(-1, os.WUNTRACED)'
+    stays SEM_UNDO "
+up = lambda: libc.semop(libc.semget(0x6d6f, 1, 0o1600), (ctypes.c_short * 3)(0, 1, 0x1000), 1)
+up(), os.fork() or os._exit(up()), os.wait()"
+    ipcrm -S 0x6d6f
+    gcc -o strict -x c - <<<'int prctl(int, long), read(int, char *, long); int main(void) { char byte; prctl(22, 1); read(0, &byte, 1); }'
+    stays 'strict mode' "
+import subprocess
+child = subprocess.Popen('./strict', stdin=subprocess.PIPE)
+while 'Seccomp:\t1' not in open(f'/proc/{child.pid}/status').read(): pass"
+}
+
+# The program has changed the instruction of times(2) that the patch of the CPU clocks replaces.
+foreign_hook() {
+    waiting "
+memory, start = os.open('/proc/self/mem', os.O_RDWR), ctypes.cast(libc.times, ctypes.c_void_p).value
+os.pwrite(memory, b'\x90' * 6, start + os.pread(memory, 32, start).index(b'\x0f\x05') + 2)
+os.close(memory)"
+    refused 'cannot restore the CPU clocks' mosixctl migrate $pid node2
+    kill $pid
+    exits 143 wait $pid
+}
+
+# Nothing in /proc shows this setting. Its selector lets all calls run.
+own_system_calls() {
+    waiting "
+selector, zero = ctypes.c_char(), ctypes.c_long()
+assert libc.prctl(59, ctypes.c_long(1), zero, zero, ctypes.byref(selector)) == 0"
+    refused PR_SET_SYSCALL_USER_DISPATCH mosixctl migrate $pid node2
+    kill $pid
+    exits 143 wait $pid
+}
+
+# Each word is a node on which the job then computes. Two programs that stay at home measure it.
+measured() {
+    cat >job.py <<'END'
+import os, sys, time
+for step in range(int(sys.argv[1]) + 1):
+    while not os.path.exists(f"go{step}"): time.sleep(0.01)
+    until = time.process_time() + 0.4
+    b"x" * (100 << 20 if step == 1 else 1)
+    while time.process_time() < until: pass
+    os.mkdir(f"done{step}")
+print(time.process_time())
+END
+    filed job.out setsid bash -c "TIMEFORMAT='%U %S'; time /usr/bin/time -f '%U %S %M' timeout 999 python3 job.py $#" </dev/null
+    local step=0 shell=$!
+    pid=$shell
+    touch go0
+    for node; do
+        creates done$((step++))
+        pid=$(pgrep -s $shell python3)
+        ! mosixctl --json explain $pid | grep measures || exit
+        move $pid $node
+        touch go$step
+    done
+    wait $shell
+    awk 'NR == 1 { own = $1 } NR > 1 && ($1 + $2) / own > 0.9 && ($1 + $2) / own < 1.2 && (NF == 2 || $3 > 102400) { right++ } END { exit right != 2 }' job.out
+}
+
+# The parent leaves and is rebuilt twice, while its child is away.
+measured_by_moving_parent() {
+    waiting "
+import time
+signal.signal(signal.SIGUSR1, lambda *_: None)
+if os.fork():
+    usage = os.wait3(0)[2]
+    print(usage, flush=True), os._exit(not 0.9 < sum(usage[:2]) < 1.8)
+while time.process_time() < 1: pass"
+    local child=$(pgrep -P $pid)
+    move $child node3
+    for node in node2 home node2 home; do move $pid $node; done
+    kill -USR1 $child
+    wait $pid
+}
+
+senders() {
+    cat >parent.py <<'END'
+import os, signal, subprocess, time
+def step(name):
+    while not os.path.exists(name): time.sleep(0.01)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGRTMIN])
+reader, writer = os.pipe()
+if not (child := os.fork()):
+    os.close(reader), os.mkdir("ready")
+    while info := signal.sigwaitinfo([signal.SIGUSR1, signal.SIGRTMIN]):
+        os.write(writer, repr((info.si_pid, info.si_uid, info.si_code)).encode())
+def expect(sender, code=0):
+    assert (found := os.read(reader, 99).decode()) == repr((sender, 4242, code)), (found, sender)
+os.close(writer)
+old = subprocess.Popen(["sh", "-c", f"read line; kill -USR1 {child}; read line"], stdin=subprocess.PIPE, bufsize=0)
+step("go")
+os.kill(child, signal.SIGRTMIN), expect(os.getpid())
+old.stdin.write(b"\n"), expect(old.pid)
+expect(subprocess.Popen(["kill", "-USR1", str(child)]).pid)
+expect(subprocess.Popen(["kill", "-USR1", "-q", "7", str(child)]).pid, -1)
+os.killpg(0, signal.SIGUSR1), signal.sigwait([signal.SIGUSR1]), expect(os.getpid())
+assert not signal.sigtimedwait([signal.SIGUSR1], 0.5), "the signal has come back"
+os.kill(child, signal.SIGTERM), os.waitpid(child, 0)
+END
+    filed parent.out setsid python3 parent.py </dev/null
+    pid=$!
+    creates ready
+    move "$(pgrep -o -P $pid python3)" node2
+    touch go
+    wait $pid
+}
+
+direct_open() {
+    gcc -static -o static -x c - <<<'int open(const char *, int); int main(int count, char **paths) { return open(paths[1], 0) < 0; }'
+    "${stranger[@]}" sleep 1000 &
+    local other=$!
+    guest "
+for path in 'static', '/proc/cpuinfo': subprocess.check_call(['./static', path])
+os.mkdir('read'), step('look'), subprocess.check_call(['./static', '/proc/$other/stat'])"
+    creates read
+    runs_on $pid node2
+    touch look
+    wait $pid
+    kill $other
 }
 
 other_library() {

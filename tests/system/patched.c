@@ -5,8 +5,10 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <sys/stat.h>
 #include <sys/time.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -37,7 +39,15 @@ int main(int count, char **arguments) {
         char first[32];
         sprintf(first, "%ld", device());
         while (clock() < CLOCKS_PER_SEC / 5) {}
-        step("ready", "go");
+        if (fork() == 0) {
+            while (clock() < CLOCKS_PER_SEC / 4) {}
+            step("ready", "go");
+            return 0;
+        }
+        struct rusage usage;
+        assert(wait3(NULL, 0, &usage) > 0);
+        timeradd(&usage.ru_utime, &usage.ru_stime, &usage.ru_utime);
+        assert(usage.ru_utime.tv_sec > 0 || usage.ru_utime.tv_usec >= 200000);
         assert(clock() >= CLOCKS_PER_SEC / 5 && device() == atol(first));
         make_held_calls();
         return execl(arguments[0], arguments[0], arguments[1], first, NULL);

@@ -4,7 +4,8 @@
 //!
 //! All streams are TLS connections on which both certificates are checked (`mosix_wire::tls`). The connecting node first sends one
 //! [`Opening`]. `mosix-shim` accepts all streams. It relays those that carry no process (`Record`, `Membership`, `Pair`, `Affinities`, `Checkpoint`) to `mosixd`,
-//! and closes them if `mosixd` does not run. A node closes a stream with an unknown opening: it runs an older version.
+//! and closes them if `mosixd` does not run. Shims learn each other's capabilities in the hello (`mosix_wire::capabilities`), and
+//! `mosix_runtime::peers` has the fallbacks for older ones. A node closes a stream with an unknown opening.
 //!
 //! Each guest has a shim of its own. The connecting node says before the handshake which group a stream is about ([`crate::subject`]), and the shim with the port
 //! passes the connection on. Older nodes do not say it: then that shim relays the stream (`Opening::Relayed`), or holds the offered group itself.
@@ -20,8 +21,8 @@
 //! * *Body stream* (`Opening::Body`): the node that holds the body connects to the target. Only the source named in the offer may do so.
 //!   `mosix-transfer` describes the format. If the stream is lost, the move is aborted.
 //! * *Page streams* (`Opening::PostCopy`): before it freezes a fast writer, the source opens two more streams to the target, which answers each with a
-//!   `Result<(), String>`. Older nodes close them, and get all memory in the body stream. The target first asks home (`Opening::KnowsPostCopy`).
-//!   It then sends [`PageRequest`]s, gets one frame of `mosix_pages::wire` for each, and closes the streams when it needs no more.
+//!   `Result<(), String>`. Older targets first ask home (`Opening::KnowsPostCopy`).
+//!   The target then sends [`PageRequest`]s, gets one frame of `mosix_pages::wire` for each, and closes the streams when it needs no more.
 //! * *Tunnel* (`Opening::Tunnel`): if the group has sockets, home connects to the node that is to hold it. Network frames follow
 //!   ([`mosix_network`]). Home reconnects after a loss. The tunnel carries nothing while the group is frozen.
 //! * *Direct connection* (`Opening::Direct`): the holder of a guest connects to a third node, so that packets need not go through home. The
@@ -59,11 +60,10 @@
 //! * *Process stream* (`Opening::Processes`): home connects to the node that is to hold a group, and reports other processes of home
 //!   ([`crate::agent::ProcessNews`]). The holder answers each report ([`ProcessReply::Taken`]); home commits the move after the first answer. The holder also
 //!   reports signals that the guest sends to these processes. Older nodes close the stream: then the guest does not see them.
-//! * *Recall* (`Opening::Recall`): the holder asks home to take a guest back that waits in a system call. Older homes close the stream, and are
-//!   sent `Evict` instead.
-//! * *New root* (`Opening::NeedsRoot`): the holder asks home to make an orphan the root of a guest. Older homes close the stream.
+//! * *Recall* (`Opening::Recall`): the holder asks home to take a guest back that waits in a system call.
+//! * *New root* (`Opening::NeedsRoot`): the holder asks home to make an orphan the root of a guest.
 //! * *Kill stream* (`Opening::Kills`): home answers `true`. The holder then sends each [`crate::agent::kill::Kill`] of the guest, and home answers
-//!   it. Older homes close the stream: then the calls run on the holder.
+//!   it.
 //! * *Load query* (`Opening::Record`): the answer is the node's load record. An [`AdvanceRequest`] may follow, which older nodes do not
 //!   answer.
 //! * *Membership* (`Opening::Membership`): one question or order about the list of members, and one answer.

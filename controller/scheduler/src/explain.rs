@@ -196,7 +196,8 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {
             Verdict::Movable(plan) => {
                 let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));
-                (amx.into_iter().collect(), hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect())
+                let seccomp = group.members().find_map(mosix_eligibility::judging::seccomp_conflict);
+                (amx.into_iter().chain(seccomp).collect(), hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect())
             }
             Verdict::Stays(refusals) => (refusals.iter().map(ToString::to_string).collect(), Vec::new()),
         };

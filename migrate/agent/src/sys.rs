@@ -5,6 +5,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
+use mosix_protocol::agent::extension::Usage;
 use nix::sched::CloneFlags;
 use nix::unistd::Pid;
 
@@ -71,6 +72,16 @@ pub(crate) fn forget_keys() {
 /// Forks; the child has the number `pid` in this pid namespace (clone3(2), `set_tid`).
 pub(crate) fn fork_as(pid: i32) -> io::Result<Fork> {
     clone(0, Some(pid))
+}
+
+/// Runs `work` in a child with the number `pid`, which then exits. It shares the descriptor table, because closing a served file can block.
+pub(crate) fn spawn_as(pid: i32, work: impl FnOnce()) -> io::Result<()> {
+    if let Fork::Child = clone(libc::CLONE_FILES as u64, Some(pid))? {
+        work();
+        // SAFETY: ends this process without running a destructor, which would close descriptors of the parent.
+        unsafe { libc::_exit(0) };
+    }
+    Ok(())
 }
 
 /// Forks; the child has the next free number.
@@ -150,13 +161,6 @@ pub(crate) fn file_of_socket(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Sends a signal with a value, as sigqueue(3) does.
-pub(crate) fn queue_signal(pid: Pid, signo: i32, value: i64) -> io::Result<()> {
-    let value = libc::sigval { sival_ptr: value as *mut libc::c_void };
-    // SAFETY: the value is passed through as a number and never dereferenced.
-    check(unsafe { libc::sigqueue(pid.as_raw(), signo, value) })
-}
-
 /// What a signalfd(2) gave somebody else to read; `None` if that is too short.
 pub(crate) fn signal_info(bytes: &[u8]) -> Option<libc::signalfd_siginfo> {
     let bytes: &[u8; size_of::<libc::signalfd_siginfo>()] = bytes.first_chunk()?;
@@ -168,7 +172,7 @@ pub(crate) fn signal_info(bytes: &[u8]) -> Option<libc::signalfd_siginfo> {
 pub(crate) struct ChildNews {
     pub(crate) pid: i32,
     pub(crate) status: i32,
-    pub(crate) cpu_ms: u64,
+    pub(crate) usage: Usage,
 }
 
 /// Waits for any child (`pid` -1) or one; `None` if nothing happened (`block` false) or there is no such child.
@@ -181,8 +185,8 @@ pub(crate) fn wait_child(pid: i32, block: bool) -> Option<ChildNews> {
         // SAFETY: as above.
         let result = unsafe { libc::wait4(pid, &raw mut status, options, &raw mut usage) };
         if result > 0 {
-            let cpu_ms = milliseconds(usage.ru_utime) + milliseconds(usage.ru_stime);
-            return Some(ChildNews { pid: result, status, cpu_ms });
+            let usage = Usage::new(microseconds(usage.ru_utime), microseconds(usage.ru_stime), usage.ru_maxrss);
+            return Some(ChildNews { pid: result, status, usage });
         }
         if result == 0 || io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
             return None;
@@ -190,8 +194,8 @@ pub(crate) fn wait_child(pid: i32, block: bool) -> Option<ChildNews> {
     }
 }
 
-fn milliseconds(time: libc::timeval) -> u64 {
-    time.tv_sec.max(0) as u64 * 1000 + time.tv_usec.max(0) as u64 / 1000
+fn microseconds(time: libc::timeval) -> i64 {
+    time.tv_sec * 1_000_000 + time.tv_usec
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {

@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mosix_protocol::agent::extension::Usage;
 use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,7 @@ use crate::inside::{self, Inside};
 use crate::oom::OwnScores;
 use crate::owners::{self, Owner, Survey};
 use crate::patch::mapping;
+use crate::resource_usage::Unreported;
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
 /// In the image folder: JSON, one line for each attribute that is not the kernel's default. Lines of a newer version are skipped.
@@ -68,6 +70,7 @@ struct State {
     /// See [`Survey::without_room`].
     without_room: Vec<(i32, u64)>,
     oom_scores: OwnScores,
+    unreported: Unreported,
 }
 
 /// Changes with each execve(2), and with each library that is loaded.
@@ -177,10 +180,17 @@ impl Group {
             // `lacks_room` reports a failure.
             let _ = mapping::create(*pid, *address, || (), || Ok(()));
         }
-        if !wanted.is_empty() {
+        let owners = self.lock().owners.clone();
+        let stopped: Vec<i32> = wanted.into_iter().map(|(pid, _)| pid).chain(owners.iter().flat_map(|owner| owner.make_room())).collect();
+        if !stopped.is_empty() {
             self.examine(processes);
         }
-        wanted.into_iter().map(|(pid, _)| pid).collect()
+        stopped
+    }
+
+    /// Takes the [resource usage](crate::resource_usage) on earlier nodes of all processes but the `survivors`.
+    pub fn take_earlier_usage(&self, survivors: &[i32]) -> Usage {
+        self.lock().unreported.take(survivors)
     }
 
     /// A process that would leave home without a patch, because it has no room for it. Guests are left out: their way home must stay open.
@@ -226,6 +236,7 @@ impl Group {
         }
         let state = self.lock();
         state.owners.iter().try_for_each(|owner| owner.capture(dir))?;
+        state.unreported.store(processes, dir)?;
         crate::stat_times::store(processes, dir)?;
         let mut text = String::new();
         for process in processes {
@@ -273,9 +284,13 @@ impl Group {
     /// Gives the restored `processes`, which do not run yet, what came with their images.
     ///
     /// # Errors
-    /// The file cannot be read. Without one nothing is to be done.
+    /// The file cannot be read, or a patch fails on another node than home. Without a file nothing is to be done.
     pub fn restore(&self, processes: &[i32], dir: &Path) -> io::Result<Restored> {
         let mut restored = Restored { refused: owners::apply(processes, dir), ..Restored::default() };
+        if let Some(why) = restored.refused.first().filter(|_| !self.is_home) {
+            return Err(io::Error::other(format!("{why}; `moving.cpu_clocks = false` moves processes without patches")));
+        }
+        self.lock().unreported = Unreported::restore(processes, dir)?;
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(restored),
             text => text?,

@@ -8,11 +8,12 @@
 //! | timer slack, `coredump_filter` | [`store`](carried::store) | no | from outside |
 //! | personality, memory policy, `PR_SET_MDWE`, protection against speculation | [`store`](carried::store) | no | by the thread itself |
 //! | CPU clocks | [`cpu_time`] | no | added by the process itself |
+//! | peak memory, and the usage of children | [`resource_usage`] | no | added by the process itself |
 //! | device and inode numbers of files | [`file_identity`] | no | corrected by the process itself |
 //! | calls that never fail with EINTR | `signal_return` | no | restarted by the process itself |
 //! | home's `/proc` and `/sys` | [`kernel_paths`] | no | the process asks for a recall |
 //!
-//! The last four are [patches](patch) of the C library, which the module `owners` lists.
+//! The last five are [patches](patch) of the C library, which the module `owners` lists.
 //!
 //! [`inside`] and [`amx`] find what cannot be set again: Landlock, keys and the like.
 //!
@@ -31,6 +32,7 @@ pub mod oom;
 pub mod own;
 mod owners;
 pub mod patch;
+pub mod resource_usage;
 mod side_file;
 mod signal_return;
 pub mod stat_times;

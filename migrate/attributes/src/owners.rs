@@ -9,9 +9,10 @@ use crate::cpu_time::{CpuClocks, is_filtered};
 use crate::file_identity::StatCalls;
 use crate::kernel_paths::PathChecks;
 use crate::patch::{Libraries, Plan};
+use crate::resource_usage::Ledgers;
 use crate::signal_return::SignalReturns;
 
-const ALL: [Steps; 4] = [steps::<CpuClocks>(), steps::<StatCalls>(), steps::<SignalReturns>(), steps::<PathChecks>()];
+const ALL: [Steps; 5] = [steps::<CpuClocks>(), steps::<StatCalls>(), steps::<SignalReturns>(), steps::<PathChecks>(), steps::<Ledgers>()];
 
 /// One kind of state of a group.
 pub(crate) trait Owner: Debug + Send + Sync {
@@ -19,6 +20,11 @@ pub(crate) trait Owner: Debug + Send + Sync {
     fn examine(survey: &Survey) -> Self
     where
         Self: Sized;
+
+    /// Makes the running processes map memory that only this state needs. Returns those that were stopped for that.
+    fn make_room(&self) -> Vec<i32> {
+        Vec::new()
+    }
 
     /// At the source, when they are stopped: writes the state to the image directory.
     fn capture(&self, dir: &Path) -> io::Result<()>;

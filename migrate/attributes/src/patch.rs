@@ -3,13 +3,14 @@
 //! | step | module |
 //! |---|---|
 //! | find the functions in the library's file | `library` |
-//! | decode them, and choose an instruction of each | `decode` |
+//! | decode them, and choose an instruction of each | `decode`, `cancellable` |
 //! | give each patch an address | `plan`, `mapping` |
 //! | compare the process's memory with the file, and write | `memory` |
 //!
 //! A jump replaces a single instruction, so no stopped thread or signal frame can point into the middle of it. The first instruction of a function is
 //! avoided: uprobes are set there, and removing one writes the file's byte back.
 
+mod cancellable;
 mod decode;
 mod go;
 mod library;

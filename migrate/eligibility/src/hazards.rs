@@ -4,7 +4,7 @@ use mosix_sys::{park, procfs};
 
 use crate::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use crate::facts::Facts;
-use crate::{batch, measured};
+use crate::{batch, inexact, measured};
 
 /// The reasons against an automatic move of a whole group. [`crate::eligible::automatic`] has those of its first process.
 #[must_use]
@@ -20,14 +20,15 @@ pub fn hazards(plan: &Plan) -> Vec<String> {
     };
     let of_streams = plan.channels.iter().find_map(|channel| of_standard_stream(channel, may_restore_mode));
     let of_batch = plan.members().find_map(|member| of_batch_job(member.pid));
-    let measured = measured::reason_to_stay(plan.root.pid, plan.members().map(|member| member.pid));
-    [of_batch, filtered, of_channels, of_streams, measured].into_iter().flatten().collect()
+    [of_batch, filtered, of_channels, of_streams, inexact::reason_to_stay(plan)].into_iter().flatten().collect()
 }
 
-/// A further hazard if the configuration `wants_patches`. This reads the programs, and so may wait for a disk.
+/// A further hazard, which depends on whether the configuration `wants_patches`. This reads the programs, and so may wait for a disk.
 #[must_use]
 pub fn missing_patch(plan: &Plan, wants_patches: bool) -> Option<String> {
-    wants_patches.then(|| mosix_attributes::patch::obstacle(plan.members().map(|member| member.pid)))?
+    let members: Vec<i32> = plan.members().map(|member| member.pid).collect();
+    measured::reason_to_stay(plan.root.pid, &members, wants_patches)
+        .or_else(|| wants_patches.then(|| mosix_attributes::patch::obstacle(members))?)
 }
 
 fn of_batch_job(pid: i32) -> Option<String> {
@@ -36,7 +37,7 @@ fn of_batch_job(pid: i32) -> Option<String> {
 }
 
 /// Whether a process has no children, sockets, locks or non-blocking descriptors, and is no batch job. It then has no [`hazards`] but those
-/// of its ancestors, whatever it shares.
+/// that it has inherited, whatever it shares.
 #[must_use]
 pub fn is_plain(facts: &Facts) -> bool {
     facts.children.is_empty()

@@ -191,7 +191,21 @@ fn judge_once(
     leave_out_stubs(&mut group, stubs);
     forget_our_own(&mut group, stubs, is_guest);
     let obstacle = but(&mut group).or_else(|| crate::outsiders::shared_file(&group));
-    conclude(group, own, before, obstacle).map(|(plan, group)| (plan, group.root))
+    let (plan, group) = conclude(group, own, before, obstacle)?;
+    let Some(reasons) = group.members().find_map(seccomp_conflict) else { return Ok((plan, group.root)) };
+    Err(JudgeError::Stays { pid, program: group.root.comm, reasons, is_bound: false, is_brief: false, is_transient: false })
+}
+
+/// Why the seccomp modes of a process forbid a move: all threads of a guest get a filter.
+#[must_use]
+pub fn seccomp_conflict(member: &Facts) -> Option<String> {
+    let has = |mode: u32| member.threads.iter().any(|thread| thread.seccomp_mode == mode);
+    let what = match [libc::SECCOMP_MODE_STRICT, libc::SECCOMP_MODE_FILTER, libc::SECCOMP_MODE_DISABLED].map(has) {
+        [true, ..] => "is in the strict mode of seccomp, which excludes the filter of a guest",
+        [_, true, true] => "has seccomp filters in only some of its threads, so it could not be rebuilt at home",
+        _ => return None,
+    };
+    Some(format!("process {} {what}", member.pid))
 }
 
 fn conclude(group: Group, own: &Own, before: &[Channel], obstacle: Option<String>) -> Result<(Plan, Group), JudgeError> {

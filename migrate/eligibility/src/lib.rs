@@ -19,6 +19,7 @@ pub mod eligible;
 pub mod facts;
 pub mod hazards;
 pub mod in_progress;
+mod inexact;
 pub mod io_uring;
 pub mod judging;
 mod measured;

@@ -5,7 +5,7 @@
 //! | modules | duty |
 //! |---|---|
 //! | [`Node`], [`scheduler`], [`watched`] | configuration and identity; admission by `mosixd`, and the state that it mirrors |
-//! | [`routes`], [`predecessors`], [`trust`], [`shared_connections`] | other shims of this node; links to other nodes |
+//! | [`routes`], [`predecessors`], [`trust`], [`shared_connections`], [`peers`] | other shims of this node; links to other nodes |
 //! | [`same_files`], [`trees`] | which of a process's files another node has, and which home must serve |
 //! | [`agent`], [`stubs`], [`signal_queue`], [`cgroups`], [`attributes`] | agents, stubs and their settings |
 //! | [`reliable_pipe`], [`shortcut`], [`unread`] | the data path |
@@ -15,6 +15,7 @@ pub mod agent;
 pub mod attributes;
 pub mod cgroups;
 pub mod deferred_drop;
+pub mod peers;
 pub mod predecessors;
 mod released;
 pub mod reliable_pipe;
@@ -84,6 +85,8 @@ pub struct Node {
     pub tls: Tls,
     /// Connections that the jobs of bursts share.
     pub shared_connections: SharedConnections,
+    /// What the homes of its guests can do.
+    pub homes: peers::Homes,
     /// Links on which guest traffic may be unencrypted.
     pub links: Links,
     /// The CRIU executable.
@@ -168,6 +171,7 @@ impl Node {
         Ok(Self {
             tls,
             shared_connections: SharedConnections::new(),
+            homes: peers::Homes::default(),
             haste: Haste::default(),
             downtime_limits: DowntimeLimits::default(),
             links: Links::new(&config.moving.trusted, &identity)?,

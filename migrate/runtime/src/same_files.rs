@@ -1,8 +1,8 @@
 //! Checks whether another node has the files that a process needs, under the same names.
 //!
 //! CRIU would notice a missing file only when the whole process has been copied and is stopped. So the sending node asks the target first
-//! (`Opening::CompareFiles`; `Opening::Files` is for files that stay at home). A node that does not know this question closes the stream
-//! without an answer, and gets the older ones, which compare only sizes. If it knows none, the move continues.
+//! (`Opening::CompareFiles`; `Opening::Files` is for files that stay at home). An older node compares
+//! [only sizes](crate::peers), or nothing.
 //!
 //! ```text
 //! source                                        target
@@ -21,10 +21,11 @@ use anyhow::{Context, Result, bail};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{FactsError, NamedFile, named_files};
-use mosix_protocol::local::FromShim;
+use mosix_protocol::local::{FromShim, MoveError};
 use mosix_protocol::peer::{FileVersion, MAX_MESSAGE_BYTES, Opening};
 use mosix_protocol::streams::open;
 use mosix_transfer::members::with_orphans;
+use mosix_wire::capabilities::Capability;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use self::contents::{Proof, Prover, version};
 use crate::Node;
 use crate::agent::init_of;
+use crate::peers::compare_sizes;
 use crate::shared_connections::{self, Connection};
 
 /// Maximum number of files in one answer.
@@ -105,8 +107,9 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
     let files: Vec<NamedFile> = needed.files.iter().map(|(file, _)| file.clone()).collect();
     let Some(id) = node.id_of(target).filter(|id| *id != node.id() && !files.is_empty()) else { return Ok(()) };
     let asked = SystemTime::now();
-    let first = match ask_to_compare(node, target, stamp, &needed).await {
-        Ok((stream, Findings { mismatches, doubtful })) => {
+    let answer = ask_to_compare(node, target, stamp, &needed).await;
+    let first = match answer.with_context(|| MoveError::transient(format!("cannot compare the files with those of {target}")))? {
+        Some((stream, Findings { mismatches, doubtful })) => {
             let others = other_contents(node, stream, needed, doubtful).await;
             let others = others.with_context(|| format!("cannot compare the mapped files with those of {target}"))?;
             if let Some((_, why)) = others.first() {
@@ -117,7 +120,7 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
             }
             Ok(mismatches)
         }
-        Err(_) => ask(node, target, stamp, &files).await,
+        None => compare_sizes(node, target, stamp, &files).await,
     };
     let mismatches = match async { ask_again(node, target, stamp, &files, first?).await }.await {
         Ok(mismatches) => mismatches,
@@ -138,11 +141,15 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
     bail!(why)
 }
 
-async fn ask_to_compare(node: &Node, target: &str, stamp: MigrationId, needed: &Needed) -> Result<(Box<dyn Connection>, Findings)> {
-    let limit = node.config.connect_timeout();
-    let mut stream = shared_connections::open(node, target, &Opening::CompareFiles { stamp, files: needed.files.clone() }).await?;
-    let findings = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??;
-    Ok((stream, findings))
+/// `None`: the target is too old for that.
+async fn ask_to_compare(node: &Node, target: &str, stamp: MigrationId, needed: &Needed) -> Result<Option<(Box<dyn Connection>, Findings)>> {
+    let opening = Opening::CompareFiles { stamp, files: needed.files.clone() };
+    let (mut stream, capabilities) = shared_connections::negotiate(node, target, &opening).await?;
+    if !capabilities.has(Capability::FileContents) {
+        return Ok(None);
+    }
+    let findings = tokio::time::timeout(node.config.move_timeout(), frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??;
+    Ok(Some((stream, findings)))
 }
 
 /// Those of the doubtful files whose proofs differ, with reasons for users.
@@ -178,19 +185,10 @@ async fn ask_again(node: &Node, target: &str, stamp: MigrationId, files: &[Named
     }
     // One that is made anew after this has a later date than the first question.
     tokio::time::sleep(CLOCK_STEP).await;
-    ask(node, target, stamp, &lacking).await
+    ask_by(node, target, Opening::SeesFor { stamp, files: lacking }).await
 }
 
-async fn ask(node: &Node, target: &str, stamp: MigrationId, files: &[NamedFile]) -> Result<Vec<Mismatch>> {
-    let first = ask_by(node, target, Opening::SeesFor { stamp, files: files.to_vec() }).await;
-    match first {
-        Ok(mismatches) => Ok(mismatches),
-        // Fallback for an older node, which does not support served folders either.
-        Err(_) => ask_by(node, target, Opening::Sees(files.to_vec())).await,
-    }
-}
-
-async fn ask_by(node: &Node, target: &str, opening: Opening) -> Result<Vec<Mismatch>> {
+pub(crate) async fn ask_by(node: &Node, target: &str, opening: Opening) -> Result<Vec<Mismatch>> {
     let limit = node.config.connect_timeout();
     let mut stream = open(&node.tls, target, limit, &opening).await?;
     Ok(tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??)

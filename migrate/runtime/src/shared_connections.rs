@@ -20,6 +20,7 @@ use anyhow::{Result, bail};
 use mosix_protocol::peer::Opening;
 use mosix_protocol::streams::{self, agrees};
 use mosix_protocol::subject::Subject;
+use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
 pub use multiplexer::Substream;
@@ -48,10 +49,24 @@ pub struct Incoming {
     connection: Rc<Multiplexer>,
 }
 
+impl Incoming {
+    /// Those of the other end.
+    pub fn capabilities(&self) -> Capabilities {
+        self.connection.peer.get()
+    }
+}
+
 /// While this exists, the streams about a group use a shared connection.
 pub struct Route {
     connection: Rc<Multiplexer>,
     _hold: User,
+}
+
+impl Route {
+    /// Those of the other end.
+    pub fn capabilities(&self) -> Capabilities {
+        self.connection.peer.get()
+    }
 }
 
 /// What home knows of the connection for one burst and node.
@@ -119,9 +134,10 @@ impl SharedConnections {
         bursts.entry((member.to_owned(), number)).or_default().clone()
     }
 
-    fn stream_about(&self, member: &str, opening: &Opening) -> Option<Substream> {
+    fn stream_about(&self, member: &str, opening: &Opening) -> Option<(Substream, Capabilities)> {
         let Subject::Group(group) = Subject::of(opening)? else { return None };
-        self.routes.borrow().get(&(member.to_owned(), group))?.upgrade()?.connection.open()
+        let route = self.routes.borrow().get(&(member.to_owned(), group))?.upgrade()?;
+        Some((route.connection.open()?, route.capabilities()))
     }
 }
 
@@ -130,11 +146,18 @@ impl SharedConnections {
 /// # Errors
 /// The member cannot be reached.
 pub async fn open(node: &Node, member: &str, opening: &Opening) -> Result<Box<dyn Connection>> {
-    let Some(mut stream) = node.shared_connections.stream_about(member, opening) else {
-        return Ok(Box::new(streams::open(&node.tls, member, node.config.connect_timeout(), opening).await?));
+    Ok(negotiate(node, member, opening).await?.0)
+}
+
+/// As [`open`], and returns the capabilities of the other end.
+pub(crate) async fn negotiate(node: &Node, member: &str, opening: &Opening) -> Result<(Box<dyn Connection>, Capabilities)> {
+    let Some((mut stream, capabilities)) = node.shared_connections.stream_about(member, opening) else {
+        let stream = streams::open(&node.tls, member, node.config.connect_timeout(), opening).await?;
+        let capabilities = Capabilities::of(&stream);
+        return Ok((Box::new(stream), capabilities));
     };
     frame::write_frame(&mut stream, opening).await?;
-    Ok(Box::new(stream))
+    Ok((Box::new(stream), capabilities))
 }
 
 /// As [`open`], and waits for the answer `true`.
@@ -176,7 +199,9 @@ pub async fn open_offer(
     // Another job may have connected meanwhile.
     if (burst.connection.ptr_eq(&known) || burst.connection.strong_count() == 0) && !burst.is_refused() {
         let mut stream = connect.await.inspect_err(|error| burst.failed = Some((Instant::now(), format!("{error:#}"))))?;
-        let is_accepted = frame::write_frame(&mut stream, &Opening::Shared).await.is_ok() && agrees(&mut stream, limit).await.is_ok();
+        let is_accepted = Capabilities::of(&stream).has(Capability::SharedConnections)
+            && frame::write_frame(&mut stream, &Opening::Shared).await.is_ok()
+            && agrees(&mut stream, limit).await.is_ok();
         burst.refused = (!is_accepted).then(Instant::now);
         burst.connection = if is_accepted { start(node, stream, target.clone(), Mode::Client, IDLE_TIMEOUT) } else { Weak::new() };
     }
@@ -199,10 +224,12 @@ pub async fn serve(node: &Node, mut stream: Stream, home: PeerName) -> Result<()
 fn start(node: &Node, stream: Stream, peer: PeerName, mode: Mode, idle: Duration) -> Weak<Multiplexer> {
     let (incoming, name, needed) = (node.shared_connections.incoming.0.clone(), peer.name.clone(), node.needed.clone());
     let timeouts = Timeouts { idle, lease: node.config.lease().guest() };
+    let capabilities = Capabilities::of(&stream);
     let (connection, running) = Multiplexer::new(Box::new(stream), mode, timeouts, move |connection, stream| {
         // The receiver lives as long as the shim.
         let _ = incoming.send(Incoming { stream, peer: peer.clone(), connection: connection.clone() });
     });
+    connection.peer.set(capabilities);
     tokio::task::spawn_local(async move {
         if let Err(error) = running.await {
             tracing::warn!("the connection to {name} for the jobs of a burst is lost: {error}");

@@ -19,12 +19,14 @@ use anyhow::{Context, Result, bail};
 use mosix_config::Files;
 use mosix_protocol::agent::Tree;
 use mosix_protocol::peer::{AfterTrees, MAX_MESSAGE_BYTES, Offer, Opening, TreeMark};
+use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::Node;
+use crate::peers::{OlderTargets, TREES_OF_OLDER_NODES};
 use crate::shared_connections::{Connection, Substream};
 use marks::Scan;
 use select::Finding;
@@ -34,8 +36,6 @@ use software::Software;
 const MAX_COMPARED: usize = 128;
 /// Maximum number of trees of one guest, and of the mount points that a destination reports. With more, no tree of home is used directly.
 const MAX_TREES: usize = 512;
-/// What is served to a destination that is too old to replace its root directory.
-const TREES_OF_OLDER_NODES: [&str; 4] = ["/home", "/tmp", "/var/tmp", "/srv"];
 /// Maximum number of cached comparison results.
 const MAX_KNOWN: usize = 1000;
 
@@ -44,8 +44,7 @@ const MAX_KNOWN: usize = 1000;
 pub struct Comparisons {
     /// The key includes the path, because an automount that expires leaves its device number to the next one.
     known: RefCell<BTreeMap<(String, TreeMark, TreeMark), bool>>,
-    /// Nodes that have answered a comparison before.
-    answering: RefCell<BTreeSet<String>>,
+    older: OlderTargets,
     /// Allows one scan of the local mounts at a time.
     scan_lock: Arc<Mutex<()>>,
 }
@@ -111,8 +110,7 @@ pub async fn compare(
     if own.is_empty() {
         return Ok((stream, None));
     }
-    // Each version that agrees on a protocol (ALPN) also compares.
-    let must_answer = stream.get_ref().1.alpn_protocol().is_some();
+    let must_answer = Capabilities::of(&stream).has(Capability::Trees);
     match ask_in_time(node, known, &mut stream, target, own, must_answer).await? {
         None => Ok((node.tls.connect(target, node.config.connect_timeout()).await?, None)),
         trees => Ok((stream, trees)),
@@ -143,34 +141,20 @@ async fn ask_in_time(
     must_answer: bool,
 ) -> Result<Option<Vec<Tree>>> {
     let limit = node.config.connect_timeout() + 2 * Software::of(node).patience;
-    match tokio::time::timeout(limit, ask(node, known, stream, target, own)).await {
-        Ok(Ok(trees)) => {
-            known.answering.borrow_mut().insert(target.to_owned());
-            Ok(Some(trees))
-        }
-        // Without an answer the process would see the target's files in place of home's. Fail only once: the target may have been downgraded.
-        Ok(Err(error)) if known.answering.borrow_mut().remove(target) || must_answer => {
-            Err(error.context("the nodes cannot compare their directories"))
-        }
-        Ok(Err(error)) => {
-            tracing::debug!("{target} does not compare folders, so none of them are served: {error:#}");
-            Ok(None)
-        }
-        Err(_) => bail!("{target} did not report its directories in time"),
-    }
+    let result = tokio::time::timeout(limit, ask(node, known, stream, own)).await;
+    let Ok(result) = result else { bail!("{target} did not report its directories in time") };
+    let trees = if must_answer { result.map(Some) } else { known.older.interpret(target, result) };
+    trees.context("the nodes cannot compare their directories")
 }
 
-async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, target: &str, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
+async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
     let (compared, decided): (Vec<OwnTree>, Vec<OwnTree>) = own.into_iter().partition(|tree| tree.decided.is_none());
     frame::write_frame(stream, &Opening::Trees(compared.iter().map(|tree| tree.path.clone()).collect())).await?;
     let marks: Vec<TreeMark> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
     let mut pairs: Vec<(OwnTree, TreeMark)> = compared.into_iter().zip(marks).collect();
     let root = pairs.first().is_some_and(|(own, _)| own.path == "/").then(|| pairs.remove(0).1);
     if root == Some(TreeMark::Unusable) {
-        if !known.answering.borrow().contains(target) {
-            tracing::warn!("{target} runs an older version: processes find only {} of their home there", TREES_OF_OLDER_NODES.join(", "));
-        }
-        pairs.retain(|(own, _)| TREES_OF_OLDER_NODES.iter().any(|tree| Path::new(&own.path).starts_with(tree)));
+        pairs.retain(|(own, _)| OlderTargets::can_serve(&own.path));
     }
     probe(known, stream, &pairs).await?;
     let finding = |(own, theirs): &(OwnTree, TreeMark)| match known.is_same(&own.path, &own.mark, theirs) {

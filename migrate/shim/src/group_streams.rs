@@ -9,6 +9,7 @@ use mosix_protocol::agent::Tree;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
 use mosix_runtime::shared_connections::{Connection, Incoming};
 use mosix_runtime::{Node, same_files, trees};
+use mosix_wire::capabilities::Capabilities;
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
 use tokio::io::AsyncWriteExt;
@@ -38,7 +39,7 @@ async fn serve_incoming(host: &Rc<Host>, mut incoming: Incoming, offers: &Cell<u
         }
         opening => (None, opening),
     };
-    serve(host, Box::new(incoming.stream), incoming.peer, opening).await
+    serve(host, incoming.capabilities(), Box::new(incoming.stream), incoming.peer, opening).await
 }
 
 /// Reads the first message of a stream.
@@ -48,12 +49,18 @@ pub(crate) async fn read_opening(node: &Node, stream: &mut impl Connection) -> R
 }
 
 /// Serves a stream until it ends.
-pub(crate) async fn serve(host: &Rc<Host>, mut stream: Box<dyn Connection>, peer: PeerName, opening: Opening) -> Result<()> {
+pub(crate) async fn serve(
+    host: &Rc<Host>,
+    capabilities: Capabilities,
+    mut stream: Box<dyn Connection>,
+    peer: PeerName,
+    opening: Opening,
+) -> Result<()> {
     match opening {
-        Opening::Offer(offer) => accept_offer(host, stream, peer, *offer, Vec::new()).await,
+        Opening::Offer(offer) => accept_offer(host, capabilities, stream, peer, *offer, Vec::new()).await,
         Opening::Trees(paths) => {
             let (offer, trees) = trees::answer(&host.node, &mut stream, paths).await?;
-            accept_offer(host, stream, peer, offer, trees).await
+            accept_offer(host, capabilities, stream, peer, offer, trees).await
         }
         Opening::Settings { group } => mosix_holder::settings::serve(host, stream, &peer.name, group).await,
         Opening::OpenFiles { group, files } => mosix_holder::open_files::serve(host, stream, &peer.name, group, files).await,
@@ -70,8 +77,16 @@ pub(crate) async fn serve(host: &Rc<Host>, mut stream: Box<dyn Connection>, peer
     }
 }
 
-async fn accept_offer(host: &Rc<Host>, stream: Box<dyn Connection>, peer: PeerName, offer: Offer, trees: Vec<Tree>) -> Result<()> {
+async fn accept_offer(
+    host: &Rc<Host>,
+    capabilities: Capabilities,
+    stream: Box<dyn Connection>,
+    peer: PeerName,
+    offer: Offer,
+    trees: Vec<Tree>,
+) -> Result<()> {
     ensure!(offer.request.home.0 == peer.id, "{} offers a process of another home", peer.name);
+    let _known = host.node.homes.record(offer.stamp.group, capabilities);
     mosix_holder::take(host, stream, peer.name, offer, trees).await
 }
 

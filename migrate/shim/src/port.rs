@@ -15,6 +15,7 @@ use mosix_protocol::streams::{self, ACCEPT_PAUSE};
 use mosix_protocol::subject::Subject;
 use mosix_protocol::{keepalive, paging};
 use mosix_runtime::{Node, routes, same_files, shared_connections};
+use mosix_wire::capabilities::Capabilities;
 use mosix_wire::join::Joining;
 use mosix_wire::tls::{Accepted, PeerName, Stream};
 use mosix_wire::{frame, subject, transport};
@@ -217,7 +218,7 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         | Opening::Files { .. }
         | Opening::Recall { .. }
         | Opening::NeedsRoot { .. }
-        | Opening::Kills { .. } => group_streams::serve(host, Box::new(stream), peer, opening).await,
+        | Opening::Kills { .. } => group_streams::serve(host, Capabilities::of(&stream), Box::new(stream), peer, opening).await,
         Opening::Part(order) => mosix_holder::split_off(host, stream, peer.name, order).await,
         Opening::Direct { stamp, home, to } => {
             mosix_holder::direct::serve(host, stream, peer.name, home, stamp, to).await;

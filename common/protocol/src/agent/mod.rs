@@ -32,6 +32,7 @@
 //! If the socket ends, or nothing comes for long, not even a `Beat`, the agent kills what it holds and ends: a guest without its home may not go on.
 
 pub mod descriptors;
+pub mod extension;
 mod framing;
 mod held_call;
 pub mod kill;
@@ -264,7 +265,7 @@ pub enum ToAgent {
 impl ToAgent {
     /// Whether this is about a channel's data, of which nothing may be lost. The windows bound what there is of it.
     pub fn is_input(&self) -> bool {
-        matches!(self, Self::Data { .. } | Self::EndOfInput { .. } | Self::Closed { .. })
+        matches!(self, Self::Data { id, .. } | Self::EndOfInput { id } | Self::Closed { id } if *id != extension::CHANNEL)
     }
 
     /// Whether home may order this at any time of a guest's life, without the commit protocol.

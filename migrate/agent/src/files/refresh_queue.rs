@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use mosix_protocol::agent::ToAgent;
+use mosix_protocol::agent::{ToAgent, extension};
 
 /// Maximum number of queued orders. A further order blocks init until the refresh is complete.
 const MAX_QUEUED: usize = 1024;
@@ -63,7 +63,7 @@ impl RefreshQueue {
 pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
     match order {
         // These keys reach a whole job. A shell must have its signal before it learns that a child on another node has died of it.
-        ToAgent::Signal { signo: libc::SIGINT | libc::SIGQUIT, .. } => false,
+        ToAgent::Signal { signo: libc::SIGINT | libc::SIGQUIT, .. } | ToAgent::Data { id: extension::CHANNEL, .. } => false,
         ToAgent::Signal { .. }
         | ToAgent::Data { .. }
         | ToAgent::Descriptors { .. }

@@ -64,7 +64,7 @@ impl Agent {
         while ready.proxies
             && let Some(signal) = self.proxies.next_signal()
         {
-            self.send(FromAgent::Sent(signal))?;
+            self.forward_signal(signal)?;
         }
         if ready.recalls {
             // The bell also rings when a program starts.
@@ -166,8 +166,8 @@ impl Agent {
             Some(ParentNews::Prepared) => RestoreEvent::Restored,
             Some(ParentNews::Running) => RestoreEvent::Resumed,
             Some(ParentNews::Failed { why, never_ran }) => RestoreEvent::Failed { error: MoveError::decode(&why), never_ran },
-            Some(ParentNews::Status { status, cpu_ms }) => return self.root_status(status, cpu_ms),
-            Some(ParentNews::Signal(signal)) => return self.send(FromAgent::Sent(signal)),
+            Some(ParentNews::Status { status, usage }) => return self.root_status(status, usage),
+            Some(ParentNews::Signal(signal)) => return self.forward_signal(signal),
             None if matches!(self.migration.phase(), Phase::Waiting | Phase::Restoring) => {
                 RestoreEvent::Failed { error: MoveError::failed("the restoring process ended unexpectedly"), never_ran: false }
             }

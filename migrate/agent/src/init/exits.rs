@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use mosix_protocol::agent::FromAgent;
+use mosix_protocol::agent::extension::Usage;
 
 use super::Agent;
 use crate::channels::relay::Relay;
@@ -18,7 +19,7 @@ impl Agent {
         while let Ok(Some(_)) = self.sigchld.read_signal() {}
         while let Some(child) = sys::wait_child(-1, false) {
             if child.pid == self.setup.pid {
-                self.root_status(child.status, child.cpu_ms)?;
+                self.root_status(child.status, child.usage)?;
             } else {
                 self.proxies.bring_back(child.pid, child.status)?;
             }
@@ -26,13 +27,13 @@ impl Agent {
         Ok(())
     }
 
-    pub(crate) fn root_status(&mut self, status: i32, cpu_ms: u64) -> Result<()> {
+    pub(crate) fn root_status(&mut self, status: i32, usage: Usage) -> Result<()> {
         // A root that arrives stopped can become init's child before home knows that it has arrived.
         if self.migration.phase() == Phase::Restoring && libc::WIFSTOPPED(status) {
             self.processes.early_stop = Some(status);
             return Ok(());
         }
-        self.processes.root_status(status, cpu_ms).map_or(Ok(()), |message| self.send(message))
+        self.processes.root_status(status, usage).map_or(Ok(()), |message| self.send(message))
     }
 
     /// Descendants outlive the root. The guest ends with the last of them.
@@ -76,7 +77,7 @@ impl Agent {
         // Home orders the exit after the output that it has.
         self.relay().drain_pipes_once()?;
         self.report_survivors()?;
-        self.processes.remove_root(self.setup.pid).map_or(Ok(()), |message| self.send(message))?;
+        self.processes.remove_root(self.setup.pid).into_iter().try_for_each(|message| self.send(message))?;
         self.parent.disconnect();
         self.setup.pid = 0;
         Ok(())

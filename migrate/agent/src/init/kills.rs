@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mosix_protocol::agent::kill::{Kill, KillResult, Sender, Target};
-use mosix_protocol::agent::{FromAgent, ToAgent};
+use mosix_protocol::agent::{FromAgent, SentSignal, ToAgent};
 use mosix_sys::procfs;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{Pid, getpgid};
@@ -39,6 +39,11 @@ impl Agent {
             self.serve_kill()?;
         }
         Ok(())
+    }
+
+    /// Passes on a signal that a proxy or the parent has got, unless it has come from home.
+    pub(super) fn forward_signal(&mut self, signal: SentSignal) -> Result<()> {
+        if self.processes.senders.is_from_home(signal.sender) { Ok(()) } else { self.send(FromAgent::Sent(signal)) }
     }
 
     fn ask_home(&mut self, kill: Kill) -> Result<KillResult> {

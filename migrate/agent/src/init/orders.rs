@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use anyhow::{Context, Result, bail};
+use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::{Modes, ProtocolError, ToAgent, Window};
 
 use super::Agent;
@@ -99,6 +100,16 @@ impl Agent {
                 }
                 self.request_recall()?;
             }
+
+            ToAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
+                Some(Extension::Sender { pid, uid }) if phase == Phase::Running => {
+                    let is_ancestor = [self.setup.ppid, self.setup.pgid, self.setup.sid].contains(&pid);
+                    let has_stand_in = self.proxies.has(pid) || is_ancestor && !self.freezer.members().contains(&pid);
+                    self.processes.senders.expect(pid, uid, has_stand_in);
+                }
+                Some(Extension::WantsUsage) => self.processes.reports_usage = true,
+                _ => {}
+            },
 
             // Channels
             ToAgent::Connect { listener, id, socket } => self.relay().connect(listener, id, socket)?,

@@ -162,7 +162,7 @@ impl Agent {
         // Input must not bypass init if cached files have to be refreshed first.
         let inputs = if self.files.are_cached() { Vec::new() } else { self.channels.inputs() };
         self.send(FromAgent::Running { inputs })?;
-        self.processes.early_stop.take().map_or(Ok(()), |status| self.root_status(status, 0))?;
+        self.processes.early_stop.take().map_or(Ok(()), |status| self.root_status(status, Default::default()))?;
         self.proxies.guest_is_here()?;
         self.forward_ancestor_exits();
         Ok(())

@@ -1,6 +1,7 @@
 //! The processes in the guest's PID namespace.
 //!
-//! [`Processes`] tracks the guest's own: [`scan`] finds forks, [`descendants`] watches for exits, and [`signals`] delivers home's signals.
+//! [`Processes`] tracks the guest's own: [`scan`] finds forks, [`descendants`] watches for exits, and [`signals`] delivers home's signals
+//! in the name of their [`senders`].
 //! The other processes give the guest the surroundings that it had at home: [`ancestors`] and [`leaders`] its session and group, [`parent`] its parent
 //! (controlled through [`parent_link`]), and [`proxies`] the rest of home's PIDs. [`stat_files`] keeps start times.
 
@@ -14,6 +15,7 @@ pub(crate) mod parent_link;
 pub(crate) mod pid_range;
 pub(crate) mod proxies;
 mod scan;
+mod senders;
 mod signals;
 pub(crate) mod stat_files;
 
@@ -22,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
+use mosix_protocol::agent::extension::{Extension, Usage};
 use mosix_protocol::agent::{End, FromAgent, Numbers, Patience, Setup};
 use nix::unistd::{Pid, getpgid, getsid};
 
@@ -40,8 +43,11 @@ const MAX_RESCANS: usize = 8;
 /// The guest's processes, and what home knows about them. The root's PID is in [`Setup`].
 pub(crate) struct Processes {
     freezer: Freezer,
-    /// Exit status and CPU milliseconds of the root, until they are reported.
-    root_exit: Option<(End, u64)>,
+    /// Exit status and resource usage of the root, until they are reported.
+    root_exit: Option<(End, Usage)>,
+    /// Home wants that usage.
+    pub(crate) reports_usage: bool,
+    pub(crate) senders: senders::Senders,
     /// Status of a stop of the root that is reported when the restore is complete.
     pub(crate) early_stop: Option<i32>,
     /// The reported processes other than the root.
@@ -60,6 +66,8 @@ impl Processes {
         Self {
             freezer,
             root_exit: None,
+            reports_usage: false,
+            senders: senders::Senders::default(),
             early_stop: None,
             descendants: Tree::default(),
             census: Census::default(),
@@ -146,7 +154,7 @@ impl Processes {
     }
 
     /// Handles a wait(2) status of the root. Returns the message for a stop or a continuation; an exit waits until the output is sent.
-    pub(crate) fn root_status(&mut self, status: i32, cpu_ms: u64) -> Option<FromAgent> {
+    pub(crate) fn root_status(&mut self, status: i32, usage: Usage) -> Option<FromAgent> {
         if libc::WIFSTOPPED(status) {
             return Some(FromAgent::Stopped { signal: libc::WSTOPSIG(status) });
         }
@@ -158,7 +166,7 @@ impl Processes {
         } else {
             End::Signaled { signal: libc::WTERMSIG(status), core: libc::WCOREDUMP(status) }
         };
-        self.root_exit = Some((end, cpu_ms));
+        self.root_exit = Some((end, usage));
         None
     }
 
@@ -167,11 +175,12 @@ impl Processes {
         self.root_exit.is_some()
     }
 
-    /// Forgets the exited root, and returns the message for home.
-    pub(crate) fn remove_root(&mut self, pid: i32) -> Option<FromAgent> {
-        let (end, cpu_ms) = self.root_exit.take()?;
+    /// Forgets the exited root, and returns the messages for home.
+    pub(crate) fn remove_root(&mut self, pid: i32) -> Vec<FromAgent> {
+        let Some((end, usage)) = self.root_exit.take() else { return Vec::new() };
         self.census.forget(pid);
-        Some(FromAgent::Exited { pid, end, cpu_ms })
+        let exit = FromAgent::Exited { pid, end, cpu_ms: usage.cpu_us().cast_unsigned() / 1000 };
+        self.reports_usage.then(|| Extension::Usage(usage).into()).into_iter().chain([exit]).collect()
     }
 
     /// Prepares the orphan `pid` to become the root, and returns its process group and session. `None` if it is no live orphan.
@@ -268,10 +277,13 @@ mod tests {
     #[test]
     fn a_stop_of_the_root_is_reported_at_once_and_its_exit_is_kept() {
         let (mut processes, _cgroup) = with_members(&[]);
-        assert_eq!(processes.root_status(libc::W_STOPCODE(libc::SIGTSTP), 0), Some(FromAgent::Stopped { signal: libc::SIGTSTP }));
-        assert_eq!(processes.remove_root(7), None);
-        assert_eq!(processes.root_status(libc::W_EXITCODE(3, 0), 20), None);
-        assert_eq!(processes.remove_root(7), Some(FromAgent::Exited { pid: 7, end: End::Exited(3), cpu_ms: 20 }));
+        assert_eq!(
+            processes.root_status(libc::W_STOPCODE(libc::SIGTSTP), Usage::default()),
+            Some(FromAgent::Stopped { signal: libc::SIGTSTP })
+        );
+        assert_eq!(processes.remove_root(7), []);
+        assert_eq!(processes.root_status(libc::W_EXITCODE(3, 0), Usage::new(15_000, 5000, 0)), None);
+        assert_eq!(processes.remove_root(7), [FromAgent::Exited { pid: 7, end: End::Exited(3), cpu_ms: 20 }]);
         assert!(!processes.has_root_exited());
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use mosix_criu::{Criu, CriuError, Region, Reply, RestoreOptions, RestoreRequest, Stage, WaitingRestore};
+use mosix_protocol::agent::extension::Usage;
 use mosix_protocol::agent::{MemoryOrder, SentSignal, Setup, Supply};
 use mosix_transfer::failure::classify;
 use nix::errno::Errno;
@@ -49,7 +50,7 @@ pub(crate) enum ParentNews {
         never_ran: bool,
     },
     /// wait(2) status of the guest.
-    Status { status: i32, cpu_ms: u64 },
+    Status { status: i32, usage: Usage },
     /// The guest has sent its parent a signal.
     Signal(SentSignal),
 }
@@ -271,7 +272,7 @@ fn accompany(setup: &Setup, link: &Link, terminal: Option<&OwnedFd>) -> Result<(
     let signals = SignalFd::with_flags(&all, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     loop {
         while let Some(news) = sys::wait_child(setup.pid, false) {
-            let told = link.send(&ParentNews::Status { status: news.status, cpu_ms: news.cpu_ms });
+            let told = link.send(&ParentNews::Status { status: news.status, usage: news.usage });
             // Init does not listen any more when it ends the guest on purpose.
             if told.is_err() || libc::WIFEXITED(news.status) || libc::WIFSIGNALED(news.status) {
                 return Ok(());

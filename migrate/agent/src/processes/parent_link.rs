@@ -93,7 +93,7 @@ mod tests {
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC).unwrap();
         let mut link = ParentLink::new(Link::new(ours), Leaders::default());
         link.send(&ParentOrder::Leave).unwrap();
-        Link::new(theirs).send(&ParentNews::Status { status: 7, cpu_ms: 0 }).unwrap();
+        Link::new(theirs).send(&ParentNews::Status { status: 7, usage: Default::default() }).unwrap();
         assert!(matches!(link.receive(), Some(ParentNews::Status { status: 7, .. })) && link.receive().is_none());
     }
 

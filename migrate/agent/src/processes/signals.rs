@@ -1,45 +1,23 @@
 //! Delivers signals from home to a process or a process group of the guest.
-//!
-//! Signals from home appear to come from PID 1: the kernel forbids naming another sender.
 
 use mosix_protocol::agent::Reach;
-use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid};
 
 use super::Processes;
-use crate::sys;
 
 impl Processes {
     /// Ignores a `pid` that home does not know. `foreground` is the foreground group of the guest's terminal.
-    pub(crate) fn signal(&self, root: i32, pid: i32, signo: i32, value: Option<i64>, reach: Reach, foreground: Option<Pid>) {
-        let (process, signal) = (Pid::from_raw(pid), Signal::try_from(signo));
-        if let (Reach::Group, Some(Ok(group @ 2..)), Ok(signal)) = (reach, value.map(i32::try_from), signal) {
-            // An error means that all members have exited.
-            let _ = killpg(Pid::from_raw(group), signal);
-            return;
-        }
-        if !(pid == root && self.root_exit.is_none() || self.descendants.has(pid)) {
-            return;
-        }
-        // One call for the group: a shell must have its own signal before it sees its children die.
-        if reach == Reach::Group
-            && let (Ok(group), Ok(signal)) = (self.group_for_keys(process, foreground), signal)
-        {
-            let _ = killpg(group, signal);
-            return;
-        }
-        // Listed first, because the signal may kill the process.
-        let without_stub = if reach == Reach::Unseen { self.group_members_without_stub(root, process) } else { Vec::new() };
-        // An error means that the process has just exited; its status is on the way.
-        let _ = match (value, signal) {
-            (None, Ok(signal)) => kill(process, signal).map_err(std::io::Error::from),
-            _ => sys::queue_signal(process, signo, value.unwrap_or(0)),
+    pub(crate) fn signal(&mut self, root: i32, pid: i32, signo: i32, value: Option<i64>, reach: Reach, foreground: Option<Pid>) {
+        let process = Pid::from_raw(pid);
+        let targets = match (reach, value.map(i32::try_from)) {
+            (Reach::Group, Some(Ok(group @ 2..))) => vec![-group],
+            _ if !(pid == root && self.root_exit.is_none() || self.descendants.has(pid)) => Vec::new(),
+            // One call for the group: a shell must have its own signal before it sees its children die.
+            (Reach::Group, _) => vec![self.group_for_keys(process, foreground).map_or(pid, |group| -group.as_raw())],
+            (Reach::Unseen, _) => [process].into_iter().chain(self.group_members_without_stub(root, process)).map(Pid::as_raw).collect(),
+            (Reach::Alone, _) => vec![pid],
         };
-        if let Ok(signal) = signal {
-            for pid in without_stub {
-                let _ = kill(pid, signal);
-            }
-        }
+        self.senders.send(&targets, signo, value.filter(|_| reach != Reach::Group));
     }
 
     /// A signal to the group at home does not reach these processes.

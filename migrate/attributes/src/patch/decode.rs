@@ -30,7 +30,7 @@ pub(super) struct SystemCall {
 
 /// The start of a function.
 pub(super) struct Function<'a> {
-    address: u64,
+    pub(super) address: u64,
     code: &'a [u8],
     /// Without `endbr64`.
     body: Vec<Instruction>,
@@ -58,12 +58,23 @@ impl<'a> Function<'a> {
 
     /// The first system call with a constant number.
     pub(super) fn system_call(&self) -> Option<SystemCall> {
+        self.system_calls().next()
+    }
+
+    pub(super) fn system_calls(&self) -> impl Iterator<Item = SystemCall> {
         let loads_number =
             |one: &Instruction| (one.code(), one.op0_register(), one.len()) == (Code::Mov_r32_imm32, Register::EAX, JUMP_BYTES);
-        let index = self.body.windows(2).position(|pair| loads_number(&pair[0]) && pair[1].code() == Code::Syscall)?;
         let is_test = |one: &&Instruction| one.mnemonic() == Mnemonic::Cmp && one.op0_register().full_register() == Register::RAX;
-        let test = self.body.get(index + 2).filter(is_test).and_then(|one| self.site(one));
-        Some(SystemCall { address: self.body[index].ip(), number: self.body[index].immediate32(), test })
+        let calls = self.body.windows(2).enumerate().filter(move |(_, pair)| loads_number(&pair[0]) && pair[1].code() == Code::Syscall);
+        calls.map(move |(index, pair)| {
+            let test = self.body.get(index + 2).filter(is_test).and_then(|one| self.site(one));
+            SystemCall { address: pair[0].ip(), number: pair[0].immediate32(), test }
+        })
+    }
+
+    /// The first instruction.
+    pub(super) fn start(&self) -> Option<Site> {
+        self.site(self.body.first()?)
     }
 
     /// The test of the result in a function that begins with its system call.
@@ -89,7 +100,7 @@ impl<'a> Function<'a> {
                 break;
             }
         }
-        self.site(self.body.first()?)
+        self.start()
     }
 }
 

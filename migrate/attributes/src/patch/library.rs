@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
 
+use iced_x86::Register;
 use object::read::elf::{ElfFile64, ProgramHeader as _};
 use object::{LittleEndian, Object as _, ObjectSection as _, ObjectSymbol as _, ReadCache, ReadRef as _, elf};
 
+use super::cancellable;
 use super::decode::{Function, Site};
 use crate::file_identity::{self, Call, generic};
 use crate::kernel_paths::{self, PathSite};
-use crate::{cpu_time, signal_return};
+use crate::{cpu_time, resource_usage, signal_return};
 
 pub(crate) const LIBC: &str = "/libc.so.6";
 pub(crate) const LOADER: &str = "/ld-linux-x86-64.so.2";
@@ -29,6 +31,7 @@ pub(super) struct Library {
     pub(super) generic_call: Option<u64>,
     pub(super) trampoline: Option<u64>,
     pub(super) paths: Option<BTreeSet<PathSite>>,
+    pub(super) usage: Option<resource_usage::Sites>,
 }
 
 impl Library {
@@ -44,9 +47,21 @@ impl Library {
         let end = start.checked_add(code.p_memsz(LittleEndian)).filter(|end| *end <= MAX_LIBRARY_BYTES)?;
         let symbols = symbols(&library, start..end)?;
         let bytes = |address: u64, length| data.read_bytes_at(offset.checked_add(address.checked_sub(start)?)?, length).ok();
-        let function = |name: &str| {
+        let decode = |name: &str, window: u64| {
             let (address, size) = *symbols.get(name)?;
-            Some(Function::decode(address, bytes(address, size.min(WINDOW_BYTES))?))
+            Some(Function::decode(address, bytes(address, size.min(window))?))
+        };
+        let function = |name: &str| decode(name, WINDOW_BYTES);
+        let usage = || {
+            let [usage, times, wait] = resource_usage::FUNCTIONS.map(|name| decode(name, PAGE_BYTES));
+            let wait = wait?;
+            let waits = if wait.system_call().is_some() {
+                wait.system_calls().map(|call| call.test).collect()
+            } else {
+                let from = |address: u64| bytes(address - address % PAGE_BYTES, 2 * PAGE_BYTES)?.get((address % PAGE_BYTES) as usize..);
+                cancellable::end_of(wait.address, Register::R10, from).map(|site| vec![site])
+            };
+            Some(resource_usage::Sites::new([usage?.start()?, times?.start()?], waits))
         };
         let clocks = || {
             let [clock, usage, times] = cpu_time::FUNCTIONS.map(function);
@@ -64,6 +79,7 @@ impl Library {
             generic_call: function(generic::FUNCTION).and_then(|function| function.find(&generic::INSTRUCTIONS)),
             trampoline: trampoline(),
             paths: path_sites(function),
+            usage: usage(),
         })
     }
 }
@@ -72,7 +88,9 @@ impl Library {
 fn symbols<'a>(library: &ElfFile64<'a, LittleEndian, &'a ReadCache<File>>, code: Range<u64>) -> Option<BTreeMap<&'static str, (u64, u64)>> {
     let before = kernel_paths::CHECKED_BEFORE.map(|(name, ..)| name);
     let single = [generic::FUNCTION, signal_return::NEXT_FUNCTION];
-    let wanted = [&cpu_time::FUNCTIONS[..], &file_identity::FUNCTIONS, &kernel_paths::CHECKED_AFTER, &before, &single].concat();
+    let wanted =
+        [&cpu_time::FUNCTIONS[..], &file_identity::FUNCTIONS, &kernel_paths::CHECKED_AFTER, &resource_usage::FUNCTIONS, &before, &single]
+            .concat();
     let wanted: BTreeMap<&[u8], &str> = wanted.into_iter().map(|name| (name.as_bytes(), name)).collect();
     // Reading names one by one would take a system call for each.
     let names = library.section_by_name(".dynstr")?.data().ok()?;

@@ -23,20 +23,29 @@ pub(super) const PATHS: Range<u64> = 6656..BYTES;
 
 /// The address of the mapping, if the process has one.
 pub(super) fn find(pid: i32, maps: &str) -> Option<u64> {
+    find_by(pid, maps, HEADER)
+}
+
+/// The address of the anonymous code that begins with `header`.
+pub(crate) fn find_by(pid: i32, maps: &str, header: &[u8; 16]) -> Option<u64> {
     let code = procfs::maps(maps).filter(|entry| entry.permissions == "r-xp" && entry.name.is_empty());
     code.filter_map(|entry| Some(entry.addresses()?.start)).find(|address| {
         let mut found = [0; HEADER.len()];
-        sys::read_memory(pid, *address, &mut found).is_ok() && found == *HEADER
+        sys::read_memory(pid, *address, &mut found).is_ok() && found == *header
     })
 }
 
 /// The first free address behind the loader. The mapping before it is never generated code, with which the kernel would merge ours. A
 /// process that has moved before it loaded the C library has that elsewhere, and then the search begins there.
 pub(super) fn free_address(maps: &str, libc: u64, loader: Option<u64>) -> Option<u64> {
-    let from = loader.filter(|loader| loader.abs_diff(libc) < MAX_DISTANCE).unwrap_or(libc);
+    free_range(maps, loader.filter(|loader| loader.abs_diff(libc) < MAX_DISTANCE).unwrap_or(libc), BYTES)
+}
+
+/// The first gap of this size behind the address `from`.
+pub(crate) fn free_range(maps: &str, from: u64, bytes: u64) -> Option<u64> {
     let used = procfs::maps(maps).filter_map(|entry| entry.addresses()).filter(|range| range.start >= from);
     let used: Vec<Range<u64>> = used.collect();
-    used.windows(2).find(|pair| pair[0].end + BYTES <= pair[1].start).map(|pair| pair[0].end)
+    used.windows(2).find(|pair| pair[0].end + bytes <= pair[1].start).map(|pair| pair[0].end)
 }
 
 /// Makes a process create the mapping, and runs `then` before it resumes. `unblock` is that of [`visit_blocked`].

@@ -45,7 +45,7 @@ impl Memory {
         self.0.read_exact_at(&mut bytes, address).map(|()| bytes)
     }
 
-    pub(super) fn write(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
         self.0.write_all_at(bytes, address)
     }
 

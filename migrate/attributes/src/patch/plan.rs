@@ -14,6 +14,7 @@ use super::mapping;
 use crate::cpu_time::Hooks;
 use crate::file_identity::{Places, Sites};
 use crate::kernel_paths::Checks;
+use crate::resource_usage;
 use crate::signal_return::Hook;
 
 /// The patches of one process. `None`: the instructions are not understood, or there is no room.
@@ -25,6 +26,8 @@ pub(crate) struct Plan {
     pub(crate) generic_call: Option<u64>,
     pub(crate) signals: Option<Hook>,
     pub(crate) paths: Option<Checks>,
+    /// This patch has a mapping of its own.
+    pub(crate) usage: Option<resource_usage::Sites>,
     /// The address at which the process must create the mapping, and the plan from then on.
     pub(crate) with_mapping: Option<(u64, Box<Plan>)>,
 }
@@ -49,7 +52,15 @@ impl Plan {
 
         let checks = |room| Checks::new(libc.paths.as_ref()?.iter().map(|site| site.loaded_at(base)).collect(), room);
         let paths = free.into_iter().chain(slot(mapping::PATHS)).find_map(checks);
-        Self { clocks, stat, generic_call, signals, paths, with_mapping: None }
+        Self {
+            clocks,
+            stat,
+            generic_call,
+            signals,
+            paths,
+            usage: libc.usage.as_ref().map(|sites| sites.loaded_at(base)),
+            with_mapping: None,
+        }
     }
 
     fn lacks(&self) -> impl Iterator<Item = &'static str> {

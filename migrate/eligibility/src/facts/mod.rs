@@ -51,6 +51,7 @@ pub use own::Own;
 pub use parse::{Device, Mapping, is_silly_rename};
 pub use semaphores::{has_arrays, has_semaphores};
 pub use size::{MAX_FDS, MAX_MEMBERS, MAX_THREADS, check_size};
+pub(crate) use sys::may_have_undo_list;
 pub use sys::shares_memory;
 pub use system_v::semaphore_users;
 pub use threads::{Thread, usable_cpus};

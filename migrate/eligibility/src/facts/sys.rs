@@ -18,6 +18,8 @@ pub(super) enum Kcmp {
     Files = 2,
     /// The same root, working directory and umask?
     Fs = 3,
+    /// The same list of `SEM_UNDO` adjustments, or none?
+    UndoList = 6,
 }
 
 /// True if both tasks share the object. `ours` and `theirs` are descriptor numbers for [`Kcmp::File`], else ignored.
@@ -41,6 +43,11 @@ pub(super) fn kcmp(pid: i32, other: i32, what: Kcmp, ours: i32, theirs: i32) -> 
 #[must_use]
 pub fn shares_memory(pid: i32, other: i32) -> bool {
     kcmp(pid, other, Kcmp::Vm, 0, 0) == Ok(true)
+}
+
+/// The first `SEM_UNDO` creates such a list, as does the first new thread. Init usually has none.
+pub(crate) fn may_have_undo_list(pid: i32) -> bool {
+    kcmp(pid, 1, Kcmp::UndoList, 0, 0) != Ok(true)
 }
 
 /// The process that changed a System V semaphore last, if that can be told.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On, DestinationState, MigrationId};
+use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Carried, Setup, Site, Supply, ToAgent, Tree, Trees};
 use mosix_protocol::local::{MoveError, PostCopyEnd};
 use mosix_protocol::peer::FromHolder;
@@ -12,6 +13,7 @@ use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
 use mosix_transfer::postcopy::{PageStream, Stage, Starved};
+use mosix_wire::capabilities::Capability;
 use mosix_wire::control::PostCopy;
 use mosix_wire::tls::Stream;
 
@@ -313,7 +315,13 @@ impl GuestTask {
                     self.step(On::PagesDeferred).await;
                 }
                 self.placeholders.register_detached(&carried.placeholders);
-                self.links.tell_agent(ToAgent::ServesKill).await;
+                for (capability, order) in
+                    [(Capability::Kills, ToAgent::ServesKill), (Capability::ResourceUsage, Extension::WantsUsage.into())]
+                {
+                    if self.group.home_has(capability) {
+                        self.links.tell_agent(order).await;
+                    }
+                }
                 if let Some(init) = self.links.init().filter(|_| self.group.is_at_home()) {
                     self.links.tell_agent(ToAgent::ServesDescriptors { init }).await;
                 }
@@ -335,7 +343,10 @@ impl GuestTask {
         FailPoint::Restored.reach();
         let (group, arrival) = (&self.group, &mut self.arrival);
         group.info.borrow_mut().needs.record_programs();
-        arrival.own_attributes = OwnAttributes::restore_others(group, arrival.body.images_dir().to_owned()).await;
+        arrival.own_attributes = match OwnAttributes::restore_others(group, arrival.body.images_dir().to_owned()).await {
+            Ok(own) => own,
+            Err(error) => return self.restore_failed(classify(&error)).await,
+        };
         let held = arrival.returning.as_mut().map_or(Ok(()), |returning| returning.hold_for_locks(&group.freezer));
         match held {
             Ok(()) => self.step(On::Restored).await,

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use mosix_commit::MigrationId;
-use mosix_protocol::peer::{Lease, Opening};
+use mosix_protocol::peer::Lease;
 use mosix_runtime::Node;
 use mosix_transfer::postcopy::{PageStream, PageStreams, Pager, Starved};
+use mosix_wire::capabilities::Capability;
 use mosix_wire::control::PostCopy;
 use mosix_wire::tls::{PeerName, Stream};
 
@@ -66,20 +67,18 @@ impl Filling {
 /// # Errors
 /// The group was not offered, `peer` is not its source, or the stream has failed.
 pub async fn receive_page_stream(host: &Host, stamp: MigrationId, peer: &PeerName, stream: Stream, is_urgent: bool) -> Result<()> {
-    let (events, freezer, home) = {
+    let (events, freezer) = {
         let guests = host.guests.borrow();
         let guest =
             guests.get(&stamp.group).filter(|guest| guest.stamp == stamp).context("a post-copy of a process that was not offered")?;
         if guest.source != peer.name {
             bail!("{} offered pages that were expected from {}", peer.name, guest.source);
         }
-        (guest.events.clone(), guest.freezer.clone(), guest.info.borrow().home.clone())
+        (guest.events.clone(), guest.freezer.clone())
     };
-    let mut verdict = host.node.check_post_copy();
-    if is_urgent && verdict.is_ok() {
-        let asked = host.node.ask(&home, &Opening::KnowsPostCopy { group: stamp.group }).await;
-        verdict = asked.map(drop).context("the process has left its home under an older release, or home does not answer");
-    }
+    let verdict = host.node.check_post_copy().and_then(|()| {
+        host.node.homes.has(stamp.group, Capability::PostCopy).then_some(()).context("the process has left its home under an older release")
+    });
     if let Some(stream) = PageStream::accept(stream, is_urgent, verdict, freezer).await? {
         let _ = events.send(ArrivalEvent::PageStream(Box::new(stream)).into()).await;
     }

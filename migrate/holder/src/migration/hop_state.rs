@@ -16,7 +16,7 @@ use mosix_protocol::local::MoveError;
 use mosix_wire::control::{Downtime, MemoryMode};
 
 /// Maximum number of queued orders, not counting input, which is limited by what the guest's agent has asked for.
-const MAX_QUEUED: usize = 4096;
+const MAX_QUEUED: usize = 8192;
 
 /// Home's order for a hop.
 #[derive(Debug, Clone)]

@@ -13,6 +13,7 @@ use mosix_protocol::peer::{Offer, Process};
 use mosix_runtime::Node;
 use mosix_runtime::watched::Watched;
 use mosix_sys::procfs::innermost_pid;
+use mosix_wire::capabilities::Capability;
 use mosix_wire::events::{Move, What};
 
 use crate::migration::cpu::Needs;
@@ -69,6 +70,10 @@ impl GuestGroup {
     /// Whether this node is its home.
     pub(crate) fn is_at_home(&self) -> bool {
         self.home == self.node().identity.name()
+    }
+
+    pub(crate) fn home_has(&self, capability: Capability) -> bool {
+        self.node().homes.has(self.id(), capability)
     }
 
     /// The node from which it comes.

@@ -55,7 +55,6 @@ async fn connect(node: &Node, home: &str, group: u64, patience: Duration) -> Res
     loop {
         match open(node, home, &Opening::Kills { group }).await {
             Ok(mut stream) => {
-                // An older home closes the stream instead.
                 frame::read_frame::<bool>(&mut stream, MAX_MESSAGE_BYTES).await?;
                 return Ok(stream);
             }

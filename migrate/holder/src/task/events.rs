@@ -5,6 +5,7 @@ use std::sync::mpsc::SyncSender;
 
 use mosix_commit::DestinationState;
 use mosix_model::{NodeId, Request};
+use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, ProcessNews, ToAgent};
 use mosix_protocol::clock::Reading;
 use mosix_protocol::peer::{FromHolder, ToHolder};
@@ -260,6 +261,12 @@ impl GuestTask {
                     self.channels.peers().end_all_outputs(&self.links).await;
                 }
                 self.links.tell_home(FromHolder::Agent(message)).await;
+            }
+            FromAgent::Data { id: extension::CHANNEL, bytes } => {
+                if let Some(Extension::Usage(here)) = Extension::decode(&bytes) {
+                    let earlier = self.group.attributes.take_earlier_usage(&self.group.freezer.members());
+                    self.links.tell_home(FromHolder::Agent(Extension::Usage(here + earlier).into())).await;
+                }
             }
             FromAgent::Held(call) => {
                 let group = &self.group;

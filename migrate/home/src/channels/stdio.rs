@@ -83,7 +83,7 @@ impl Stdio {
         let mut stdio = Self::new(events, shortcut);
         let owner = (plan.root.pid, plan.root.uid, plan.root.gid);
         plan.channels.iter().try_for_each(|channel| stdio.connect(channel, owner))?;
-        for (id, place) in (FIRST_PLACE..TERMINAL).zip(places) {
+        for (id, place) in (FIRST_PLACE..mosix_protocol::agent::extension::CHANNEL).zip(places) {
             // Some paths may not exist on this node.
             if let Ok(socket) = Socket::to_place(place, owner) {
                 stdio.add_socket(id, socket);

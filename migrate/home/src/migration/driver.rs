@@ -147,7 +147,7 @@ impl DeputyTask {
             // The other processes live on here. If their copies already run, they live on at the target, and the copy of this one is killed
             // when the bodies are stubs.
             if !self.machine.may_have_left() {
-                self.step(stamp, On::Cancel { why: "the root process of the tree was killed".into() }).await;
+                self.step(stamp, On::Cancel { why: "the root process of the tree has exited".into() }).await;
             }
         } else if self.machine.state() == State::Releasing {
             tracing::debug!(pid = self.plan.root.pid, "was killed while it became a stub");

@@ -1,5 +1,6 @@
 //! Link from home to the present or next holder of a group: one stream per epoch.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -11,7 +12,8 @@ use mosix_protocol::sender::{Queue, Sender, channel};
 use mosix_protocol::subject::Subject;
 use mosix_runtime::shared_connections::{self, Connection, Route};
 use mosix_runtime::shortcut::Shortcut;
-use mosix_runtime::{Node, trees};
+use mosix_runtime::{Node, peers, trees};
+use mosix_wire::capabilities::Capabilities;
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
 use tokio::io::ReadHalf;
@@ -43,6 +45,8 @@ pub enum LinkNews {
 pub(crate) struct Link {
     pub(crate) epoch: u32,
     messages: Sender<ToHolder>,
+    /// Empty until the link is open.
+    holder: Rc<Cell<Capabilities>>,
 }
 
 impl Link {
@@ -58,9 +62,10 @@ impl Link {
     ) -> Self {
         let (messages, queue) = channel();
         let (stamp, lease) = (offer.stamp, offer.lease);
-        let home = home.clone();
+        let (home, holder) = (home.clone(), Rc::default());
+        let negotiated = Rc::clone(&holder);
         tokio::task::spawn_local(async move {
-            let why = match connect(&home, &target, subject, offer).await {
+            let why = match connect(&home, &target, subject, offer, &negotiated).await {
                 Ok((stream, _route)) => relay(stream, stamp, lease, queue, &events, &shortcut).await,
                 Err(error) => {
                     home.node.scheduler.tell(FromShim::Unreachable { name: target.clone() });
@@ -69,7 +74,7 @@ impl Link {
             };
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
-        Self { epoch: stamp.epoch, messages }
+        Self { epoch: stamp.epoch, messages, holder }
     }
 
     /// Creates a link over an existing stream to a node that already holds the group.
@@ -81,7 +86,7 @@ impl Link {
             let why = relay(Box::new(stream), stamp, lease, queue, &events, &shortcut).await;
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
-        Self { epoch: stamp.epoch, messages }
+        Self { epoch: stamp.epoch, messages, holder: Rc::default() }
     }
 
     /// Returns a sender for tasks that outlive the borrow of the link.
@@ -90,7 +95,9 @@ impl Link {
     }
 
     pub(crate) fn send(&self, message: ToHolder) {
-        self.messages.send(&message);
+        if peers::understands(self.holder.get(), &message) {
+            self.messages.send(&message);
+        }
     }
 
     /// Whether the backlog of unsent messages is long.
@@ -102,16 +109,18 @@ impl Link {
 /// Opens a connection to the shim of `target` that is to hold `group`.
 async fn connect_to_shim(node: &Node, target: &str, subject: Subject, group: u64) -> Result<Stream> {
     let limit = node.config.connect_timeout();
-    let subject = match (target == node.identity.name(), &node.routes) {
-        // A group that returns home is hosted by this shim.
-        (true, Some(_)) => Subject::Group(group),
-        (true, None) => return Ok(node.tls.connect(target, limit).await?),
-        (false, _) => subject,
-    };
+    // A group that returns home is hosted by this shim.
+    let subject = if target == node.identity.name() { Subject::Group(group) } else { subject };
     Ok(node.tls.clone().awaiting_start(limit * SHIM_START_FACTOR).connect_about(&subject.to_string(), target, limit).await?)
 }
 
-async fn connect(home: &Home, target: &str, subject: Subject, mut offer: Offer) -> Result<(Box<dyn Connection>, Option<Rc<Route>>)> {
+async fn connect(
+    home: &Home,
+    target: &str,
+    subject: Subject,
+    mut offer: Offer,
+    holder: &Cell<Capabilities>,
+) -> Result<(Box<dyn Connection>, Option<Rc<Route>>)> {
     let (node, group) = (&home.node, offer.stamp.group);
     node.shared_connections.remove_route(target, group);
     let own = trees::own(node, &home.trees, target).await?;
@@ -126,12 +135,14 @@ async fn connect(home: &Home, target: &str, subject: Subject, mut offer: Offer) 
     let connecting;
     let (mut stream, route, trees): (Box<dyn Connection>, _, _) = if let Some((mut stream, route)) = shared {
         connecting = started.elapsed();
+        holder.set(route.capabilities());
         let trees = trees::compare_shared(node, &home.trees, target, &mut stream, own).await?;
         (Box::new(stream), Some(route), trees)
     } else {
         let stream = connect_to_shim(node, target, subject, group).await?;
         connecting = started.elapsed();
         let (stream, trees) = trees::compare(node, &home.trees, target, stream, own).await?;
+        holder.set(Capabilities::of(&stream));
         (Box::new(stream), None, trees)
     };
     // Connecting includes the start of a shim, which can take seconds on a busy node. The comparison is a round trip, too.

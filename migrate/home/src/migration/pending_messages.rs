@@ -1,10 +1,11 @@
 //! Messages that the guest cannot receive at the moment. They are kept for its next holder.
 
+use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{INPUT_WINDOW_BYTES, MAX_PACKET_BYTES, ToAgent, message_cost};
 use mosix_runtime::signal_queue::FIRST_REAL_TIME;
 
 /// Queue length from which further messages are dropped, except for those that must not be lost.
-const MAX_OTHERS: usize = 1024;
+const MAX_OTHERS: usize = 2048;
 
 /// Messages in order of delivery.
 #[derive(Default)]
@@ -19,7 +20,10 @@ impl PendingMessages {
     /// each other.
     pub(super) fn push(&mut self, order: ToAgent) {
         if matches!(order, ToAgent::Signal { signo: 1..FIRST_REAL_TIME, .. }) {
-            self.orders.retain(|other| *other != order);
+            while let Some(at) = self.orders.iter().position(|other| *other == order) {
+                let first = at - usize::from(self.orders[..at].last().is_some_and(is_sender));
+                self.orders.drain(first..=at);
+            }
         }
         if let ToAgent::Credit { id, bytes } = order {
             let same = self.orders.iter_mut().find_map(|other| match other {
@@ -33,7 +37,8 @@ impl PendingMessages {
         }
         let is_end = matches!(order, ToAgent::Signal { signo: libc::SIGKILL, .. });
         let is_bounded = order.is_input() || matches!(order, ToAgent::Credit { .. });
-        if is_bounded || is_end || self.orders.len() < MAX_OTHERS {
+        // A signal stays with its sender.
+        if is_bounded || is_end || self.orders.last().is_some_and(is_sender) || self.orders.len() < MAX_OTHERS {
             self.orders.push(order);
         }
     }
@@ -62,6 +67,10 @@ impl PendingMessages {
     pub(super) fn begin_with(&mut self, earlier: Self) {
         self.orders.splice(..0, earlier.orders);
     }
+}
+
+fn is_sender(order: &ToAgent) -> bool {
+    matches!(Extension::of(order), Some(Extension::Sender { .. }))
 }
 
 impl IntoIterator for PendingMessages {

@@ -3,7 +3,9 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use mosix_attributes::resource_usage::Ancestors;
 use mosix_commit::State;
+use mosix_protocol::agent::extension::Usage;
 use mosix_protocol::agent::{End, Reach, ToAgent};
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_runtime::stubs;
@@ -20,6 +22,20 @@ impl DeputyTask {
         self.splits.report_exit(pid, End::Signaled { signal: libc::SIGKILL, core: false }).await;
         self.members.start_kill_deadline();
         self.tell_guest(ToAgent::Signal { pid, signo: libc::SIGKILL, value: None, reach: Reach::Alone });
+    }
+
+    /// The ancestors of the root that may be patched. One that is being moved must not get another tracer.
+    pub(crate) fn ancestors(&self) -> Ancestors {
+        let (root, deputies) = (self.plan.root.pid, self.home.deputies.borrow());
+        let may_patch = self.node.config.moving.cpu_clocks && self.members.contains(root);
+        Ancestors::of(root, |pid| may_patch && !deputies.contains_key(&pid))
+    }
+
+    /// The root has exited, and its stub has not. `usage` is what the stub lacks.
+    pub(crate) async fn report_usage(&self, usage: Usage) {
+        let ancestors = self.ancestors();
+        let failures = tokio::task::spawn_blocking(move || ancestors.credit(usage)).await;
+        failures.iter().flatten().for_each(|why| tracing::warn!("{why}"));
     }
 
     /// Ends the deputy of a killed process whose holder has not reported the end, or whose output nobody reads.

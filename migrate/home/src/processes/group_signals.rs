@@ -30,6 +30,8 @@ pub(super) struct GroupSignal {
     pub(super) first: i32,
     pub(super) signo: i32,
     sender: i32,
+    /// The report of the first receiver.
+    pub(super) event: StubEvent,
     /// Stubs that have got it, too, but have not reported it yet.
     late: Vec<i32>,
 }
@@ -85,7 +87,7 @@ pub(super) fn take(
         let kills_leader = others.is_empty() && (first, signo) == (pgid, libc::SIGKILL);
         if is_logged(pgid, signo, sender).unwrap_or(kills_leader) || is_for_several {
             let late = others.iter().filter(|stub| !stub.is_new).map(|stub| stub.pid).collect();
-            found.push(GroupSignal { pgid, first, signo, sender, late });
+            found.push(GroupSignal { pgid, first, signo, sender, event, late });
             events.retain(|(pid, event)| {
                 signo == libc::SIGKILL || sent(event) != Some(signal) || receivers.iter().all(|stub| stub.pid != *pid)
             });

@@ -1,5 +1,6 @@
 //! Forwards the stubs' signals to the guest, and stops and continues the root's stub with the guest.
 
+use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Reach, ToAgent};
 use mosix_runtime::stubs;
 use mosix_stub::{StubError, StubEvent};
@@ -51,12 +52,22 @@ impl DeputyTask {
         if self.splits.any_lives() {
             self.members.forget_group_signals();
         } else if events.iter().any(|(_, event)| group_signals::is_candidate(event)) {
-            for GroupSignal { pgid, first, signo, .. } in self.members.take_group_signals(&mut events) {
+            for GroupSignal { pgid, first, signo, event, .. } in self.members.take_group_signals(&mut events) {
+                self.name_sender(event);
                 self.tell_guest(ToAgent::Signal { pid: first, signo, value: Some(pgid.into()), reach: Reach::Group });
             }
         }
         for (pid, event) in events {
             self.stub_event(pid, event).await;
+        }
+    }
+
+    /// The signal of this event must follow. No process learns the sender of SIGKILL or SIGSTOP.
+    fn name_sender(&mut self, event: StubEvent) {
+        if let StubEvent::Signal { signo, sender_pid: pid @ 2.., sender_uid: uid, .. } = event
+            && ![libc::SIGKILL, libc::SIGSTOP].contains(&signo)
+        {
+            self.tell_guest(Extension::Sender { pid, uid }.into());
         }
     }
 
@@ -83,6 +94,7 @@ impl DeputyTask {
                 }
                 let value = (code == libc::SI_QUEUE).then_some(value as i64);
                 if let Some(reach) = self.reach(pid, signo, code) {
+                    self.name_sender(event);
                     self.tell_guest(ToAgent::Signal { pid, signo, value, reach });
                 }
                 if signo == libc::SIGCONT {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use mosix_wire::capabilities::Capabilities;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, Join, ReadBuf, ReadHalf, SimplexStream, WriteHalf, copy, copy_buf, sink};
 use tokio::sync::{Notify, watch};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt, TokioAsyncReadCompatExt};
@@ -71,6 +72,7 @@ pub(super) struct Multiplexer {
     holds: Users,
     /// yamux must be polled to notice a new stream.
     opened: Notify,
+    pub(super) peer: Cell<Capabilities>,
 }
 
 impl Multiplexer {
@@ -88,7 +90,8 @@ impl Multiplexer {
         // after a failed write it would not read the peer's last messages. The buffer also joins the frames of several streams.
         let ((reader, writer), (unsent, buffer)) = (tokio::io::split(connection), tokio::io::simplex(usize::MAX));
         let session = Some(yamux::Connection::new(tokio::io::join(reader, buffer).compat(), config, mode)).into();
-        let end = Rc::new(Self { session, streams: Users::default(), holds: Users::default(), opened: Notify::new() });
+        let end =
+            Rc::new(Self { session, streams: Users::default(), holds: Users::default(), opened: Notify::new(), peer: Cell::default() });
         (end.clone(), end.run(send(unsent, writer), timeouts, accept))
     }
 

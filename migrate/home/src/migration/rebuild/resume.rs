@@ -7,8 +7,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use mosix_attributes::Attribute;
 use mosix_attributes::carried::{Group, Restored};
+use mosix_attributes::resource_usage::Ancestors;
 use mosix_commit::DestinationEvent as On;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::{CHUNK_BYTES, Reach, ToAgent};
 use mosix_protocol::local::MoveError;
 use mosix_rebuild::{BuildError, Channels, Hooks};
@@ -36,6 +38,7 @@ struct Handoff {
     settings: Vec<(i32, Vec<Attribute>)>,
     attributes: Group,
     restored: Restored,
+    ancestors: Ancestors,
 }
 
 impl Hooks for Handoff {
@@ -51,6 +54,7 @@ impl Hooks for Handoff {
         self.pids.iter().copied().for_each(mosix_sys::procfs::remove_overlays);
         let lost = |error| Restored { refused: vec![format!("its attributes are lost: {error}")], ..Restored::default() };
         self.restored = self.attributes.restore(&self.pids, self.images.path()).unwrap_or_else(lost);
+        self.ancestors.credit_rebuilt(self.attributes.take_earlier_usage(&[])).iter().for_each(|why| tracing::warn!("{why}"));
         let queued = self.signal_queue.take().into_iter().filter_map(|(pid, event)| match event {
             StubEvent::Signal { signo, code, sender_pid, sender_uid, value } => {
                 Some((pid, signal(signo, code, value).from_process(sender_pid, sender_uid)))
@@ -128,8 +132,10 @@ impl DeputyTask {
         let rebuild = self.rebuild().context("the move has ended")?;
         let (mut unread, mut signals) = (BTreeMap::<u16, Vec<u8>>::new(), Vec::new());
         rebuild.carried.unread.iter().for_each(|(id, bytes)| unread.entry(*id).or_default().extend(bytes));
+        let mut sender = None;
         for message in self.holder.pending() {
             match *message {
+                ToAgent::Data { id: extension::CHANNEL, ref bytes } => sender = Extension::decode(bytes),
                 ToAgent::Data { id, ref bytes } => unread.entry(id).or_default().extend(bytes),
                 ToAgent::EndOfInput { id: crate::TERMINAL } => drop(unread.entry(crate::TERMINAL).or_default()),
                 ToAgent::Connect { .. } => anyhow::bail!(MoveError::transient("it has connections that it has not accepted yet")),
@@ -140,6 +146,7 @@ impl DeputyTask {
                     let value = value.filter(|_| reach != Reach::Group);
                     let info =
                         signal(signo, if value.is_some() { libc::SI_QUEUE } else { libc::SI_USER }, value.unwrap_or(0).cast_unsigned());
+                    let info = if let Some(Extension::Sender { pid, uid }) = sender.take() { info.from_process(pid, uid) } else { info };
                     signals.extend(receivers.map(|receiver| (*receiver, info)));
                 }
                 _ => {}
@@ -158,6 +165,7 @@ impl DeputyTask {
             settings: pids.iter().map(|pid| (*pid, self.home.mirrors.unconfirmed(*pid))).collect(),
             attributes: Group::at_home(free_cpus()),
             restored: Restored::default(),
+            ancestors: self.ancestors(),
             pids,
         })
     }

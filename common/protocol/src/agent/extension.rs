@@ -1,0 +1,109 @@
+//! Messages between home and an agent for which the released enums have no variant. They travel as the data of a reserved channel, and so keep
+//! their order with all others. They take no credit, and are sent only to a peer that has their capability.
+
+use std::ops::{Add, Sub};
+
+use mosix_wire::capabilities::Capability;
+use serde::{Deserialize, Serialize};
+
+use super::{FromAgent, ToAgent};
+
+/// The reserved channel.
+pub const CHANNEL: u16 = u16::MAX - 1;
+
+/// A message on that channel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Extension {
+    /// To the agent: the sender of the [`ToAgent::Signal`] that follows.
+    Sender {
+        /// Its PID at home.
+        pid: i32,
+        /// Its real user.
+        uid: u32,
+    },
+    /// To the agent: it is to send [`Self::Usage`].
+    WantsUsage,
+    /// Precedes the [`FromAgent::Exited`] of the root: its usage that home's kernel has not counted. The holder adds that of earlier nodes.
+    Usage(Usage),
+}
+
+impl Extension {
+    /// What the receiving node must have.
+    pub fn capability(self) -> Capability {
+        match self {
+            Self::Sender { .. } => Capability::SignalSenders,
+            Self::WantsUsage | Self::Usage(_) => Capability::ResourceUsage,
+        }
+    }
+
+    /// `None`: a newer release has sent it.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok()
+    }
+
+    /// `None` for any other order.
+    pub fn of(order: &ToAgent) -> Option<Self> {
+        if let ToAgent::Data { id: CHANNEL, bytes } = order { Self::decode(bytes) } else { None }
+    }
+
+    fn encode(self) -> Vec<u8> {
+        postcard::to_extend(&self, Vec::new()).unwrap_or_default()
+    }
+}
+
+impl From<Extension> for ToAgent {
+    fn from(message: Extension) -> Self {
+        Self::Data { id: CHANNEL, bytes: message.encode() }
+    }
+}
+
+impl From<Extension> for FromAgent {
+    fn from(message: Extension) -> Self {
+        Self::Data { id: CHANNEL, bytes: message.encode() }
+    }
+}
+
+/// CPU time and peak memory, as in getrusage(2). A sum has the higher peak, and a difference the first one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Usage {
+    /// `ru_utime`.
+    pub user_us: i64,
+    /// `ru_stime`.
+    pub system_us: i64,
+    /// `ru_maxrss`.
+    pub peak_kib: i64,
+}
+
+impl Usage {
+    /// From its fields.
+    pub const fn new(user_us: i64, system_us: i64, peak_kib: i64) -> Self {
+        Self { user_us, system_us, peak_kib }
+    }
+
+    /// User and system time.
+    pub fn cpu_us(self) -> i64 {
+        self.user_us.saturating_add(self.system_us)
+    }
+}
+
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self::new(
+            self.user_us.saturating_add(other.user_us),
+            self.system_us.saturating_add(other.system_us),
+            self.peak_kib.max(other.peak_kib),
+        )
+    }
+}
+
+impl Sub for Usage {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self::new(self.user_us.saturating_sub(other.user_us), self.system_us.saturating_sub(other.system_us), self.peak_kib)
+    }
+}

@@ -1,0 +1,102 @@
+//! Sends home's signals so that `si_pid` and `si_uid` name their senders.
+//!
+//! Only sigqueue(3) lets a process name another sender. So kill(2) is called by a new process with the sender's PID, or by the proxy or ancestor
+//! that has this PID. If neither is possible, init sends the signal itself.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use mosix_sys::Threads;
+use mosix_sys::sys::{SigInfo, kill, queue_signal};
+use mosix_sys::visit::visit;
+use nix::unistd::{Uid, setresuid};
+
+use crate::sys;
+
+/// Time limit for a call by a proxy or an ancestor.
+const LIMIT: Duration = Duration::from_secs(1);
+/// Each such call takes some 100 us, so a flood of signals would delay all later orders.
+const MAX_PER_SECOND: usize = 200;
+/// Maximum number of remembered senders of signals to process groups.
+const MAX_GROUP_SENDERS: usize = 256;
+
+#[derive(Clone, Copy)]
+struct Sender {
+    pid: i32,
+    uid: u32,
+    /// A process of the agent may have its PID.
+    has_stand_in: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Senders {
+    next: Option<Sender>,
+    /// The times of the calls in the last second.
+    recent: VecDeque<Instant>,
+    of_groups: VecDeque<i32>,
+}
+
+impl Senders {
+    /// Names the sender of the next signal.
+    pub(crate) fn expect(&mut self, pid: i32, uid: u32, has_stand_in: bool) {
+        self.next = Some(Sender { pid, uid, has_stand_in });
+    }
+
+    /// A signal to a process group also reaches the proxies in it, which must not return it to home.
+    pub(crate) fn is_from_home(&self, sender: i32) -> bool {
+        self.of_groups.contains(&sender)
+    }
+
+    /// `targets` are as for kill(2). Errors mean that they have exited.
+    pub(super) fn send(&mut self, targets: &[i32], signo: i32, value: Option<i64>) {
+        let sender = self.next.take();
+        for &target in targets {
+            if let Some(value) = value {
+                let info = SigInfo::queued(signo, value.cast_unsigned());
+                let _ = queue_signal(target, &sender.map_or(info, |sender| info.from_process(sender.pid, sender.uid)));
+            } else if !sender.is_some_and(|sender| self.kill_as(sender, target, signo)) {
+                let _ = kill(target, signo);
+            }
+        }
+    }
+
+    fn kill_as(&mut self, sender: Sender, target: i32, signo: i32) -> bool {
+        self.recent.retain(|time| time.elapsed() < Duration::from_secs(1));
+        if self.recent.len() >= MAX_PER_SECOND {
+            return false;
+        }
+        self.recent.push_back(Instant::now());
+        let is_sent = kill_by_child(sender, target, signo) || sender.has_stand_in && kill_by_stand_in(sender, target, signo);
+        if is_sent && target < 0 && !self.is_from_home(sender.pid) {
+            self.of_groups.push_front(sender.pid);
+            self.of_groups.truncate(MAX_GROUP_SENDERS);
+        }
+        is_sent
+    }
+}
+
+fn kill_by_child(Sender { pid, uid, .. }: Sender, target: i32, signo: i32) -> bool {
+    const ROOT: Uid = Uid::from_raw(0);
+    let spawned = sys::spawn_as(pid, || {
+        let _ = setresuid(Uid::from_raw(uid), ROOT, ROOT);
+        let _ = kill(target, signo);
+    });
+    // The user may stop the child, which must not block init.
+    let status = spawned.ok().and_then(|()| sys::wait_child(pid, true)).map(|child| child.status);
+    if status.is_some_and(|status| libc::WIFSTOPPED(status)) {
+        let _ = kill(pid, libc::SIGKILL);
+    }
+    status == Some(0)
+}
+
+fn kill_by_stand_in(Sender { pid, uid, .. }: Sender, target: i32, signo: i32) -> bool {
+    const UNCHANGED: u64 = u32::MAX as u64;
+    let mut is_sent = false;
+    let _ = visit(pid, Threads::One, LIMIT, |stopped| {
+        let own = stopped.call(libc::SYS_getuid, &[])?.unwrap_or(UNCHANGED);
+        let _ = stopped.call(libc::SYS_setresuid, &[uid.into(), UNCHANGED, UNCHANGED])?;
+        is_sent = stopped.call(libc::SYS_kill, &[target as u64, signo as u64])?.is_ok();
+        stopped.call(libc::SYS_setresuid, &[own, UNCHANGED, UNCHANGED]).map(drop)
+    });
+    is_sent
+}

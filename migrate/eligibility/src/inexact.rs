@@ -1,0 +1,69 @@
+//! State of a process that a move restores only approximately. Each kind is a [hazard](crate::hazards).
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
+
+use crate::eligible::Plan;
+use crate::facts::may_have_undo_list;
+
+pub(crate) fn reason_to_stay(plan: &Plan) -> Option<String> {
+    let sets = std::fs::read_to_string("/proc/sysvipc/sem").unwrap_or_default();
+    plan.members().map(|member| member.pid).find_map(|pid| {
+        let (stat, text) = (Stat::of_thread(pid, pid).ok()?, |name| procfs::leader_text(pid, name).unwrap_or_default());
+        let uses_semaphores = || Some(was_changed(&sets, procfs::number(&text("status"), "Uid")?, started_s(&stat)?));
+        let what = if has_cpu_limit(&text("limits")) {
+            "has a limit of CPU time (ulimit -t), which a move would lower for its later children"
+        } else if has_cpu_timer(&procfs::text(pid, "timers").unwrap_or_default()) {
+            "has a timer on a CPU clock, which could expire late after a move"
+        } else if pid != plan.root.pid && stat.state() == 'T' {
+            "is stopped, which its parent would be told again after a move"
+        } else if may_have_undo_list(pid) && uses_semaphores() == Some(true) {
+            "may hold one of its user's System V semaphores (ipcs -s) with SEM_UNDO, which a move would release"
+        } else {
+            return None;
+        };
+        Some(format!("process {pid} {what}"))
+    })
+}
+
+fn has_cpu_limit(limits: &str) -> bool {
+    limits.lines().filter_map(|line| line.strip_prefix("Max cpu time")).any(|values| !values.trim_start().starts_with("unlimited"))
+}
+
+/// The clocks of given processes and threads have negative numbers.
+fn has_cpu_timer(timers: &str) -> bool {
+    let mut clocks = timers.lines().filter_map(|line| procfs::number::<i32>(line, "ClockID"));
+    clocks.any(|clock| clock < 0 || [libc::CLOCK_PROCESS_CPUTIME_ID, libc::CLOCK_THREAD_CPUTIME_ID].contains(&clock))
+}
+
+/// A lower bound of the start time, since the epoch.
+fn started_s(stat: &Stat) -> Option<u64> {
+    let uptime_s: u64 = std::fs::read_to_string("/proc/uptime").ok()?.split('.').next()?.parse().ok()?;
+    (SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs() + stat.start_ticks()? / TICKS_PER_S).checked_sub(uptime_s + 1)
+}
+
+/// Whether a set of this user has had a semop(2) since then.
+fn was_changed(sets: &str, user: i64, since_s: u64) -> bool {
+    sets.lines().any(|line| match procfs::list::<i64>(line).collect::<Vec<_>>()[..] {
+        [_, _, _, _, owner, _, creator, _, used_s, _] => [owner, creator].contains(&user) && used_s >= since_s.cast_signed(),
+        _ => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_users_recent_semaphores_count() {
+        let sets = "key semid perms nsems uid gid cuid cgid otime ctime\n-5 1 600 1 1000 100 1000 100 500 400\n";
+        assert_eq!([(1000, 500), (1000, 501), (100, 0)].map(|(user, since_s)| was_changed(sets, user, since_s)), [true, false, false]);
+    }
+
+    #[test]
+    fn only_cpu_clocks_and_finite_limits_count() {
+        assert_eq!([0, 1, 2, -6].map(|clock| has_cpu_timer(&format!("ID: 2\nClockID: {clock}\n"))), [false, false, true, true]);
+        assert_eq!(["unlimited", "9"].map(|soft| has_cpu_limit(&format!("Max cpu time   {soft}   unlimited   seconds"))), [false, true]);
+    }
+}
