@@ -94,6 +94,11 @@ fn lab_a_process_that_handles_its_own_system_calls_stays() {
 }
 
 #[test]
+fn lab_the_slave_of_a_pseudo_terminal_keeps_its_owner() {
+    run(&["unopened_slave"]);
+}
+
+#[test]
 fn lab_a_guest_learns_the_senders_of_signals() {
     run(&["senders"]);
 }

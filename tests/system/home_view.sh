@@ -167,6 +167,17 @@ os.close(memory)"
     exits 143 wait $pid
 }
 
+unopened_slave() {
+    waiting "
+master = os.open('/dev/ptmx', os.O_RDWR | os.O_NOCTTY)
+libc.unlockpt(master)
+libc.ptsname.restype = ctypes.c_char_p
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(os.open(libc.ptsname(master), os.O_RDWR) < 0))"
+    for node in node2 home; do move $pid $node; done
+    kill -USR1 $pid
+    wait $pid
+}
+
 # Nothing in /proc shows this setting. Its selector lets all calls run.
 own_system_calls() {
     waiting "

@@ -61,6 +61,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0041-lazy.patch", include_str!("../../../migrate/criu/patches/0041-lazy.patch")),
     ("0042-zombie-ids.patch", include_str!("../../../migrate/criu/patches/0042-zombie-ids.patch")),
     ("0043-dispatch.patch", include_str!("../../../migrate/criu/patches/0043-dispatch.patch")),
+    ("0044-pty-owner.patch", include_str!("../../../migrate/criu/patches/0044-pty-owner.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.
