@@ -15,8 +15,10 @@ use crate::sys;
 
 /// Time limit for a call by a proxy or an ancestor.
 const LIMIT: Duration = Duration::from_secs(1);
-/// Each such call takes some 100 us, so a flood of signals would delay all later orders.
-const MAX_PER_SECOND: usize = 200;
+/// Such calls take at most 1/N of the time, because a flood of signals would delay all later orders.
+const TIME_DIVISOR: u32 = 10;
+/// The time over which that is averaged.
+const WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of remembered senders of signals to process groups.
 const MAX_GROUP_SENDERS: usize = 256;
 
@@ -31,8 +33,8 @@ struct Sender {
 #[derive(Default)]
 pub(crate) struct Senders {
     next: Option<Sender>,
-    /// The times of the calls in the last second.
-    recent: VecDeque<Instant>,
+    /// The calls so far have used their share of the time until then.
+    spent_until: Option<Instant>,
     of_groups: VecDeque<i32>,
 }
 
@@ -61,12 +63,13 @@ impl Senders {
     }
 
     fn kill_as(&mut self, sender: Sender, target: i32, signo: i32) -> bool {
-        self.recent.retain(|time| time.elapsed() < Duration::from_secs(1));
-        if self.recent.len() >= MAX_PER_SECOND {
+        let begun = Instant::now();
+        let spent_until = self.spent_until.map_or(begun, |until| until.max(begun));
+        if spent_until > begun + WINDOW {
             return false;
         }
-        self.recent.push_back(Instant::now());
         let is_sent = kill_by_child(sender, target, signo) || sender.has_stand_in && kill_by_stand_in(sender, target, signo);
+        self.spent_until = Some(spent_until + begun.elapsed() * TIME_DIVISOR);
         if is_sent && target < 0 && !self.is_from_home(sender.pid) {
             self.of_groups.push_front(sender.pid);
             self.of_groups.truncate(MAX_GROUP_SENDERS);

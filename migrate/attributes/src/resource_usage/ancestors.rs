@@ -7,6 +7,8 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 use mosix_protocol::agent::extension::Usage;
 use mosix_sys::partial::current_call;
 use mosix_sys::procfs::{self, Stat, innermost_pid};
+use rustix::net::sockopt::{Timeout, socket_timeout};
+use rustix::termios::{SpecialCodeIndex, tcgetattr};
 
 use super::{Ledger, MIN_CPU_US, counted};
 use crate::cpu_time::is_filtered;
@@ -47,15 +49,28 @@ impl Writer {
 
 /// After a stop these calls begin again with their whole timeout, which is worse than a missing credit.
 fn has_timeout_that_restarts(pid: i32) -> bool {
-    procfs::threads(pid).unwrap_or_default().into_iter().filter_map(current_call).any(|(number, [_, _, third, fourth, fifth, _])| {
+    procfs::threads(pid).unwrap_or_default().into_iter().filter_map(current_call).any(|(number, [first, _, third, fourth, fifth, _])| {
         match number {
             libc::SYS_epoll_wait | libc::SYS_epoll_pwait => fourth as i32 > 0,
             libc::SYS_rt_sigtimedwait => third != 0,
             libc::SYS_epoll_pwait2 | libc::SYS_semtimedop => fourth != 0,
             libc::SYS_io_getevents => fifth != 0,
+            libc::SYS_read
+            | libc::SYS_readv
+            | libc::SYS_write
+            | libc::SYS_writev
+            | libc::SYS_connect..=libc::SYS_recvmsg
+            | libc::SYS_accept4 => has_timeout(pid, first as i32),
             _ => false,
         }
     })
+}
+
+/// Whether a descriptor is a socket with a timeout, or a terminal with `VTIME`.
+fn has_timeout(pid: i32, fd: i32) -> bool {
+    let Ok(file) = mosix_sys::sys::fd_of(pid, fd) else { return false };
+    [Timeout::Recv, Timeout::Send].into_iter().any(|kind| matches!(socket_timeout(&file, kind), Ok(Some(_))))
+        || tcgetattr(&file).is_ok_and(|modes| modes.special_codes[SpecialCodeIndex::VTIME] > 0)
 }
 
 /// The ancestors of a process that belong to its user and its session. Servers such as sshd and tmux are thus left alone.
@@ -76,7 +91,11 @@ impl Ancestors {
         let (session, own) = (stat(pid).and_then(|stat| stat.session()), user(pid));
         let link = |child: i32| Some((stat(child)?.ppid().filter(|parent| *parent > 1)?, child));
         let line = std::iter::successors(link(pid), |(parent, _)| link(*parent)).take(MAX_ANCESTORS);
-        let in_session = line.take_while(|(parent, _)| stat(*parent).is_some_and(|stat| stat.session() == session));
+        // The kernel counts no child of a process that ignores SIGCHLD. A stub only does so in place of its process.
+        let discards = |pid: i32| may_patch(pid) && procfs::status(pid).is_ok_and(|status| status.ignored >> (libc::SIGCHLD - 1) & 1 == 1);
+        let in_session = line
+            .take_while(|(parent, _)| !discards(*parent))
+            .take_while(|(parent, _)| stat(*parent).is_some_and(|stat| stat.session() == session));
         let is_native = |pid: i32| innermost_pid(pid) == Some(pid) && !is_filtered(pid);
         Self {
             pid,
