@@ -79,7 +79,7 @@ fn promises() -> Vec<Vec<String>> {
         assert!(cell.contains('`'), "promise without a test: {row}");
         cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
     };
-    let page = read(&root().join("docs/promises.md"));
+    let page = read(&root().join("docs/reference/promises.md"));
     page.lines().filter(|line| line.starts_with("| ") && *line != "| promise | test |").map(names).collect()
 }
 
@@ -114,9 +114,9 @@ fn every_promise_names_tests_that_exist() {
     };
 
     let mut names = promises().concat();
-    assert!(!names.is_empty(), "docs/promises.md has no promises");
+    assert!(!names.is_empty(), "docs/reference/promises.md has no promises");
     names.retain(|name| !exists(name));
-    assert!(names.is_empty(), "docs/promises.md names tests that do not exist: {names:?}");
+    assert!(names.is_empty(), "docs/reference/promises.md names tests that do not exist: {names:?}");
 }
 
 #[test]

@@ -88,7 +88,7 @@ def late(context):
     publish([os.getpid()])
     while os.path.exists("workers"):
         time.sleep(0.02)
-    # A fork at home can take the PID of the next stub (docs/limitations.md), and a worker without a stub cannot be moved by hand.
+    # A fork at home can take the PID of the next stub (docs/reference/limitations.md), and a worker without a stub cannot be moved by hand.
     start = context.Process.start
     context.Process.start = lambda process: (time.sleep(1), start(process))
     workers = context.Pool(3)

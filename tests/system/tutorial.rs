@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/tutorial.md`, and looks for the output that the page shows.
+//! Runs the commands of `docs/guides/tutorial.md`, and looks for the output that the page shows.
 
 use std::fs;
 use std::path::Path;
@@ -43,7 +43,7 @@ fn lab_the_tutorial_works_as_written() {
         return println!("skipped: {why}");
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let page = fs::read_to_string(root.join("docs/tutorial.md")).unwrap();
+    let page = fs::read_to_string(root.join("docs/guides/tutorial.md")).unwrap();
     let steps = steps(&page);
     let commands: String = steps.iter().map(|(command, _)| format!("echo {SEPARATOR}\n{command}\n")).collect();
     let script = [PRELUDE, &commands].concat().replace("target/release", r#""$PROGRAMS""#);

@@ -1,4 +1,4 @@
-//! The manual page `mosixd.toml(5)`, made from `docs/configuration.md`.
+//! The manual page `mosixd.toml(5)`, made from `docs/reference/configuration.md`.
 //!
 //! Only the Markdown of that page is understood: headings, tables, lists with `*`, indented code, and in lines `code`, **bold** and links.
 

@@ -98,7 +98,7 @@ pub(super) fn lay_out(workspace: &Workspace, root: &Path, made: &Made) -> Result
     for file in files_in(made.manual)? {
         install_generated(&file, root)?;
     }
-    let configuration = workspace.root().join("docs/configuration.md");
+    let configuration = workspace.root().join("docs/reference/configuration.md");
     let text = fs::read_to_string(&configuration).with_context(|| format!("cannot read {}", configuration.display()))?;
     write(&root.join("usr/share/man/man5/mosixd.toml.5"), &config_manual::page(&text))?;
     write(&root.join(DOC).join("changelog"), &made.version.changelog(&MOSIX))?;
