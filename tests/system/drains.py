@@ -10,8 +10,8 @@ import time
 
 NAME = "-".join(sys.argv[1:])
 ADDRESSES = {"tcp": (socket.AF_INET, ("127.0.0.1", 7001)), "unix": (socket.AF_UNIX, "socket")}
-# More than the queues of a connection hold.
-DATA = b"".join(number.to_bytes(4, "big") * 256 for number in range(8192))
+# More than the queues of a connection hold, which can take 4 MiB more after each restore.
+DATA = b"".join(number.to_bytes(4, "big") * 256 for number in range(24 << 10))
 
 
 def mark(state):
