@@ -117,7 +117,7 @@ impl Owner for Ledgers {
     }
 
     fn make_room(&self) -> Vec<i32> {
-        // A process that cannot be stopped now is exiting, or waits for a child of vfork(2).
+        // A process that is exiting, waits for a child of vfork(2) or cannot map memory moves without a ledger: see `wrong-results.md`.
         self.missing.iter().inspect(|(pid, sites)| drop(Ledger::create(*pid, sites))).map(|(pid, _)| *pid).collect()
     }
 

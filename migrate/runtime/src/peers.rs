@@ -1,7 +1,8 @@
 //! The capabilities of the shim at the other end of each group's link, and the fallbacks for older shims.
 //!
 //! The hello of the link settles them for all streams about the group. They are not a property of the node, which runs shims of several releases
-//! after an upgrade. A stream that fails although the peer has its capability is an error, and no reason for a fallback.
+//! after an upgrade. A stream that fails does not mean that the peer lacks its capability. A recall whose stream fails also uses [`evict`], but
+//! only because that needs no new connection.
 //!
 //! | the peer lacks | fallback |
 //! |---|---|
