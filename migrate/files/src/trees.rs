@@ -22,7 +22,7 @@
 //!
 //! Limits: directories beyond the first 32,768 are not cached, nor are the attributes of unreadable files or of files beyond the first 131,072. Home keeps up to 2048
 //! files open that the guest has closed. While a process at home has a file open read-write, the guest rereads it often. A guest with an exclusive POSIX lock on a file
-//! that others have open fails to come home three times; the fourth attempt stops them during the move. NFS clients each compute the end of a file, so their appends collide.
+//! that others have open fails to come home three times; the fourth attempt stops them during the move.
 
 pub(crate) mod groups;
 pub mod nameless;

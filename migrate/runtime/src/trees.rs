@@ -1,7 +1,7 @@
 //! Determines which of home's directory trees another node shares, and which home must serve to a process that runs there.
 //!
 //! The nodes compare trees before each offer. A tree is used directly only if it is certainly the same on both: they run on one kernel, or the
-//! other node sees a probe file that home has just created in it. All other trees are served, which is always correct. By default that includes the
+//! other node sees a probe file that home has just created in it, on a [coherent](is_coherent) file system. All other trees are served, which is always correct. By default that includes the
 //! root directory, except for what [`mosix_protocol::agent::paths`] takes from the destination.
 
 mod marks;
@@ -262,7 +262,7 @@ pub async fn answer(node: &Node, stream: &mut impl Connection, mut paths: Vec<St
             AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
             AfterTrees::Files(files) => {
                 let own = Software::of(node);
-                let is_there = move |file: &String| own.answer(file).unwrap_or_else(|| is_probe(file) && is_shared(file));
+                let is_there = move |file: &String| own.answer(file).unwrap_or_else(|| is_probe(file) && is_coherent(Path::new(file)));
                 let scan = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
                 frame::write_frame(stream, &scan.await?).await?;
             }
@@ -282,6 +282,7 @@ impl Probe {
     }
 
     fn make(self) -> Option<Self> {
+        self.0.parent().filter(|folder| is_coherent(folder))?;
         fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.0).ok().map(|_| self)
     }
 }
@@ -297,9 +298,15 @@ fn is_probe(file: &str) -> bool {
     Path::new(file).file_name().and_then(std::ffi::OsStr::to_str).is_some_and(|name| name.starts_with(PROBE))
 }
 
+/// Whether a file exists, and on a file system that several nodes can use as one kernel would.
+///
+/// The clients of NFS and its like cache names and attributes, and each computes the end of a file itself, so their appends overwrite each other.
 /// An overlay shows the probe files of its lower layer, as on a diskless node, but keeps its own changes.
-fn is_shared(probe: &str) -> bool {
-    nix::sys::statfs::statfs(probe).is_ok_and(|found| found.filesystem_type() != nix::sys::statfs::OVERLAYFS_SUPER_MAGIC)
+fn is_coherent(path: &Path) -> bool {
+    /// CIFS, SMB 2, 9P and the kernel's AFS, as in statfs(2).
+    const OTHERS: [libc::c_long; 4] = [0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x6b41_4653];
+    let named = [libc::NFS_SUPER_MAGIC, libc::AFS_SUPER_MAGIC, libc::FUSE_SUPER_MAGIC, libc::OVERLAYFS_SUPER_MAGIC];
+    rustix::fs::statfs(path).is_ok_and(|found| !named.contains(&found.f_type) && !OTHERS.contains(&found.f_type))
 }
 
 #[cfg(test)]

@@ -211,8 +211,9 @@ fn users(question: &Question, known: &[Known]) -> Vec<Problem> {
 /// The first thing that is wrong with a folder explains the others.
 fn folder(tree: &Tree, is_served: bool, own: &mut Vec<Problem>, other: &mut Vec<Problem>) {
     let path = || tree.path.clone();
-    // Where root may not write, home does it as the user.
-    if is_served && [&tree.own, &tree.theirs].iter().any(|(written, _)| *written == Some(Written::NotRoot)) {
+    // Guests use only home's client of such a file server, and do so as their user.
+    let needs_service = |(written, sight): &(_, _)| *written == Some(Written::NotRoot) || *sight == Some(Sight::Late);
+    if is_served && (needs_service(&tree.own) || needs_service(&tree.theirs)) {
         return other.push(Problem::Served { tree: path() });
     }
     let mut is_explained = false;

@@ -19,6 +19,7 @@ mod state;
 mod trees;
 mod words;
 
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -95,7 +96,7 @@ pub(crate) async fn examine(pairs: &Rc<Pairs>, only: Option<&str>) -> Result<Vec
     let gathering = pairs.helper(move || {
         let environment = std::fs::read_to_string("/etc/environment").unwrap_or_default();
         let temporary = trees::temporary(std::env::var("TMPDIR").ok(), &environment);
-        let there = served(&config).iter().filter(|tree| std::path::Path::new(tree).is_dir()).cloned().collect::<Vec<_>>();
+        let there = served(&config).iter().filter(|tree| Path::new(tree).is_dir()).cloned().collect::<Vec<_>>();
         let question = Question::new(0, trees::shared(&Mount::all(), &temporary, &there), config.automatic.min_uid);
         let facts = gather(&question, &config);
         (question, facts)
@@ -339,7 +340,10 @@ fn gather(question: &Question, config: &mosix_config::Config) -> Facts {
     let software = software(config);
     let has_index = software.is_some() && names::is_indexed(&config.state_dir);
     let software_names = has_index.then(|| names::digest(&config.state_dir, PATIENCE)).flatten();
-    Facts { software_names, ..Facts::gather(question, served(config), software) }
+    let mut facts = Facts { software_names, ..Facts::gather(question, served(config), software) };
+    let overlaps = |mount: &Path| config.files.shared.iter().any(|shared| mount.starts_with(shared) || shared.starts_with(mount));
+    facts.late_mounts.retain(|mount| !config.files.serves_all() || overlaps(Path::new(mount)));
+    facts
 }
 
 /// See [`Facts::software`].

@@ -147,7 +147,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "files",
             Health::Missing,
             format!(
-                "{nodes}: writes by other nodes in {tree} become visible seconds later. Mount it with actimeo=0 (/etc/fstab; unmount it first)"
+                "{nodes}: writes by other nodes in {tree} become visible seconds later. Use the defaults of files.shared and files.home_trees, or mount it with actimeo=0"
             ),
         ),
         Problem::NotRoot { tree } => (
