@@ -1,7 +1,8 @@
 #!/usr/bin/python3
-"""A process loses the permission to search a directory as soon as its chmod(2) returns."""
+"""A process loses the permission to search a directory as soon as its chmod(2) or change of the access list returns."""
 
 import os
+import struct
 import time
 
 os.mkdir("ready")
@@ -11,4 +12,11 @@ while not os.path.exists("go"):
 os.makedirs("outer/inner")
 for mode in [0o700, 0o600] * 10 + [0o700]:
     os.chmod("outer", mode)
+    print(os.path.isdir("outer/inner"))
+for owner in [6, 7] * 10:
+    entries = [struct.pack("<HHi", tag, bits, -1) for tag, bits in [(1, owner), (4, 0), (32, 0)]]
+    try:
+        os.setxattr("outer", "system.posix_acl_access", struct.pack("<I", 2) + b"".join(entries))
+    except OSError as error:
+        print(error.strerror)
     print(os.path.isdir("outer/inner"))

@@ -9,6 +9,7 @@ use fuser::{Errno, ReplyEmpty, ReplyXattr};
 use super::answers::{answer, sized, some};
 use super::guest::Guest;
 use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
+use crate::lock;
 use crate::trees::nameless::REFERENCE;
 use crate::trees::protocol::{Call, FINDS_PATHS, REOPENS, User, Value};
 
@@ -16,6 +17,7 @@ use crate::trees::protocol::{Call, FINDS_PATHS, REOPENS, User, Value};
 pub(super) const LOCKED: &str = "trusted.mosix.locked";
 /// The file's present path at home.
 pub(super) const PATH_AT_HOME: &str = "trusted.mosix.path";
+const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
 
 pub(crate) fn is_served(name: &[u8]) -> bool {
     name.starts_with(b"user.") || name.starts_with(b"trusted.") || name.starts_with(b"system.")
@@ -55,19 +57,28 @@ pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size:
 }
 
 /// Sets an attribute to a value with the flags of setxattr(2), or removes it. That changes the file's `st_ctime`, and an access list also its mode.
-pub(super) fn set(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
+pub(super) fn set(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
     let (file, name) = (some!(guest.place(node, None), reply), name.as_bytes().to_vec());
     let is_about_rights = name.starts_with(b"system.");
+    let denies_search = name == ACCESS_LIST && value.is_some_and(|(list, _)| denies_owner_search(list));
     let call =
         Call::SetAttribute { file, name, value: value.map(|(value, _)| value.to_vec().into()), flags: value.map_or(0, |(_, flags)| flags) };
     guest.change(user, vec![node], call, move |guest, _, result| {
         guest.drop_attributes(node);
+        if denies_search && lock(&guest.names).has_names(node) {
+            return guest.close_folder(node, tid, |_| answer(reply, result));
+        }
         answer(reply, result);
         // Not before: the kernel has locked a folder for this call.
         if is_about_rights {
             guest.reopen_folder(node);
         }
     });
+}
+
+/// An access list begins with 4 bytes of version, and the owner's entry with 2 bytes of tag.
+fn denies_owner_search(list: &[u8]) -> bool {
+    list.get(6).is_some_and(|permissions| permissions & 1 == 0)
 }
 
 pub(super) fn list(guest: &Arc<Guest>, user: User, node: u64, size: u32, reply: ReplyXattr) {

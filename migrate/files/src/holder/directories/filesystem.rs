@@ -289,11 +289,11 @@ impl Filesystem for TreeSystem {
             *lock(&self.0.next_tmpfile) = Some(reference);
             return reply.ok();
         }
-        attributes::set(&self.0, self.0.user(request), node.0, name, Some((value, flags)), reply);
+        attributes::set(&self.0, (self.0.user(request), request.pid()), node.0, name, Some((value, flags)), reply);
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        attributes::set(&self.0, self.0.user(request), node.0, name, None, reply);
+        attributes::set(&self.0, (self.0.user(request), request.pid()), node.0, name, None, reply);
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {

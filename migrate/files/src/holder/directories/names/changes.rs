@@ -110,6 +110,11 @@ impl Names {
         tasks
     }
 
+    /// Whether this is a directory of which the kernel may have cached names.
+    pub(in crate::holder::directories) fn has_names(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| !node.names.is_empty())
+    }
+
     fn forget_names(&mut self, folder: u64, change: u64, tasks: &mut BTreeSet<Task>) {
         let Some(known) = self.nodes.get_mut(&folder).filter(|known| !known.names.is_empty()) else { return };
         (known.is_complete, known.listing, known.walk) = (false, None, (0, 0));
