@@ -26,6 +26,8 @@ pub enum Capability {
     SignalSenders = 6,
     /// As a home, it passes the resource usage of a guest to its ancestors.
     ResourceUsage = 7,
+    /// As a holder, it reports the settings and the files of its guests.
+    Reports = 8,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -34,7 +36,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::ResourceUsage);
+    pub const OWN: Self = Self::up_to(Capability::Reports);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

@@ -129,6 +129,8 @@ pub struct Info {
     pub(crate) needs: Features,
     /// Lead of the guest's clocks over home's.
     pub(crate) clock_lead: Lead,
+    /// Those of the shim that holds the group.
+    pub(crate) holder: mosix_wire::capabilities::Capabilities,
     pub(crate) moves: u32,
     pub(crate) moving: bool,
     pub(crate) stopped: bool,
@@ -426,6 +428,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         share: Share::default(),
         needs: home.node.features,
         clock_lead: Lead::at_home(plan.root.pid).context("cannot read the clocks of the process")?,
+        holder: Default::default(),
         moves: 0,
         moving: false,
         stopped: false,

@@ -12,10 +12,12 @@
 //! | `Kills` | the call runs on the holder |
 //! | `PostCopy` | all memory is sent before the process resumes |
 //! | `SharedConnections` | each job has a connection of its own |
+//! | `Reports` | its streams are [reopened](keep_open) ever more rarely |
 //! | `SignalSenders`, `ResourceUsage` | the message is [left out](understands) |
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -35,6 +37,9 @@ pub(crate) const TREES_OF_OLDER_NODES: [&str; 4] = ["/home", "/tmp", "/var/tmp",
 /// An eviction has no answer, so it is requested this often, at this interval.
 const EVICTIONS: u32 = 60;
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
+/// Bounds of the pause before a stream is opened again.
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+const LAST_PAUSE: Duration = Duration::from_secs(3600);
 
 /// The capabilities of the homes of this shim's guests, by group. Entries that have ended are removed whenever one is added.
 #[derive(Default)]
@@ -69,6 +74,20 @@ pub async fn evict(request: impl AsyncFn()) {
     for _ in 0..EVICTIONS {
         request().await;
         tokio::time::sleep(EVICTION_INTERVAL).await;
+    }
+}
+
+/// Repeats `follow`, which opens and reads a stream of a holder's reports, whenever it ends. An older holder knows only some of these streams.
+pub async fn keep_open<T>(holder: Capabilities, subject: &str, mut follow: impl AsyncFnMut() -> Result<T>) -> Infallible {
+    let mut pause = FIRST_PAUSE;
+    loop {
+        if let Err(error) = follow().await {
+            tracing::debug!("the holder does not report {subject}: {error:#}");
+        }
+        tokio::time::sleep(pause).await;
+        if !holder.has(Capability::Reports) {
+            pause = (2 * pause).min(LAST_PAUSE);
+        }
     }
 }
 

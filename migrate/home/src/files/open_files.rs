@@ -30,7 +30,7 @@ pub(crate) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infa
         deputies.iter().filter(|(_, deputy)| deputy.info.borrow().group == group).map(|(pid, _)| *pid).collect()
     };
     let Some(deputy) = stubs.first().and_then(|pid| handle_of(home, *pid)) else { return std::future::pending().await };
-    let files = spawn_blocking(move || stubs.into_iter().flat_map(files_of).take(MAX_WATCHED_FILES).collect::<Vec<_>>()).await?;
+    let mut files = spawn_blocking(move || stubs.into_iter().flat_map(files_of).take(MAX_WATCHED_FILES).collect::<Vec<_>>()).await?;
     if files.is_empty() {
         return std::future::pending().await;
     }
@@ -40,12 +40,14 @@ pub(crate) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infa
         &Opening::OpenFiles { group, files: files.iter().map(|file| (file.pid, file.fd)).collect() },
     )
     .await?;
-    loop {
+    while !files.is_empty() {
         let closed: Vec<(i32, i32)> = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await?;
-        let closed = closed.into_iter().map(|(pid, fd)| Descriptor { pid, fd }).filter(|file| files.contains(file)).collect();
+        let closed = files.extract_if(.., |file| closed.contains(&(file.pid, file.fd))).collect();
         // On an error the deputy has ended, and the caller is about to be aborted.
         let _ = deputy.send(Event::File(FileEvent::Closed(closed))).await;
     }
+    drop(stream);
+    std::future::pending().await
 }
 
 fn files_of(pid: i32) -> Vec<Descriptor> {

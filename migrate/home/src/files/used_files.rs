@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, UsedFiles};
 use mosix_runtime::shared_connections;
@@ -60,7 +60,6 @@ pub(crate) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infa
 }
 
 async fn compare_repeatedly(home: &Home, group: u64, holder: &str) -> Result<Infallible> {
-    ensure!(holder != home.node.identity.name(), "a guest at home shows its files itself");
     let is_member = |pid: &i32| home.deputies.borrow().get(pid).is_some_and(|deputy| deputy.info.borrow().group == group);
     let first = home.deputies.borrow().keys().copied().find(is_member);
     let deputy = first.and_then(|pid| handle_of(home, pid)).context("the group has exited")?;

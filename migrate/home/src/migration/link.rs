@@ -100,6 +100,10 @@ impl Link {
         }
     }
 
+    pub(crate) fn capabilities(&self) -> Capabilities {
+        self.holder.get()
+    }
+
     /// Whether the backlog of unsent messages is long.
     pub(crate) fn is_behind(&self) -> bool {
         self.messages.is_behind()

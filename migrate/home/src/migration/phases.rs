@@ -251,6 +251,7 @@ impl DeputyTask {
         }
         let killed = if self.splits.is_splitting() { self.take_over().await } else { Vec::new() };
         let previous = self.holder.replace_link(self.migration.as_mut().and_then(Migration::take_link));
+        self.info.borrow_mut().holder = self.holder.link().map(|link| link.capabilities()).unwrap_or_default();
         if self.body.is_some() {
             return None;
         }

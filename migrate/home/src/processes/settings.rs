@@ -16,14 +16,16 @@ use mosix_protocol::pace;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, Settings, SettingsNews};
 use mosix_runtime::attributes::free_cpus;
 use mosix_runtime::shared_connections::{self, Connection};
+use mosix_runtime::peers::keep_open;
+use mosix_wire::capabilities::Capabilities;
 use mosix_wire::frame;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::Home;
-use crate::files::open_files;
+use crate::files::{open_files, used_files};
 
 /// Interval between scans of the stubs.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,9 +33,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 /// A job of a burst gets its stream after this time, or when its stub is changed: most end sooner.
 const JOB_DELAY: Duration = Duration::from_secs(4);
-/// Initial delay before reconnecting to a holder that has refused or closed a settings stream, as older versions do. It doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_secs(5);
-const LAST_PAUSE: Duration = Duration::from_secs(3600);
 
 /// Settings of all stubs of this home, and of their processes.
 #[derive(Default)]
@@ -49,6 +48,7 @@ pub(crate) struct Mirrors {
 struct RemoteGroup {
     /// The group's node and move count.
     place: (NodeId, u32),
+    holder: Capabilities,
     is_moving: bool,
     is_new_job: bool,
     stubs: Vec<i32>,
@@ -116,7 +116,7 @@ impl Mirrors {
             let can_wait = away.is_new_job && away.stubs.iter().all(is_unchanged);
             // Wait until all of home has recorded the move.
             if !away.is_moving && !can_wait {
-                holders.insert(group, Subscription::start(home, group, away.place));
+                holders.insert(group, Subscription::start(home, group, away));
             }
             return;
         }
@@ -174,57 +174,37 @@ impl Reported {
 }
 
 impl Subscription {
-    fn start(home: &Rc<Home>, group: u64, place: (NodeId, u32)) -> Self {
+    fn start(home: &Rc<Home>, group: u64, away: &RemoteGroup) -> Self {
         let reported = Rc::new(Reported::default());
         let (orders, queue) = mpsc::unbounded_channel();
-        let task = spawn_local(follow(home.clone(), group, home.node.name_of(place.0), reported.clone(), queue));
-        Self { place, reported, orders, task }
+        let task = spawn_local(follow(home.clone(), (group, home.node.name_of(away.place.0), away.holder), reported.clone(), queue));
+        Self { place: away.place, reported, orders, task }
     }
 }
 
-/// Keeps a settings stream open until the group moves on or ends.
-async fn follow(home: Rc<Home>, group: u64, holder: String, reported: Rc<Reported>, mut queue: mpsc::UnboundedReceiver<Settings>) {
-    let mut pause = FIRST_PAUSE;
-    loop {
-        let ended = match shared_connections::ask(&home.node, &holder, &Opening::Settings { group }).await {
-            Ok(stream) => {
-                reported.is_open.set(true);
-                exchange(&home, (group, &holder), stream, &reported, &mut queue).await
-            }
-            Err(error) => Err(error),
+/// Keeps the streams of the holder's reports open until the group moves on or ends.
+async fn follow(
+    home: Rc<Home>,
+    (group, holder, capabilities): (u64, String, Capabilities),
+    reported: Rc<Reported>,
+    mut queue: mpsc::UnboundedReceiver<Settings>,
+) {
+    let settings = async || {
+        let (reader, writer) = tokio::io::split(shared_connections::ask(&home.node, &holder, &Opening::Settings { group }).await?);
+        reported.is_open.set(true);
+        let ended = tokio::select! {
+            ended = read_reports(&home, reader, &reported) => ended,
+            ended = write_changes(writer, &mut queue) => ended,
         };
-        tracing::debug!(group, "{holder} does not report settings: {ended:?}");
         reported.forget();
         while queue.try_recv().is_ok() {}
-        sleep(pause).await;
-        pause = (2 * pause).min(LAST_PAUSE);
-    }
-}
-
-async fn exchange(
-    home: &Home,
-    (group, holder): (u64, &str),
-    stream: Box<dyn Connection>,
-    reported: &Reported,
-    queue: &mut mpsc::UnboundedReceiver<Settings>,
-) -> Result<()> {
-    let (reader, writer) = tokio::io::split(stream);
-    let files = async {
-        // Older holders do not report closed files.
-        let Err(error) = open_files::follow(home, group, holder).await;
-        tracing::debug!(group, "{holder} does not report closed files: {error:#}");
-        std::future::pending().await
-    };
-    let used = async {
-        let Err(error) = crate::files::used_files::follow(home, group, holder).await;
-        tracing::debug!(group, "{holder} does not report used files: {error:#}");
-        std::future::pending().await
+        ended
     };
     tokio::select! {
-        ended = read_reports(home, reader, reported) => ended,
-        ended = write_changes(writer, queue) => ended,
-        ended = files => ended,
-        ended = used => ended,
+        _ = keep_open(capabilities, "settings", settings) => {}
+        _ = keep_open(capabilities, "closed files", async || open_files::follow(&home, group, &holder).await) => {}
+        // A guest at home shows its files itself.
+        _ = keep_open(capabilities, "used files", async || used_files::follow(&home, group, &holder).await), if holder != home.node.identity.name() => {}
     }
 }
 
@@ -269,7 +249,7 @@ fn groups_away(home: &Home) -> BTreeMap<u64, RemoteGroup> {
         let info = deputy.info.borrow();
         if info.is_stub {
             let is_new_job = info.placed.is_some() && info.moves <= 1 && info.since.elapsed() < JOB_DELAY;
-            let away = || RemoteGroup { place: (info.node, info.moves), is_moving: info.moving, is_new_job, stubs: Vec::new() };
+            let away = || RemoteGroup { place: (info.node, info.moves), holder: info.holder, is_moving: info.moving, is_new_job, stubs: Vec::new() };
             groups.entry(info.group).or_insert_with(away).stubs.push(*pid);
         }
     }

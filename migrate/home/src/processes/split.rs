@@ -138,6 +138,7 @@ fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
         needs: part.needs,
         clock_lead: old_group.clock_lead,
         homecoming: old_group.homecoming.clone(),
+        holder: Default::default(),
         moves: 0,
         moving: false,
         stopped: false,
