@@ -69,6 +69,8 @@ struct State {
     owners: Vec<Arc<dyn Owner>>,
     /// See [`Survey::without_room`].
     without_room: Vec<(i32, u64)>,
+    /// The processes for which [`Owner::make_room`] has failed.
+    without_own_room: Vec<i32>,
     oom_scores: OwnScores,
     unreported: Unreported,
 }
@@ -181,7 +183,9 @@ impl Group {
             let _ = mapping::create(*pid, *address, || (), || Ok(()));
         }
         let owners = self.lock().owners.clone();
-        let stopped: Vec<i32> = wanted.into_iter().map(|(pid, _)| pid).chain(owners.iter().flat_map(|owner| owner.make_room())).collect();
+        let results: Vec<_> = owners.iter().flat_map(|owner| owner.make_room()).collect();
+        self.lock().without_own_room = results.iter().filter(|(_, result)| result.is_err()).map(|(pid, _)| *pid).collect();
+        let stopped: Vec<i32> = wanted.into_iter().map(|(pid, _)| pid).chain(results.into_iter().map(|(pid, _)| pid)).collect();
         if !stopped.is_empty() {
             self.examine(processes);
         }
@@ -196,7 +200,9 @@ impl Group {
     /// A process that would leave home without a patch, because it has no room for it. Guests are left out: their way home must stay open.
     #[must_use]
     pub fn lacks_room(&self) -> Option<i32> {
-        self.lock().without_room.iter().map(|(pid, _)| *pid).find(|pid| innermost_pid(*pid) == Some(*pid))
+        let state = self.lock();
+        let alive = state.without_own_room.iter().copied().filter(|pid| Stat::read(pid).is_ok_and(|stat| stat.state() != 'Z'));
+        state.without_room.iter().map(|(pid, _)| *pid).chain(alive).find(|pid| innermost_pid(*pid) == Some(*pid))
     }
 
     /// Call this before CRIU reads anything: from now on [`Self::change`] refuses, because the images might lack the change.

@@ -21,8 +21,8 @@ pub(crate) trait Owner: Debug + Send + Sync {
     where
         Self: Sized;
 
-    /// Makes the running processes map memory that only this state needs. Returns those that were stopped for that.
-    fn make_room(&self) -> Vec<i32> {
+    /// Makes the running processes map memory that only this state needs. Returns those that were stopped for that, each with its result.
+    fn make_room(&self) -> Vec<(i32, io::Result<()>)> {
         Vec::new()
     }
 

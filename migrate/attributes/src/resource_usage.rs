@@ -116,9 +116,8 @@ impl Owner for Ledgers {
         Self { processes, present, missing }
     }
 
-    fn make_room(&self) -> Vec<i32> {
-        // A process that is exiting, waits for a child of vfork(2) or cannot map memory moves without a ledger: see `wrong-results.md`.
-        self.missing.iter().inspect(|(pid, sites)| drop(Ledger::create(*pid, sites))).map(|(pid, _)| *pid).collect()
+    fn make_room(&self) -> Vec<(i32, io::Result<()>)> {
+        self.missing.iter().map(|(pid, sites)| (*pid, Ledger::create(*pid, sites).map(drop))).collect()
     }
 
     fn capture(&self, dir: &Path) -> io::Result<()> {

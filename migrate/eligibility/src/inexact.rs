@@ -19,7 +19,7 @@ pub(crate) fn reason_to_stay(plan: &Plan) -> Option<String> {
         } else if pid != plan.root.pid && stat.state() == 'T' {
             "is stopped, which its parent would be told again after a move"
         } else if may_have_undo_list(pid) && uses_semaphores() == Some(true) {
-            "may hold one of its user's System V semaphores (ipcs -s) with SEM_UNDO, which a move would release"
+            "may hold a System V semaphore (ipcs -s) with SEM_UNDO, which a move would release"
         } else {
             return None;
         };
@@ -43,10 +43,14 @@ fn started_s(stat: &Stat) -> Option<u64> {
     (SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs() + stat.start_ticks()? / TICKS_PER_S).checked_sub(uptime_s + 1)
 }
 
-/// Whether a set of this user has had a semop(2) since then.
+/// Whether a set that this user may be allowed to alter has had a semop(2) since then.
 fn was_changed(sets: &str, user: i64, since_s: u64) -> bool {
     sets.lines().any(|line| match procfs::list::<i64>(line).collect::<Vec<_>>()[..] {
-        [_, _, _, _, owner, _, creator, _, used_s, _] => [owner, creator].contains(&user) && used_s >= since_s.cast_signed(),
+        [_, _, mode, _, owner, _, creator, _, used_s, _] => {
+            // The octal digits of the mode have been read as a decimal number.
+            let is_open = [mode / 10 % 10, mode % 10].iter().any(|digit| digit & 2 != 0);
+            (is_open || [0, owner, creator].contains(&user)) && used_s >= since_s.cast_signed()
+        }
         _ => false,
     })
 }
@@ -56,9 +60,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_users_recent_semaphores_count() {
+    fn only_recent_semaphores_that_the_user_can_alter_count() {
         let sets = "key semid perms nsems uid gid cuid cgid otime ctime\n-5 1 600 1 1000 100 1000 100 500 400\n";
         assert_eq!([(1000, 500), (1000, 501), (100, 0)].map(|(user, since_s)| was_changed(sets, user, since_s)), [true, false, false]);
+        assert_eq!(["644", "660", "606"].map(|mode| was_changed(&sets.replace("600", mode), 7, 0)), [false, true, true]);
     }
 
     #[test]
