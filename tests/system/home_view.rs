@@ -30,6 +30,16 @@ fn lab_another_process_in_proc_needs_home() {
 }
 
 #[test]
+fn lab_psutil_that_starts_away_sees_all_processes_of_home() {
+    run(&["psutil_started_away"]);
+}
+
+#[test]
+fn lab_a_parent_that_would_lose_the_usage_of_its_child_stays() {
+    run(&["full_address_space"]);
+}
+
+#[test]
 fn lab_the_cpus_and_own_processes_in_proc_need_no_recall() {
     run(&["local_files"]);
 }

@@ -34,6 +34,33 @@ other_process() {
     kill $other
 }
 
+# psutil takes a process whose start time has changed for another one.
+psutil_started_away() {
+    "${stranger[@]}" sleep 1000 &
+    local other=$!
+    guest "subprocess.check_call(['python3', '-c', '''
+import psutil
+own = psutil.Process()
+assert $other in psutil.pids() and own.is_running()'''])"
+    wait $pid
+    kill $other
+}
+
+# The parent cannot map the ledger for the usage of its child.
+full_address_space() {
+    waiting "
+import time
+reader, writer = os.pipe()
+if not os.fork():
+    while time.process_time() < 0.1: pass
+    os.write(writer, b'.'), signal.pause()
+os.read(reader, 1)
+resource.setrlimit(resource.RLIMIT_AS, (1 << 20, -1))"
+    refused 'no memory for the patches' mosixctl migrate $pid node2
+    kill $(pgrep -P $pid) $pid
+    exits 143 wait $pid
+}
+
 local_files() {
     guest "
 child = subprocess.Popen('sleep 0.1; nproc; ls -l /; free; realpath /proc/self/exe', shell=True)

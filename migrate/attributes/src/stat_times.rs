@@ -2,17 +2,22 @@
 //! then refuse to signal the process.
 //!
 //! The source records them as the processes see them; the destination's agent covers each file with one that has them.
+//!
+//! A rebuild gives a process that was started away the start time of its stub. So a guest is recalled before Java or psutil reads such a time.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use mosix_protocol::agent::Numbers;
 use mosix_sys::procfs::Stat;
 use serde::{Deserialize, Serialize};
 
 /// In the image directory: JSON, [`Times`] by PID at home.
 const FILE: &str = "stat-times";
+/// In the image directory: JSON, the [`Numbers`] of the processes whose start times no [reader](is_reader) has seen.
+const UNREAD: &str = "unread-start-times";
 /// Numbers of fields in proc_pid_stat(5): the one behind the name, the first CPU time, and the start time.
 const STATE: usize = 3;
 const CPU: usize = 14;
@@ -74,6 +79,26 @@ pub fn stored(dir: &Path) -> io::Result<BTreeMap<i32, Times>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
         text => Ok(serde_json::from_slice(&text?)?),
     }
+}
+
+/// Whether the library at this path tells processes apart by their start times.
+#[must_use]
+pub fn is_reader(path: &[u8]) -> bool {
+    path.rsplit(|byte| *byte == b'/').next().is_some_and(|name| name.starts_with(b"_psutil_linux") || name == b"libjava.so")
+}
+
+/// Records that the start times of these processes may change.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn store_unread(numbers: Numbers, dir: &Path) -> io::Result<()> {
+    fs::write(dir.join(UNREAD), serde_json::to_vec(&numbers)?)
+}
+
+/// The record of [`store_unread`]. An older holder and a guest at home make none.
+#[must_use]
+pub fn unread(dir: &Path) -> Option<Numbers> {
+    serde_json::from_slice(&fs::read(dir.join(UNREAD)).ok()?).ok()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use mosix_attributes::stat_times;
 use mosix_criu::images::PAGE_BYTES;
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::PstreeItem;
@@ -44,9 +45,10 @@ pub(crate) fn tree(tree: &Tree, dir: &Path, carried: &Carried) -> Result<()> {
 
 /// A process that was started away gets the start time of its stub. psutil and Java would take it for another process with the same PID.
 fn start_times(tree: &Tree, dir: &Path) -> Result<()> {
-    let mut names = tree.files.values().filter_map(|file| file.regular.as_ref()?.name.rsplit(|byte| *byte == b'/').next());
-    if names.any(|name| name.starts_with(b"_psutil_linux") || name == b"libjava.so") {
-        for (pid, times) in mosix_attributes::stat_times::stored(dir)?.into_iter().filter(|(pid, _)| tree.process(*pid).is_some()) {
+    if tree.files.values().filter_map(|file| file.regular.as_ref()).any(|file| stat_times::is_reader(&file.name)) {
+        let unread = stat_times::unread(dir);
+        let may_be_known = |pid: i32| tree.process(pid).is_some() && !unread.is_some_and(|unread| unread.contains(pid));
+        for (pid, times) in stat_times::stored(dir)?.into_iter().filter(|(pid, _)| may_be_known(*pid)) {
             let is_same = Stat::of_thread(pid, pid).is_ok_and(|stub| stub.start_ticks() == Some(times.start));
             ensure!(is_same, MoveError::transient(format!("it uses psutil or Java, and the start time of process {pid} would change")));
         }

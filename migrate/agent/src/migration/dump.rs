@@ -118,6 +118,9 @@ impl Agent {
 
     fn store_stopped_state(&mut self, images_dir: &Path) -> Result<()> {
         self.recalls.store_backlog(images_dir)?;
+        if self.recalls.checks_paths {
+            mosix_attributes::stat_times::store_unread(self.setup.numbers, images_dir)?;
+        }
         self.migration.store_timeouts(images_dir).map_err(|error| anyhow!("{error}"))?;
         let waits = self.setup.network.is_some();
         let step = DumpStep::Stopped { waits };

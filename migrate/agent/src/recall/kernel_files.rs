@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use mosix_attributes::kernel_paths::{Kind, Question};
+use mosix_attributes::stat_times;
 use mosix_protocol::agent::{HeldCall, Numbers, Stay};
 use mosix_sys::{park, procfs};
 
@@ -53,6 +54,7 @@ impl Questions {
         let is_local = match table::subject(&path, reads) {
             _ if !path.starts_with('/') => true,
             Subject::Local => true,
+            Subject::Process(pid) if reads && self.numbers.contains(pid) && would_remember_start(tid, pid, &path) => false,
             // The agent's own processes and the proxies have no filter.
             Subject::Process(pid) => procfs::status(pid).map_or(self.numbers.contains(pid), |status| status.seccomp),
             Subject::Existence(pid) => self.numbers.contains(pid) || Path::new(&format!("/proc/{pid}")).exists(),
@@ -80,6 +82,12 @@ impl Questions {
 /// Go and static programs ask no questions, so the filter holds their openat(2).
 fn is_direct_open(call: &Held) -> bool {
     i64::from(call.number) == libc::SYS_openat && !buffers::touches_values(call.tid, libc::SYS_openat, &call.arguments)
+}
+
+/// See [`stat_times`].
+fn would_remember_start(tid: i32, pid: i32, path: &str) -> bool {
+    let has_reader = |maps: String| procfs::maps(&maps).any(|entry| stat_times::is_reader(entry.name.as_bytes()));
+    path == format!("/proc/{pid}/stat") && procfs::status(pid).is_ok() && procfs::text(tid, "maps").is_ok_and(has_reader)
 }
 
 fn has_selinux() -> bool {

@@ -121,6 +121,8 @@ pub(crate) struct Recalls {
     kills: Option<kills::Requests>,
     /// Set for a guest that is away, and uses directories that home does not serve.
     fifos: Option<fifos::Watch>,
+    /// The guest's programs ask before they read in `/proc`.
+    pub(crate) checks_paths: bool,
     /// The shim passes held signals to home.
     pub(crate) is_kill_served: bool,
     /// Its accesses go to the supervisor, too.
@@ -189,6 +191,7 @@ impl Recalls {
             return Ok(());
         };
         let images = Path::new(&setup.images_dir);
+        self.checks_paths = program.checks_paths(images);
         let code = direct::code_in(images).context("cannot read the addresses of direct stat calls")?;
         program.send(setup, &processes_in(images)?, &code, placed, &self.memory)
     }

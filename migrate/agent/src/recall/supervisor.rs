@@ -49,6 +49,11 @@ pub(super) struct PendingProgram {
 }
 
 impl PendingProgram {
+    /// Whether all programs of the guest get the patch for [`kernel_files`].
+    pub(super) fn checks_paths(&self, images_dir: &Path) -> bool {
+        !self.site.is_home && self.files.is_root_served && started::is_allowed(images_dir)
+    }
+
     /// `pids` are the guest's processes; `code` is where they make `stat` calls that no patch corrects; `placed` are their served files.
     pub(super) fn send(self, setup: &Setup, pids: &[i32], code: &[Range<u64>], placed: &[Placed], memory: &HomeMemory) -> Result<()> {
         let has_network = setup.network.is_some();
