@@ -53,6 +53,12 @@ impl Config {
         Ok(CgroupRoots { guests, home })
     }
 
+    /// All cgroups in which moved processes run or are frozen.
+    pub fn cgroups_of_guests(&self) -> Vec<PathBuf> {
+        let roots = self.cgroup_roots().into_iter().flat_map(|roots| [roots.guests, roots.home]);
+        roots.chain(self.node.guest_cgroups.iter().chain(&self.node.dump_cgroups).cloned()).collect()
+    }
+
     /// Path of CRIU.
     ///
     /// # Errors

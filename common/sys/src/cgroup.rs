@@ -7,6 +7,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::procfs::{self, MountEntry};
+
 /// One cgroup directory.
 #[derive(Debug, Clone)]
 pub struct Cgroup {
@@ -50,7 +52,7 @@ impl Cgroup {
 
     /// Processes in it.
     pub fn processes(&self) -> io::Result<Vec<i32>> {
-        Ok(crate::procfs::list(&std::fs::read_to_string(self.dir.join("cgroup.procs"))?).collect())
+        Ok(procfs::list(&std::fs::read_to_string(self.dir.join("cgroup.procs"))?).collect())
     }
 
     /// Lets all tasks resume.
@@ -74,4 +76,35 @@ impl Cgroup {
         }
         Ok(true)
     }
+}
+
+/// Mount point, root inside the hierarchy, and controllers (none for v2) of a cgroup mount.
+fn hierarchy(mount: MountEntry<'_>) -> Option<(PathBuf, PathBuf, Vec<&str>)> {
+    let controllers = match mount.kind {
+        "cgroup2" => Vec::new(),
+        "cgroup" => mount.super_options.split(',').collect(),
+        _ => return None,
+    };
+    Some((mount.mount_point(), mount.root(), controllers))
+}
+
+/// The directories of the cgroups in the text of `/proc/PID/cgroup`. Hierarchies that are not mounted are omitted.
+pub fn directories(groups: &str, mountinfo: &str) -> Vec<PathBuf> {
+    let mounts: Vec<_> = procfs::mounts(mountinfo).filter_map(hierarchy).collect();
+    let one = |line: &str| {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (controllers, path) = (fields.next()?, fields.next()?);
+        let wanted: Vec<&str> = controllers.split(',').filter(|name| !name.is_empty()).collect();
+        let (mount, root, _) = mounts
+            .iter()
+            .find(|(_, _, have)| if wanted.is_empty() { have.is_empty() } else { wanted.iter().all(|name| have.contains(name)) })?;
+        let inside = Path::new(path).strip_prefix(root).ok()?;
+        Some(mount.join(inside))
+    };
+    groups.lines().filter_map(one).collect()
+}
+
+/// The mount points of all hierarchies, of either version.
+pub fn mount_points(mountinfo: &str) -> Vec<PathBuf> {
+    procfs::mounts(mountinfo).filter_map(hierarchy).map(|(mount, ..)| mount).collect()
 }

@@ -10,6 +10,7 @@
 //! * [`job_namespace`]: the two PIDs of a job that has resumed in a PID namespace.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`memory_limits`]: those of cgroups. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
+//! * [`user`]: file access as the user of a process.
 //! * [`descriptors`]: passing one over a socket. [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`. [`userfaultfd`]: page faults of other processes.
 //!
 //! No instruction of the program is changed, so its other threads may run meanwhile.
@@ -35,6 +36,7 @@ pub mod sock_diag;
 mod stop_signal;
 pub mod sys;
 pub mod tracee;
+pub mod user;
 pub mod userfaultfd;
 pub mod visit;
 pub mod waits;

@@ -28,6 +28,10 @@ pub enum Capability {
     ResourceUsage = 7,
     /// As a holder, it reports the settings and the files of its guests.
     Reports = 8,
+    /// As a holder, it freezes a guest on request.
+    Freezing = 9,
+    /// As a home, it connects guests to its name services.
+    NameServices = 10,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -36,7 +40,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::Reports);
+    pub const OWN: Self = Self::up_to(Capability::NameServices);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

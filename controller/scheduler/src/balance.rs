@@ -13,6 +13,7 @@ use mosix_eligibility::eligible::{Plan, automatic};
 use mosix_eligibility::facts::{Facts, check_size};
 use mosix_eligibility::hazards::{hazards, is_filtered, missing_patch};
 use mosix_eligibility::judging::{JudgeError, judge_process};
+use mosix_eligibility::site;
 use mosix_policy::{
     Affinity, Balancing, Candidate, Case, Dice, Local, Move, NodeId, Outcome, Request, Rule, Stance, Window, decide, swap_back,
 };
@@ -388,7 +389,10 @@ async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
         Ok((plan, facts)) => {
             let mut reasons = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
             let (copy, wants_patches) = (plan.clone(), scheduler.node.config.moving.cpu_clocks);
-            let examine = move || hazards(&copy).into_iter().chain(missing_patch(&copy, wants_patches)).collect();
+            let cgroups = scheduler.cgroups.clone();
+            let examine = move || {
+                hazards(&copy).into_iter().chain(site::reason_to_stay(&copy, &cgroups)).chain(missing_patch(&copy, wants_patches)).collect()
+            };
             let hazards: Vec<String> = spawn_blocking(examine).await.map_err(|error| error.to_string())?;
             let is_safe = hazards.is_empty() && !is_filtered(&facts);
             reasons.extend(hazards);

@@ -181,6 +181,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     use mosix_eligibility::hazards::{hazards, missing_patch};
     use mosix_eligibility::{amx, facts};
     let (stubs, wants_patches) = (scheduler.stubs(), scheduler.node.config.moving.cpu_clocks);
+    let cgroups = scheduler.cgroups.clone();
     // On a blocking thread, because the kernel may stall the inspection for seconds.
     let inspection = tokio::task::spawn_blocking(move || -> Result<_> {
         if let Err(refusal @ facts::FactsError::TooMany { .. }) = facts::check_size(pid) {
@@ -197,7 +198,11 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
             Verdict::Movable(plan) => {
                 let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));
                 let seccomp = group.members().find_map(mosix_eligibility::judging::seccomp_conflict);
-                (amx.into_iter().chain(seccomp).collect(), hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect())
+                let site = mosix_eligibility::site::reason_to_stay(&plan, &cgroups);
+                (
+                    amx.into_iter().chain(seccomp).chain(site).collect(),
+                    hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect(),
+                )
             }
             Verdict::Stays(refusals) => (refusals.iter().map(ToString::to_string).collect(), Vec::new()),
         };

@@ -129,6 +129,7 @@ pub struct Scheduler {
     pub params: Params,
     /// Features of this node's CPUs.
     pub features: Features,
+    cgroups: mosix_eligibility::site::NodeCgroups,
     balance: Cell<Balancing>,
     measured: Measured,
     peers: Peers,
@@ -274,6 +275,7 @@ impl Scheduler {
         Ok(Self {
             params: params(&node),
             features: mosix_config::cpu::features(&config.node.cpu_without)?,
+            cgroups: mosix_eligibility::site::NodeCgroups::new(config.cgroups_of_guests()),
             balance: Cell::new(orders.balance.unwrap_or(config.policy.balance)),
             measured: Measured {
                 probe: RefCell::default(),

@@ -20,6 +20,7 @@ use crate::oom::OwnScores;
 use crate::owners::{self, Owner, Survey};
 use crate::patch::mapping;
 use crate::resource_usage::Unreported;
+use crate::terms::Terms;
 use crate::{Attribute, Cpus, own, set, settings, sys};
 
 /// In the image folder: JSON, one line for each attribute that is not the kernel's default. Lines of a newer version are skipped.
@@ -73,6 +74,7 @@ struct State {
     without_own_room: Vec<i32>,
     oom_scores: OwnScores,
     unreported: Unreported,
+    terms: Terms,
 }
 
 /// Changes with each execve(2), and with each library that is loaded.
@@ -128,12 +130,17 @@ impl Group {
     #[must_use]
     pub fn split(&self) -> Self {
         let own = self.lock();
-        let state = State { fitted: own.fitted.clone(), oom_scores: own.oom_scores.clone(), ..State::default() };
+        let state = State { fitted: own.fitted.clone(), oom_scores: own.oom_scores.clone(), terms: own.terms, ..State::default() };
         Self { free: self.free.clone(), state: Mutex::new(state), ..*self }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the terms on which the processes leave their home.
+    pub fn set_terms(&self, terms: Terms) {
+        self.lock().terms = terms;
     }
 
     /// Makes restored processes the first victims of the OOM killer, unless this is their home.
@@ -242,6 +249,7 @@ impl Group {
         }
         let state = self.lock();
         state.owners.iter().try_for_each(|owner| owner.capture(dir))?;
+        state.terms.store(dir)?;
         state.unreported.store(processes, dir)?;
         crate::stat_times::store(processes, dir)?;
         let mut text = String::new();
@@ -296,6 +304,7 @@ impl Group {
         if let Some(why) = restored.refused.first().filter(|_| !self.is_home) {
             return Err(io::Error::other(format!("{why}; `moving.cpu_clocks = false` moves processes without patches")));
         }
+        self.set_terms(Terms::load(dir)?);
         self.lock().unreported = Unreported::restore(processes, dir)?;
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(restored),

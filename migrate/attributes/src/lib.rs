@@ -28,6 +28,7 @@ pub mod file_identity;
 pub mod inside;
 pub mod kernel_paths;
 mod mirror;
+pub mod name_cache;
 pub mod oom;
 pub mod own;
 mod owners;
@@ -37,6 +38,7 @@ mod side_file;
 mod signal_return;
 pub mod stat_times;
 mod sys;
+pub mod terms;
 
 pub use attribute::{Attribute, Limit, Scheduling, set, settings};
 pub use mirror::{Changes, Mirror};

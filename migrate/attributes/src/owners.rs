@@ -8,11 +8,19 @@ use std::sync::Arc;
 use crate::cpu_time::{CpuClocks, is_filtered};
 use crate::file_identity::StatCalls;
 use crate::kernel_paths::PathChecks;
+use crate::name_cache::NameCaches;
 use crate::patch::{Libraries, Plan};
 use crate::resource_usage::Ledgers;
 use crate::signal_return::SignalReturns;
 
-const ALL: [Steps; 5] = [steps::<CpuClocks>(), steps::<StatCalls>(), steps::<SignalReturns>(), steps::<PathChecks>(), steps::<Ledgers>()];
+const ALL: [Steps; 6] = [
+    steps::<CpuClocks>(),
+    steps::<StatCalls>(),
+    steps::<SignalReturns>(),
+    steps::<PathChecks>(),
+    steps::<Ledgers>(),
+    steps::<NameCaches>(),
+];
 
 /// One kind of state of a group.
 pub(crate) trait Owner: Debug + Send + Sync {

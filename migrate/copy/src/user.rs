@@ -4,7 +4,6 @@ use std::ffi::CString;
 
 use anyhow::{Context, Result};
 use rustix::process::geteuid;
-use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 /// The credentials of a job.
 #[derive(Debug, Clone)]
@@ -26,20 +25,7 @@ impl User {
         if !geteuid().is_root() {
             return work();
         }
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-                self.assume().with_context(|| format!("cannot act as user {}", self.uid))?;
-                work()
-            })?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-    }
-
-    /// The real and saved IDs stay root's, or the user could send signals to the process.
-    fn assume(&self) -> rustix::io::Result<()> {
-        set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-        set_thread_res_gid(None::<Gid>, Gid::from_raw(self.gid), None::<Gid>)?;
-        set_thread_res_uid(None::<Uid>, Uid::from_raw(self.uid), None::<Uid>)
+        mosix_sys::user::run_as((self.uid, self.gid), &self.groups, work).with_context(|| format!("cannot act as user {}", self.uid))?
     }
 }
 

@@ -24,3 +24,4 @@ pub mod io_uring;
 pub mod judging;
 mod measured;
 mod outsiders;
+pub mod site;

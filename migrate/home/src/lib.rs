@@ -134,6 +134,8 @@ pub struct Info {
     pub(crate) moves: u32,
     pub(crate) moving: bool,
     pub(crate) stopped: bool,
+    /// The holder has been told that the cgroup of its stubs is frozen.
+    pub(crate) is_frozen: bool,
     pub(crate) homecoming: migration::rebuild::fallback::History,
     /// For a job of a burst, which was held at its start: its fingerprint before its plan was made.
     pub(crate) placed: Option<Fingerprint>,
@@ -430,6 +432,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         clock_lead: Lead::at_home(plan.root.pid).context("cannot read the clocks of the process")?,
         holder: Default::default(),
         moves: 0,
+        is_frozen: false,
         moving: false,
         stopped: false,
         homecoming: Default::default(),

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use mosix_criu::freezer::{Freezer, enter_cgroup};
 use mosix_stub::stub_image::stub_image;
-use mosix_sys::procfs::{self, MountEntry};
+use mosix_sys::{cgroup, procfs};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -31,7 +31,7 @@ impl Membership {
     pub fn of(pid: i32) -> Self {
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let mounts = procfs::mountinfo("self").unwrap_or_default();
-        Self(parse(&groups, &mounts))
+        Self(cgroup::directories(&groups, &mounts))
     }
 
     /// Returns a process to its cgroups. Failures, e.g. because a cgroup was removed meanwhile, are logged.
@@ -118,7 +118,7 @@ impl Mounts {
     /// Reads the mount points from `/proc/self/mountinfo`.
     pub fn read() -> Self {
         let text = procfs::mountinfo("self").unwrap_or_default();
-        Self(procfs::mounts(&text).filter_map(hierarchy).map(|(mount, ..)| mount).collect())
+        Self(cgroup::mount_points(&text))
     }
 
     fn same(&self, a: &Path, b: &Path) -> bool {
@@ -126,31 +126,6 @@ impl Mounts {
             |path: &Path| self.0.iter().filter(|mount| path.starts_with(mount)).max_by_key(|mount| mount.as_os_str().len()).cloned();
         mount(a).is_some_and(|found| Some(found) == mount(b))
     }
-}
-
-/// Mount point, root inside the hierarchy, and controllers (none for v2) of a cgroup mount.
-fn hierarchy(mount: MountEntry<'_>) -> Option<(PathBuf, PathBuf, Vec<&str>)> {
-    let controllers = match mount.kind {
-        "cgroup2" => Vec::new(),
-        "cgroup" => mount.super_options.split(',').collect(),
-        _ => return None,
-    };
-    Some((mount.mount_point(), mount.root(), controllers))
-}
-
-fn parse(groups: &str, mountinfo: &str) -> Vec<PathBuf> {
-    let mounts: Vec<_> = procfs::mounts(mountinfo).filter_map(hierarchy).collect();
-    let one = |line: &str| {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (fields.next()?, fields.next()?);
-        let wanted: Vec<&str> = controllers.split(',').filter(|name| !name.is_empty()).collect();
-        let (mount, root, _) = mounts
-            .iter()
-            .find(|(_, _, have)| if wanted.is_empty() { have.is_empty() } else { wanted.iter().all(|name| have.contains(name)) })?;
-        let inside = Path::new(path).strip_prefix(root).ok()?;
-        Some(mount.join(inside))
-    };
-    groups.lines().filter_map(one).collect()
 }
 
 /// Limit for the kernel to empty a freezer. With the memory of a large process, or on an overloaded machine, it needs seconds.
@@ -178,7 +153,7 @@ mod tests {
 
     #[test]
     fn both_versions_are_found() {
-        let dirs = parse("3:cpu:/lab/pvn1\n2:memory:/x\n0::/user.slice\n", MOUNTS);
+        let dirs = cgroup::directories("3:cpu:/lab/pvn1\n2:memory:/x\n0::/user.slice\n", MOUNTS);
         assert_eq!(dirs, [PathBuf::from("/sys/fs/cgroup/cpu/lab/pvn1"), PathBuf::from("/sys/fs/cgroup/unified/user.slice")]);
     }
 

@@ -13,7 +13,8 @@
 //! | `PostCopy` | all memory is sent before the process resumes |
 //! | `SharedConnections` | each job has a connection of its own |
 //! | `Reports` | its streams are [reopened](keep_open) ever more rarely |
-//! | `SignalSenders`, `ResourceUsage` | the message is [left out](understands) |
+//! | `NameServices` | the lookup is a recall |
+//! | `SignalSenders`, `ResourceUsage`, `Freezing` | the message is [left out](understands) |
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,6 @@
 //! The shim's part of `mosixctl doctor`: checks what this node can move, and how fast.
 
+use mosix_eligibility::site::PacketFilter;
 use mosix_runtime::Node;
 use mosix_runtime::sys::memory_bytes;
 use mosix_transfer::{Precopy, room};
@@ -84,11 +85,18 @@ fn state_dir(node: &Node) -> Check {
 /// Checks socket migration by loading the BPF programs; they are unloaded again unless they are in use.
 async fn sockets(node: &Node) -> Check {
     match mosix_home::steering(node).await {
-        Ok(_) => check(
-            "sockets",
-            Health::Good,
-            "TCP and UDP sockets move with their processes; this machine's packet filter does not see their incoming packets while they are away",
-        ),
+        Ok(_) => {
+            let (state, detail) = match tokio::task::spawn_blocking(PacketFilter::read).await.unwrap_or_default() {
+                PacketFilter { drops_outgoing: true, .. } => {
+                    (Health::Slow, "outgoing packets are filtered, so processes with TCP or UDP sockets stay home")
+                }
+                PacketFilter { drops_incoming: true, .. } => {
+                    (Health::Slow, "incoming packets are filtered, so servers stay home unless they use a loopback address")
+                }
+                _ => (Health::Good, "TCP and UDP sockets move with their processes"),
+            };
+            check("sockets", state, detail)
+        }
         Err(error) => check("sockets", Health::Missing, format!("{error:#}: processes with TCP or UDP sockets stay home")),
     }
 }

@@ -71,11 +71,11 @@ impl Mounts {
         for fd in procfs::fds(pid)? {
             // The file was closed meanwhile, which has flushed it.
             if self.is_written(&procfs::fdinfo(pid, fd).unwrap_or_default()) {
-                open(&format!("/proc/{pid}/fd/{fd}"), files)?;
+                open(pid, &format!("fd/{fd}"), files)?;
             }
         }
         for mapping in procfs::maps(&procfs::text(pid, "maps")?).filter(|mapping| self.is_mapped_shared(mapping)) {
-            open(&mapping.link(pid), files)?;
+            open(pid, &procfs::map_file(mapping.range), files)?;
         }
         Ok(())
     }
@@ -92,8 +92,10 @@ impl Mounts {
 }
 
 /// Reopens the file instead of sharing the program's open file, so that a write error is still reported to the program, e.g. by fsync(2).
-fn open(path: &str, files: &mut Vec<File>) -> io::Result<()> {
-    let opened = fs::metadata(path).and_then(|found| if found.is_file() { File::open(path).map(Some) } else { Ok(None) });
+fn open(pid: i32, link: &str, files: &mut Vec<File>) -> io::Result<()> {
+    let path = &format!("/proc/{pid}/{link}");
+    let opened =
+        fs::metadata(path).and_then(|found| if found.is_file() { mosix_sys::user::open_link(pid, link).map(Some) } else { Ok(None) });
     match opened {
         Ok(file) => files.extend(file),
         // The file has just been closed or unmapped.

@@ -62,6 +62,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0042-zombie-ids.patch", include_str!("../../../migrate/criu/patches/0042-zombie-ids.patch")),
     ("0043-dispatch.patch", include_str!("../../../migrate/criu/patches/0043-dispatch.patch")),
     ("0044-pty-owner.patch", include_str!("../../../migrate/criu/patches/0044-pty-owner.patch")),
+    ("0045-squash.patch", include_str!("../../../migrate/criu/patches/0045-squash.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

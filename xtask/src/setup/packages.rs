@@ -28,7 +28,21 @@ pub(super) const SYSTEM: Packages = Packages {
 pub(super) const FOR_TESTS: Packages = Packages {
     name: "Moved programs",
     log_name: "moved-programs",
-    names: &["bash", "chromium-headless-shell", "dash", "less", "lsof", "monit", "psmisc", "python3", "python3-psutil", "time", "tmux", "vim", "zsh"],
+    names: &[
+        "bash",
+        "chromium-headless-shell",
+        "dash",
+        "less",
+        "lsof",
+        "monit",
+        "psmisc",
+        "python3",
+        "python3-psutil",
+        "time",
+        "tmux",
+        "vim",
+        "zsh",
+    ],
 };
 
 /// The full set of tests also builds its cases with these.

@@ -6,6 +6,7 @@ use std::ops::{Add, Sub};
 use mosix_wire::capabilities::Capability;
 use serde::{Deserialize, Serialize};
 
+use super::name_services::NameService;
 use super::{FromAgent, ToAgent};
 
 /// The reserved channel.
@@ -26,6 +27,12 @@ pub enum Extension {
     WantsUsage,
     /// Precedes the [`FromAgent::Exited`] of the root: its usage that home's kernel has not counted. The holder adds that of earlier nodes.
     Usage(Usage),
+    /// To the agent: it is to freeze or thaw the guest.
+    Freeze(bool),
+    /// To the agent: it may send [`Self::Lookup`].
+    ServesNames,
+    /// Asks home for a [`ToAgent::Connect`] from this service.
+    Lookup(NameService),
 }
 
 impl Extension {
@@ -34,6 +41,8 @@ impl Extension {
         match self {
             Self::Sender { .. } => Capability::SignalSenders,
             Self::WantsUsage | Self::Usage(_) => Capability::ResourceUsage,
+            Self::Freeze(_) => Capability::Freezing,
+            Self::ServesNames | Self::Lookup(_) => Capability::NameServices,
         }
     }
 

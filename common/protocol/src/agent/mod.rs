@@ -40,6 +40,7 @@ mod kin;
 pub mod letter;
 mod lines;
 mod modes;
+pub mod name_services;
 pub mod paths;
 mod patience;
 mod processes;

@@ -97,7 +97,11 @@ async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String>
     let (rules, cpus, stubs) =
         (AutoRules { min_age_ms: 0, ..scheduler.node.config.automatic.clone() }, scheduler.free_cpus(), scheduler.stubs());
     let wants_patches = scheduler.node.config.moving.cpu_clocks;
+    let cgroups = scheduler.cgroups.clone();
     let examination = spawn_blocking(move || {
+        if let Some(why) = mosix_eligibility::site::confinement(&[pid], &cgroups) {
+            return Some(why);
+        }
         // This saves a scan of all processes. The shim still judges whether the job can move at all.
         if !is_due && alone(pid).is_ok_and(|facts| is_plain(&facts) && automatic(&facts, &rules, cpus).is_empty()) && !has_semaphores(pid) {
             return None;

@@ -38,9 +38,13 @@ impl Channels {
                 return Ok(false);
             }
         };
-        self.all.retain(|old| old.id() != id && !old.is_past());
-        self.all.push(channel);
+        self.add_connection(channel);
         Ok(true)
+    }
+
+    pub(super) fn add_connection(&mut self, channel: Channel) {
+        self.all.retain(|old| old.id() != channel.id() && !old.is_past());
+        self.all.push(channel);
     }
 
     /// Inodes of init's ends of the connections whose other end is not known yet.

@@ -1,9 +1,12 @@
 //! Routes data between the shim and the terminal, the channels and the datagram sockets, which share one space of IDs.
 
+use std::os::fd::OwnedFd;
+
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
 use mosix_protocol::agent::{ChannelSpec, End, FromAgent, Socket};
 
+use super::channel::Channel;
 use super::credit::Credit;
 use super::terminal::TerminalChannel;
 use super::{Channels, OutputSink, request_input};
@@ -97,6 +100,15 @@ impl<S: OutputSink> Relay<'_, S> {
     /// A process at home has connected to one of the guest's listeners.
     pub(crate) fn connect(&mut self, listener: u16, id: u16, socket: Socket) -> Result<()> {
         if self.channels.connect(self.listeners, listener, id, socket, &mut self.shim)? { self.request_more(id) } else { Ok(()) }
+    }
+
+    /// Makes channel `id` of init's end of a connection from the guest, or else closes it.
+    pub(crate) fn adopt(&mut self, id: u16, socket: Socket, connection: Option<OwnedFd>) -> Result<()> {
+        let Some(Ok(channel)) = connection.map(|ours| Channel::connected(id, socket, ours)) else {
+            return self.shim.send(FromAgent::Eof { id });
+        };
+        self.channels.add_connection(channel);
+        self.request_more(id)
     }
 
     /// Creates the connections that the guest had not accepted when it was dumped.

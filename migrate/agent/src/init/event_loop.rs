@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use mosix_protocol::agent::FromAgent;
+use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::local::MoveError;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -30,6 +31,7 @@ struct Ready {
     kills: bool,
     fence: bool,
     pid_fence: bool,
+    lookups: bool,
     /// Indices of channels.
     channels: Vec<usize>,
 }
@@ -65,6 +67,11 @@ impl Agent {
             && let Some(signal) = self.proxies.next_signal()
         {
             self.forward_signal(signal)?;
+        }
+        if ready.lookups
+            && let Some(service) = self.lookups.accept()
+        {
+            self.send(Extension::Lookup(service).into())?;
         }
         if ready.recalls {
             // The bell also rings when a program starts.
@@ -107,7 +114,7 @@ impl Agent {
         }
         let is_running = self.migration.is_running();
         let mut fds = Vec::new();
-        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence, pid_fence] = [
+        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence, pid_fence, lookups] = [
             Some(self.control.as_fd()),
             Some(self.sigchld.as_fd()),
             self.parent.interest(),
@@ -119,6 +126,7 @@ impl Agent {
             self.recalls.kills().map(Requests::as_fd).filter(|_| is_running),
             self.recalls.memory.interest().filter(|_| is_running),
             self.files.pid_fence.as_ref().map(AsFd::as_fd).filter(|_| is_running),
+            self.lookups.interest().filter(|_| is_running),
         ]
         .map(|fd| Some(add(&mut fds, fd?, PollFlags::POLLIN)));
         let mut channels = Vec::new();
@@ -145,6 +153,7 @@ impl Agent {
             kills: is_ready(kills),
             fence: is_ready(fence),
             pid_fence: is_ready(pid_fence),
+            lookups: is_ready(lookups),
             channels: channels.into_iter().filter_map(|(index, slot)| is_ready(Some(slot)).then_some(index)).collect(),
         })
     }

@@ -22,6 +22,7 @@ use crate::files::refresh_queue::RefreshQueue;
 use crate::migration::Migration;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
+use crate::network::lookups::Lookups;
 use crate::processes::Processes;
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
@@ -42,6 +43,7 @@ pub(crate) struct Agent {
     pub(crate) files: Files,
     refresh_queue: RefreshQueue,
     pub(crate) listeners: Listeners,
+    pub(crate) lookups: Lookups,
     pub(crate) datagrams: Datagrams,
     pub(crate) freezer: Freezer,
     pub(crate) processes: Processes,

@@ -4,7 +4,9 @@ use std::io::ErrorKind;
 
 use anyhow::{Context, Result, bail};
 use mosix_protocol::agent::extension::{self, Extension};
+use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{Modes, ProtocolError, ToAgent, Window};
+use mosix_sys::cgroup::Cgroup;
 
 use super::Agent;
 use crate::channels::relay::Relay;
@@ -108,10 +110,17 @@ impl Agent {
                     self.processes.senders.expect(pid, uid, has_stand_in);
                 }
                 Some(Extension::WantsUsage) => self.processes.reports_usage = true,
+                Some(Extension::Freeze(true)) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).freeze()?,
+                Some(Extension::Freeze(false)) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).thaw()?,
+                Some(Extension::ServesNames) => self.lookups.listen()?,
                 _ => {}
             },
 
             // Channels
+            ToAgent::Connect { listener, id, socket } if NameService::of_listener(listener).is_some() => {
+                let connection = self.lookups.take();
+                self.relay().adopt(id, socket, connection)?;
+            }
             ToAgent::Connect { listener, id, socket } => self.relay().connect(listener, id, socket)?,
             ToAgent::Data { id, bytes } => self.relay().input(id, bytes)?,
             ToAgent::EndOfInput { id } => self.relay().close_input(id)?,

@@ -60,6 +60,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
         files,
         refresh_queue: RefreshQueue::default(),
         listeners,
+        lookups: Default::default(),
         datagrams,
         processes: Processes::new(freezer.clone()),
         freezer,

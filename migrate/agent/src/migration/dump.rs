@@ -85,6 +85,7 @@ impl Agent {
     fn check_sockets(&mut self) -> Result<()> {
         self.channels.find_partners(&mut self.listeners)?;
         self.datagrams.check()?;
+        self.lookups.check()?;
         self.check_anchors()
     }
 
@@ -117,6 +118,7 @@ impl Agent {
     }
 
     fn store_stopped_state(&mut self, images_dir: &Path) -> Result<()> {
+        self.lookups.check()?;
         self.recalls.store_backlog(images_dir)?;
         if self.recalls.checks_paths {
             mosix_attributes::stat_times::store_unread(self.setup.numbers, images_dir)?;

@@ -5,6 +5,7 @@
 
 pub(crate) mod datagrams;
 pub(crate) mod listener;
+pub(crate) mod lookups;
 mod mount_point;
 mod peer_sockets;
 pub(crate) mod resolver;

@@ -35,6 +35,7 @@ mod served_pipes;
 pub(crate) mod special;
 mod starts;
 pub(crate) mod supervisor;
+mod terms;
 
 use std::fs::File;
 use std::io::Read;
@@ -186,11 +187,12 @@ impl Recalls {
 
     /// The images are complete, and CRIU has not begun: gives it the filter's program.
     pub(crate) fn prepare(&mut self, setup: &Setup, placed: &[Placed]) -> Result<()> {
+        let images = Path::new(&setup.images_dir);
+        terms::publish(images)?;
         let Some(program) = self.program.take() else {
             ensure!(!self.memory.has_stand_ins(), "the process shares semaphores with its home, which needs the patched CRIU on this node");
             return Ok(());
         };
-        let images = Path::new(&setup.images_dir);
         self.checks_paths = program.checks_paths(images);
         let code = direct::code_in(images).context("cannot read the addresses of direct stat calls")?;
         program.send(setup, &processes_in(images)?, &code, placed, &self.memory)

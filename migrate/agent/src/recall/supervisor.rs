@@ -15,6 +15,7 @@ use anyhow::{Context, Result, ensure};
 use mosix_attributes::file_identity::started;
 use mosix_eligibility::calls::{self, Class, Decision, filter};
 use mosix_eligibility::io_uring;
+use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{HeldCall, Numbers, Placed, Setup, Site, Stay};
 use mosix_protocol::shared_memory::Kind;
 use mosix_sys::descriptors;
@@ -28,8 +29,9 @@ use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{FileLayout, abstract_names, direct_stat, examine, kernel_files, messages, positions, served_pipes, starts};
+use super::{FileLayout, abstract_names, direct_stat, examine, kernel_files, messages, positions, served_pipes, starts, terms};
 use crate::home_memory::{HomeMemory, buffers, server};
+use crate::network::lookups;
 use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
 use crate::sys::{self, Fork};
 
@@ -176,6 +178,12 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
                     _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),
                     _ if served_pipes::answer(notifier, &call) => {}
                     true if served_pipes::source_of(&call).is_some() => notifier.run(&call),
+                    false
+                        if call.arch == filter::NATIVE_ARCH
+                            && let Some(held) = terms::as_recall(&call) =>
+                    {
+                        recall(notifier, &call, held, libc::EIO)
+                    }
                     _ if has_network && is(&call, libc::SYS_listen) => {
                         listening::wait_for_home(&call, &namespaces);
                         notifier.run(&call);
@@ -260,7 +268,10 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         Decision::Recall | Decision::Socket => Some(String::new()),
         Decision::SharedMapping => examine::mapping(tid, fifth as i32),
         Decision::Lock => examine::lock(tid, first as i32),
-        Decision::Connect => examine::connection(tid, second, third),
+        Decision::Connect => match examine::connection(tid, second, third) {
+            Some(path) if is_redirected(call, &path) => return notifier.succeed(call),
+            object => object,
+        },
         Decision::Datagram if messages::is_one(call) => messages::object(call, has_network),
         Decision::Datagram => examine::datagram(tid, fifth, sixth, has_network),
         Decision::Clone => examine::clone(tid, first),
@@ -282,6 +293,12 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         held.stay = Stay::IfRepeated;
     }
     recall(notifier, call, held, errno);
+}
+
+/// Connects the socket of a held connect(2), if the path is that of a name service.
+fn is_redirected(call: &Held, path: &str) -> bool {
+    let redirect = |service| lookups::redirect(&examine::duplicate(call.tid, call.arguments[0] as i32)?, service);
+    NameService::at(Path::new(path)).is_some_and(|service| redirect(service).is_ok())
 }
 
 fn recall(notifier: &Notifier, call: &Held, held: HeldCall, errno: i32) {

@@ -89,14 +89,14 @@ pub enum Refusal {
         path: String,
     },
     /// Deleted or hidden.
-    #[error("its working directory {path} was deleted or replaced, or root cannot access it (NFS with root_squash)")]
+    #[error("its working directory {path} was deleted or replaced, or neither root nor its user can access it")]
     DirectoryGone {
         /// The link's text.
         path: String,
     },
     /// Deleted or replaced.
     #[error(
-        "its program {path} was deleted or replaced since it started (an upgrade?), or root cannot access it (NFS with root_squash): restart the program"
+        "its program {path} was deleted or replaced since it started (an upgrade?), or neither root nor its user can access it: restart the program"
     )]
     ProgramGone {
         /// The link's text.
@@ -295,7 +295,7 @@ pub enum Refusal {
     },
     /// Deleted file.
     #[error(
-        "descriptor {fd} is the deleted or replaced file {path}, or root cannot access it (NFS with root_squash): another node could not open it"
+        "descriptor {fd} is the deleted or replaced file {path}, or neither root nor its user can access it: another node could not open it"
     )]
     FileGone {
         /// Which.

@@ -74,8 +74,8 @@ fn is_queue(path: &str, link: &str, leads_there: bool, mode: u32) -> bool {
 /// Whether the path names this inode to the process. False for everything that is no path.
 pub(super) fn leads_to(proc: &Proc, path: &str, dev: u64, inode: u64) -> bool {
     let Some(below_root) = path.strip_prefix('/') else { return false };
-    let leads =
-        |root: &str| stat(&Path::new(root).join(path_of(below_root))).is_ok_and(|found| found.st_dev == dev && found.st_ino == inode);
+    let find = |root: &str| mosix_sys::user::or_like(proc.pid, || Ok(stat(&Path::new(root).join(path_of(below_root)))?));
+    let leads = |root: &str| find(root).is_ok_and(|found| found.st_dev == dev && found.st_ino == inode);
     // Most see the same files as we do.
     leads("/") || has_other_mounts(proc) && leads(&proc.path("root"))
 }

@@ -49,7 +49,8 @@ fn add_all(proc: &Proc, stay: &BTreeSet<(i32, i32)>, found: &mut BTreeMap<String
     let mut mapped = BTreeMap::new();
     let maps = proc.text("maps")?;
     let is_at_home = |map: &procfs::MapEntry<'_>| StandIn::at(map.name).is_some() || Kind::of_mapping(map.name, map.addresses()).is_some();
-    for map in procfs::maps(&maps).filter(|map| map.name.starts_with('/') && !is_at_home(map)) {
+    for map in procfs::maps(&maps).filter(|map| map.name.starts_with('/') && !is_at_home(map) && !mosix_attributes::name_cache::is_one(map))
+    {
         mapped.entry(map.name).or_insert((map.range, !map.writes_to_file()));
     }
     mapped.into_values().try_for_each(|(range, is_library)| add(proc, &procfs::map_file(range), is_library, found))

@@ -183,7 +183,11 @@ fn odd_eventfd(text: &str) -> Option<&'static str> {
 
 /// `/proc/PID/maps`: only what is shared or has a name that is not an existing path or one of the kernel's plain areas.
 pub(super) fn maps(text: &str) -> Vec<Mapping> {
-    procfs::maps(text).filter(|entry| entry.is_shared() || is_special(entry.name)).map(mapping).collect()
+    procfs::maps(text)
+        .filter(|entry| entry.is_shared() || is_special(entry.name))
+        .filter(|entry| !mosix_attributes::name_cache::is_one(entry))
+        .map(mapping)
+        .collect()
 }
 
 fn mapping(entry: MapEntry<'_>) -> Mapping {

@@ -315,9 +315,11 @@ impl GuestTask {
                     self.step(On::PagesDeferred).await;
                 }
                 self.placeholders.register_detached(&carried.placeholders);
-                for (capability, order) in
-                    [(Capability::Kills, ToAgent::ServesKill), (Capability::ResourceUsage, Extension::WantsUsage.into())]
-                {
+                for (capability, order) in [
+                    (Capability::Kills, ToAgent::ServesKill),
+                    (Capability::ResourceUsage, Extension::WantsUsage.into()),
+                    (Capability::NameServices, Extension::ServesNames.into()),
+                ] {
                     if self.group.home_has(capability) {
                         self.links.tell_agent(order).await;
                     }

@@ -262,12 +262,14 @@ impl GuestTask {
                 }
                 self.links.tell_home(FromHolder::Agent(message)).await;
             }
-            FromAgent::Data { id: extension::CHANNEL, bytes } => {
-                if let Some(Extension::Usage(here)) = Extension::decode(&bytes) {
+            FromAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
+                Some(Extension::Usage(here)) => {
                     let earlier = self.group.attributes.take_earlier_usage(&self.group.freezer.members());
                     self.links.tell_home(FromHolder::Agent(Extension::Usage(here + earlier).into())).await;
                 }
-            }
+                Some(lookup @ Extension::Lookup(_)) => self.links.tell_home(FromHolder::Agent(lookup.into())).await,
+                _ => {}
+            },
             FromAgent::Held(call) => {
                 let group = &self.group;
                 tokio::task::spawn_local(recall::run(group.node().clone(), group.home.clone(), group.stamp, call, self.events.clone()));

@@ -99,7 +99,7 @@ impl DeputyTask {
         }
     }
 
-    fn accept_client(&mut self, listener: u16) {
+    pub(crate) fn accept_client(&mut self, listener: u16) {
         let is_moving = self.body.is_some() || self.order().is_some() || !self.machine.has_settled();
         if let Some(message) = self.channels.accept(listener, &mut self.plan.channels, is_moving) {
             self.tell_guest(message);

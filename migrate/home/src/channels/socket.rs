@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::Descriptor;
 use mosix_protocol::agent::letter::name_in;
+use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::socket::{Received, send};
 use mosix_protocol::agent::{ListenerSpec, Socket as Kind};
 use mosix_protocol::local::MoveError;
@@ -47,6 +48,8 @@ pub(crate) struct Socket {
 enum Destination {
     /// The connected peer.
     Connection,
+    /// The same, if that is a name service.
+    NameService,
     /// Whichever socket is bound to this path.
     Place(UnixAddr),
     /// Any socket, addressed by name in each datagram.
@@ -80,6 +83,19 @@ impl Socket {
         let ours = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
         connect(ours.as_raw_fd(), &address)?;
         Ok(Self { destination: Destination::Place(address), ..Self::new(ours, libc::SOCK_DGRAM, owner)? })
+    }
+
+    /// Connects to a name service as the owner. If that fails, the socket is one whose peer has closed.
+    pub(super) fn to_name_service(service: NameService, owner: (i32, u32, u32)) -> Result<Self> {
+        let attempt = || {
+            let ours = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None).ok()?;
+            connect(ours.as_raw_fd(), &UnixAddr::new(service.path()?).ok()?).ok().map(|()| ours)
+        };
+        let ours = match mosix_sys::user::run_as((owner.1, owner.2), &[], attempt) {
+            Ok(Some(ours)) => ours,
+            _ => std::os::unix::net::UnixStream::pair()?.0.into(),
+        };
+        Ok(Self { destination: Destination::NameService, ..Self::new(ours, libc::SOCK_STREAM, owner)? })
     }
 
     fn new(socket: OwnedFd, socket_type: i32, owner: (i32, u32, u32)) -> Result<Self> {
@@ -127,6 +143,8 @@ impl Socket {
         let received = match &self.destination {
             Destination::UnixDatagrams(datagrams) => datagrams.receive(self.kind, socket),
             Destination::Connection | Destination::Place(_) => self.kind.receive_plain(socket, most)?,
+            // nscd offers a descriptor of its cache. Without it, the C library sends a request for each lookup.
+            Destination::NameService => self.kind.receive_plain(socket, most).unwrap_or(Received::End),
         };
         if received == Received::Nothing {
             // Clears tokio's readiness.
@@ -138,7 +156,7 @@ impl Socket {
     /// Writes as much as the connected peer accepts at once.
     pub(super) fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
         match self.destination {
-            Destination::Connection => send(self.as_fd(), bytes, Some(&self.owner)),
+            Destination::Connection | Destination::NameService => send(self.as_fd(), bytes, Some(&self.owner)),
             Destination::Place(_) | Destination::UnixDatagrams(_) => Ok(0),
         }
     }

@@ -13,6 +13,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{CHUNK_BYTES, ChannelSpec, DatagramSpec, Direction, Modes, Window};
 use mosix_protocol::peer::ToHolder;
 use mosix_protocol::sender::Sender;
@@ -49,6 +50,8 @@ pub(crate) struct Stdio {
     kinds: BTreeMap<u16, mosix_protocol::agent::Socket>,
     listeners: BTreeMap<u16, Rc<Listener>>,
     places: BTreeMap<u16, PathBuf>,
+    /// PID, user and group of the first process.
+    owner: Option<(i32, u32, u32)>,
     pub(super) flow_control: Rc<FlowControl>,
     pub(super) pauses: Pauses,
     terminal: Option<Rc<Terminal>>,
@@ -67,6 +70,7 @@ impl Stdio {
             kinds: BTreeMap::new(),
             listeners: BTreeMap::new(),
             places: BTreeMap::new(),
+            owner: None,
             flow_control: Rc::default(),
             pauses: Pauses::default(),
             terminal: None,
@@ -82,6 +86,7 @@ impl Stdio {
     pub(crate) fn open(plan: &Plan, places: &[PathBuf], events: mpsc::Sender<Event>, shortcut: Rc<DataPath>) -> Result<Self> {
         let mut stdio = Self::new(events, shortcut);
         let owner = (plan.root.pid, plan.root.uid, plan.root.gid);
+        stdio.owner = Some(owner);
         plan.channels.iter().try_for_each(|channel| stdio.connect(channel, owner))?;
         for (id, place) in (FIRST_PLACE..mosix_protocol::agent::extension::CHANNEL).zip(places) {
             // Some paths may not exist on this node.
@@ -171,9 +176,12 @@ impl Stdio {
         }
     }
 
-    /// Accepts a connection as the new channel `id`.
+    /// Accepts a connection, or makes one to a name service, as the new channel `id`.
     pub(crate) fn accept(&mut self, listener: u16, id: u16) -> Option<mosix_protocol::agent::Socket> {
-        let socket = self.listeners.get(&listener)?.accept()?;
+        let socket = match NameService::of_listener(listener) {
+            Some(service) => Socket::to_name_service(service, self.owner?).ok()?,
+            None => self.listeners.get(&listener)?.accept()?,
+        };
         let kind = socket.kind();
         self.add_socket(id, socket);
         Some(kind)

@@ -141,11 +141,11 @@ impl DeputyTask {
         let stubs_are_pending = self.machine.state() == State::Releasing && self.body.is_some();
         let Some(news) = (if stubs_are_pending { self.members.defer_report(news) } else { Some(news) }) else { return };
         match news {
-            FromAgent::Data { id: extension::CHANNEL, bytes } => {
-                if let Some(Extension::Usage(usage)) = Extension::decode(&bytes) {
-                    self.report_usage(usage).await;
-                }
-            }
+            FromAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
+                Some(Extension::Usage(usage)) => self.report_usage(usage).await,
+                Some(Extension::Lookup(service)) => self.accept_client(service.listener()),
+                _ => {}
+            },
             FromAgent::Data { id, bytes } => self.write_output(id, bytes),
             FromAgent::Listens { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.listen(id)),
             FromAgent::WroteAll { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.end_output(id)),

@@ -22,7 +22,7 @@ impl DeputyTask {
         }
         let rebuilds = self.choose_rebuild(&mut order);
         let obstacle = match self.obstacle(&order, rebuilds) {
-            None => self.prepare(order.is_checkpoint()).await.err(),
+            None => self.prepare(&order).await.err(),
             obstacle => obstacle,
         };
         if let Some(error) = obstacle {
@@ -50,6 +50,8 @@ impl DeputyTask {
     fn obstacle(&self, order: &MoveOrder, rebuilds: bool) -> Option<MoveError> {
         Some(if self.members.has_ended() {
             MoveError::failed("the process has just ended")
+        } else if self.info.borrow().is_frozen {
+            MoveError::transient("the cgroup of the process is frozen; thaw it first")
         } else if self.splits.is_in_progress() {
             MoveError::transient("a process of the group is being moved separately; try again in a moment")
         } else if let Some(why) = self.migration.as_ref().and_then(Migration::stub_error) {
@@ -111,7 +113,14 @@ impl DeputyTask {
     }
 
     /// Opens home's ends of the channels, before anything is frozen.
-    async fn prepare(&mut self, is_checkpoint: bool) -> Result<(), MoveError> {
+    async fn prepare(&mut self, order: &MoveOrder) -> Result<(), MoveError> {
+        let is_first_move = self.body.is_some() || self.splits.is_splitting();
+        // A guest cannot have both the network and the copy of an array.
+        let may_get_network = || !self.plan.members().any(|member| has_arrays(member.pid));
+        let is_configured = is_first_move && self.node.config.moving.home_network && may_get_network();
+        // Without the network, a worker's first socket is a recall.
+        let is_useful = self.body.is_some() && !order.is_checkpoint() && is_pool_with_sockets(self.plan.root.ppid) && may_get_network();
+        let filter = self.apply_site_rules(order, self.plan.has_network || is_configured || is_useful).await?;
         if self.channels.stdio().is_none() {
             let failed = |error: anyhow::Error| {
                 if is_closed(&error) { changed() } else { classify(&error).context("cannot open the file descriptors of the process") }
@@ -120,19 +129,10 @@ impl DeputyTask {
             self.files.open(&self.plan, &self.node, self.events.clone()).map_err(failed)?;
             self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
         }
-        let is_first_move = self.body.is_some() || self.splits.is_splitting();
-        // A guest cannot have both the network and the copy of an array.
-        let may_get_network = || !self.plan.members().any(|member| has_arrays(member.pid));
-        if self.network.is_none() && (self.plan.has_network || is_first_move && self.node.config.moving.home_network && may_get_network()) {
+        if self.network.is_none() && (self.plan.has_network || is_configured && !filter.drops_outgoing) {
             let network = Network::open(&self.node, self.events.clone()).await;
             self.network = Some(network.map_err(|error| classify(&error).context("cannot prepare the network of the process"))?);
-        } else if self.network.is_none()
-            && self.body.is_some()
-            && !is_checkpoint
-            && is_pool_with_sockets(self.plan.root.ppid)
-            && may_get_network()
-        {
-            // Without the network, the worker's first socket is a recall.
+        } else if self.network.is_none() && is_useful && !filter.drops_outgoing {
             self.network = Network::open(&self.node, self.events.clone()).await.ok();
         } else if let Some(network) = &mut self.network {
             network.refresh_identity().await.map_err(|error| classify(&error).context("cannot read the addresses of home"))?;

@@ -94,6 +94,10 @@ impl Body {
         Self { gate, ..self }
     }
 
+    pub(crate) fn attributes(&self) -> &Group {
+        &self.attributes
+    }
+
     /// Gives CRIU so much longer: it is to write all memory to a disk.
     pub(crate) fn with_more_time(self, time: Duration) -> Self {
         Self { deadline: self.deadline + time, ..self }

@@ -71,6 +71,8 @@ impl DeputyTask {
             MigrationEvent::Fenced(migration_id) => self.step(migration_id, On::Fenced).await,
             MigrationEvent::BodyGone => self.body_gone().await,
             MigrationEvent::Rebuild(migration_id, event) => self.rebuild_event(migration_id, event).await,
+            MigrationEvent::CgroupFrozen(is_frozen) => self.cgroup_frozen(is_frozen),
+            MigrationEvent::CgroupLimited(why) => self.cgroup_limited(&why).await,
             MigrationEvent::RetryRebuild(epoch) => self.retry_rebuild(epoch).await,
         }
     }

@@ -22,6 +22,7 @@ mod phases;
 pub(crate) mod rebuild;
 pub(crate) mod recall;
 mod requests;
+pub(crate) mod site_rules;
 mod state;
 
 pub(crate) use holder::Holder;

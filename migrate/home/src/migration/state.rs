@@ -43,6 +43,10 @@ pub enum MigrationEvent {
     Rebuild(MigrationId, RebuildEvent),
     /// The pause has passed after the move of this epoch left the group a guest at home.
     RetryRebuild(u32),
+    /// The cgroup of the stubs has been frozen or thawed.
+    CgroupFrozen(bool),
+    /// It has got this limit.
+    CgroupLimited(String),
 }
 
 pub(crate) struct Migration {

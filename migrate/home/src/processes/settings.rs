@@ -15,8 +15,8 @@ use mosix_model::NodeId;
 use mosix_protocol::pace;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, Settings, SettingsNews};
 use mosix_runtime::attributes::free_cpus;
-use mosix_runtime::shared_connections::{self, Connection};
 use mosix_runtime::peers::keep_open;
+use mosix_runtime::shared_connections::{self, Connection};
 use mosix_wire::capabilities::Capabilities;
 use mosix_wire::frame;
 use tokio::io::{ReadHalf, WriteHalf};
@@ -201,6 +201,7 @@ async fn follow(
         ended
     };
     tokio::select! {
+        _ = crate::migration::site_rules::follow(&home, group) => {}
         _ = keep_open(capabilities, "settings", settings) => {}
         _ = keep_open(capabilities, "closed files", async || open_files::follow(&home, group, &holder).await) => {}
         // A guest at home shows its files itself.
@@ -249,7 +250,13 @@ fn groups_away(home: &Home) -> BTreeMap<u64, RemoteGroup> {
         let info = deputy.info.borrow();
         if info.is_stub {
             let is_new_job = info.placed.is_some() && info.moves <= 1 && info.since.elapsed() < JOB_DELAY;
-            let away = || RemoteGroup { place: (info.node, info.moves), holder: info.holder, is_moving: info.moving, is_new_job, stubs: Vec::new() };
+            let away = || RemoteGroup {
+                place: (info.node, info.moves),
+                holder: info.holder,
+                is_moving: info.moving,
+                is_new_job,
+                stubs: Vec::new(),
+            };
             groups.entry(info.group).or_insert_with(away).stubs.push(*pid);
         }
     }

@@ -140,6 +140,7 @@ fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
         homecoming: old_group.homecoming.clone(),
         holder: Default::default(),
         moves: 0,
+        is_frozen: false,
         moving: false,
         stopped: false,
     }

@@ -1,0 +1,50 @@
+//! The calls that need a recall only because of home's [`Terms`].
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::OnceLock;
+
+use anyhow::{Context, Result};
+use mosix_attributes::terms::Terms;
+use mosix_protocol::agent::HeldCall;
+use rustix::net::sockopt::socket_type;
+use rustix::net::{SocketType, getsockname};
+
+use super::examine;
+use super::notifier::Held;
+use crate::workshop::WORKSHOP;
+
+/// For init: passes the terms from the images to the supervisor, which was forked before they arrived.
+pub(super) fn publish(images_dir: &Path) -> Result<Terms> {
+    let terms = Terms::load(images_dir).and_then(|terms| terms.store(Path::new(WORKSHOP)).map(|()| terms));
+    terms.context("cannot read the terms of its home")
+}
+
+/// For the supervisor, once the guest runs.
+pub(super) fn published() -> Terms {
+    static TERMS: OnceLock<Terms> = OnceLock::new();
+    *TERMS.get_or_init(|| Terms::load(Path::new(WORKSHOP)).unwrap_or_default())
+}
+
+pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
+    let socket = || examine::duplicate(call.tid, call.arguments[0] as i32).ok();
+    let (name, address) = match i64::from(call.number) {
+        _ if !published().filters_incoming => return None,
+        libc::SYS_listen => ("listen(2)", SocketAddr::try_from(getsockname(socket()?).ok()?).ok()?),
+        libc::SYS_bind if socket_type(socket()?) == Ok(SocketType::DGRAM) => ("bind(2)", address_at(call.tid, call.arguments[1])?),
+        _ => return None,
+    };
+    (!address.ip().to_canonical().is_loopback()).then(|| HeldCall::new(name, &format!("{address}, behind home's packet filter"), false))
+}
+
+/// A `struct sockaddr_in` or `sockaddr_in6`.
+fn address_at(tid: i32, pointer: u64) -> Option<SocketAddr> {
+    let mut bytes = [0; size_of::<libc::sockaddr_in6>()];
+    mosix_sys::sys::read_memory(tid, pointer, &mut bytes).ok()?;
+    let address = match i32::from(u16::from_ne_bytes(*bytes.first_chunk()?)) {
+        libc::AF_INET | libc::AF_UNSPEC => IpAddr::from(*bytes[4..].first_chunk::<4>()?),
+        libc::AF_INET6 => IpAddr::from(*bytes[8..].first_chunk::<16>()?),
+        _ => return None,
+    };
+    Some((address, u16::from_be_bytes(*bytes[2..].first_chunk()?)).into())
+}
