@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Flags of `/proc/cpuinfo` that stand for instructions of ordinary programs, in the order of their bits. All nodes must agree: only ever add to the end.
+/// Flags of `/proc/cpuinfo` that stand for instructions of ordinary programs, in the order of their bits. All nodes must agree. Bit 62 is [`ADAPTS`].
 const INSTRUCTIONS: [&str; 62] = [
     "pni",
     "ssse3",
@@ -75,13 +75,16 @@ const INSTRUCTIONS: [&str; 62] = [
     "amx_bf16",
 ];
 
+/// In the features of a node: it adapts arriving processes to the size of its XSAVE area.
+const ADAPTS: u64 = 1 << 62;
+
 /// Features of a CPU; of a process those that it needs. The default needs nothing, and has nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Features {
     /// A bit for each kind of instructions.
     pub instructions: u64,
     /// Size of the area in which XSAVE stores the registers; 0 without XSAVE. The C library asks for it once and reserves so much on the
-    /// stack whenever it binds a function, so that it must not change, not even grow.
+    /// stack whenever it binds a function, so that it must not change unless the node is [`Self::adapting`].
     pub state_bytes: u16,
 }
 
@@ -97,19 +100,41 @@ impl Features {
         Self::of_bits(flags.into_iter().filter_map(bit).fold(0, |bits, bit| bits | 1 << bit))
     }
 
+    /// The same of a node that adapts processes to its XSAVE area.
+    #[must_use]
+    pub const fn adapting(self) -> Self {
+        Self { instructions: self.instructions | ADAPTS, ..self }
+    }
+
     /// Whether a node that has these can run a process that needs those.
     pub fn covers(self, needed: Self) -> bool {
-        needed.instructions & !self.instructions == 0 && (needed.state_bytes == 0 || needed.state_bytes == self.state_bytes)
+        self.lacks(needed) == Self::default()
     }
 
-    /// What of `needed` these lack. The size of XSAVE's area counts as lacking if it is another.
+    /// What of `needed` these lack. Another size of XSAVE's area counts as lacking, unless they are [`Self::adapting`].
     #[must_use]
     pub fn lacks(self, needed: Self) -> Self {
-        let state_bytes = if needed.state_bytes == self.state_bytes { 0 } else { needed.state_bytes };
-        Self { instructions: needed.instructions & !self.instructions, state_bytes }
+        let state_bytes = if needed.state_bytes == self.state_bytes || self.instructions & ADAPTS != 0 { 0 } else { needed.state_bytes };
+        Self { instructions: needed.instructions & !self.instructions & !ADAPTS, state_bytes }
     }
 
-    /// Both together: what may be used by processes of which some were started here, some there. Where one could go, XSAVE stores the same.
+    /// These without the instructions that `other` lacks.
+    #[must_use]
+    pub const fn within(self, other: Self) -> Self {
+        Self { instructions: self.instructions & other.instructions, ..self }
+    }
+
+    /// Whether a flag of `/proc/cpuinfo` is among them.
+    pub fn has(self, flag: &str) -> bool {
+        self.within(Self::of_flags([flag])).instructions != 0
+    }
+
+    /// The flags of `/proc/cpuinfo`.
+    pub fn flags(self) -> impl Iterator<Item = &'static str> {
+        INSTRUCTIONS.into_iter().enumerate().filter(move |(bit, _)| self.instructions >> bit & 1 == 1).map(|(_, name)| name)
+    }
+
+    /// Both together: what may be used by processes of which some were started here, some there.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self { instructions: self.instructions | other.instructions, state_bytes: self.state_bytes.max(other.state_bytes) }
@@ -119,9 +144,8 @@ impl Features {
 /// The names, e.g. `avx2, bmi2`.
 impl fmt::Display for Features {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let known =
-            INSTRUCTIONS.iter().enumerate().filter(|(bit, _)| self.instructions >> bit & 1 == 1).map(|(_, name)| (*name).to_owned());
-        let unknown = self.instructions >> INSTRUCTIONS.len() != 0;
+        let known = self.flags().map(str::to_owned);
+        let unknown = (self.instructions & !ADAPTS) >> INSTRUCTIONS.len() != 0;
         let state = (self.state_bytes != 0).then(|| format!("an XSAVE area of {} bytes", self.state_bytes));
         let all: Vec<String> = known.chain(unknown.then(|| "others".to_owned())).chain(state).collect();
         f.write_str(&all.join(", "))
@@ -145,6 +169,7 @@ mod tests {
         assert_eq!(old.lacks(new).to_string(), "avx2, bmi2");
         // More registers: what the C library reserves for them would overflow.
         assert!(!newest.covers(new));
+        assert!(newest.adapting().covers(new) && !new.adapting().covers(newest) && new.covers(new.adapting()));
         assert_eq!(newest.lacks(new).to_string(), "an XSAVE area of 832 bytes");
         assert!(newest.covers(cpu("pni", 0)) && old.covers(Features::default()) && !Features::default().covers(old));
         assert_eq!(old.and(new), new);

@@ -5,6 +5,7 @@ mod affinity;
 pub mod age;
 mod auto_rules;
 mod balancing;
+pub mod baseline;
 mod features;
 mod hours;
 mod migration_id;

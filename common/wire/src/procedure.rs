@@ -25,6 +25,16 @@ impl Procedure for Ping {
     type Output = ();
 }
 
+/// Asks for the flags of `/proc/cpuinfo` that all known nodes have.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CommonFeatures {}
+
+impl Procedure for CommonFeatures {
+    const NAME: &'static str = "common_features";
+    type Output = Vec<String>;
+}
+
 /// The request line. It is answered by a [`Return`], or by [`crate::control::Reply::Error`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -7,6 +7,7 @@
 //! `run` and `restore` exit as the program does.
 
 mod address;
+mod baseline;
 mod checkpoint;
 mod client;
 mod cluster;
@@ -166,8 +167,11 @@ enum Command {
         /// Set the variables of `env` for it; without `--on` it starts here, and balancing spreads its workers
         #[arg(long)]
         wide: bool,
+        /// Limit it to the CPU features that all nodes have, or to a level such as x86-64-v3, so that it can move to older CPUs
+        #[arg(long, value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "cluster", value_parser = baseline::Baseline::parse)]
+        baseline: Option<baseline::Baseline>,
         /// Keep it here, and let it borrow memory of other nodes when this one has none left
-        #[arg(long, conflicts_with_all = ["on", "wide"])]
+        #[arg(long, conflicts_with_all = ["on", "wide", "baseline"])]
         borrow: bool,
         /// The program and its arguments
         #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
@@ -197,6 +201,9 @@ enum Command {
         /// Name or path of the shell: sh, bash, dash, ksh, zsh, fish, csh or tcsh
         #[arg(long, value_parser = wide::Shell::parse, default_value = "sh")]
         shell: wide::Shell,
+        /// Print the variables of `run --baseline` instead
+        #[arg(long, value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "cluster", value_parser = baseline::Baseline::parse)]
+        baseline: Option<baseline::Baseline>,
     },
     /// Show where a process runs, whether it can move, and what balancing does with it
     ///
@@ -294,9 +301,9 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
                 format!("process {pid} and its children stay here, and may borrow memory\n")
             })?;
         }
-        Command::Run { on, wide, command, .. } => return run::execute(client, on, wide, &command, output),
+        Command::Run { on, wide, baseline, command, .. } => return run::execute(client, on, wide, baseline, &command, output),
         Command::Nproc => wide::nproc(&client, output)?,
-        Command::Env { shell } => wide::env(&client, shell, output)?,
+        Command::Env { shell, baseline } => wide::env(&client, shell, baseline, output)?,
         Command::Status => query(&client, &Request::Status, output)?,
         Command::Ps { all } => query(&client, &Request::Ps { all }, output)?,
         Command::Guests(terms) if terms.are_none() => query(&client, &Request::Guests, output)?,

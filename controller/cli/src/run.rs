@@ -23,6 +23,7 @@ use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
+use crate::baseline::Baseline;
 use crate::client::{Client, Declined, MOST_TRIES, PAUSE};
 use crate::format::clean;
 use crate::output::Output;
@@ -41,9 +42,20 @@ const LAST_NOTE: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If it cannot be waited for. A program that cannot be started gives 127 (not found) or 126, as in a shell.
-pub(crate) fn execute(client: Client, on: Option<String>, is_wide: bool, command: &[OsString], output: Output) -> Result<ExitCode> {
+pub(crate) fn execute(
+    client: Client,
+    on: Option<String>,
+    is_wide: bool,
+    baseline: Option<Baseline>,
+    command: &[OsString],
+    output: Output,
+) -> Result<ExitCode> {
     let Some((program, arguments)) = command.split_first() else { bail!("no program to run") };
-    let variables = if is_wide { wide::variables(&client, Some(program)) } else { Vec::new() };
+    if baseline.is_some() && program.to_string_lossy().starts_with("x86-64") {
+        bail!("a level needs an equals sign: --baseline={}", program.display());
+    }
+    let mut variables = if is_wide { wide::variables(&client, Some(program)) } else { Vec::new() };
+    variables.extend(baseline.into_iter().flat_map(|baseline| baseline.variables(&client)));
     let signals = Signals::new(watched(&own_status())).context("cannot watch signals")?;
     // When this returns without error, the program is past its exec.
     let mut child = match Command::new(program).args(arguments).envs(variables).spawn() {

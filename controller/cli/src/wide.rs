@@ -11,6 +11,7 @@ use anyhow::Result;
 use clap::ValueEnum;
 use mosix_wire::control::{Capacity, Reply, Request};
 
+use crate::baseline::Baseline;
 use crate::client::Client;
 use crate::format::clean;
 use crate::output::Output;
@@ -35,7 +36,7 @@ const COUNTS: [&str; 6] = [
 const MAKEFLAGS: &str = "MAKEFLAGS";
 
 /// A stuck daemon must not hold up a login script.
-const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The syntax of assignments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -72,8 +73,8 @@ pub(crate) fn nproc(client: &Client, output: Output) -> Result<()> {
     output.print(&capacity, || format!("{}\n", capacity.cpus))
 }
 
-pub(crate) fn env(client: &Client, shell: Shell, output: Output) -> Result<()> {
-    let variables = variables(client, None);
+pub(crate) fn env(client: &Client, shell: Shell, baseline: Option<Baseline>, output: Output) -> Result<()> {
+    let variables = baseline.map_or_else(|| variables(client, None), |baseline| baseline.variables(client));
     let json: std::collections::BTreeMap<_, _> = variables.iter().cloned().collect();
     output.print(&json, || variables.iter().map(|(name, value)| shell.assignment(name, value)).collect())
 }

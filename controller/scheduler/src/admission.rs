@@ -164,7 +164,7 @@ fn judge_and_enter(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Re
         incoming: scheduler.ledger.borrow().transfers(scheduler.cpus()).0,
         accepts_guests: scheduler.takes_guests(),
         guest_room: scheduler.guest_room(),
-        features: scheduler.features,
+        features: scheduler.features.adapting(),
         lag_mean_s: scheduler.measured.lags.get().0,
         lag_min_s: scheduler.measured.lags.get().1,
     };

@@ -267,7 +267,7 @@ fn native_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree)
         in_flight: scheduler.leaving.borrow().contains_key(&key) || scheduler.migrator.processes().contains_key(&(process.pid as i32)),
         pinned: false,
         affinity: Affinity::default(),
-        needs: scheduler.features,
+        needs: scheduler.baselines.needs(scheduler, process.pid.cast_signed()),
         lag_s: scheduler.measured.fairness.borrow().lag_s(process.pid),
         restless: scheduler.params.restless(restless, resident_s),
         partners: scheduler.measured.ipc.borrow().partners(tree.busiest),

@@ -13,7 +13,7 @@ use mosix_wire::format::natural;
 use super::balance::{self, moves_with, why_not_candidate};
 use super::moves::needs_of;
 use super::process_tree::Family;
-use super::{Pinned, Scheduler, constraints, holds, results};
+use super::{Pinned, Scheduler, baselines, constraints, holds, results};
 
 /// Decisions shown for one process.
 const MAX_SHOWN: usize = 20;
@@ -24,6 +24,11 @@ const MAX_SHOWN: usize = 20;
 /// The process is a guest on this node, or it or this daemon cannot be inspected.
 pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Result<Explained> {
     let away = scheduler.migrator.processes().get(&pid).filter(|process| process.has_left(scheduler.node.id())).cloned();
+    let mut unfit =
+        unfit(scheduler, if away.is_some() { needs_of(scheduler, pid) } else { baselines::needs_now(scheduler, pid, None).await });
+    if away.is_none() && !unfit.is_empty() {
+        unfit.extend(baselines::exceptions(scheduler, pid).await);
+    }
     let mut explained = match away {
         Some(process) => Explained {
             pid,
@@ -69,7 +74,7 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
     } else {
         explained.not_automatic.extend(results::stays(scheduler, pid));
     }
-    explained.unfit = unfit(scheduler, needs_of(scheduler, pid));
+    explained.unfit = unfit;
     explained.decisions = rows.into_iter().rev().take(MAX_SHOWN).rev().collect();
     if with_cases {
         explained.cases = scheduler.log.replay.borrow().about(pid as u64);
@@ -132,7 +137,7 @@ fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, expla
 
 /// Nodes on which a process with these needs cannot run, with the CPU features that they lack.
 fn unfit(scheduler: &Scheduler, needs: Features) -> Vec<String> {
-    let own = std::iter::once((scheduler.node.id(), scheduler.features));
+    let own = std::iter::once((scheduler.node.id(), scheduler.features.adapting()));
     by_missing_features(scheduler, known_cpus(scheduler).into_iter().chain(own).map(|(id, features)| (id, features, needs)))
 }
 
@@ -142,7 +147,16 @@ pub fn unlike_cpus(scheduler: &Scheduler, only: Option<&str>) -> (Vec<String>, V
     let mut others = known_cpus(scheduler);
     others.retain(|(id, _)| only.is_none_or(|name| scheduler.node.name_of(*id) == name));
     let there = by_missing_features(scheduler, others.iter().map(|(id, features)| (*id, *features, scheduler.features)));
-    (there, by_missing_features(scheduler, others.iter().map(|(id, features)| (*id, scheduler.features, *features))))
+    (there, by_missing_features(scheduler, others.iter().map(|(id, features)| (*id, scheduler.features.adapting(), *features))))
+}
+
+/// In how many directions between the known nodes a program can move: without a baseline, with the common one, and at most.
+pub fn directions(scheduler: &Scheduler) -> [usize; 3] {
+    let mut all = known_cpus(scheduler);
+    all.push((scheduler.node.id(), scheduler.features.adapting()));
+    let pairs = || all.iter().flat_map(|from| all.iter().filter(move |to| to.0 != from.0).map(move |to| (from.1, to.1)));
+    let within = |baseline| pairs().filter(|(from, to)| to.covers(from.within(baseline))).count();
+    [within(Features::of_bits(u64::MAX)), within(baselines::common(scheduler)), pairs().count()]
 }
 
 fn known_cpus(scheduler: &Scheduler) -> Vec<(NodeId, Features)> {

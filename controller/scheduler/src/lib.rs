@@ -27,6 +27,7 @@ mod asking;
 mod backoff;
 pub mod balance;
 pub mod bandwidth;
+pub mod baselines;
 pub mod birth;
 mod bound;
 pub mod bursts;
@@ -130,6 +131,7 @@ pub struct Scheduler {
     /// Features of this node's CPUs.
     pub features: Features,
     cgroups: mosix_eligibility::site::NodeCgroups,
+    baselines: baselines::Baselines,
     balance: Cell<Balancing>,
     measured: Measured,
     peers: Peers,
@@ -276,6 +278,7 @@ impl Scheduler {
             params: params(&node),
             features: mosix_config::cpu::features(&config.node.cpu_without)?,
             cgroups: mosix_eligibility::site::NodeCgroups::new(config.cgroups_of_guests()),
+            baselines: Default::default(),
             balance: Cell::new(orders.balance.unwrap_or(config.policy.balance)),
             measured: Measured {
                 probe: RefCell::default(),

@@ -27,9 +27,12 @@ pub async fn migrate(
     scheduler: &Scheduler,
     pid: i32,
     target: NodeId,
-    request: Request,
+    mut request: Request,
     progress: Option<mpsc::UnboundedSender<String>>,
 ) -> Result<Moved, MoveError> {
+    if !scheduler.migrator.processes().get(&pid).is_some_and(|process| process.has_left(scheduler.node.id())) {
+        request.needs = crate::baselines::needs_now(scheduler, pid, Some(target)).await;
+    }
     let (work_s, lag_s) = (measure::work_of(scheduler, pid), scheduler.measured.fairness.borrow().lag_s(pid.unsigned_abs()));
     let work_s = work_s.max(scheduler.history(pid).map_or(0.0, |history| history.work_s));
     scheduler.migrator.migrate(Migration { pid, target, request, work_s, lag_s, progress }).await

@@ -82,7 +82,7 @@ impl Scheduler {
             .unwrap_or(u16::MAX),
             away: u16::try_from(away).unwrap_or(u16::MAX),
             closed: !self.takes_guests() || self.guest_room().count == 0,
-            features: self.features,
+            features: self.features.adapting(),
             lag_mean_s: self.measured.lags.get().0 as f32,
             lag_min_s: self.measured.lags.get().1 as f32,
         }

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,8 @@ struct State {
     oom_scores: OwnScores,
     unreported: Unreported,
     terms: Terms,
+    /// See [`Survey::state_bytes`].
+    state_bytes: [u16; 2],
 }
 
 /// Changes with each execve(2), and with each library that is loaded.
@@ -143,6 +146,23 @@ impl Group {
         self.lock().terms = terms;
     }
 
+    /// Sets the sizes of the XSAVE area on this node and at the destination of the next move.
+    pub fn set_state_bytes(&self, here: u16, there: u16) {
+        self.lock().state_bytes = [here, there];
+    }
+
+    /// A process may have loaded a library since its destination was chosen. For a guest, the agent checks that.
+    fn check_baseline(&self, processes: &[i32]) -> io::Result<()> {
+        let withheld = self.lock().terms.withheld;
+        let is_guest = || processes.first().is_none_or(|pid| innermost_pid(*pid) != Some(*pid));
+        match (withheld.instructions != 0 && !is_guest()).then(|| crate::cpu::used(processes).within(withheld)) {
+            Some(more) if more.instructions != 0 => {
+                Err(io::Error::other(MoveError::transient(format!("the process has just loaded code that may use {more}; try again"))))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Makes restored processes the first victims of the OOM killer, unless this is their home.
     pub fn yield_memory(&self, processes: &[i32]) {
         if !self.is_home {
@@ -176,7 +196,10 @@ impl Group {
     /// Prepares what takes too long for the blackout. The processes still run.
     pub fn examine(&self, processes: &[i32]) {
         let examined = processes.iter().map(|pid| (*pid, layout(*pid))).collect();
-        let survey = Survey::of(processes, self.carries_cpu_clocks);
+        let state_bytes = self.lock().state_bytes;
+        let survey = Survey { state_bytes, ..Survey::of(processes, self.carries_cpu_clocks) };
+        // This fills the cache for the check in `store`.
+        let _ = self.check_baseline(processes);
         let owners = owners::examine(&survey);
         let mut state = self.lock();
         (state.examined, state.owners, state.without_room) = (examined, owners, survey.without_room());
@@ -247,6 +270,7 @@ impl Group {
         if processes.iter().any(|pid| self.lock().examined.get(pid).is_none_or(|then| *then != layout(*pid))) {
             self.examine(processes);
         }
+        self.check_baseline(processes)?;
         let state = self.lock();
         state.owners.iter().try_for_each(|owner| owner.capture(dir))?;
         state.terms.store(dir)?;

@@ -63,7 +63,7 @@ pub(crate) struct StatCalls {
 }
 
 impl Owner for StatCalls {
-    fn examine(Survey { processes, may_patch }: &Survey) -> Self {
+    fn examine(Survey { processes, may_patch, .. }: &Survey) -> Self {
         // The processes of a group have one mount namespace.
         let devices = processes.iter().map(|process| devices_of(process.pid)).find(|devices| !devices.is_empty()).unwrap_or_default();
         let mut direct = direct::Code::default();

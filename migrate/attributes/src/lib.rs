@@ -23,6 +23,7 @@
 pub mod amx;
 mod attribute;
 pub mod carried;
+pub mod cpu;
 pub mod cpu_time;
 pub mod file_identity;
 pub mod inside;

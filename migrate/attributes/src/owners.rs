@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::cpu::StateSizes;
 use crate::cpu_time::{CpuClocks, is_filtered};
 use crate::file_identity::StatCalls;
 use crate::kernel_paths::PathChecks;
@@ -13,13 +14,14 @@ use crate::patch::{Libraries, Plan};
 use crate::resource_usage::Ledgers;
 use crate::signal_return::SignalReturns;
 
-const ALL: [Steps; 6] = [
+const ALL: [Steps; 7] = [
     steps::<CpuClocks>(),
     steps::<StatCalls>(),
     steps::<SignalReturns>(),
     steps::<PathChecks>(),
     steps::<Ledgers>(),
     steps::<NameCaches>(),
+    steps::<StateSizes>(),
 ];
 
 /// One kind of state of a group.
@@ -55,6 +57,8 @@ const fn steps<T: Owner + 'static>() -> Steps {
 /// The facts that all owners need.
 pub(crate) struct Survey {
     pub(crate) processes: Vec<Surveyed>,
+    /// The sizes of the XSAVE area here and at the destination.
+    pub(crate) state_bytes: [u16; 2],
     /// The configuration allows patches.
     pub(crate) may_patch: bool,
 }
@@ -71,7 +75,7 @@ impl Survey {
     pub(crate) fn of(processes: &[i32], may_patch: bool) -> Self {
         let mut libraries = Libraries::default();
         let survey = |&pid: &i32| Surveyed { pid, plan: libraries.plan(pid), may_patch: may_patch && !is_filtered(pid) };
-        Self { processes: processes.iter().map(survey).collect(), may_patch }
+        Self { processes: processes.iter().map(survey).collect(), state_bytes: [0; 2], may_patch }
     }
 
     pub(crate) fn patchable(&self) -> impl Iterator<Item = (i32, Option<&Plan>)> {

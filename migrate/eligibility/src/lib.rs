@@ -11,7 +11,7 @@
 //! passed descriptors. Before Linux 6.7, finding the used pages of a huge mapping is too slow. The kernel does not show earlier use of System V semaphores, nor in Linux 6.1
 //! that an eventfd is a semaphore. The check of a group compares its mappings with those of all processes.
 
-pub use mosix_attributes::amx;
+pub use mosix_attributes::{amx, cpu};
 
 pub mod batch;
 pub mod calls;

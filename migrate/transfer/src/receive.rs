@@ -51,6 +51,7 @@ pub fn adapt(dir: &Path, clocks: mosix_protocol::agent::ClockOffsets) -> Result<
     /// The original socket may still send for this long after the dump. The TCP timestamps of the copy are advanced by it.
     const TCP_TIMESTAMP_ADVANCE_MS: u32 = 200;
     fpu::fit(dir, fpu::Cpu::own())?;
+    mosix_attributes::cpu::grown_state_bytes(dir).map_or(Ok(()), |bytes| fpu::check_signal_stacks(dir, bytes))?;
     crate::clock::settle(dir, clocks, crate::clock::MAX_WAIT)?;
     tcp::put_forward(dir, TCP_TIMESTAMP_ADVANCE_MS)?;
     Ok(calls::repeat_waits(dir)?)

@@ -169,7 +169,11 @@ fn cpu(daemon: &Daemon, other: Option<&str>) -> Check {
     if all.is_empty() {
         check("cpu", Health::Good, "compatible with the CPUs of all known nodes, in both directions")
     } else {
-        check("cpu", Health::Slow, all.join(". "))
+        let [now, with_baseline, most] = mosix_scheduler::explain::directions(&daemon.scheduler);
+        let gain = format!(
+            "Programs move in {now} of {most} directions between the known nodes; with `mosixctl run --baseline`, in {with_baseline}"
+        );
+        check("cpu", Health::Slow, format!("{}. {gain}", all.join(". ")))
     }
 }
 

@@ -5,8 +5,9 @@ use std::rc::Rc;
 use anyhow::{Context, Result, bail};
 use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
 use mosix_keeper::taken::{Fetched, ForceRemove};
+use mosix_scheduler::baselines;
 use mosix_wire::drain::Drain;
-use mosix_wire::procedure::{Invocation, Ping, Procedure};
+use mosix_wire::procedure::{CommonFeatures, Invocation, Ping, Procedure};
 use serde_json::Value;
 
 use crate::daemon::Daemon;
@@ -18,6 +19,9 @@ pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: In
     let Invocation { procedure, arguments, .. } = invocation;
     match procedure.as_str() {
         Ping::NAME => run(arguments, async |_: Ping| Ok(())).await,
+        CommonFeatures::NAME => {
+            run(arguments, async |_: CommonFeatures| Ok(baselines::common(&daemon.scheduler).flags().map(str::to_owned).collect())).await
+        }
         Drain::NAME => run(arguments, async |options| drain(&daemon.jobs, caller, options).await).await,
         AtHome::NAME => run(arguments, async |AtHome(request)| super::at_home::answer(daemon, caller.uid, request).await).await,
         IsDrained::NAME => run(arguments, async |IsDrained| Ok(overview::is_drained(&daemon.jobs))).await,

@@ -188,13 +188,18 @@ impl Recalls {
     /// The images are complete, and CRIU has not begun: gives it the filter's program.
     pub(crate) fn prepare(&mut self, setup: &Setup, placed: &[Placed]) -> Result<()> {
         let images = Path::new(&setup.images_dir);
-        terms::publish(images)?;
-        let Some(program) = self.program.take() else {
+        self.checks_paths = self.program.as_ref().is_some_and(|program| program.checks_paths(images));
+        let checks_code = terms::publish(images)?.withheld.instructions != 0 && !self.is_home;
+        ensure!(
+            self.checks_paths || !checks_code,
+            "a baseline needs the patched CRIU, and the defaults of moving.cpu_clocks and files.home_trees"
+        );
+        let Some(mut program) = self.program.take() else {
             ensure!(!self.memory.has_stand_ins(), "the process shares semaphores with its home, which needs the patched CRIU on this node");
             return Ok(());
         };
-        self.checks_paths = program.checks_paths(images);
         let code = direct::code_in(images).context("cannot read the addresses of direct stat calls")?;
+        program.checks_code = checks_code;
         program.send(setup, &processes_in(images)?, &code, placed, &self.memory)
     }
 

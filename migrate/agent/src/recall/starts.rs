@@ -9,7 +9,7 @@ use mosix_protocol::agent::{HeldCall, Stay};
 
 use super::direct_stat::devices;
 use super::notifier::{Held, Notifier};
-use super::register;
+use super::{register, terms};
 use crate::processes::LEAST_PAUSE;
 
 /// glibc's own static program, which Python's `ctypes` runs. It compares no device numbers with home's.
@@ -31,7 +31,12 @@ impl Starts {
         let is_among = |names: &[&str]| names.iter().any(|name| program.ends_with(name));
         let recall = |stay| Some(HeldCall { stay, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
         // Home would serve a privileged program's files with the permissions of the group's user.
-        let needs_home = !is_home && (is_privileged(call.tid) || is_among(&DEBUGGERS));
+        let needs_home =
+            !is_home && (is_privileged(call.tid) || is_among(&DEBUGGERS) || terms::code_beyond_baseline(call.tid, "exe".into()).is_some());
+        if let Some(allowed) = terms::published().allowed.filter(|_| !is_home) {
+            // After a failure the shim finds out what the program has chosen.
+            let _ = mosix_attributes::cpu::limit(call.tid, allowed);
+        }
         let mut has_run = false;
         let started = if needs_home {
             self.patcher.prepare(call.tid, devices())

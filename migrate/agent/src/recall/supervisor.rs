@@ -48,6 +48,8 @@ pub(super) struct PendingProgram {
     socket: OwnedFd,
     site: Site,
     files: FileLayout,
+    /// The guest must not load code beyond its baseline.
+    pub(super) checks_code: bool,
 }
 
 impl PendingProgram {
@@ -77,6 +79,7 @@ impl PendingProgram {
         let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
         let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.data_addresses());
         let program = if self.site.is_home { program } else { filter::with_path_questions(&program) };
+        let program = if self.checks_code { filter::with_code_mappings(&program) } else { program };
         ensure!(program.len() <= MAX_PROGRAM_BYTES, "the process has too many semaphores for a seccomp filter");
         send(&self.socket, &program, SendFlags::NOSIGNAL).context("cannot pass the seccomp filter to CRIU")?;
         Ok(())
@@ -116,7 +119,7 @@ pub(super) fn start(
         let served = serve(setup, site, &ours, handover, &network, helpers);
         std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }
-    let program = PendingProgram { socket: ours, site, files };
+    let program = PendingProgram { socket: ours, site, files, checks_code: false };
     if site.criu_installs_filter {
         return Ok(((FOR_CRIU.to_owned(), theirs), Some(program)));
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
+use mosix_attributes::cpu::Code;
 use mosix_attributes::terms::Terms;
 use mosix_protocol::agent::HeldCall;
 use rustix::net::sockopt::socket_type;
@@ -29,12 +30,24 @@ pub(super) fn published() -> Terms {
 pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
     let socket = || examine::duplicate(call.tid, call.arguments[0] as i32).ok();
     let (name, address) = match i64::from(call.number) {
+        libc::SYS_mmap if call.arguments[2] as i32 & libc::PROT_EXEC != 0 => {
+            let library = code_beyond_baseline(call.tid, format!("fd/{}", call.arguments[4] as i32))?;
+            return Some(HeldCall::new("mmap(2)", &library, false));
+        }
         _ if !published().filters_incoming => return None,
         libc::SYS_listen => ("listen(2)", SocketAddr::try_from(getsockname(socket()?).ok()?).ok()?),
         libc::SYS_bind if socket_type(socket()?) == Ok(SocketType::DGRAM) => ("bind(2)", address_at(call.tid, call.arguments[1])?),
         _ => return None,
     };
     (!address.ip().to_canonical().is_loopback()).then(|| HeldCall::new(name, &format!("{address}, behind home's packet filter"), false))
+}
+
+/// Names the file behind a link of a process, if it has instructions that only home is certain to have.
+pub(super) fn code_beyond_baseline(tid: i32, link: String) -> Option<String> {
+    let withheld = Some(published().withheld).filter(|withheld| withheld.instructions != 0)?;
+    let code = Code::behind(tid, link)?;
+    let more = code.instructions().unwrap_or(withheld).within(withheld);
+    Some(format!("{}, which uses {}", code.name(), more.flags().next()?))
 }
 
 /// A `struct sockaddr_in` or `sockaddr_in6`.

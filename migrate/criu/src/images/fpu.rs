@@ -4,8 +4,7 @@
 //! XSAVE, and silently drops components that another CPU lacks. Here a component is dropped only if it is in its initial state, all zeros.
 //! Otherwise the program uses instructions that this CPU does not have, and must not run here.
 //!
-//! Signal frames on the stacks need no change: sigreturn(2) restores only the x87 and SSE registers from a frame whose extended state the CPU
-//! lacks. The size of XSAVE's area, which the C library remembers, is compared before a move (`mosix_policy::Features`).
+//! `mosix_attributes::cpu` deals with the registers that are saved on stacks.
 
 use std::arch::x86_64::{__cpuid, __cpuid_count, _fxsave};
 use std::path::Path;
@@ -125,6 +124,33 @@ pub fn fit(dir: &Path, cpu: Cpu) -> Result<(), FitError> {
     cores::rewrite(dir, |thread, core| {
         let fit = |registers: &[u8]| fitted(registers, cpu).map_err(|what| lacks = Some(FitError::Lacks { thread, what })).ok()?;
         change(core, THREAD_INFO, |thread| change(thread, FP_REGISTERS, fit))
+    })?;
+    lacks.map_or(Ok(()), Err)
+}
+
+/// Checks that each alternate signal stack holds a frame with so many bytes of registers, and a small handler.
+///
+/// # Errors
+/// As [`fit`].
+pub fn check_signal_stacks(dir: &Path, state_bytes: u16) -> Result<(), FitError> {
+    /// `thread_core` of a core, and `sas` of that.
+    const THREAD_CORE: u32 = 5;
+    const SIGNAL_STACK: u32 = 7;
+    const OTHER_BYTES: u64 = 2048;
+    #[derive(Clone, PartialEq, Message)]
+    struct Stack {
+        #[prost(uint64, required, tag = "2")]
+        bytes: u64,
+    }
+    let mut lacks = None;
+    cores::rewrite(dir, |thread, core| {
+        let check = |stack: &[u8]| {
+            if (1..u64::from(state_bytes) + OTHER_BYTES).contains(&Stack::decode(stack).ok()?.bytes) {
+                lacks = Some(FitError::Lacks { thread, what: "an alternate signal stack that needs small signal frames" });
+            }
+            None
+        };
+        change(core, THREAD_CORE, |thread| change(thread, SIGNAL_STACK, check))
     })?;
     lacks.map_or(Ok(()), Err)
 }

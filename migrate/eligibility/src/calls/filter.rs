@@ -148,6 +148,14 @@ pub fn with_path_questions(program: &[u8]) -> Vec<u8> {
     prepend_native(if_call(kernel_paths::CALL, vec![load(0), Instruction(IF_EQUAL, 0, 1, kernel_paths::MARK), HOLD]), program)
 }
 
+/// Makes `program` hold each mmap(2) that maps a file as code.
+#[must_use]
+pub fn with_code_mappings(program: &[u8]) -> Vec<u8> {
+    let (is_code, is_anonymous) =
+        (Instruction(IF_ANY_BIT, 0, 3, libc::PROT_EXEC as u32), Instruction(IF_ANY_BIT, 1, 0, libc::MAP_ANONYMOUS as u32));
+    prepend_native(if_call(libc::SYS_mmap, vec![load(2), is_code, load(3), is_anonymous, HOLD]), program)
+}
+
 fn if_call(number: i64, body: Vec<Instruction>) -> Vec<Instruction> {
     [vec![Instruction(LOAD, 0, 0, NUMBER), Instruction(IF_EQUAL, 0, body.len() as u8, number as u32)], body].concat()
 }

@@ -1,75 +1,82 @@
 //! CPU features that the processes here may use.
 //!
-//! A process needs the features of the node on which its program was started (`mosix_policy::Features`). For a program that was started
-//! here these are known. A guest brings its needs along; if this CPU has more features and the guest starts a program here, that program
-//! may use them. A new program is recognized by the random address of its arguments: each exec(2) chooses a new one, and neither fork(2)
-//! nor a move changes it. The same holds for a library that is loaded here and asks the CPU itself ([`Libraries`]).
+//! A guest brings its needs along. If this CPU has more features, code that the guest loads here may [choose](cpu::chosen_by) them. A new program is
+//! recognized by the random address of its arguments: each exec(2) chooses a new one, and neither fork(2) nor a move changes it.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mosix_attributes::cpu::{self, Code};
 use mosix_criu::freezer::Freezer;
 use mosix_model::Features;
 use mosix_stub::stub_image::is_stub;
 
-use super::libraries::Libraries;
+/// A program, and the path of a file that it has mapped.
+type Use = (u64, String);
 
 /// CPU features that a guest may use.
 #[derive(Debug, Clone)]
 pub(crate) struct Needs {
     /// Features that it was allowed to use on arrival.
     before: Features,
-    /// Features of this node.
+    /// Instructions of this node.
     own: Features,
     /// Its processes.
     group: Freezer,
-    /// Programs that it had on arrival, by the random address of their arguments. Empty if this CPU has no additional features.
-    programs: BTreeSet<u64>,
-    /// Libraries that it had on arrival, or that have been inspected. Empty if this CPU has no additional features.
-    libraries: Arc<Mutex<Libraries>>,
-    /// It has loaded a library here that asks the CPU for its features.
-    has_asked: Arc<AtomicBool>,
+    /// Empty if this CPU has no additional features.
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    on_arrival: BTreeSet<Use>,
+    /// What the code that was loaded here has chosen, as of the last inspection.
+    chosen: Features,
 }
 
 impl Needs {
     pub(crate) fn new(before: Features, own: Features, group: Freezer) -> Self {
-        Self { before, own, group, programs: BTreeSet::new(), libraries: Arc::default(), has_asked: Arc::default() }
+        Self { before, own: Features::of_bits(own.instructions), group, state: Arc::default() }
     }
 
     /// Call this when the guest is complete and has not run yet.
     pub(crate) fn record_programs(&mut self) {
         if !self.before.covers(self.own) {
-            self.programs = self.group.members().into_iter().filter_map(program_of).collect();
-            *self.libraries() = Libraries::of(&self.group.members());
+            self.lock().on_arrival = self.mapped().into_keys().collect();
         }
     }
 
-    /// Inspects the libraries that were loaded here, unless `granted` covers this CPU anyway. Blocks.
-    pub(crate) fn inspect_libraries(&self, granted: Features) {
-        if !granted.covers(self.own) && self.libraries().inspect(&self.processes()) {
-            self.has_asked.store(true, Ordering::Relaxed);
+    /// Inspects the code that was loaded here. Blocks while it reads files that it has not seen before.
+    pub(crate) fn inspect(&self) {
+        if !self.before.covers(self.own) {
+            let new = self.mapped().into_iter().filter(|(key, _)| !self.lock().on_arrival.contains(key));
+            let chosen = new.map(|(_, code)| cpu::chosen_by(&code)).fold(Features::default(), Features::and);
+            self.lock().chosen = self.own.within(chosen);
         }
     }
 
-    /// Whether [`Self::inspect_libraries`] has something to do.
-    pub(crate) fn has_new_libraries(&self, granted: Features) -> bool {
-        !granted.covers(self.own) && self.libraries().has_news(&self.processes())
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn libraries(&self) -> MutexGuard<'_, Libraries> {
-        self.libraries.lock().unwrap_or_else(PoisonError::into_inner)
+    fn mapped(&self) -> BTreeMap<Use, Code> {
+        let programs = self.group.members().into_iter().filter_map(|pid| Some((pid, program_of(pid)?)));
+        programs
+            .flat_map(|(pid, program)| Code::mapped(pid).into_iter().map(move |code| ((program, code.name().to_owned()), code)))
+            .collect()
     }
 
-    fn processes(&self) -> Vec<i32> {
-        self.group.members().into_iter().filter(|pid| !is_stub(*pid)).collect()
-    }
-
-    /// The features that it may use now.
+    /// The features that it may use, as of the last inspection.
     pub(crate) fn now(&self) -> Features {
-        let is_new = |pid| program_of(pid).is_some_and(|program| !self.programs.contains(&program));
-        let has_chosen = || self.has_asked.load(Ordering::Relaxed) || self.group.members().into_iter().any(is_new);
-        if self.before.covers(self.own) || !has_chosen() { self.before } else { self.before.and(self.own) }
+        self.before.and(self.lock().chosen)
+    }
+
+    /// Inspects it on another thread, unless that is under way.
+    pub(crate) fn inspect_soon(&self) {
+        if !self.before.covers(self.own) && Arc::strong_count(&self.state) == 1 {
+            let needs = self.clone();
+            tokio::task::spawn_blocking(move || needs.inspect());
+        }
     }
 }
 

@@ -14,7 +14,6 @@ pub(crate) mod dumper;
 pub(crate) mod filling;
 pub(crate) mod hop;
 pub(crate) mod hop_state;
-mod libraries;
 pub(crate) mod recall;
 pub(crate) mod requests;
 mod setup;

@@ -75,8 +75,9 @@ impl Hop {
         requests: &mut Requests,
         events: &mpsc::Sender<E>,
     ) -> Result<Self> {
-        let HopOrder { stamp, ref target, takes, needs: asked } = *order;
-        let node = group.node().clone();
+        let HopOrder { stamp, ref target, takes, needs } = *order;
+        let (node, asked) = (group.node().clone(), needs.adapting());
+        group.attributes.set_state_bytes(node.features.state_bytes, needs.state_bytes);
         // The way home stays open: a recall or an eviction cannot wait for a call that may never return.
         let leaves = (*target != group.home).then(|| group.freezer.clone());
         check_calls(leaves.as_ref())?;
@@ -252,7 +253,7 @@ fn check_calls(guest: Option<&Freezer>) -> Result<()> {
 
 impl Check for HopCheck {
     fn beforehand(&self) -> Result<()> {
-        self.needs.inspect_libraries(self.asked);
+        self.needs.inspect();
         // What a process shares that is split off has become its channels.
         let whole_at_home = self.at_home.as_ref().filter(|_| self.part.is_none());
         if let Some(pid) = whole_at_home.and_then(|freezer| crate::channels::sharers::find(&freezer.members())) {
@@ -262,8 +263,8 @@ impl Check for HopCheck {
     }
 
     fn before(&self) -> Result<()> {
-        let now = self.needs.now();
-        if !self.asked.covers(now) || self.needs.has_new_libraries(self.asked) {
+        self.needs.inspect();
+        if !self.asked.covers(self.needs.now()) {
             bail!(MoveError::transient(
                 "the process has started a program or loaded a library, which may use CPU features that the destination lacks; try again"
             ));

@@ -38,6 +38,8 @@ pub(crate) struct GuestGroup {
 impl GuestGroup {
     pub(crate) fn new(host: Rc<Host>, home: String, offer: Offer, clocks: ClockOffsets, freezer: Freezer) -> Self {
         let (node, Offer { stamp, request, process, .. }) = (&host.node, offer);
+        // At home no agent keeps it from loading code beyond its baseline.
+        let needs = if home == node.identity.name() { node.features } else { request.needs };
         let info = Info {
             home: home.clone(),
             outer_pid: None,
@@ -47,8 +49,8 @@ impl GuestGroup {
             age_before_s: process.age_s,
             share_before: process.share.checked(),
             memory_bytes: request.memory_bytes,
-            needs: Needs::new(request.needs, node.features, freezer.clone()),
-            features: request.needs,
+            needs: Needs::new(needs, node.features, freezer.clone()),
+            features: needs,
             running: false,
             has_arrived: false,
             postcopy: None,
@@ -131,6 +133,7 @@ impl GuestGroup {
 
     /// Measures and publishes the CPU features that the guest may use now.
     pub(crate) fn measure_needs(&self) -> Features {
+        self.info.borrow().needs.inspect_soon();
         let needs = self.info.borrow().needs.now();
         // Each mutable borrow notifies the daemon.
         if self.info.borrow().features != needs {

@@ -45,10 +45,11 @@ impl DeputyTask {
         match message {
             // From the destination of a move.
             FromHolder::Accepted { keys, record, takes } => {
-                self.node.scheduler.heard(record);
                 if let Some(migration) = &mut self.migration {
                     migration.accepted(keys, takes);
+                    migration.state_bytes = record.features.state_bytes;
                 }
+                self.node.scheduler.heard(record);
                 self.step(migration_id, On::Accepted).await;
             }
             FromHolder::Refused { why, record } => {

@@ -91,7 +91,10 @@ impl DeputyTask {
         FailPoint::Accepted.reach();
         let (stamp, migration) = (self.machine.migration_id(), self.migration.as_ref()?);
         let (order, takes) = (migration.order()?, migration.takes());
-        let (target, needs) = (self.node.name_of(order.target), order.request.needs);
+        // A holder that cannot adapt the process to this size refuses the dump.
+        let (target, needs) =
+            (self.node.name_of(order.target), mosix_model::Features { state_bytes: migration.state_bytes, ..order.request.needs });
+        self.body.iter().for_each(|body| body.attributes().set_state_bytes(self.node.features.state_bytes, needs.state_bytes));
         migration.progress(format!("{target} is ready; copying memory, then freezing"));
         if !order.is_checkpoint() {
             let of = self.movement(order, self.info.borrow().node);
