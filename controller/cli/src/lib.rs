@@ -12,6 +12,7 @@ mod checkpoint;
 mod client;
 mod cluster;
 mod complete;
+mod doctor;
 mod events;
 mod explain;
 mod help;
@@ -35,7 +36,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, ValueHint};
-use mosix_wire::control::{Check, Reply, Request};
+use mosix_wire::control::{Reply, Request};
 use mosix_wire::format;
 use mosix_wire::rules::RuleKind;
 
@@ -236,6 +237,9 @@ enum Command {
         /// Check only the compatibility with this node
         #[arg(value_parser = values::node, add = complete::nodes())]
         node: Option<String>,
+        /// Also move a test process to each node and back
+        #[arg(long = "move")]
+        moves: bool,
     },
     /// Make this machine a member of a cluster
     #[command(aliases = ["j", "jo"])]
@@ -322,7 +326,7 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Explain(options) => explain::execute(&options, &client, output)?,
         Command::Stats { describe: true } => output.print(&show::metric_rows(), show::metrics)?,
         Command::Stats { .. } => query(&client, &Request::Stats, output)?,
-        Command::Doctor { node } => return doctor(&client, node, output),
+        Command::Doctor { node, moves } => return doctor::execute(&client, node, moves, output),
         Command::Balance { state } => {
             let (on, observe) = (state == Switch::On, state == Switch::Observe);
             let text = match state {
@@ -348,17 +352,6 @@ fn migrate(client: &Client, process: &PidOrJob, target: String, output: Output) 
         Reply::Moved(moved) => output.print(&moved, || show::moved(&moved)),
         other => bail!("{}", unexpected(&other)),
     }
-}
-
-/// Shows all checks, and fails if one of them has.
-fn doctor(client: &Client, node: Option<String>, output: Output) -> Result<ExitCode> {
-    let request = if node.is_some() { Request::Pairs { node } } else { Request::Doctor };
-    let checks = match client.ask_patiently(&request, |stage| output.progress(stage))? {
-        Reply::Diagnosis { checks } => checks,
-        other => bail!("{}", unexpected(&other)),
-    };
-    output.print(&checks, || show::diagnosis(&checks))?;
-    Ok(if checks.iter().any(Check::is_failure) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Gives an order that is only acknowledged.

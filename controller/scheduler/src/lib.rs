@@ -132,6 +132,8 @@ pub struct Scheduler {
     pub features: Features,
     cgroups: mosix_eligibility::site::NodeCgroups,
     baselines: baselines::Baselines,
+    /// What this node lacks to hold guests.
+    missing_for_guests: Vec<&'static str>,
     balance: Cell<Balancing>,
     measured: Measured,
     peers: Peers,
@@ -279,6 +281,7 @@ impl Scheduler {
             features: mosix_config::cpu::features(&config.node.cpu_without)?,
             cgroups: mosix_eligibility::site::NodeCgroups::new(config.cgroups_of_guests()),
             baselines: Default::default(),
+            missing_for_guests: offer::missing_for_guests(config),
             balance: Cell::new(orders.balance.unwrap_or(config.policy.balance)),
             measured: Measured {
                 probe: RefCell::default(),

@@ -8,7 +8,19 @@ use super::{Scheduler, constraints};
 /// Lower bound of the correction for steal time and clock throttling.
 const MIN_SHARE: f64 = 0.05;
 
+pub(crate) fn missing_for_guests(config: &mosix_config::Config) -> Vec<&'static str> {
+    let lacks_fuse = !config.files.home_trees.is_empty() && !mosix_sys::kernel::has_fuse();
+    mosix_sys::kernel::missing_for_guests().into_iter().chain(lacks_fuse.then_some("/dev/fuse (modprobe fuse)")).collect()
+}
+
 impl Scheduler {
+    /// Why this node cannot hold guests, although it is to accept them.
+    pub fn kernel_trouble(&self) -> Option<String> {
+        (self.node.config.node.accept_guests && !self.missing_for_guests.is_empty()).then(|| {
+            format!("this node takes no guests, because they need {}; restart mosixd after a change", self.missing_for_guests.join(" and "))
+        })
+    }
+
     /// Work per second that one CPU of this node delivers: its speed times the available CPU share. A measured speed is corrected for quotas, steal time and
     /// for clock throttling since the measurement. All predictions use this instead of the raw speed: under a 5 % quota a process gets a twentieth.
     pub(crate) fn effective_speed(&self) -> f64 {
@@ -49,6 +61,7 @@ impl Scheduler {
         let is_wanted = self.node.config.node.accept_guests
             && self.constraints.stance.get() == Stance::Open
             && self.constraints.closed.borrow().is_none()
+            && self.missing_for_guests.is_empty()
             && self.memory_trouble().is_none();
         is_wanted && self.constraints.is_member.get() && !self.migrator.is_stopping()
     }

@@ -32,6 +32,7 @@ pub(super) fn own(daemon: &Daemon) -> Vec<(&'static str, String)> {
         }
     });
     let all = [
+        ("kernel", daemon.scheduler.kernel_trouble()),
         ("checkpoints", failing),
         ("checkpoints of jobs", ended),
         ("memory", daemon.scheduler.memory_trouble()),
