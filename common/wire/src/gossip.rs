@@ -4,7 +4,7 @@
 //! under the cluster's key, and its 16-byte tag. The sender's id is authenticated as well; id and counter are the nonce.
 //! The counter starts at the clock in microseconds, so that a restarted sender never uses a nonce again (unless it had sent
 //! more than a million datagrams a second, or its clock was set back: then its datagrams are refused as old until the
-//! clock has caught up).
+//! clock has caught up). `mosixd` therefore also keeps its counter in a file.
 //!
 //! The receiver keeps, for each member, the highest counter and which of the 64 before it were seen: it accepts a
 //! datagram once, in any order within that window. Datagrams of ids that are not members are dropped before decryption.
@@ -84,7 +84,12 @@ impl Sealer {
 
     /// Goes on from the clock if the counter is behind it: after a clock was set back, others take what a new daemon sends for old until it is where it was.
     pub fn keep_up(&mut self) {
-        self.counter = self.counter.max(clock_us());
+        self.skip_to(clock_us());
+    }
+
+    /// Goes on from this counter, unless it has been passed.
+    pub fn skip_to(&mut self, counter: u64) {
+        self.counter = self.counter.max(counter);
     }
 
     /// As [`Sealer::new`], with a given first counter: for a caller that keeps the last one in a file instead of

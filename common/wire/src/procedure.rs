@@ -35,6 +35,16 @@ impl Procedure for CommonFeatures {
     type Output = Vec<String>;
 }
 
+/// Asks what `mosixctl node` has ordered last.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OrderedStance {}
+
+impl Procedure for OrderedStance {
+    const NAME: &'static str = "ordered_stance";
+    type Output = crate::control::Stance;
+}
+
 /// The request line. It is answered by a [`Return`], or by [`crate::control::Reply::Error`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]

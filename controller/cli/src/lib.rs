@@ -27,6 +27,7 @@ mod rules;
 mod run;
 mod setup;
 mod show;
+mod suspend;
 mod top;
 mod values;
 mod wide;

@@ -59,6 +59,10 @@ enum Wanted {
     Evict,
     /// Send all movable processes away, and accept no guests
     Drain,
+    /// Before this machine sleeps: send guests away, bring its own processes home, and wait for both
+    Suspend,
+    /// Undo `suspend`
+    Wake,
 }
 
 pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<ExitCode> {
@@ -69,6 +73,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     }
     let node = options.node.as_deref().unwrap_or("this node");
     let (stance, mut text) = match options.stance {
+        Wanted::Suspend | Wanted::Wake => return drain.sleep().map(|()| ExitCode::SUCCESS),
         Wanted::Open => (Stance::Open, format!("{node} takes guests\n")),
         Wanted::Evict => (Stance::Evict, format!("evicting guests from {node}; `mosixctl guests` lists the remaining ones\n")),
         Wanted::Drain => (Stance::Drain, format!("moving all movable processes off {node}; `mosixctl ps` lists the remaining ones\n")),
@@ -112,6 +117,19 @@ impl Drain<'_> {
             Some(_) => self.call(&Call::Stance { stance }).map(drop),
             None => self.client.ask(&Request::Stance { stance }).map(drop),
         }
+    }
+
+    fn sleep(&self) -> Result<()> {
+        ensure!(self.options.node.is_none(), "run `node suspend` and `node wake` on that node itself");
+        if self.options.stance == Wanted::Wake {
+            crate::suspend::end(self.client)?;
+            return self.output.print(&serde_json::json!({ "suspended": false }), || "this node is as before `node suspend`\n".to_owned());
+        }
+        let mut at_risk = crate::suspend::begin(self.client, self.output)?;
+        at_risk.extend(self.await_guests()?.iter().map(title));
+        ensure!(at_risk.is_empty(), "sleeping would kill {}; `mosixctl node wake` opens the node again", at_risk.join("; "));
+        self.output
+            .print(&serde_json::json!({ "suspended": true }), || "this node can sleep; afterwards run `mosixctl node wake`\n".to_owned())
     }
 
     /// Jobs and guests.

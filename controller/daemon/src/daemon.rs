@@ -46,7 +46,9 @@ impl Daemon {
         let (node, older) = (Rc::new(node), Rc::new(older));
         let recorder = Rc::new(Recorder::open(&node.config));
         let shims = Rc::new(Shims::new(node.clone(), older.clone()));
-        let scheduler = Rc::new(Scheduler::new(node.clone(), shims.clone(), recorder.clone(), orders)?);
+        let scheduler = Rc::new(
+            Scheduler::new(node.clone(), shims.clone(), recorder.clone(), orders)?.with_serials_in(&crate::service::folder(&node.config)),
+        );
         let rules = Rc::new(Rules::open(&scheduler, &shims, &recorder, orders.stance));
         let checkpoints = Rc::new(Checkpoints::open(&scheduler, &shims));
         Ok(Self {

@@ -30,7 +30,7 @@ pub async fn bind(scheduler: &Scheduler) -> Result<UdpSocket> {
 /// # Errors
 /// The gossip key is unusable.
 pub async fn send(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()> {
-    let mut sealer = Sealer::new(scheduler.node.identity.gossip_key(), scheduler.node.id().0)?;
+    let mut sealer = Sealer::with_counter(scheduler.node.identity.gossip_key(), scheduler.node.id().0, 0)?;
     let mut timer = Timer::new();
     loop {
         let pause = scheduler.params.next_tick_s(&mut *scheduler.node.rng.borrow_mut());
@@ -92,7 +92,7 @@ async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sea
             &mut *scheduler.node.rng.borrow_mut(),
         )
     };
-    sealer.keep_up();
+    sealer.skip_to(scheduler.serials.borrow_mut().next(crate::serials::clock()));
     let loans = scheduler.peers.loans.borrow().compose(scheduler.node.id(), &mut *scheduler.node.rng.borrow_mut());
     let yielding = yielding::compose(scheduler, &message.records);
     let mut payloads = (0..=loans.len()).rev().filter_map(|count| postcard::to_stdvec(&(&message, &loans[..count], &yielding)).ok());

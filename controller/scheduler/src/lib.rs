@@ -65,6 +65,7 @@ mod programs;
 mod recalls;
 mod results;
 mod resumed;
+mod serials;
 pub mod speed;
 pub mod trips;
 mod troubles;
@@ -76,7 +77,7 @@ mod yielding;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 pub use admission::{Admission, Departure, Feedback, Refusal, Reservation};
 use anyhow::{Context, Result};
@@ -158,8 +159,7 @@ pub struct Scheduler {
     copies: RefCell<copies::Copies>,
     /// How the shims transfer memory.
     memory_mode: Cell<MemoryMode>,
-    /// Identifies this run of the daemon in its gossip records.
-    incarnation: u32,
+    serials: RefCell<serials::Serials>,
     /// Number of records created in this run; the sequence number of the latest one.
     records: Cell<u32>,
     /// Notified when a change calls for a decision.
@@ -268,14 +268,20 @@ pub(crate) struct Decision {
 }
 
 impl Scheduler {
+    /// Keeps the serial numbers of gossip in a directory that outlives a reboot.
+    #[must_use]
+    pub fn with_serials_in(self, dir: &std::path::Path) -> Self {
+        self.serials.replace(serials::Serials::open(Some(dir.join("gossip-serials")), serials::clock()));
+        self
+    }
+
     /// Creates a scheduler whose only initial state is `orders`, taken over from the previous `mosixd`.
     ///
     /// # Errors
-    /// The CPU features cannot be read, or the system clock is before 1970.
+    /// The CPU features cannot be read.
     pub fn new(node: Rc<Node>, migrator: Rc<dyn Migrator>, recorder: Rc<dyn Recorder>, orders: Orders) -> Result<Self> {
         let config = &node.config;
         let speed = config.node.speed.or(orders.speed).map_or_else(Speed::measure, Speed::known);
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?;
         Ok(Self {
             params: params(&node),
             features: mosix_config::cpu::features(&config.node.cpu_without)?,
@@ -335,7 +341,7 @@ impl Scheduler {
             costs: RefCell::new(Costs::slowed(MemoryMode::default(), mosix_probe::speed::kernel_slowness())),
             copies: RefCell::default(),
             memory_mode: Cell::default(),
-            incarnation: u32::try_from(since_epoch.as_secs()).unwrap_or(u32::MAX),
+            serials: RefCell::new(serials::Serials::open(None, serials::clock())),
             records: Cell::new(0),
             wakeup: Notify::new(),
             idle: Notify::new(),

@@ -80,7 +80,7 @@ impl Scheduler {
         let away = self.migrator.away();
         Record {
             node: figures.node,
-            incarnation: self.incarnation,
+            incarnation: self.serials.borrow().incarnation,
             seq: self.records.get(),
             age_ms: 0,
             committed: figures.committed,

@@ -37,7 +37,9 @@ pub(super) const BENCH_PROGRAMS: [&str; 10] =
 const BENCH_FOLDER: &str = "usr/lib/mosix-bench";
 
 /// Files of the repository that are installed as they are.
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 10] = [
+    ("packaging/debian/mosix-suspend.service", "usr/lib/systemd/system/mosix-suspend.service"),
+    ("packaging/debian/before-sleep.conf", "usr/lib/systemd/system/sleep.target.d/mosix.conf"),
     ("packaging/debian/mosix-drain.service", "usr/lib/systemd/system/mosix-drain.service"),
     ("packaging/debian/after-drain.conf", "usr/lib/systemd/system/session-.scope.d/mosix.conf"),
     ("packaging/debian/after-drain.conf", "usr/lib/systemd/system/user@.service.d/mosix.conf"),

@@ -6,8 +6,9 @@ use anyhow::{Context, Result, bail};
 use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
 use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_scheduler::baselines;
+use mosix_wire::control::Stance;
 use mosix_wire::drain::Drain;
-use mosix_wire::procedure::{CommonFeatures, Invocation, Ping, Procedure};
+use mosix_wire::procedure::{CommonFeatures, Invocation, OrderedStance, Ping, Procedure};
 use serde_json::Value;
 
 use crate::daemon::Daemon;
@@ -21,6 +22,14 @@ pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: In
         Ping::NAME => run(arguments, async |_: Ping| Ok(())).await,
         CommonFeatures::NAME => {
             run(arguments, async |_: CommonFeatures| Ok(baselines::common(&daemon.scheduler).flags().map(str::to_owned).collect())).await
+        }
+        OrderedStance::NAME => {
+            let stance = match daemon.rules.ordered() {
+                mosix_policy::Stance::Open => Stance::Open,
+                mosix_policy::Stance::Evict => Stance::Evict,
+                mosix_policy::Stance::Drain => Stance::Drain,
+            };
+            run(arguments, async |_: OrderedStance| Ok(stance)).await
         }
         Drain::NAME => run(arguments, async |options| drain(&daemon.jobs, caller, options).await).await,
         AtHome::NAME => run(arguments, async |AtHome(request)| super::at_home::answer(daemon, caller.uid, request).await).await,

@@ -90,7 +90,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "clocks",
             Health::Slow,
             format!(
-                "{nodes}: was suspended since boot, which kills guests and sets its monotonic clock back. Forbid it: `systemctl mask sleep.target suspend.target`"
+                "{nodes}: was suspended since boot, which sets its monotonic clock back. `journalctl -u mosix-suspend` there shows whether its guests had left"
             ),
         ),
         Problem::OtherSoftware(theirs) => (
