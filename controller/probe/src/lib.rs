@@ -36,6 +36,7 @@ mod sample;
 pub mod speed;
 mod system;
 mod talk;
+pub mod topology;
 
 pub use error::ProbeError;
 pub use kernel::hooks::HookState;

@@ -160,7 +160,7 @@ pub(crate) fn release_advance(scheduler: &Scheduler, request: &Request) -> bool 
 
 fn judge_and_enter(scheduler: &Scheduler, request: &Request, lease_s: f64) -> Result<Reserved, Refusal> {
     let own = Own {
-        figures: scheduler.constraints.stance.get().told(scheduler.figures()),
+        figures: scheduler.offered_figures(),
         incoming: scheduler.ledger.borrow().transfers(scheduler.cpus()).0,
         accepts_guests: scheduler.takes_guests(),
         guest_room: scheduler.guest_room(),

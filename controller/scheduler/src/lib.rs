@@ -80,7 +80,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 pub use admission::{Admission, Departure, Feedback, Refusal, Reservation};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use asking::PendingRequests;
 use bound::Bound;
 use cost::Costs;
@@ -92,6 +92,7 @@ pub use log::Recorder;
 use memory::Memory;
 pub use migrator::Migrator;
 use mosix_policy::{Affinity, Balancing, Explorer, Features, GuestRoom, Heard, Ledger, NodeId, Params, Stance, Window};
+use mosix_probe::topology::Topology;
 use mosix_probe::{Comm, HookState, Sample};
 pub use mosix_protocol::pace;
 use mosix_wire::control::{MemoryMode, ObservedRow, Stats};
@@ -135,6 +136,8 @@ pub struct Scheduler {
     baselines: baselines::Baselines,
     /// What this node lacks to hold guests.
     missing_for_guests: Vec<&'static str>,
+    /// Empty if the speed or the number of CPUs is configured.
+    topology: Topology,
     balance: Cell<Balancing>,
     measured: Measured,
     peers: Peers,
@@ -288,6 +291,7 @@ impl Scheduler {
             cgroups: mosix_eligibility::site::NodeCgroups::new(config.cgroups_of_guests()),
             baselines: Default::default(),
             missing_for_guests: offer::missing_for_guests(config),
+            topology: if config.node.speed.is_none() && config.node.cpus.is_none() { Topology::read() } else { Topology::default() },
             balance: Cell::new(orders.balance.unwrap_or(config.policy.balance)),
             measured: Measured {
                 probe: RefCell::default(),

@@ -45,10 +45,19 @@ impl Scheduler {
 
     /// The figures on which decisions are based, with the committed load.
     pub(crate) fn figures(&self) -> Figures {
+        self.figures_with(0)
+    }
+
+    /// The same for a destination: the speed is that with one process more. A process thus finds the speed for which it has come.
+    pub(crate) fn offered_figures(&self) -> Figures {
+        self.constraints.stance.get().told(self.figures_with(1))
+    }
+
+    fn figures_with(&self, more: usize) -> Figures {
         let ledger = self.ledger.borrow();
         Figures {
             node: self.node.id(),
-            speed: self.effective_speed(),
+            speed: self.effective_speed() * rounded(self.topology.share(usize::from(ledger.committed()) + more)),
             cpus: self.cpus(),
             committed: ledger.committed(),
             memory_total_bytes: self.measured.sample.borrow().memory_total_bytes,
@@ -75,7 +84,7 @@ impl Scheduler {
 
     /// Creates the next gossip record of this node.
     pub fn record(&self) -> Record {
-        let figures = self.constraints.stance.get().told(self.figures());
+        let figures = self.offered_figures();
         self.records.set(self.records.get() + 1);
         let away = self.migrator.away();
         Record {

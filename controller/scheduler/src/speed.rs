@@ -4,6 +4,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use mosix_probe::topology::Topology;
+use mosix_sys::Cpus;
 use tokio::task::spawn_blocking;
 
 use super::Scheduler;
@@ -26,7 +28,12 @@ pub(crate) struct Speed {
 impl Speed {
     /// Measures now.
     pub(crate) fn measure() -> Self {
-        Self::known(mosix_probe::speed::measure())
+        let allowed = Cpus::of(0).unwrap_or_default();
+        // This fails if none of the fastest CPUs is allowed, and any other then does.
+        let _ = Topology::read().fastest().filter(|cpu| allowed.has(*cpu)).collect::<Cpus>().assign(0);
+        let speed = mosix_probe::speed::measure();
+        let _ = allowed.assign(0);
+        Self::known(speed)
     }
 
     /// A configured or previously measured speed.

@@ -95,7 +95,7 @@ pub fn judge_held(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result
 /// # Errors
 /// As [`judge_process`].
 pub fn judge_job(first: i32, others: &[i32], is_held: bool) -> Result<(Plan, Group), JudgeError> {
-    let mut group = facts::collect_trees(first, others, is_our_process)?;
+    let mut group = facts::collect_trees(first, others, is_our_process, &BTreeSet::new())?;
     forget_our_own(&mut group, &BTreeSet::new(), false);
     if is_held {
         ignore_tracer(&mut group);
@@ -187,7 +187,7 @@ fn judge_once(
     but: impl FnOnce(&mut Group) -> Option<String>,
 ) -> Result<(Plan, Facts), JudgeError> {
     let is_guest = own.namespaces.0.get("pid").is_some_and(|namespace| !is_own_pid_namespace(namespace));
-    let mut group = if is_guest { facts::collect_group(pid)? } else { facts::collect_group_ignoring(pid, is_our_process)? };
+    let mut group = if is_guest { facts::collect_group(pid)? } else { facts::collect_trees(pid, &[], is_our_process, stubs)? };
     leave_out_stubs(&mut group, stubs);
     forget_our_own(&mut group, stubs, is_guest);
     let obstacle = but(&mut group).or_else(|| crate::outsiders::shared_file(&group));

@@ -1,5 +1,7 @@
 //! The facts of a group: a process with all that descend from it.
 
+use std::collections::BTreeSet;
+
 use mosix_attributes::inside;
 
 use super::{Facts, FactsError, Proc, alone, confirm, is_alive, objects, share, system_v};
@@ -46,16 +48,12 @@ impl Group {
 /// # Errors
 /// As [`collect`].
 pub fn collect_group(pid: i32) -> Result<Group, FactsError> {
-    collect_group_ignoring(pid, |_| false)
+    collect_trees(pid, &[], |_| false, &BTreeSet::new())
 }
 
-/// The same. The descriptors of the processes that the caller is going to ignore need not be looked at.
-pub(crate) fn collect_group_ignoring(pid: i32, is_ignored: fn(i32) -> bool) -> Result<Group, FactsError> {
-    collect_trees(pid, &[], is_ignored)
-}
-
-/// The same with the trees of `siblings` as further members.
-pub(crate) fn collect_trees(pid: i32, siblings: &[i32], is_ignored: fn(i32) -> bool) -> Result<Group, FactsError> {
+/// The same with the trees of `siblings` as further members. The descriptors of the processes that the caller is going to ignore need not be
+/// looked at. It is also going to remove the members that are `stubs`.
+pub(crate) fn collect_trees(pid: i32, siblings: &[i32], is_ignored: fn(i32) -> bool, stubs: &BTreeSet<i32>) -> Result<Group, FactsError> {
     let mut group = Group::of_one(alone(pid)?);
     let mut next = 0;
     let mut waiting = [&group.root.children, siblings].concat();
@@ -72,7 +70,7 @@ pub(crate) fn collect_trees(pid: i32, siblings: &[i32], is_ignored: fn(i32) -> b
         next += 1;
     }
     if is_alive(&group.root) {
-        share::survey(&mut group.members_mut().collect::<Vec<_>>(), is_ignored)?;
+        share::survey(&mut group.members_mut().collect::<Vec<_>>(), is_ignored, stubs)?;
         objects::survey(&mut group.members_mut().collect::<Vec<_>>())?;
         system_v::survey(&mut group.members_mut().collect::<Vec<_>>());
     }

@@ -25,6 +25,7 @@ mod program;
 mod semaphores;
 mod share;
 mod size;
+mod sorted;
 mod sys;
 mod system_v;
 mod threads;
@@ -40,8 +41,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 pub use fingerprint::Fingerprint;
+pub(crate) use group::collect_trees;
 pub use group::{Group, collect_group, descendants};
-pub(crate) use group::{collect_group_ignoring, collect_trees};
 pub use inet::{Flow, InetProtocol, InetSocket, Sockets};
 use mosix_sys::path_text::text_of;
 use mosix_sys::procfs;
@@ -217,7 +218,7 @@ pub struct Fd {
     /// Found for regular files only.
     pub description: i32,
     /// Who else holds the description, or (pipes, pseudo-terminals) any end. Empty for other devices and for sockets of protocols that stay: not asked.
-    /// In a group above [`MAX_MEMBERS`], a pipe lists at most one other member.
+    /// In a large group, a pipe lists at most one other member that is no stub.
     pub holders: Vec<Holder>,
 }
 
@@ -301,7 +302,7 @@ pub struct Facts {
 pub fn collect(pid: i32) -> Result<Facts, FactsError> {
     let mut facts = alone(pid)?;
     if is_alive(&facts) {
-        share::survey(&mut [&mut facts], |_| false)?;
+        share::survey(&mut [&mut facts], |_| false, &Default::default())?;
         objects::survey(&mut [&mut facts])?;
         system_v::survey(&mut [&mut facts]);
     }

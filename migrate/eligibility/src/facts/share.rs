@@ -1,9 +1,9 @@
 //! Who shares something with the processes of a group: one pass over all processes.
 //!
-//! Each other process costs three `kcmp` calls a member, and a look at each of its descriptors only if ours include something whose
+//! Each other process costs three binary searches by `kcmp`, and a look at each of its descriptors only if ours include something whose
 //! sharing matters: files (the offset), pipes (who holds which end), sockets, and anonymous inodes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 
@@ -13,18 +13,22 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, readlinkat};
 use nix::sys::stat::{Mode, fstatat};
 
+use super::sorted::Sorted;
 use super::sys::{Kcmp, kcmp};
-use super::{Facts, FactsError, Fd, Holder, MAX_MEMBERS, Proc, SharedWhat, SharedWith};
+use super::{Facts, FactsError, Fd, Holder, Proc, SharedWhat, SharedWith};
 use mosix_sys::path_text::bytes_of;
 
 /// From this number on it pays to ask whether a process is ignored. A shim has dozens for each of its guests.
 const MANY_DESCRIPTORS: usize = 12;
+/// Above this size, a group does not list all pairs of members that hold a pipe.
+const MANY_MEMBERS: usize = 64;
 
 /// Descriptors whose sharing matters, by the text of their link: which member has it, and where in its list.
 type Wanted = HashMap<Vec<u8>, Vec<(usize, usize)>>;
 
 /// Fills `shared_with`, `opaque` and every descriptor's `holders` of all `members` (of each other, too) in one pass.
-pub(super) fn survey(members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) -> Result<(), FactsError> {
+/// The caller is going to remove the members that are `stubs`.
+pub(super) fn survey(members: &mut [&mut Facts], is_ignored: fn(i32) -> bool, stubs: &BTreeSet<i32>) -> Result<(), FactsError> {
     let Some(first) = members.first() else { return Ok(()) };
     let mut wanted = Wanted::new();
     for (member, facts) in members.iter().enumerate() {
@@ -36,8 +40,13 @@ pub(super) fn survey(members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) ->
             }
         }
     }
+    let pids: Vec<i32> = members.iter().map(|member| member.pid).collect();
+    let whats = [(Kcmp::Vm, SharedWhat::Memory), (Kcmp::Files, SharedWhat::Files), (Kcmp::Fs, SharedWhat::Directory)];
+    let whats = whats.map(|(kind, what)| (kind, what, Sorted::new(kind, &pids)));
     for other in user_processes(&Proc { pid: first.pid })? {
-        match compare(other, &wanted, members, is_ignored) {
+        // Forked workers inherit the pipes of all earlier ones, so the pairs grow with the cube of their number.
+        let is_one_holder_enough = pids.len() > MANY_MEMBERS && pids.contains(&other) && !stubs.contains(&other);
+        match compare(other, &whats, members).and_then(|()| look_at(other, &wanted, members, is_ignored, is_one_holder_enough)) {
             // Even root may not look into everybody (a first process with more capabilities than ours).
             Err(FactsError::Denied { .. }) => members.iter_mut().for_each(|facts| facts.opaque.push(other)),
             result => result?,
@@ -55,16 +64,15 @@ fn kernel_threads() -> Vec<i32> {
     threads
 }
 
-fn compare(other: i32, wanted: &Wanted, members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) -> Result<(), FactsError> {
-    let whats = [(Kcmp::Vm, SharedWhat::Memory), (Kcmp::Files, SharedWhat::Files), (Kcmp::Fs, SharedWhat::Directory)];
-    for facts in members.iter_mut().filter(|facts| facts.pid != other) {
-        for (kind, what) in whats {
+fn compare(other: i32, whats: &[(Kcmp, SharedWhat, Sorted)], members: &mut [&mut Facts]) -> Result<(), FactsError> {
+    for &(kind, what, _) in whats.iter().filter(|(.., sorted)| sorted.may_share(other)) {
+        for facts in members.iter_mut().filter(|facts| facts.pid != other) {
             if ask(&Proc { pid: facts.pid }, other, kind, 0, 0)? {
                 facts.shared_with.push(SharedWith { pid: other, what });
             }
         }
     }
-    if wanted.is_empty() { Ok(()) } else { look_at(other, wanted, members, is_ignored) }
+    Ok(())
 }
 
 /// Devices but pseudo-terminals have nothing to share, and sockets of protocols that stay are judged by what they are.
@@ -79,7 +87,16 @@ fn is_slave(fd: &Fd) -> bool {
     fd.link.starts_with("/dev/pts/")
 }
 
-fn look_at(other: i32, wanted: &Wanted, members: &mut [&mut Facts], is_ignored: fn(i32) -> bool) -> Result<(), FactsError> {
+fn look_at(
+    other: i32,
+    wanted: &Wanted,
+    members: &mut [&mut Facts],
+    is_ignored: fn(i32) -> bool,
+    is_one_holder_enough: bool,
+) -> Result<(), FactsError> {
+    if wanted.is_empty() {
+        return Ok(());
+    }
     // It may have ended; one that we may not look into was already denied to kcmp.
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let Ok(mut directory) = Dir::open(format!("/proc/{other}/fd").as_str(), flags, Mode::empty()) else { return Ok(()) };
@@ -91,9 +108,6 @@ fn look_at(other: i32, wanted: &Wanted, members: &mut [&mut Facts], is_ignored: 
         return Ok(());
     }
     numbers.extend(entries);
-    // Forked workers inherit the pipes of all earlier ones, so the pairs grow with the cube of their number. Only a group that can leave home needs
-    // them all, since some of its members may turn out to be stubs.
-    let is_one_holder_enough = members.len() > MAX_MEMBERS && members.iter().any(|member| member.pid == other);
     for (name, theirs) in numbers {
         let Ok(link) = readlinkat(&directory, name.as_c_str()) else { continue };
         let Some(places) = wanted.get(link.as_os_str().as_bytes()) else { continue };

@@ -1,13 +1,13 @@
 //! The size up to which a group may leave its home.
 //!
-//! Each member and each descriptor is compared with all processes of the machine, so examining a large group costs more than its move gains.
+//! The downtime grows with the number of processes, descriptors and threads, so a larger group costs more than its move gains.
 //! These limits apply neither to a guest nor to a job that is being saved: a refusal would fail a system call of the one, and lose the other.
 
 use super::group::descendants_up_to;
 use super::{FactsError, Proc};
 
 /// Maximum number of processes that leave home together.
-pub const MAX_MEMBERS: usize = 64;
+pub const MAX_MEMBERS: usize = 512;
 /// Maximum number of file descriptors of a process that leaves home.
 pub const MAX_FDS: usize = 1024;
 /// Maximum number of threads of a process that leaves home.

@@ -1,5 +1,6 @@
 //! The system calls that no safe wrapper offers: `kcmp`, `semctl`, `getxattr` of a socket's protocol name, and rare socket options.
 
+use std::cmp::Ordering;
 use std::ffi::CString;
 use std::io;
 use std::net::IpAddr;
@@ -24,6 +25,11 @@ pub(super) enum Kcmp {
 
 /// True if both tasks share the object. `ours` and `theirs` are descriptor numbers for [`Kcmp::File`], else ignored.
 pub(super) fn kcmp(pid: i32, other: i32, what: Kcmp, ours: i32, theirs: i32) -> Result<bool, Errno> {
+    order(pid, other, what, ours, theirs).map(Ordering::is_eq)
+}
+
+/// The order of the two objects, which is arbitrary but stays the same until the next boot.
+pub(super) fn order(pid: i32, other: i32, what: Kcmp, ours: i32, theirs: i32) -> Result<Ordering, Errno> {
     // SAFETY: kcmp takes five integers, dereferences none of them and changes nothing.
     let answer = unsafe {
         libc::syscall(
@@ -35,8 +41,11 @@ pub(super) fn kcmp(pid: i32, other: i32, what: Kcmp, ours: i32, theirs: i32) -> 
             libc::c_long::from(theirs),
         )
     };
-    // 1, 2 and 3 are orderings of different objects.
-    Errno::result(answer).map(|order| order == 0)
+    Ok(match Errno::result(answer)? {
+        0 => Ordering::Equal,
+        1 => Ordering::Less,
+        _ => Ordering::Greater,
+    })
 }
 
 /// Whether two processes have one address space, as after vfork(2).
