@@ -136,6 +136,12 @@ impl<'a> View<'a> {
         head.iter().find(|p| fits(p)).or_else(of_rest)
     }
 
+    /// Whether a move leaves a CPU here idle, to share a faster one.
+    pub(crate) fn idles_a_cpu(&self, target: NodeId) -> bool {
+        let is_crowded = |to: Figures| !to.has_free_cpu() && to.speed > self.own.speed;
+        self.own.committed <= self.own.cpus && self.peers.iter().any(|peer| peer.node() == target && is_crowded(peer.figures()))
+    }
+
     /// Its time here.
     pub(crate) fn time_here(&self, candidate: &Candidate) -> f64 {
         (1.0 + candidate.drag(self.own.node)) * self.here

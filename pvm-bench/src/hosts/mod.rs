@@ -206,19 +206,36 @@ fn row(facts: &Facts, seen: &Status) -> Option<HostRow> {
 
 /// Replaces the hosts' speeds by those of the tasks themselves, so that the ideal does not depend on `mosixd`. Returns the steps per second of the fastest.
 fn measure(hosts: &mut [HostRow], controls: &mut [Control], worker: &Path) -> Result<f64> {
-    /// The best turn counts: a login keeps a slow host busy for a while.
-    const TURNS: usize = 3;
-    hosts.iter_mut().for_each(|host| host.speed = 0.0);
-    for _ in 0..TURNS {
-        for (host, control) in hosts.iter_mut().zip(&mut *controls) {
+    /// A login or a boot keeps a slow host busy for a while.
+    const MAX_TURNS: usize = 15;
+    let mut turns = vec![Vec::new(); hosts.len()];
+    for _ in 0..MAX_TURNS {
+        for (speeds, control) in turns.iter_mut().zip(&mut *controls) {
             let said = control.shell.run(&format!("{} --speed", quoted(worker)));
             let speed = said.and_then(|text| text.parse().map_err(|_| format!("its speed is `{text}`")));
-            host.speed = host.speed.max(speed.map_err(|why| control.shell.bad(&why))?);
+            speeds.push(speed.map_err(|why| control.shell.bad(&why))?);
+        }
+        if turns.iter().all(|speeds| is_stable(speeds)) {
+            break;
+        }
+    }
+    for (host, speeds) in hosts.iter_mut().zip(&turns) {
+        host.speed = speeds.iter().copied().fold(0.0, f64::max);
+        if !is_stable(speeds) {
+            eprintln!(
+                "pvm-bench: the speed of {} is not stable after {MAX_TURNS} measurements, so the ideal times cannot be trusted",
+                host.name
+            );
         }
     }
     let fastest = hosts.iter().map(|host| host.speed).fold(f64::MIN_POSITIVE, f64::max);
     hosts.iter_mut().for_each(|host| host.speed /= fastest);
     Ok(fastest)
+}
+
+/// Whether the last three measurements are within a tenth of the best.
+fn is_stable(speeds: &[f64]) -> bool {
+    speeds.last_chunk::<3>().is_some_and(|last| last.iter().all(|speed| speeds.iter().all(|other| *speed >= 0.9 * other)))
 }
 
 fn rows(cpus: u32) -> Vec<u32> {
@@ -230,6 +247,11 @@ fn rows(cpus: u32) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_speed_is_stable_when_it_stays_near_its_best() {
+        assert_eq!([&[5.0, 9.5, 10.0, 9.9][..], &[10.0, 10.0], &[10.0, 5.0, 5.0, 5.0]].map(is_stable), [true, false, false]);
+    }
 
     #[test]
     fn rows_come_from_the_cpus() {

@@ -59,3 +59,15 @@ fn equal_loads_stay_for_twenty_minutes() {
         assert_eq!(moves(&text), 0.0, "{jobs} jobs, {cost_s} s");
     }
 }
+
+#[test]
+fn a_slow_node_does_not_send_both_its_jobs_by_slow_moves() {
+    // Half of the faster CPU is slightly more than the slower one.
+    let with = |params: &str| {
+        moves(&format!(
+            "name = 'exchange'\nwarmup_s = 10\nlimit_s = 900\n[migration]\nbase_s = 10\n[policy.params]\n{params}\n\
+             [[nodes]]\ncount = 1\nspeed = 0.45\n[[nodes]]\ncount = 1\n[[jobs]]\ncount = 2\non_nodes = 1\nwork_s = 1e6\n"
+        ))
+    };
+    assert_eq!([with(""), with("cost_free_s = 100.0")], [1.0, 2.0]);
+}
