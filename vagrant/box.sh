@@ -12,7 +12,7 @@ echo 'vagrant ALL=(ALL) NOPASSWD: ALL' >"$root/etc/sudoers.d/vagrant"
 
 # The kernel's command line may say more (`ip=`), and then comes first.
 printf '[Match]\nName=eth0\n[Network]\nDHCP=yes\n' >"$root/etc/systemd/network/99-dhcp.network"
-printf '/dev/vda1 / ext4 errors=remount-ro 0 1\n' >"$root/etc/fstab"
+printf 'LABEL=root / ext4 errors=remount-ro 0 1\n' >"$root/etc/fstab"
 printf '127.0.0.1 localhost\n' >"$root/etc/hosts"
 mkdir -p "$root/etc/default/grub.d"
 printf 'GRUB_TIMEOUT=0\nGRUB_CMDLINE_LINUX="net.ifnames=0 console=tty0 console=ttyS0"\n' >"$root/etc/default/grub.d/mosix.cfg"

@@ -58,27 +58,25 @@ keep_login() {
     systemctl reload ssh
 }
 
-# Root on each of these clients can read and write all home directories.
+# NFS trusts the user IDs that its clients name, so only the members are clients.
 exports() {
     for machine in "$@"; do
         client=${machine#*=}
         # An empty client would stand for all hosts.
-        echo "/home ${client:?no address in $machine}(rw,no_root_squash,no_subtree_check)"
+        echo "/home ${client:?no address in $machine}(rw,no_subtree_check)"
     done
 }
 
 export_home() {
     install -d /etc/exports.d
     exports "$@" >/etc/exports.d/mosix.exports
-    install -d -m 1777 /home/tmp
     systemctl enable --quiet --now nfs-server
     exportfs -ra
 }
 
-# Without actimeo=0 a file that another node has just written is missing, or has its old size, for seconds.
 mount_home() {
     echo '/home /etc/auto.mosix' >/etc/auto.master.d/mosix.autofs
-    echo "* -fstype=nfs4,actimeo=0 $1:/home/&" >/etc/auto.mosix
+    echo "* -fstype=nfs4 $1:/home/&" >/etc/auto.mosix
     systemctl enable --quiet autofs
     systemctl restart autofs
 }
@@ -108,8 +106,6 @@ node() {
     for machine in "$@"; do
         [ "${machine%%=*}" != "$name" ] || address=${machine#*=}
     done
-    # Programs pass temporary files on to others, which may be elsewhere.
-    grep -qs '^TMPDIR=' /etc/environment || echo 'TMPDIR=/home/tmp' >>/etc/environment
     [ -e /etc/mosix/mosixd.toml ] || printf 'name = "%s"\ncluster_dir = "/etc/mosix/cluster"\n' "$name" >/etc/mosix/mosixd.toml
     if [ "$name" = "$first" ]; then
         export_home "$@"

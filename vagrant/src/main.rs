@@ -3,10 +3,11 @@
 //! | module | what |
 //! |---|---|
 //! | [`spec`] | `cluster.yaml` |
-//! | [`system`] | the disk that all machines start from |
+//! | [`system`], [`boxes`] | the disk that all machines start from, and its boxes for Vagrant |
 //! | [`machine`], [`cluster`] | qemu in the workstations of a lab; `provision.sh` makes them nodes |
 //! | [`jobs`], [`events`], [`maintenance`] | what must not notice, and what happens |
 
+mod boxes;
 mod cluster;
 mod events;
 mod jobs;
@@ -16,22 +17,21 @@ mod run;
 mod spec;
 mod system;
 
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
-use mosix_lab::{Exec, Lab, LabSpec};
+use mosix_lab::Exec;
 
 use cluster::Cluster;
 use events::{EVENTS, Event};
 use jobs::Jobs;
 use machine::Machine;
-use run::quietly;
-use spec::{Debian, MachineSpec, Spec};
-use system::{System, pack_box};
+use spec::Spec;
+use system::System;
 
 /// Virtual machines with plain qemu.
 #[derive(Debug, Parser)]
@@ -71,8 +71,17 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Make a box for Vagrant with libvirt
+    /// Make the boxes for Vagrant with libvirt and VirtualBox
     Box,
+    /// Make the boxes, and start the cluster with Vagrant
+    Up {
+        /// Only the first two machines
+        #[arg(long)]
+        small: bool,
+        /// Options of `vagrant up`, such as --provider virtualbox
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -117,7 +126,11 @@ fn execute(cli: &Cli) -> Result<ExitCode> {
         Command::Cluster(args) => make_cluster(cli, &spec, &system, args, &dir),
         Command::Ssh { machine, command } => log_in(&spec, &system, machine, command),
         Command::Compare { options } => compare(cli, &spec, &system, options, &dir),
-        Command::Box => make_box(spec.debian, &system, &dir),
+        Command::Box => {
+            boxes::provide(spec.debian, &system, &dir)?.iter().for_each(|path| println!("machines: {}", path.display()));
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Up { small, options } => boxes::provide(spec.debian, &system, &dir).and_then(|_| vagrant_up(*small, options)),
     }
 }
 
@@ -193,20 +206,9 @@ fn run_on(machine: &Machine, command: &[String]) -> Result<ExitCode> {
     Ok(ExitCode::from(status.code().or(status.signal().map(|signal| 128 + signal)).and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }
 
-/// Only a running machine can install its boot loader.
-fn make_box(debian: Debian, system: &System, dir: &Path) -> Result<ExitCode> {
-    let disk = dir.join("box.raw");
-    // Most of it is empty.
-    quietly(std::process::Command::new("cp").arg("--sparse=always").arg(system.disk()).arg(&disk), &dir.join("box.log"))?;
-    let lab = Lab::up(&LabSpec { id: "box".into(), nodes: 1, speed: 1.0, ..LabSpec::default() })?;
-    let machine = Machine::new(MachineSpec::plain("box"), &lab.nodes()[0], system);
-    let mut running = machine.start(system, Some(&disk))?;
-    machine.wait_until_up()?;
-    machine.run(&format!("sudo sh -ec '{}' 2>&1", include_str!("box_boot.sh")))?;
-    running.wait()?;
-    let out = dir.join(format!("mosix-{}.box", debian.suite()));
-    pack_box(&disk, &system.key(), &out)?;
-    std::fs::remove_file(&disk).with_context(|| format!("cannot remove {}", disk.display()))?;
-    println!("To use it: vagrant box add --name mosix/{} {}", debian.suite(), out.display());
-    Ok(ExitCode::SUCCESS)
+/// Becomes `vagrant up`, in the directory of the Vagrantfile.
+fn vagrant_up(is_small: bool, options: &[String]) -> Result<ExitCode> {
+    let mut vagrant = std::process::Command::new("vagrant");
+    vagrant.current_dir(env!("CARGO_MANIFEST_DIR")).arg("up").args(options).envs(is_small.then_some(("MOSIX_MACHINES", "2")));
+    Err(vagrant.exec()).context("cannot start vagrant")
 }

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::run::quietly;
 use crate::spec::{Debian, Kernel};
@@ -17,7 +17,7 @@ const PACKAGES: &str = "apt-utils,at,autofs,bash-completion,ca-certificates,cron
     nfs-kernel-server,nftables,openssh-client,openssh-server,procps,psmisc,python3-minimal,redis-server,rsync,sudo,systemd,systemd-sysv,systemd-timesyncd,tmux,udev,\
     vim,zstd";
 /// MiB; the file is sparse.
-const DISK_MIB: u64 = 6 * 1024;
+pub(crate) const DISK_MIB: u64 = 6 * 1024;
 /// Where partitions begin by custom.
 const START_MIB: u64 = 1;
 
@@ -112,29 +112,6 @@ fn make_disk(root: &Path, disk: &Path, log: &Path) -> Result<()> {
     let mut format = Command::new("mke2fs");
     format.args(["-q", "-t", "ext4", "-L", "root", "-E", &format!("offset={}", START_MIB << 20), "-d"]);
     quietly(format.arg(root).arg(disk).arg(format!("{}m", DISK_MIB - START_MIB)), log)
-}
-
-/// Turns a disk of ours into a box: a boot loader, which only a running machine can install, is there already.
-pub(crate) fn pack_box(disk: &Path, key: &Path, out: &Path) -> Result<()> {
-    let dir = out.with_extension("new");
-    let _ = fs::remove_dir_all(&dir);
-    fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    let log = dir.join("log");
-    quietly(Command::new("qemu-img").args(["convert", "-c", "-O", "qcow2"]).arg(disk).arg(dir.join("box.img")), &log)?;
-    let size = DISK_MIB / 1024;
-    fs::write(dir.join("metadata.json"), format!("{{\"provider\": \"libvirt\", \"format\": \"qcow2\", \"virtual_size\": {size}}}\n"))?;
-    // Vagrant replaces this key by one of its own at the first start.
-    fs::write(
-        dir.join("Vagrantfile"),
-        "Vagrant.configure('2') { |config| config.ssh.private_key_path = File.expand_path('../key', __FILE__) }\n",
-    )?;
-    fs::copy(key, dir.join("key")).with_context(|| format!("cannot copy {}", key.display()))?;
-    let files = ["metadata.json", "Vagrantfile", "key", "box.img"];
-    let packed = quietly(Command::new("tar").arg("--create").arg("--file").arg(out).arg("--directory").arg(&dir).args(files), &log);
-    if packed.is_err() {
-        bail!("cannot pack {}; see {}", out.display(), log.display());
-    }
-    fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ fn file(scope: Scope) -> &'static str {
         Scope::Report => "setup-report.done",
         Scope::Package => "setup-package.done",
         Scope::Machines => "setup-machines.done",
+        Scope::Vagrant => "setup-vagrant.done",
     }
 }
 

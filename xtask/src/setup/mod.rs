@@ -89,11 +89,13 @@ pub(crate) enum Scope {
     Package,
     /// To build packages and install them on virtual machines.
     Machines,
+    /// The same, with Vagrant and libvirt.
+    Vagrant,
 }
 
 fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
     let mut steps: Vec<Box<dyn Step>> = vec![Box::new(packages::SYSTEM)];
-    if matches!(scope, Scope::Package | Scope::Machines) {
+    if matches!(scope, Scope::Package | Scope::Machines | Scope::Vagrant) {
         steps.push(Box::new(packages::FOR_PACKAGING));
     } else {
         steps.push(Box::new(pvm::Pvm));
@@ -127,7 +129,10 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
         steps.push(Box::new(jobs::Venv));
         steps.push(Box::new(jobs::Conda));
     }
-    if scope == Scope::Machines {
+    if scope == Scope::Vagrant {
+        steps.push(Box::new(packages::FOR_VAGRANT));
+    }
+    if matches!(scope, Scope::Machines | Scope::Vagrant) {
         steps.push(Box::new(packages::FOR_MACHINES));
     }
     if scope == Scope::Services {

@@ -92,6 +92,13 @@ pub(super) const FOR_PACKAGING: Packages =
 pub(super) const FOR_MACHINES: Packages =
     Packages { name: "Machines", log_name: "machines", names: &["e2fsprogs", "fdisk", "mmdebstrap", "openssh-client", "qemu-utils"] };
 
+/// For a machine without Vagrant.
+pub(super) const FOR_VAGRANT: Packages = Packages {
+    name: "Vagrant",
+    log_name: "vagrant",
+    names: &["dnsmasq-base", "libvirt-clients", "libvirt-daemon-system", "vagrant", "vagrant-libvirt"],
+};
+
 impl Step for Packages {
     fn name(&self) -> &'static str {
         self.name

@@ -1,4 +1,4 @@
-//! `cargo xtask vm cluster|compare|ssh|box`: builds the package, and becomes `mosix-machines`, which does the rest.
+//! `cargo xtask vm up|cluster|compare|ssh|box`: builds the package, and becomes `mosix-machines`, which does the rest.
 //!
 //! In the scenario `wear`, eight jobs on three emulated machines survive 62 kills or restarts of `mosixd` in 5 minutes. No move completes meanwhile, since a restart
 //! there takes at least 8 s.
@@ -18,6 +18,9 @@ use crate::workspace::Workspace;
 /// What to do with machines.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Task {
+    /// Build the package and the boxes, and start the cluster with Vagrant; --small for two machines
+    #[command(disable_help_flag = true)]
+    Up(WithPackage),
     /// Make the machines of vagrant/cluster.yaml and a cluster of them; see what everyday events do to jobs
     #[command(disable_help_flag = true)]
     Cluster(WithPackage),
@@ -27,7 +30,7 @@ pub(crate) enum Task {
     /// Log in on a machine that was kept, or run a command there
     #[command(disable_help_flag = true)]
     Ssh(Rest),
-    /// Make a box for Vagrant with libvirt
+    /// Make the boxes for Vagrant with libvirt and VirtualBox
     #[command(disable_help_flag = true)]
     Box(Rest),
 }
@@ -50,18 +53,21 @@ pub(crate) struct Rest {
 }
 
 pub(super) fn run(workspace: &Workspace, task: &Task) -> Result<ExitCode> {
-    setup::ensure(workspace, setup::Scope::Machines)?;
-    fetch::qemu(workspace)?;
-    let (name, rest) = match task {
-        Task::Cluster(WithPackage { profile, rest }) | Task::Compare(WithPackage { profile, rest }) => {
-            if !rest.arguments.iter().any(|argument| argument == "--help" || argument == "-h") {
-                dist::run(workspace, &Dist::with_profile(profile))?;
-            }
-            (if matches!(task, Task::Cluster(_)) { "cluster" } else { "compare" }, rest)
-        }
-        Task::Ssh(rest) => ("ssh", rest),
-        Task::Box(rest) => ("box", rest),
+    let (name, profile, rest) = match task {
+        Task::Up(WithPackage { profile, rest }) => ("up", Some(profile), rest),
+        Task::Cluster(WithPackage { profile, rest }) => ("cluster", Some(profile), rest),
+        Task::Compare(WithPackage { profile, rest }) => ("compare", Some(profile), rest),
+        Task::Ssh(rest) => ("ssh", None, rest),
+        Task::Box(rest) => ("box", None, rest),
     };
+    let wants_help = rest.arguments.iter().any(|argument| argument == "--help" || argument == "-h");
+    // Whoever has Vagrant has chosen a provider, too.
+    let needs_vagrant = name == "up" && !wants_help && workspace.command("vagrant").arg("--version").output().is_err();
+    setup::ensure(workspace, if needs_vagrant { setup::Scope::Vagrant } else { setup::Scope::Machines })?;
+    fetch::qemu(workspace)?;
+    if let Some(profile) = profile.filter(|_| !wants_help) {
+        dist::run(workspace, &Dist::with_profile(profile))?;
+    }
     let mut cargo = workspace.cargo();
     let built = cargo.args(["build", "--quiet", "--bins", "--package", "mosix-machines", "--package", "mosix-lab"]).status();
     if !built.context("cannot start cargo")?.success() {
