@@ -3,6 +3,7 @@
 use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{Bed, eventually};
+use crate::scenario::Scenario;
 
 /// Nearly every CPU has it, but not each that a hypervisor plays.
 const FLAG: &str = "sse4_2";
@@ -50,10 +51,11 @@ fn lab_a_process_goes_only_where_the_cpu_has_what_it_may_use() {
 fn lab_a_program_started_on_a_better_cpu_stays_with_such() {
     let lacks = format!("node1:node.cpu_without=[\"{FLAG}\"]");
     let Some(bed) = boot("execs", &[&lacks]) else { return };
-    // It may go anywhere and back, until it becomes another program there.
+    // It may go anywhere and back, until it becomes a program that asks the CPU there.
     let file = bed.file("go");
-    let script = "until test -e \"$1\"; do :; done; exec sh -c 'while :; do :; done'";
-    let child = bed.start(bed.script("execs", script, &[&file]));
+    let script = "until test -e \"$1\"; do :; done; exec \"$2\"";
+    let asker = bed.compile("asker", "int main(void) { while (__builtin_cpu_supports(\"sse2\")); }", &[]);
+    let child = bed.start(bed.script("execs", script, &[&file, &asker]));
     for target in ["node2", "home", "node2"] {
         bed.must_move(child.pid(), target);
     }
@@ -66,4 +68,28 @@ fn lab_a_program_started_on_a_better_cpu_stays_with_such() {
     assert!(bed.migrate(child.pid(), "home").unwrap_err().contains(FLAG));
     bed.must_move(child.pid(), "node3");
     assert!(bed.migrate(child.pid(), "home").unwrap_err().contains(FLAG), "it does not forget on its way");
+}
+
+/// Runs a function of `cpus.sh`.
+fn run(function: &str, older_node: &str) {
+    if !std::arch::is_x86_feature_detected!("avx2") {
+        return println!("skipped: this CPU has no AVX2 that a node could lack");
+    }
+    let Some(bed) = Bed::boot_with(function, 2, false, &[&format!("{older_node}:node.cpu_without=[\"avx2\"]")]) else { return };
+    Scenario::start(&bed, function, include_str!("cpus.sh"), &[function]).finish();
+}
+
+#[test]
+fn lab_a_program_with_a_baseline_moves_to_an_older_cpu() {
+    run("baseline", "node2");
+}
+
+#[test]
+fn lab_balancing_uses_a_baseline() {
+    run("balanced", "node2");
+}
+
+#[test]
+fn lab_a_program_that_a_guest_starts_keeps_to_the_features_of_home() {
+    run("started", "node1");
 }

@@ -55,7 +55,7 @@ large_guest() {
     says $pid "pool$1" large
 }
 
-is_too_large() { mosixctl explain $pid | grep 'cannot move: .* more than 64 processes'; }
+is_too_large() { mosixctl explain $pid | grep 'cannot move: .* more than 1024 open files'; }
 finish() { kill -USR1 $pid; wait $pid; }
 
 # The test evicts the guests of node2.

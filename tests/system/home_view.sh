@@ -2,24 +2,6 @@
 trap 'tail ./*.out' ERR
 set -E
 
-# Starts Python code of the user as $pid in a session of its own, and moves it to node2. `step(NAME)` waits for that file.
-guest() {
-    rm -rf ready go
-    filed guest.out setsid python3 -c "
-import os, signal, subprocess, time
-def step(name):
-    while not os.path.exists(name): time.sleep(0.01)
-os.mkdir('ready'), step('go')
-$1" </dev/null
-    pid=$!
-    await test -e ready
-    move $pid node2
-    touch go
-}
-
-# Waits for a file that $pid creates.
-creates() { until [ -e "$1" ]; do kill -0 $pid; sleep 0.05; done; }
-
 other_process() {
     "${stranger[@]}" sleep 1000 &
     local other=$!

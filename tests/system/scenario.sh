@@ -31,3 +31,27 @@ piped() {
 filed() {
     "${user[@]}" sh -c 'exec "$@" >"$0" 2>&1' "$@" &
 }
+
+# Starts Python code of the user as $pid in a session of its own. It runs $1, waits for the file `go`, and runs $2. `step(NAME)` waits for a file.
+python_job() {
+    rm -rf ready go
+    filed guest.out setsid python3 -c "
+import os, signal, subprocess, time
+def step(name):
+    while not os.path.exists(name): time.sleep(0.01)
+$1
+os.mkdir('ready'), step('go')
+$2" </dev/null
+    pid=$!
+    creates ready
+}
+
+# The same for code $1 that runs on node2, after the optional $2 at home.
+guest() {
+    python_job "${2-}" "$1"
+    move $pid node2
+    touch go
+}
+
+# Waits for a file that $pid creates.
+creates() { until [ -e "$1" ]; do kill -0 $pid; sleep 0.05; done; }

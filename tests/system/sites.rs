@@ -1,6 +1,10 @@
-//! What the machines of real sites have: batch systems, automounts and AMX. The scenarios are in `sites.sh`.
+//! What the machines of real sites have: batch systems, limits, packet filters, name services, file servers and AMX. The scenarios are in `sites.sh`.
 
 use std::fs;
+use std::path::PathBuf;
+
+use mosix_lab::Exec;
+use mosix_wire::control::{Reply, Request};
 
 use crate::bed::Bed;
 use crate::scenario::Scenario;
@@ -37,4 +41,78 @@ fn lab_a_guest_triggers_an_automount_of_its_home() {
     if !bed.file("automount/seen").exists() {
         println!("skipped: this kernel's debugfs has no automount point");
     }
+}
+
+fn run(name: &str, arguments: &[&str]) -> Option<Bed> {
+    Bed::boot(name, 3, false).inspect(|bed| Scenario::start(bed, name, SCRIPT, arguments).finish())
+}
+
+#[test]
+fn lab_a_guest_is_frozen_with_its_cgroup() {
+    let Some(bed) = Bed::boot("frozen", 3, false) else { return };
+    Scenario::start(&bed, "frozen", SCRIPT, &["freezer", bed.node(0).cgroup_v2_path.as_ref().unwrap().to_str().unwrap()]).finish();
+}
+
+#[test]
+fn lab_a_job_with_a_cgroup_limit_comes_home_and_stays() {
+    let cgroups = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"].map(|root| PathBuf::from(format!("{root}/mosix-test-{}", std::process::id())));
+    let cgroup = cgroups.iter().find(|dir| fs::create_dir(dir).is_ok());
+    let result = std::panic::catch_unwind(|| match cgroup.filter(|dir| dir.join("pids.max").exists()) {
+        Some(dir) => drop(run("limited", &["limits", dir.to_str().unwrap()])),
+        None => println!("skipped: needs root and the cgroup controller `pids`"),
+    });
+    cgroup.into_iter().for_each(|dir| drop(fs::remove_dir(dir)));
+    result.unwrap();
+}
+
+#[test]
+fn lab_no_socket_escapes_the_packet_filter() {
+    let has_nftables = std::process::Command::new("unshare").args(["--net", "/usr/sbin/nft", "add table inet site"]).status();
+    if !has_nftables.is_ok_and(|status| status.success()) {
+        return println!("skipped: needs root and a kernel with nftables");
+    }
+    let Some(bed) = Bed::boot_for_sockets("filter", 3, &[]) else { return };
+    Scenario::start(&bed, "filter", SCRIPT, &["packet_filter"]).finish();
+}
+
+#[test]
+fn lab_a_guest_asks_the_nscd_of_its_home() {
+    let Ok(tools) = std::env::var("MOSIX_TOOLS") else { return println!("skipped: needs the nscd of `cargo xtask setup`") };
+    run("nscd", &["nscd", &format!("{tools}/site/usr/sbin/nscd")]);
+}
+
+#[test]
+fn lab_a_connection_to_a_name_service_moves_along() {
+    run("names", &["name_connection"]);
+}
+
+#[test]
+fn lab_a_job_moves_whose_files_root_cannot_open() {
+    if run("squash", &["root_squash"]).is_some_and(|bed| !bed.file("squash/squashed").exists()) {
+        println!("skipped: needs ID-mapped mounts of tmpfs (Linux 6.3)");
+    }
+}
+
+#[test]
+fn lab_a_node_is_emptied_before_it_sleeps() {
+    let Some(bed) = Bed::boot("suspend", 2, false) else { return };
+    let guest = bed.start_on(1, Exec::new(["env", "-C", "/", "sleep", "1000"]));
+    crate::bed::eventually("the guest arrives", || match bed.ask(1, &Request::Migrate { pid: guest.pid(), target: "node1".into() }) {
+        Ok(Reply::Moved(_)) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    Scenario::start(&bed, "suspend", SCRIPT, &["suspend"]).finish();
+}
+
+#[test]
+fn lab_doctor_moves_a_process_to_each_node_that_can_hold_one() {
+    let hide_fuse = |lab: &mosix_lab::Lab| {
+        let script = "mount --bind /dev/fuse /dev/fuse && mount -o remount,bind,nodev /dev/fuse";
+        assert!(lab.nodes()[2].spawn(Exec::new(["sh", "-c", script])).unwrap().wait().unwrap().success());
+        Vec::new()
+    };
+    let Some(bed) = Bed::boot_prepared("probes", 3, false, hide_fuse) else { return };
+    let Ok(Reply::Status(status)) = bed.ask(2, &Request::Status) else { panic!("node3 has no status") };
+    assert!(status.health.contains("takes no guests, because they need /dev/fuse"), "{}", status.health);
+    Scenario::start(&bed, "probes", SCRIPT, &["test_moves"]).finish();
 }

@@ -105,6 +105,7 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
     if is_for_tests {
         steps.push(Box::new(packages::FOR_TESTS));
         steps.push(Box::new(unpacked::SSH));
+        steps.push(Box::new(unpacked::SITE));
         steps.push(Box::new(nextest::Nextest));
         steps.push(Box::new(bpf_linker::BpfLinker));
     }
