@@ -40,6 +40,11 @@ fn lab_a_parent_that_would_lose_the_usage_of_its_child_stays() {
 }
 
 #[test]
+fn lab_an_open_during_a_write_keeps_no_old_size() {
+    run(&["open_while_written"]);
+}
+
+#[test]
 fn lab_the_cpus_and_own_processes_in_proc_need_no_recall() {
     run(&["local_files"]);
 }

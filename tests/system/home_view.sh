@@ -43,6 +43,24 @@ resource.setrlimit(resource.RLIMIT_AS, (1 << 20, -1))"
     exits 143 wait $pid
 }
 
+open_while_written() {
+    guest "
+import threading
+def read(path):
+    for _ in range(3): open(path).close()
+for number in range(300):
+    with open(str(number), 'wb', 0) as file:
+        readers = [threading.Thread(target=read, args=[file.name]) for _ in range(3)]
+        for reader in readers: reader.start(), file.write(b'.')
+        for reader in readers: reader.join()
+        assert (os.stat(file.name).st_size, open(file.name).read()) == (3, '...'), number
+os.mkdir('read'), step('end')"
+    creates read
+    runs_on $pid node2
+    touch end
+    wait $pid
+}
+
 local_files() {
     guest "
 child = subprocess.Popen('sleep 0.1; nproc; ls -l /; free; realpath /proc/self/exe', shell=True)

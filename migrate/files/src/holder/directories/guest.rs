@@ -257,14 +257,17 @@ impl Guest {
         }
         let changes_names =
             matches!(call, Call::Make { .. } | Call::Create { .. } | Call::Link { .. } | Call::Rename { .. } | Call::Remove { .. });
-        let touch = move |names: &mut Names| if changes_names { names.touch_names(&nodes) } else { names.touch(&nodes) };
-        touch(&mut lock(&self.names));
-        self.call(user, call, move |guest, moment, result| {
+        let touch = if changes_names { Names::touch_names } else { Names::touch };
+        touch(&mut lock(&self.names), &nodes);
+        self.call(user, call, move |guest, mut moment, result| {
             let mut names = lock(&guest.names);
-            touch(&mut names);
-            let asked = names.now();
+            // The kernel locks the files and directories whose names change. Otherwise the guest may have written meanwhile.
+            let is_newest = changes_names || names.is_last_change(&nodes, moment);
+            touch(&mut names, &nodes);
+            if is_newest {
+                moment.asked = names.now();
+            }
             drop(names);
-            let moment = Moment { asked, ..moment };
             match result {
                 Err(error) if changes_names && [libc::EEXIST, libc::ENOENT, libc::ENOTEMPTY].contains(&error.code()) => {
                     guest.catch_up_then(move |guest| then(guest, moment, Err(error)));

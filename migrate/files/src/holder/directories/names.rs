@@ -373,7 +373,12 @@ impl Names {
         }
     }
 
-    /// The same for names in folders among these.
+    /// Whether a call that changes these nodes is the last one that has touched them. False if it changes none.
+    pub(super) fn is_last_change(&self, nodes: &[u64], moment: Moment) -> bool {
+        nodes.iter().filter_map(|node| self.nodes.get(node)).map(|node| node.touched).max().is_some_and(|last| last <= moment.asked)
+    }
+
+    /// As [`Self::touch`], for names in folders among these.
     pub(super) fn touch_names(&mut self, nodes: &[u64]) {
         self.now += 1;
         for number in nodes {
