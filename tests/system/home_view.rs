@@ -35,7 +35,7 @@ fn lab_psutil_that_starts_away_sees_all_processes_of_home() {
 }
 
 #[test]
-fn lab_a_parent_that_would_lose_the_usage_of_its_child_stays() {
+fn lab_a_parent_that_cannot_map_memory_stays() {
     run(&["full_address_space"]);
 }
 

@@ -38,7 +38,7 @@ if not os.fork():
     os.write(writer, b'.'), signal.pause()
 os.read(reader, 1)
 resource.setrlimit(resource.RLIMIT_AS, (1 << 20, -1))"
-    refused 'no memory for the patches' mosixctl migrate $pid node2
+    refused 'was not moved and runs on' mosixctl migrate $pid node2
     kill $(pgrep -P $pid) $pid
     exits 143 wait $pid
 }

@@ -106,12 +106,11 @@ fn lab_a_node_is_emptied_before_it_sleeps() {
 
 #[test]
 fn lab_doctor_moves_a_process_to_each_node_that_can_hold_one() {
-    let hide_fuse = |lab: &mosix_lab::Lab| {
-        let script = "mount --bind /dev/fuse /dev/fuse && mount -o remount,bind,nodev /dev/fuse";
-        assert!(lab.nodes()[2].spawn(Exec::new(["sh", "-c", script])).unwrap().wait().unwrap().success());
-        Vec::new()
-    };
-    let Some(bed) = Bed::boot_prepared("probes", 3, false, hide_fuse) else { return };
+    let Some(bed) = Bed::boot_with("probes", 3, false, &[]) else { return };
+    let hide_fuse = "mount --bind /dev/fuse /dev/fuse && mount -o remount,bind,nodev /dev/fuse";
+    assert!(bed.lab.nodes()[2].spawn(Exec::new(["sh", "-c", hide_fuse])).unwrap().wait().unwrap().success());
+    crate::processes::end(bed.daemon(2));
+    bed.start_daemon(2);
     let Ok(Reply::Status(status)) = bed.ask(2, &Request::Status) else { panic!("node3 has no status") };
     assert!(status.health.contains("takes no guests, because they need /dev/fuse"), "{}", status.health);
     Scenario::start(&bed, "probes", SCRIPT, &["test_moves"]).finish();

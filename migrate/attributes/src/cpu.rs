@@ -21,7 +21,7 @@ use mosix_sys::procfs;
 pub use self::code::Code;
 use self::loader::Loader;
 pub(crate) use self::xsave::StateSizes;
-pub use self::xsave::grown_state_bytes;
+pub use self::xsave::{changed_state_bytes, grown_state_bytes};
 
 const ALL: Features = Features::of_bits(u64::MAX);
 

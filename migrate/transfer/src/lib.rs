@@ -40,6 +40,7 @@ pub mod receive;
 mod remote_flush;
 pub mod room;
 mod rounds;
+mod saved_registers;
 pub mod send;
 pub mod spill;
 

@@ -35,7 +35,7 @@ use super::haste::Haste;
 use super::live_state::{LiveState, inspect_running, prepare_partial_calls};
 use super::postcopy::{Supplier, deferred};
 use super::rounds::Copying;
-use super::{Form, Precopy, files, follow, remote_flush};
+use super::{Form, Precopy, files, follow, remote_flush, saved_registers};
 
 /// Size of the send buffer: one TLS record and one system call carry many small frames.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -249,6 +249,7 @@ fn send_images(
     let (mut live_state, mut frozen) = (LiveState::default(), Frozen::default());
     let mut send = |since: Instant, mut carried: Carried, live_state: &LiveState| -> Result<()> {
         store_stopped(&with_orphans(pid)?, attributes, dir)?;
+        saved_registers::check(pid, dir)?;
         live_state.update_images(dir)?;
         raised_limits.update_images(dir)?;
         let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
@@ -444,6 +445,7 @@ impl<'scope> Stages<'scope, '_> {
             followed == dumped,
             MoveError::transient(format!("the process tree changed during the dump, from PIDs {followed:?} to {dumped:?}; try again"))
         );
+        saved_registers::check(self.pid, self.dir)?;
         for process in copying.source.deferred() {
             copying.source.undefer(
                 process.pid,

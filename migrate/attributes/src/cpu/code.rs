@@ -20,8 +20,7 @@ use crate::patch::LOADER;
 const GLIBC: [&str; 4] = [LOADER, "/libc.so.6", "/libm.so.6", "/libmvec.so.1"];
 /// These execute CPUID, but neither generate nor load code by its result.
 const GCC: [&str; 2] = ["/libgcc_s.so", "/libstdc++.so"];
-/// Maximum distance from the instruction that loads the leaf to CPUID. No instruction is longer.
-const REACH_BYTES: usize = 32;
+const MAX_INSTRUCTION_BYTES: usize = 15;
 const PIECE_BYTES: u64 = 1 << 20;
 /// Maximum number of files in a [`Cache`].
 const MAX_CACHED: usize = 4096;
@@ -130,7 +129,7 @@ fn scan(file: &File, only_exported: bool, mut take: impl FnMut(&[u8], usize) -> 
     let (whole, mut piece) = (0..file.metadata()?.len(), Vec::new());
     for Range { mut start, end } in code_in(file, only_exported).filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from([whole])) {
         while start < end {
-            piece.resize((end - start).min(PIECE_BYTES + REACH_BYTES as u64) as usize, 0);
+            piece.resize((end - start).min(PIECE_BYTES + MAX_INSTRUCTION_BYTES as u64) as usize, 0);
             file.read_exact_at(&mut piece, start)?;
             let ControlFlow::Continue(length) = take(&piece, piece.len().min(PIECE_BYTES as usize)) else { return Ok(true) };
             start += length as u64;
@@ -158,12 +157,16 @@ fn code_in(file: &File, only_exported: bool) -> Option<Vec<Range<u64>>> {
     Some(functions.collect())
 }
 
-/// Whether machine code has XGETBV, without which no AVX may be used, or CPUID for one of the leaves 1 and 7, which list the features. The
-/// two bytes of CPUID alone occur in any large file by chance.
+/// Whether machine code has CPUID or XGETBV. Their bytes also occur inside other instructions.
 fn asks_cpu(code: &[u8]) -> bool {
-    let loads_leaf = |bytes: &[u8]| matches!(bytes, [0xb8..=0xbf, 1 | 7, 0, 0, 0]);
-    memmem::find(code, &[0x0f, 0x01, 0xd0]).is_some()
-        || memmem::find_iter(code, &[0x0f, 0xa2]).any(|at| code[at.saturating_sub(REACH_BYTES)..at].windows(5).any(loads_leaf))
+    memmem::find_iter(code, &[0x0f, 0xa2]).chain(memmem::find_iter(code, &[0x0f, 0x01, 0xd0])).any(|at| may_begin_instruction(code, at))
+}
+
+/// Decodes from so many consecutive offsets before `at` that one must begin an instruction. The others soon fall into step with it.
+fn may_begin_instruction(code: &[u8], at: usize) -> bool {
+    const RUN_UP_BYTES: usize = 128;
+    let mut starts = (at.saturating_sub(RUN_UP_BYTES)..=at).take(MAX_INSTRUCTION_BYTES);
+    starts.any(|start| start + decode(&code[start..], at - start, &mut [false; 256]) == at)
 }
 
 /// Marks the features of the instructions that begin in the first `length` bytes, and returns their end.
@@ -198,10 +201,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_questions_about_features_count() {
-        assert!(asks_cpu(&[0xb8, 7, 0, 0, 0, 0x31, 0xc9, 0x0f, 0xa2, 0xc3]));
-        assert!(asks_cpu(&[0x31, 0xc9, 0x0f, 0x01, 0xd0]));
-        assert!(!asks_cpu(&[0xe8, 0x0f, 0xa2, 0, 0]), "part of an address");
+    fn only_whole_instructions_count() {
+        let asks = |code: &[u8]| asks_cpu(&[&[0x90; 200], code].concat());
+        assert!(asks(&[0xb8, 7, 0, 0, 0, 0x31, 0xc9, 0x0f, 0xa2, 0xc3]) && asks(&[0x31, 0xc9, 0x0f, 0x01, 0xd0]));
+        assert!(!asks(&[0xe8, 0x0f, 0xa2, 0, 0]), "part of an address");
+        assert!(!asks(&[0x83, 0xe0, 0x0f, 0x01, 0xd0]), "AND and ADD");
     }
 
     #[test]

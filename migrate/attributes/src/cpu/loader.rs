@@ -6,7 +6,6 @@ use std::arch::x86_64::{__cpuid, __cpuid_count};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::ops::Range;
 use std::sync::LazyLock;
 
 use iced_x86::{Code as Opcode, Decoder, DecoderOptions, Instruction, Mnemonic, Register};
@@ -41,7 +40,6 @@ pub(super) static HIDEABLE: LazyLock<Features> = LazyLock::new(|| {
 /// Addresses relative to the start of the file.
 #[derive(Clone)]
 struct Layout {
-    code: Range<u64>,
     features: Option<u64>,
     state_sizes: BTreeSet<u64>,
 }
@@ -61,7 +59,7 @@ impl Layout {
         let getter = loader.dynamic_symbols().find(|symbol| symbol.name() == Ok("_dl_x86_get_cpu_features"));
         let load = getter.and_then(|getter| relative().find(|it| it.ip().wrapping_sub(getter.address()) < getter.size()));
         let features = load.filter(|it| it.mnemonic() == Mnemonic::Lea).map(Instruction::ip_rel_memory_address);
-        Some(Self { code: text.address()..text.address() + text.size(), features, state_sizes })
+        Some(Self { features, state_sizes })
     }
 }
 
@@ -82,10 +80,6 @@ impl Loader {
         let Some((entry, addresses)) = found.and_then(|entry| Some((entry, entry.addresses()?))) else { return Ok(None) };
         let layout = KNOWN.get(&Code::of(pid, &entry), |file| Layout::read(file).ok_or_else(unexpected))?;
         Ok(Some(Self { pid, base: addresses.start, layout }))
-    }
-
-    pub(super) fn code(&self) -> Range<u64> {
-        self.base + self.layout.code.start..self.base + self.layout.code.end
     }
 
     /// The addresses of the 64-bit variables that say how much stack is reserved for XSAVE.

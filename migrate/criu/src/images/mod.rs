@@ -28,6 +28,7 @@ pub mod orphans;
 pub mod pagemap;
 pub mod parent;
 pub(crate) mod partial;
+pub mod positions;
 pub mod queues;
 pub mod renamed;
 pub mod reserve;

@@ -97,7 +97,7 @@ struct Thread {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Core {
+pub(super) struct Core {
     #[prost(message, optional, tag = "3")]
     process: Option<Process>,
     #[prost(message, optional, tag = "5")]
@@ -105,6 +105,21 @@ struct Core {
 }
 
 impl Core {
+    pub(super) fn blocked(&self) -> u64 {
+        self.thread.as_ref().and_then(|thread| thread.blocked).or_else(|| self.process.as_ref()?.blocked).unwrap_or(0)
+    }
+
+    fn handlers(&self) -> impl Iterator<Item = (i32, &Handler)> {
+        // There are none for the two that cannot be handled.
+        let signals = (1..=MAX).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal));
+        signals.zip(self.process.iter().flat_map(|process| &process.handlers))
+    }
+
+    pub(super) fn has_nodefer_handler(&self) -> bool {
+        const CRASHES: [i32; 5] = [libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
+        self.handlers().any(|(signal, handler)| !CRASHES.contains(&signal) && handler.flags & libc::SA_NODEFER as u64 != 0)
+    }
+
     /// For the process and for its first thread.
     fn pending(&self) -> Vec<Pending> {
         let queues = [self.process.as_ref().and_then(|of| of.pending.as_ref()), self.thread.as_ref().and_then(|of| of.pending.as_ref())];
@@ -144,11 +159,8 @@ pub(super) struct Interruption {
 /// Whether the first thread of a process, of which this is the core record, begins with a function for a signal. Of other threads it is not looked for.
 pub(super) fn interruption(core: &[u8]) -> Option<Interruption> {
     let core = Core::decode(core).ok()?;
-    let process = core.process.as_ref()?;
-    let blocked = core.thread.as_ref().and_then(|thread| thread.blocked).or(process.blocked).unwrap_or(0);
-    // There are none for the two that cannot be handled.
-    let handled = (1..=MAX).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal));
-    let by_signal: BTreeMap<i32, &Handler> = handled.zip(&process.handlers).collect();
+    let blocked = core.blocked();
+    let by_signal: BTreeMap<i32, &Handler> = core.handlers().collect();
     let taken = core
         .pending()
         .into_iter()
