@@ -94,6 +94,15 @@ fn lab_a_job_moves_whose_files_root_cannot_open() {
 }
 
 #[test]
+fn lab_files_in_a_btrfs_subvolume_are_cached() {
+    let Some(bed) = Bed::boot("btrfs", 2, false) else { return };
+    Scenario::start(&bed, "btrfs", SCRIPT, &["subvolume"]).finish();
+    if !bed.file("btrfs/read").exists() {
+        println!("skipped: needs Linux 6.8 with btrfs and loop devices");
+    }
+}
+
+#[test]
 fn lab_a_node_is_emptied_before_it_sleeps() {
     let Some(bed) = Bed::boot("suspend", 2, false) else { return };
     let guest = bed.start_on(1, Exec::new(["env", "-C", "/", "sleep", "1000"]));

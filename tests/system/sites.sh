@@ -217,6 +217,33 @@ suspend() {
 }
 
 # node3 lacks FUSE.
+subvolume() {
+    printf '6.8\n%s\n' "$(uname -r)" | sort -CV || return 0
+    truncate -s 128M image
+    /sbin/mkfs.btrfs -q image
+    mkdir top
+    mount -o loop image top || return 0
+    btrfs subvolume create top/home
+    printf old >top/home/file
+    guest "
+assert open('top/home/file').read() == 'old'
+os.mkdir('first'), step('again')
+for _ in range(5000): os.stat('top/home/file')
+os.mkdir('read')
+while open('top/home/file').read() != 'new' or not os.path.exists('top/home/end'): time.sleep(0.01)"
+    segments() { awk '/^Tcp: [0-9]/ { print $12 }' /proc/net/snmp; }
+    creates first
+    local before=$(segments)
+    touch again
+    creates read
+    [ $(($(segments) - before)) -lt 2500 ]
+    runs_on $pid node2
+    printf new >top/home/file
+    touch top/home/end
+    wait $pid
+    umount -l top
+}
+
 test_moves() {
     is_closed() { mosixctl status | grep 'node3.*closed'; }
     await is_closed

@@ -39,9 +39,14 @@ pub(super) const SERVICES: Servers = Servers {
 pub(super) const SSH: Servers =
     Servers { name: "ssh", folder: "ssh", installed: &["openssh-client"], unpacked: &["openssh-server"], programs: &["usr/sbin/sshd"] };
 
-/// A site's name service and packet filter, which tests run inside a node.
-pub(super) const SITE: Servers =
-    Servers { name: "Site services", folder: "site", installed: &["nftables"], unpacked: &["nscd"], programs: &["usr/sbin/nscd"] };
+/// A site's name service, packet filter and file system, which tests run inside a node.
+pub(super) const SITE: Servers = Servers {
+    name: "Site services",
+    folder: "site",
+    installed: &["btrfs-progs", "nftables"],
+    unpacked: &["nscd"],
+    programs: &["usr/sbin/nscd"],
+};
 
 impl Step for Servers {
     fn name(&self) -> &'static str {

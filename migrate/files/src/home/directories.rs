@@ -4,6 +4,7 @@ mod automounts;
 pub(crate) mod calls;
 pub(crate) mod claims;
 pub(crate) mod deleted;
+mod event_queues;
 pub(crate) mod events;
 pub(crate) mod guards;
 pub(crate) mod homecoming;

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 
+use super::event_queues::EventQueues;
 use super::events::{Event, reported};
 use super::mapped_stores::{Search, Stores};
 use super::retained::Retained;
@@ -55,8 +56,7 @@ const SEARCH_PAUSE_FACTOR: u32 = 50;
 
 #[derive(Debug)]
 pub(super) struct Watch {
-    /// A fanotify group.
-    events: Option<OwnedFd>,
+    events: Option<EventQueues>,
     /// Threads that make the guest's calls.
     own: Vec<i32>,
     known: Mutex<Known>,
@@ -119,7 +119,7 @@ impl Watch {
     /// `own`: thread IDs.
     pub(super) fn new(own: Vec<i32>) -> Self {
         Self {
-            events: sys::fanotify_with_names().inspect_err(fanotify_groups::report_failure).ok(),
+            events: EventQueues::new().inspect_err(fanotify_groups::report_failure).ok(),
             own,
             known: Mutex::default(),
             _leases: writers::prepare().ok(),
@@ -144,7 +144,9 @@ impl Watch {
 
     /// The ID of the object's file system, if changes there are reported.
     pub(super) fn system(&self, object: BorrowedFd<'_>) -> Option<[u8; 8]> {
-        system_of(object).ok().filter(|_| self.events.is_some() && is_local(object))
+        // Of other file systems the kernel reports only what is done by this node.
+        let system = system_of(object).ok().filter(|_| is_local(object))?;
+        self.events.as_ref()?.prepare(system, object).map(|()| system)
     }
 
     /// Watches the link count of `name` in `directory`, or of the descriptor's own file if the name is empty. Its attributes must not have been read
@@ -156,7 +158,7 @@ impl Watch {
             return *number;
         }
         let open = known.objects.get(&key).map(|object| object.number);
-        if known.linked.len() >= MAX_LINKED || sys::watch_links(events.as_fd(), directory, name).is_err() {
+        if known.linked.len() >= MAX_LINKED || sys::watch_links(events.group(&system).as_fd(), directory, name).is_err() {
             return if open.is_some() { 0 } else { UNWATCHED };
         }
         let number = open.unwrap_or_else(|| known.next_number());
@@ -166,8 +168,7 @@ impl Watch {
 
     /// Returns the object's number and key.
     fn mark(&self, object: BorrowedFd<'_>, is_folder: bool) -> Option<(u32, Vec<u8>)> {
-        // Of other file systems the kernel reports only what is done by this node.
-        let events = self.events.as_ref().filter(|_| is_local(object))?;
+        let events = self.events.as_ref()?.group(&self.system(object)?);
         let (handle, inode) = (key(object).ok()?, inode(&look_at(object).ok()?));
         let mut known = lock(&self.known);
         if let Some(object) = known.objects.get_mut(&handle) {
@@ -253,7 +254,8 @@ impl Watch {
         let number = known.objects.get(key).filter(|object| object.opens == 0)?.number;
         known.objects.remove(key);
         // An error means that the mark has gone with the file.
-        let events = self.events.as_ref()?.as_fd();
+        let group = self.events.as_ref()?.group(key.first_chunk()?);
+        let events = group.as_fd();
         let _ = if known.linked.contains_key(key) { sys::unwatch_contents(events, file) } else { sys::unwatch(events, file, false) };
         Some(number)
     }
@@ -314,7 +316,7 @@ impl Watch {
             let mut places = places.iter().filter(|place| system_of(**place).is_ok_and(|other| other == *system));
             let folder = places.find_map(|place| sys::open_by_handle(*place, handle).ok());
             if let (Some(events), Some(folder)) = (&self.events, folder) {
-                let _ = sys::unwatch(events.as_fd(), folder.as_fd(), true);
+                let _ = sys::unwatch(events.group(system).as_fd(), folder.as_fd(), true);
             }
         }
         if known.left.len() > MAX_LEFT {
@@ -359,7 +361,7 @@ impl Watch {
 
     /// Readable when there may be one. `None`: this kernel does not tell.
     pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
-        self.events.as_ref().map(|events| events.as_fd().try_clone_to_owned()).transpose()
+        self.events.as_ref().map(EventQueues::pollable).transpose()
     }
 
     fn hear(&self, known: &mut Known) {
@@ -368,7 +370,7 @@ impl Watch {
         buffer.resize(BUFFER_BYTES, 0);
         let mut reads = 0;
         while reads < MAX_READS
-            && let Ok(count @ 1..) = rustix::io::read(events, &mut buffer)
+            && let Some(count) = events.read(&mut buffer)
         {
             for event in reported(&buffer[..count]) {
                 let is_own = self.own.contains(&event.thread);
