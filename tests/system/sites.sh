@@ -171,7 +171,8 @@ for node in 'node2', 'node3', 'node1':
 
 # Capabilities do not apply to files whose group an ID-mapped mount lacks, so root is refused as with root_squash.
 root_squash() {
-    mkdir export
+    # The other nodes see this file, as the file server would.
+    install -D /usr/bin/perl export/private/program
     mount -t tmpfs tmpfs export
     install -d -m 700 -o 4242 -g 5000 export/private
     install -d -o 4242 export/private/work

@@ -14,7 +14,7 @@
 mod contents;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
@@ -209,7 +209,9 @@ pub async fn answer(mut stream: Stream, files: Vec<NamedFile>, agent: Option<i32
     // An unresponsive file server must not block this node.
     let mismatches = spawn_blocking(move || {
         let root = root_of(agent);
-        let mismatch = |file: NamedFile| file.objection_below(&root).map(|why| Mismatch { path: file.path, why });
+        let mismatch = |file: NamedFile| {
+            file.objection_below(&root).filter(|_| !is_private(&file.path_below(&root))).map(|why| Mismatch { path: file.path, why })
+        };
         files.into_iter().filter_map(mismatch).take(MAX_MISMATCHES).collect::<Vec<_>>()
     });
     frame::write_frame(&mut stream, &mismatches.await?).await?;
@@ -242,6 +244,7 @@ fn look_up(files: Vec<(NamedFile, Option<FileVersion>)>, root: &str) -> (Finding
     for (at, (file, theirs)) in files.into_iter().enumerate() {
         let path = file.path_below(root);
         match file.objection_below(root) {
+            Some(_) if is_private(&path) => {}
             Some(_) if findings.mismatches.len() == MAX_MISMATCHES => break,
             Some(why) => findings.mismatches.push(Mismatch { path: file.path, why }),
             None if theirs.is_some() && version(&path) != theirs => {
@@ -252,6 +255,11 @@ fn look_up(files: Vec<(NamedFile, Option<FileVersion>)>, root: &str) -> (Finding
         }
     }
     (findings, paths)
+}
+
+/// Whether a file server refuses root, as with `root_squash`. The restore opens such a file as its user.
+fn is_private(path: &Path) -> bool {
+    path.metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
 /// Root directory of an agent's guest; empty for that of this shim.
