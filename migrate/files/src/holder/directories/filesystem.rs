@@ -36,7 +36,7 @@ use crate::trees::nameless::NEXT_TMPFILE;
 use crate::trees::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, UNCACHED_CLOSE, Value};
 
 /// What this kernel offers of these makes it faster, or exact.
-const WANTED: [InitFlags; 11] = [
+const WANTED: [InitFlags; 10] = [
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
     InitFlags::FUSE_ATOMIC_O_TRUNC,
@@ -49,7 +49,6 @@ const WANTED: [InitFlags; 11] = [
     InitFlags::FUSE_DO_READDIRPLUS,
     InitFlags::FUSE_READDIRPLUS_AUTO,
     InitFlags::FUSE_ASYNC_DIO,
-    InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
 ];
 
 pub(crate) struct TreeSystem(pub(crate) Arc<Guest>);
@@ -90,6 +89,7 @@ impl Filesystem for TreeSystem {
             let _ = config.add_capabilities(wanted);
         }
         self.0.asks_again.store(config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok(), Ordering::Relaxed);
+        self.0.maps_uncached.store(config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok(), Ordering::Relaxed);
         let _ = config.set_max_background(MAX_BACKGROUND);
         config
             .set_max_write(CHUNK_BYTES)

@@ -68,6 +68,8 @@ pub(crate) struct Guest {
     pub(super) abilities: AtomicU64,
     /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
     pub(super) asks_again: AtomicBool,
+    /// The kernel allows `MAP_SHARED` on a file that it does not cache.
+    pub(super) maps_uncached: AtomicBool,
     /// See [`NEXT_TMPFILE`](crate::trees::nameless::NEXT_TMPFILE).
     pub(super) next_tmpfile: Mutex<Option<Reference>>,
     pub(crate) on_special_file: OnceLock<OnSpecialFile>,
@@ -127,6 +129,7 @@ impl Guest {
             is_behind,
             abilities,
             asks_again,
+            maps_uncached: AtomicBool::default(),
             learning,
             next_tmpfile: Mutex::default(),
             on_special_file: OnceLock::new(),

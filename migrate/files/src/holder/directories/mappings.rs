@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mosix_sys::procfs;
 use rustix::fs::OFlags;
@@ -98,6 +99,9 @@ impl Guest {
         let Some((handle, path)) = self.place(node, None).ok().and_then(|place| Some((place.handle?, place.path))) else {
             return then(Err("the file is not open".into()));
         };
+        if !self.maps_uncached.load(Ordering::Relaxed) && lock(&self.files).values().any(|file| file.node == node && !file.is_cached) {
+            return then(Err("it is not cached, and mapping such a file needs Linux 6.6".into()));
+        }
         if is_for_monitors(&path) {
             return then(Ok(()));
         }
