@@ -84,6 +84,28 @@ mod tests {
         assert_eq!((parse("x86-64-v1"), parse("avx,v9"), parse("")), (Ok(Features::default()), Err("v9"), Err("")));
     }
 
+    /// The figures are from libcpuid's dumps of desktop CPUs, which lack the flags of CPUID's subleaves.
+    #[test]
+    fn a_baseline_opens_all_directions_between_ten_generations() {
+        let cpus = [
+            (0x0000_0005_070f_17ff, 832),  // Haswell
+            (0x0000_000d_0f0f_1fff, 1088), // Coffee Lake
+            (0x0000_008d_0f0f_1fff, 2696), // Comet Lake
+            (0x0047_c09d_0f0f_1fff, 2696), // Cascade Lake
+            (0x01ff_c08f_ff0f_1fff, 2696), // Rocket Lake
+            (0x0000_0f9f_ff0f_1fff, 2696), // Alder Lake
+            (0x0000_003f_1f8f_1fff, 896),  // Zen 2
+            (0x0000_00bf_df8f_1fff, 2440), // Zen 3
+            (0x01ff_c0bf_ff8f_1fff, 2440), // Zen 4
+            (0x01ff_c6bf_ff8f_1fff, 2440), // Zen 5
+        ];
+        let cpus = cpus.map(|(instructions, state_bytes)| Features { instructions, state_bytes });
+        let directions = |baseline| {
+            cpus.iter().map(|from| cpus.iter().filter(|to| to.adapting().covers(from.within(baseline))).count() - 1).sum::<usize>()
+        };
+        assert_eq!([Features::of_bits(u64::MAX), parse("x86-64-v3").unwrap()].map(directions), [33, 90]);
+    }
+
     #[test]
     fn the_tunables_of_the_user_stay() {
         let baseline = parse("x86-64-v4").unwrap();
