@@ -55,6 +55,11 @@ fn lab_home_sees_the_program_and_files_of_a_guest() {
 }
 
 #[test]
+fn lab_fuser_kills_only_the_users_of_a_file() {
+    run(&["users_killed"]);
+}
+
+#[test]
 fn lab_a_signal_to_a_process_group_reaches_a_new_child() {
     run(&["group_signal"]);
 }

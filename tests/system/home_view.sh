@@ -321,3 +321,16 @@ other_library() {
     wait $pid
     kill $other
 }
+
+# The shim has these files open, too, and carries the parent.
+users_killed() {
+    guest "
+for child in [subprocess.Popen(['sleep', '1000'], stdout=open('result', 'w')), server]: assert child.wait() == -9" "
+import socket
+with socket.create_server(('127.0.0.1', 4711)) as port: server = subprocess.Popen(['sleep', '1000'], stdin=port)"
+    await "${user[@]}" fuser result
+    for name in result guest.out 4711/tcp; do [ "$(ps -o uid= $(fuser $name) | sort -u)" -eq 4242 ]; done
+    await eval '! fuser result | grep -w $pid'
+    fuser -k result 4711/tcp
+    wait $pid
+}

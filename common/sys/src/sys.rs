@@ -3,7 +3,7 @@
 //! All `unsafe` of the crate is here. Errors are the kernel's own (`io::Error` with its errno).
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{FromRawFd, OwnedFd};
 
 use libc::{c_int, c_long, c_void, pid_t, user_regs_struct};
 use rustix::io::Errno;
@@ -330,7 +330,19 @@ pub fn pidfd_open(pid: pid_t) -> io::Result<OwnedFd> {
 
 /// Duplicates descriptor `fd` of process `pid`; both refer to the same open file description (`pidfd_getfd(2)`).
 pub fn fd_of(pid: pid_t, fd: c_int) -> io::Result<OwnedFd> {
-    Ok(pidfd_getfd(pidfd_open(pid)?, fd, PidfdGetfdFlags::empty())?)
+    if pid != crate::fd_table::own() {
+        return Ok(pidfd_getfd(pidfd_open(pid)?, fd, PidfdGetfdFlags::empty())?);
+    }
+    // SAFETY: no memory is involved.
+    let copy = check(c_long::from(unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 0) }))?;
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(copy as c_int) })
+}
+
+/// Gives the calling thread an empty descriptor table of its own. Another thread must share its present one.
+pub(crate) fn leave_fd_table() -> io::Result<()> {
+    // SAFETY: no memory is involved, and the other threads keep all descriptors.
+    check(unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) }).map(drop)
 }
 
 /// `SO_RCVLOWAT` of a socket.

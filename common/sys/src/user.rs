@@ -53,5 +53,5 @@ pub fn open_link(pid: i32, link: &str) -> io::Result<std::fs::File> {
     use std::os::unix::fs::OpenOptionsExt;
     // Only root can follow the links in `map_files`.
     let file = std::fs::File::options().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{pid}/{link}"))?;
-    or_like(pid, || std::fs::File::open(format!("/proc/self/fd/{}", file.as_raw_fd())))
+    or_like(pid, || std::fs::File::open(crate::fd_table::link(file.as_raw_fd())))
 }

@@ -22,7 +22,7 @@ fn links_into(dir: &Path) -> impl Iterator<Item = (u32, PathBuf)> {
     let list = |dir: String| fs::read_dir(dir).into_iter().flatten().flatten();
     let pids = list("/proc".into()).filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let links = pids.flat_map(move |pid| {
-        let descriptors = list(format!("/proc/{pid}/fd")).map(|entry| entry.path());
+        let descriptors = list(format!("/proc/{}/fd", mosix_sys::fd_table::owner(pid.cast_signed()))).map(|entry| entry.path());
         descriptors.chain(["cwd", "exe"].map(|name| format!("/proc/{pid}/{name}").into())).map(move |link| (pid, link))
     });
     links.filter(move |(_, link)| link.read_link().is_ok_and(|path| path.starts_with(dir)))

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+use mosix_sys::fd_table;
 use rustix::fs::{Mode, OFlags, openat};
 
 pub use mosix_sys::sys::is_same_description as is_same;
@@ -176,7 +177,7 @@ const FOLDER_EVENTS: u64 = CHANGE_EVENTS
     | libc::FAN_ONDIR;
 
 fn change_mark(group: BorrowedFd<'_>, object: BorrowedFd<'_>, how: libc::c_uint, events: u64) -> io::Result<()> {
-    let path = CString::new(format!("/proc/self/fd/{}", object.as_raw_fd()))?;
+    let path = CString::new(fd_table::link(object.as_raw_fd()))?;
     // SAFETY: the path ends with a zero and lives through the call.
     let result = unsafe { libc::fanotify_mark(group.as_raw_fd(), how, events, libc::AT_FDCWD, path.as_ptr()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

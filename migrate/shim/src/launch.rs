@@ -59,6 +59,7 @@ impl Inherited {
     pub(crate) fn take() -> Result<Self> {
         // Otherwise the name would come from the path that was executed.
         let _ = rustix::thread::set_name(NAME);
+        let _ = std::fs::write("/proc/self/comm", NAME.to_bytes());
         let mut parent = StdUnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
         let output = std::io::stdout().as_fd().try_clone_to_owned()?;
         let nothing = std::fs::File::options().read(true).write(true).open("/dev/null")?;

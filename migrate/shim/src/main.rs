@@ -50,6 +50,7 @@ use mosix_home::Home;
 use mosix_protocol::local::{Edition, FromShim, Hello};
 use mosix_protocol::pace;
 use mosix_runtime::{Node, predecessors, routes, sys};
+use mosix_sys::fd_table;
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Identity;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -77,13 +78,14 @@ fn main() -> ExitCode {
     if let Some(cgroup) = &args.keep_userfaultfds {
         return mosix_transfer::postcopy::keeper::run(cgroup);
     }
-    match start(&args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("mosix-shim: {error:#}");
-            ExitCode::FAILURE
-        }
+    let status = |result: Result<()>| {
+        result.inspect_err(|error| eprintln!("mosix-shim: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    };
+    if args.session.is_none() || args.enter_job.is_some() {
+        return status(start(&args));
     }
+    // `fuser -k` for the file of one process must not end the other processes of its session.
+    fd_table::unlisted(|| status(start(&args))).unwrap_or_else(|error| status(Err(error).context("cannot start a thread")))
 }
 
 fn start(args: &Arguments) -> Result<()> {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_holder::{Host, evict_all};
+use mosix_sys::fd_table;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -61,7 +62,8 @@ impl Signals {
 
 /// Whether this process has more than one thread.
 pub(crate) fn has_threads() -> bool {
-    std::fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() > 1)
+    let pid = std::process::id().cast_signed();
+    mosix_sys::procfs::threads(pid).is_ok_and(|threads| threads.iter().any(|tid| ![pid, fd_table::own()].contains(tid)))
 }
 
 /// Main loop of the shims that the node's shim starts: handles orders and signals until `over` resolves or the shim is told to stop.

@@ -14,6 +14,7 @@ use mosix_files::trees::is_shim_or_stub;
 use mosix_files::trees::nameless::Nameless;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::shared_memory::{Kind, MAX_OBJECTS, StandIn};
+use mosix_sys::fd_table;
 use mosix_sys::job_namespace::outsiders;
 use mosix_sys::procfs::{self, MapEntry};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, XattrFlags, statx};
@@ -95,7 +96,7 @@ impl Mapped {
     fn object(&self, key: &str) -> io::Result<Object> {
         // The process runs, and may have mapped another object at the same address.
         let file = rustix::fs::open(&self.link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let link = fd_table::link(file.as_raw_fd());
         status(&link).filter(|now| id_of(now) == self.id()).ok_or(ErrorKind::NotFound)?;
         let original = if self.is_stand_in { original_of(&link)? } else { Nameless::at(&link, None)? };
         Ok(Object { key: key.to_owned(), original, bytes: self.status.stx_size })
@@ -199,7 +200,8 @@ fn without_other_users(mut files: BTreeSet<FileId>, pids: &[i32]) -> BTreeSet<Fi
     while !files.is_empty()
         && let Some(pid) = others.next()
     {
-        let open = procfs::fds(pid).unwrap_or_default().into_iter().filter_map(|fd| status(&format!("/proc/{pid}/fd/{fd}")));
+        let tid = fd_table::owner(pid);
+        let open = procfs::fds(tid).unwrap_or_default().into_iter().filter_map(|fd| status(&format!("/proc/{tid}/fd/{fd}")));
         // They may still have a file from the group's last move. If another guest uses a file by its name, home's guards notice that.
         let counts = |found: &Statx| files.contains(&id_of(found)) && !(found.stx_nlink > 0 && is_shim_or_stub(pid));
         let open: Vec<FileId> = open.filter(counts).map(|found| id_of(&found)).collect();

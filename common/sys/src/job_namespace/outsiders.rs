@@ -47,7 +47,7 @@ pub fn exist() -> bool {
 /// All uses of these files, given by device and inode number. Empty, at no cost, unless outsiders [`exist`].
 pub fn uses(files: impl IntoIterator<Item = (u64, u64)>) -> Vec<FileUse> {
     let Some(node_proc) = NODE_PROC.get() else { return Vec::new() };
-    let search = Search { root: format!("self/fd/{}", node_proc.as_raw_fd()), files: files.into_iter().collect() };
+    let search = Search { root: format!("thread-self/fd/{}", node_proc.as_raw_fd()), files: files.into_iter().collect() };
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for _ in 0..MAX_ROUNDS {
@@ -69,10 +69,10 @@ struct Search {
 
 impl Search {
     fn uses_by(&self, pid: i32) -> Vec<FileUse> {
-        let dir = format!("{}/{pid}", self.root);
+        let (dir, tid) = (format!("{}/{pid}", self.root), crate::fd_table::owner_in(&self.root, pid));
         // Descriptors first: a file is mapped before it is closed.
-        let fds = procfs::fds(&dir).unwrap_or_default().into_iter();
-        let mut found: Vec<FileUse> = fds.filter_map(|fd| self.examine(pid, &format!("fd/{fd}"), Some(fd))).collect();
+        let fds = procfs::fds(format!("{dir}/task/{tid}")).unwrap_or_default().into_iter();
+        let mut found: Vec<FileUse> = fds.filter_map(|fd| self.examine(pid, &format!("task/{tid}/fd/{fd}"), Some(fd))).collect();
         let maps = procfs::text(&dir, "maps").unwrap_or_default();
         let mappings = procfs::maps(&maps).filter(|mapping| self.files.iter().any(|file| mapping.inode() == Some(file.1)));
         let ranges = mappings.filter_map(|mapping| mapping.addresses());

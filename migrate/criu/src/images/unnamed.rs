@@ -164,7 +164,7 @@ pub fn open_or_make_all(dir: &Path, owner: u32, original: impl Fn(u64, &[u8]) ->
 /// The kernel runs no program that is open for writing.
 fn executable(file: File) -> io::Result<File> {
     let is_program = file.metadata()?.permissions().mode() & 0o111 != 0;
-    Ok(if is_program { File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or(file) } else { file })
+    Ok(if is_program { File::open(mosix_sys::fd_table::link(file.as_raw_fd())).unwrap_or(file) } else { file })
 }
 
 /// `folder` says where a file is to be made, if at all.

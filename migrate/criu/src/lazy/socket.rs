@@ -11,6 +11,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
+use mosix_sys::fd_table;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
 /// CRIU's name for the socket, in its working folder, which is that of the images.
@@ -39,7 +40,7 @@ pub(super) enum Word {
 pub(super) fn listen(dir: &Path) -> io::Result<UnixListener> {
     // Addresses of sockets are short, paths are not.
     let folder = File::open(dir)?;
-    let path = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(NAME);
+    let path = Path::new(&fd_table::link(folder.as_raw_fd())).join(NAME);
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

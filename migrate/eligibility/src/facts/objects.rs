@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::ffi::CString;
 
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 use nix::dir::Dir;
 use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::{FileStat, Mode, fstatat, stat};
@@ -124,7 +124,7 @@ fn found_in(other: i32, wanted: &Wanted) -> Vec<Use> {
         return found;
     }
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    let Ok(mut directory) = Dir::open(format!("/proc/{other}/fd").as_str(), flags, Mode::empty()) else { return found };
+    let Ok(mut directory) = Dir::open(format!("/proc/{}/fd", fd_table::owner(other)).as_str(), flags, Mode::empty()) else { return found };
     let names: Vec<CString> = directory.iter().flatten().map(|entry| entry.file_name().to_owned()).collect();
     for name in names {
         if let Ok(held) = fstatat(&directory, name.as_c_str(), AtFlags::empty()) {

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 
+use mosix_sys::fd_table;
 use mosix_sys::procfs::{self, Stat};
 use nix::dir::Dir;
 use nix::errno::Errno;
@@ -99,7 +100,8 @@ fn look_at(
     }
     // It may have ended; one that we may not look into was already denied to kcmp.
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    let Ok(mut directory) = Dir::open(format!("/proc/{other}/fd").as_str(), flags, Mode::empty()) else { return Ok(()) };
+    let tid = fd_table::owner(other);
+    let Ok(mut directory) = Dir::open(format!("/proc/{tid}/fd").as_str(), flags, Mode::empty()) else { return Ok(()) };
     // Looked up from the directory itself, each name is one step of a path instead of four: this is most of the survey's time.
     let mut entries =
         directory.iter().flatten().filter_map(|entry| Some((entry.file_name().to_owned(), entry.file_name().to_str().ok()?.parse().ok()?)));
@@ -123,7 +125,7 @@ fn look_at(
             if skips_known && !fd.holders.is_empty() {
                 continue;
             }
-            let same_description = ask(&Proc { pid }, other, Kcmp::File, fd.fd, theirs)?;
+            let same_description = ask(&Proc { pid }, tid, Kcmp::File, fd.fd, theirs)?;
             let has_other_side = is_slave(fd) || fd.master_of.is_some() && link.as_bytes() != &*bytes_of(&fd.link);
             if same_description || fd.link.starts_with("pipe:") || has_other_side {
                 fd.holders.push(Holder {

@@ -624,6 +624,6 @@ pub(crate) struct Patience {
 /// Whether a description allows mmap(2). Opening a file of the kernel again, as passthrough does, could fail or have effects.
 fn can_be_mapped(file: &File) -> bool {
     let is_readable = rustix::fs::fcntl_getfl(file).is_ok_and(|flags| !flags.contains(rustix::fs::OFlags::WRONLY));
-    let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let path = std::fs::read_link(mosix_sys::fd_table::link(file.as_raw_fd()));
     is_readable && path.is_ok_and(|path| !path.starts_with("/proc") && !path.starts_with("/sys"))
 }

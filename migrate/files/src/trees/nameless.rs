@@ -12,7 +12,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 use rustix::fs::{Mode, OFlags, XattrFlags};
 use serde::{Deserialize, Serialize};
 
@@ -83,7 +83,7 @@ fn open_path(path: impl AsRef<Path>) -> io::Result<OwnedFd> {
 /// Opens the file behind a link in `/proc`, and returns a link that keeps leading to it. A running process can reuse a descriptor's number at any time.
 pub(crate) fn pin(link: impl AsRef<Path>) -> io::Result<(OwnedFd, String)> {
     let file = open_path(link)?;
-    let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let link = fd_table::link(file.as_raw_fd());
     Ok((file, link))
 }
 

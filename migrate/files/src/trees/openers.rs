@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::{fs, io};
 
 use mosix_sys::job_namespace::outsiders;
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// Maximum number of looks for processes that were forked during the search.
@@ -44,8 +44,9 @@ pub(crate) fn openers(file: FileId) -> Vec<Opener> {
     let mut found = Vec::new();
     for pid in all_pids() {
         // Descriptors first: a file is mapped before it is closed.
-        let fds = procfs::fds(pid).unwrap_or_default().into_iter();
-        found.extend(fds.filter_map(|fd| opener(file, &format!("/proc/{pid}/fd/{fd}"), pid, Some(fd))));
+        let tid = fd_table::owner(pid);
+        let fds = procfs::fds(tid).unwrap_or_default().into_iter();
+        found.extend(fds.filter_map(|fd| opener(file, &format!("/proc/{tid}/fd/{fd}"), pid, Some(fd))));
         let maps = procfs::text(pid, "maps").unwrap_or_default();
         let mapped = procfs::maps(&maps).filter(|mapping| mapping.inode() == Some(file.1));
         found.extend(mapped.filter_map(|mapping| opener(file, &mapping.link(pid), pid, None)));

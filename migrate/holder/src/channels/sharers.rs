@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use mosix_files::is_same_description;
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 
 /// The PID of a process outside the PID namespace of these processes that has one of their pipes or open file descriptions.
 pub(crate) fn find(pids: &[i32]) -> Option<i32> {
@@ -22,7 +22,7 @@ pub(crate) fn find(pids: &[i32]) -> Option<i32> {
         own.get(&name).is_some_and(|ours| name.starts_with("pipe:") || ours.iter().any(|ours| is_same_description(*ours, theirs)))
     };
     let others = procfs::pids().unwrap_or_default().into_iter();
-    others.filter(|pid| namespace(pid).is_some_and(|other| other != guests)).find(|pid| descriptors(*pid).any(is_shared))
+    others.filter(|pid| namespace(pid).is_some_and(|other| other != guests)).find(|pid| descriptors(fd_table::owner(*pid)).any(is_shared))
 }
 
 /// The pipes and files of a process by their names in `/proc`. Devices have no offset.

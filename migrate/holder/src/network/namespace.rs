@@ -13,6 +13,7 @@ use mosix_eligibility::facts::Sockets;
 use mosix_network::{Identity, IdentitySpec, Trust, Valve};
 use mosix_runtime::deferred_drop::Shared;
 use mosix_runtime::{Node, unread};
+use mosix_sys::fd_table;
 use mosix_wire::tls::Stream;
 use nix::sched::{CloneFlags, setns};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking, spawn_local};
@@ -51,7 +52,7 @@ impl Network {
 
     /// Path of the network namespace, for the agent.
     pub(crate) fn path(&self) -> String {
-        format!("/proc/{}/fd/{}", std::process::id(), self.identity.namespace().as_raw_fd())
+        format!("/proc/{}/fd/{}", fd_table::own(), self.identity.namespace().as_raw_fd())
     }
 
     /// Home has opened the tunnel, for the first time or again.

@@ -8,7 +8,7 @@ use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
 use mosix_eligibility::facts::descriptor_key;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Crossing;
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 /// The remaining group's end of a replacement pipe or socket pair.
@@ -61,10 +61,10 @@ pub(crate) fn share(crossing: &Crossing, members: &[i32]) -> Result<(Channel, Ow
 /// A channel that is reached through a descriptor of this shim.
 fn channel(id: u16, kind: ChannelKind, end: &OwnedFd) -> Result<Channel> {
     let fd = end.as_raw_fd();
-    let key = std::fs::read_link(format!("/proc/self/fd/{fd}"))?.to_string_lossy().into_owned();
+    let key = std::fs::read_link(fd_table::link(fd))?.to_string_lossy().into_owned();
     Ok(Channel { id, kind, key, external: None, fds: vec![own(fd)] })
 }
 
 pub(crate) fn own(fd: i32) -> Descriptor {
-    Descriptor { pid: std::process::id() as i32, fd }
+    Descriptor { pid: fd_table::own(), fd }
 }

@@ -13,7 +13,7 @@ use mosix_eligibility::facts::datagram_names;
 use mosix_protocol::agent::Socket as Kind;
 use mosix_protocol::agent::letter::{Letter, name_in, path_of};
 use mosix_protocol::agent::socket::{Received, send, send_to};
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, getpeername, socket};
 use nix::unistd::{self, Uid, setfsgid, setfsuid};
@@ -97,7 +97,7 @@ impl UnixDatagrams {
                 let folder = open(&self.folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
                 self.with_process_credentials(|| {
                     let place = openat(&folder, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                    let address = UnixAddr::new(format!("/proc/self/fd/{}", place.as_raw_fd()).as_str())?;
+                    let address = UnixAddr::new(fd_table::link(place.as_raw_fd()).as_str())?;
                     send_to(from, &letter.bytes, Some(&address), Some(sender))
                 })
             }

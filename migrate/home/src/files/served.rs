@@ -28,6 +28,7 @@ use mosix_runtime::sys::has_ended;
 use mosix_runtime::{Node, sys};
 use mosix_shm::home::Objects;
 use mosix_stub::{RecordLock, StubError, Watcher};
+use mosix_sys::fd_table;
 use mosix_wire::frame;
 use tokio::io::{AsyncWriteExt, Interest, WriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -179,7 +180,7 @@ impl Served {
 
     /// Whether a served file has its name in one of home's trees.
     pub(crate) fn is_in_tree(&self, id: u16) -> bool {
-        let path = self.copy_of(id).and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
+        let path = self.copy_of(id).and_then(|file| std::fs::read_link(fd_table::link(file.as_raw_fd())).ok());
         path.is_some_and(|path| self.trees.contain(&path))
     }
 
@@ -196,7 +197,7 @@ impl Served {
                 return Some((id, file));
             }
             // The kernel opens it in this mode, too.
-            let anew = OpenOptions::new().read(true).write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
+            let anew = OpenOptions::new().read(true).write(true).open(fd_table::link(file.as_raw_fd())).ok()?;
             Some((id, Shared::new(anew)))
         };
         tokio::task::spawn_blocking(move || regular.into_iter().filter_map(own).collect()).await.unwrap_or_default()
@@ -494,7 +495,7 @@ async fn lock_by_proxy(description: &Description, file: &Shared<File>, pid: i32,
         None => {
             let file = file.clone();
             let open = move || {
-                let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+                let path = fd_table::link(file.as_raw_fd());
                 OpenOptions::new().read(true).write(true).open(&path).or_else(|_| File::open(&path))
             };
             let opened = tokio::task::spawn_blocking(open).await.map_err(|_| libc::ENOLCK)?;

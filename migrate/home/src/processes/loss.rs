@@ -13,6 +13,7 @@ use libc::STDERR_FILENO;
 use mosix_eligibility::eligible::Descriptor;
 use mosix_eligibility::judging::parent_of;
 use mosix_runtime::sys;
+use mosix_sys::fd_table;
 use mosix_wire::format::clean;
 use nix::unistd::User;
 use rustix::fs::{FileType, Gid, OFlags, Uid, fcntl_getfl, fstat, major};
@@ -108,7 +109,7 @@ fn write_line(stderr: &OwnedFd, line: &str, uid: u32, gid: u32) -> io::Result<()
 
 /// Opens a separate description, whose `O_NONBLOCK` does not affect other processes.
 fn reopen(stream: &OwnedFd) -> io::Result<File> {
-    File::options().write(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(format!("/proc/self/fd/{}", stream.as_raw_fd()))
+    File::options().write(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(fd_table::link(stream.as_raw_fd()))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use mosix_files::protocol::Lock;
 use mosix_protocol::local::MoveError;
-use mosix_sys::{procfs, sys};
+use mosix_sys::{fd_table, procfs, sys};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 
 use super::calls::{Thread, syscall};
@@ -45,7 +45,7 @@ impl Table {
 
     /// Gives the stub all files of the process, and closes none of its own.
     pub(super) fn receive(&mut self, stub: &mut Thread, tree: &Tree, process: &Process, files: &Opened) -> Result<()> {
-        let (pid, shim) = (process.pid, std::process::id().cast_signed());
+        let (pid, shim) = (process.pid, fd_table::own());
         let own: BTreeSet<i32> = procfs::fds(pid)?.into_iter().collect();
         let mut missing = Key::used_by(process, tree);
         for descriptor in &process.descriptors {

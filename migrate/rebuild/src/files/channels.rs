@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
 use mosix_protocol::agent::Carried;
+use mosix_sys::fd_table;
 use mosix_sys::sys::is_same_description;
 
 use super::{Key, Opened, flags_of, link_to, of_stubs, reopen, seek, sockets};
@@ -89,7 +90,7 @@ impl Channels {
 fn like(tree: &Tree, own: &OwnedFd, flags: i32, opened: &Opened) -> Result<File> {
     ensure!(flags & libc::O_ASYNC == 0, "it has set O_ASYNC on a pipe or terminal");
     let (name, inode) = (std::fs::read_link(link_to(own))?, std::fs::metadata(link_to(own))?.ino());
-    let shim = std::process::id().cast_signed();
+    let shim = fd_table::own();
     let is_taken = |file: &File| {
         let mut others = opened.files.range(Key::File(0)..=Key::File(u32::MAX));
         others.any(|(_, other)| is_same_description((shim, file.as_raw_fd()), (shim, other.as_raw_fd())))

@@ -24,7 +24,7 @@ use mosix_criu::Criu;
 use mosix_criu::images::messages::Vma;
 use mosix_files::trees::{Homecoming, reopened};
 use mosix_protocol::agent::Carried;
-use mosix_sys::{procfs, sys};
+use mosix_sys::{fd_table, procfs, sys};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent};
 pub(crate) use paths::Nameless;
 use rustix::fs::{Mode, OFlags, SeekFrom};
@@ -225,7 +225,7 @@ fn of_stubs<'a>(tree: &'a Tree, prefix: &'a [u8]) -> impl Iterator<Item = File> 
 }
 
 fn link_to(file: &impl AsRawFd) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
+    fd_table::link(file.as_raw_fd())
 }
 
 fn flags_of(file: impl std::os::fd::AsFd) -> i32 {

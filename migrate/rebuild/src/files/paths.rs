@@ -11,6 +11,7 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, ensure};
 use mosix_criu::images::unnamed;
 use mosix_files::trees::nameless;
+use mosix_sys::fd_table;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::thread::{CapabilitySet, CapabilitySets, Gid, capabilities, set_capabilities, set_thread_groups};
 
@@ -24,7 +25,7 @@ pub(crate) struct Nameless(BTreeMap<Vec<u8>, File>);
 impl Nameless {
     /// Opens deleted files and shared semaphores, and edits the images for them.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
-        let (recorded, shim) = (nameless::recorded(dir)?, std::process::id());
+        let (recorded, shim) = (nameless::recorded(dir)?, fd_table::own().cast_unsigned());
         let original = |inode, path: &[u8]| recorded.iter().find(|file| file.inode == inode && file.path == path)?.open(None).ok();
         let deleted = unnamed::open_or_make_all(dir, shim, original)?;
         let mut all: BTreeMap<_, _> =

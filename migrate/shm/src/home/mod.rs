@@ -16,6 +16,7 @@ use mosix_files::memory::{CELL_BYTES, Exchange, MemoryCall, is_post};
 use mosix_files::protocol::Done;
 use mosix_files::trees::nameless::Nameless;
 use mosix_protocol::shared_memory::{Kind, MAX_OBJECTS};
+use mosix_sys::fd_table;
 use rustix::fs::FallocateFlags;
 use rustix::thread::futex;
 
@@ -90,7 +91,7 @@ impl Objects {
             return Err(io::Error::from_raw_os_error(libc::EMFILE));
         }
         let place = original.open(None)?;
-        let (link, status) = (format!("/proc/self/fd/{}", place.as_raw_fd()), place.metadata()?);
+        let (link, status) = (fd_table::link(place.as_raw_fd()), place.metadata()?);
         let kind = Kind::of(&fs::read_link(&link)?.to_string_lossy(), status.len()).filter(|_| status.is_file());
         let kind = kind.ok_or(io::ErrorKind::InvalidInput)?;
         if !may_write(self.user, (status.uid(), status.gid()), status.mode()) {

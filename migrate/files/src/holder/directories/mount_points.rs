@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 use std::sync::{PoisonError, RwLock};
 
 use fuser::Errno;
+use mosix_sys::fd_table;
 use rustix::fs::XattrFlags;
 
 use super::names::Shown;
@@ -30,7 +31,7 @@ const FILE: u8 = b'f';
 pub fn declare_mount_points(directory: impl AsFd, names: &[(&[u8], bool)]) -> io::Result<()> {
     let entry = |(name, is_directory): &(&[u8], bool)| [&[if *is_directory { DIRECTORY } else { FILE }], *name, b"/"].concat();
     let value: Vec<u8> = names.iter().flat_map(entry).collect();
-    let path = format!("/proc/self/fd/{}", directory.as_fd().as_raw_fd());
+    let path = fd_table::link(directory.as_fd().as_raw_fd());
     Ok(rustix::fs::setxattr(path, ATTRIBUTE, &value, XattrFlags::empty())?)
 }
 

@@ -19,7 +19,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use mosix_sys::{Stopped, Threads, VisitError, visit_blocked};
+use mosix_sys::{Stopped, Threads, VisitError, fd_table, visit_blocked};
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{FlockOperation, flock};
 
@@ -92,7 +92,7 @@ pub(crate) fn reopen(pid: i32, node: u16, real: &File, holders: impl Fn() -> Vec
 
 /// The name by which a process finds the file.
 fn path_in(pid: i32, real: &File) -> Option<PathBuf> {
-    let path = fs::read_link(format!("/proc/self/fd/{}", real.as_raw_fd())).ok()?;
+    let path = fs::read_link(fd_table::link(real.as_raw_fd())).ok()?;
     is_same(real, Path::new(&format!("/proc/{pid}/root")).join(path.strip_prefix("/").ok()?)).then_some(path)
 }
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
 
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 
 use super::calls::Calls;
 use super::guards::{Claimant, Excludes};
@@ -51,7 +51,7 @@ impl Held {
         let this = std::process::id().cast_signed();
         let is_own = |opener: &Opener| match opener.fd {
             // It may have been closed since.
-            Some(fd) if opener.pid == this => descriptors.contains(&fd) || procfs::inode_of(this, fd) != Some(id.1),
+            Some(fd) if opener.pid == this => descriptors.contains(&fd) || procfs::inode_of(fd_table::own(), fd) != Some(id.1),
             _ => self.guards.is_own(opener.pid),
         };
         if let Some(other) = conflicts.iter().find(|opener| !is_own(opener)) {

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 
 use mosix_protocol::shared_memory::Kind;
 use mosix_sys::job_namespace::outsiders;
-use mosix_sys::procfs;
+use mosix_sys::{fd_table, procfs};
 
 use super::rivals::is_stub;
 use crate::trees::openers::FileId;
@@ -33,7 +33,8 @@ fn deleted_files(pid: i32) -> Vec<(FileId, String)> {
         maps.lines().filter(|line| line.ends_with(DELETED)).filter_map(procfs::MapEntry::parse).filter(|mapping| mapping.is_shared());
     // These stay at home, and are not copied.
     let mapped = mapped.filter(|mapping| !mapping.is_writable() || Kind::of_mapping(mapping.name, mapping.addresses()).is_none());
-    let open = procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}"));
+    let tid = fd_table::owner(pid);
+    let open = procfs::fds(tid).unwrap_or_default().into_iter().map(|fd| format!("/proc/{tid}/fd/{fd}"));
     let deleted = |link: String| {
         let name = std::fs::read_link(&link).ok()?.to_string_lossy().strip_suffix(DELETED)?.to_owned();
         // Anonymous memory never had a name by which others could have opened it. The shim opens it to copy it.

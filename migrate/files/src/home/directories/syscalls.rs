@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
+use mosix_sys::fd_table;
 use nix::sys::stat::umask;
 use rustix::fs::{AtFlags, FileType, OFlags, Statx, StatxFlags, Timespec, statx};
 use rustix::io::{Errno, ReadWriteFlags, Result};
@@ -13,7 +14,7 @@ use crate::trees::protocol::{Attributes, Entry, Inode, MAX_CONTENTS_BYTES, Space
 
 /// The way to an inode by a descriptor, for calls that take a path.
 pub(crate) fn link(fd: &impl AsFd) -> String {
-    format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())
+    fd_table::link(fd.as_fd().as_raw_fd())
 }
 
 pub(super) fn look_at(fd: impl AsFd) -> Result<Statx> {

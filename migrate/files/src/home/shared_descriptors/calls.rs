@@ -5,6 +5,7 @@ use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileTypeExt;
 
+use mosix_sys::fd_table;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::fs::{AtFlags, FallocateFlags, FlockOperation, SeekFrom, StatxFlags};
@@ -120,13 +121,13 @@ pub fn is_same_file(one: &File, other: &File) -> bool {
 
 /// A second description of the same file, with all rights that can be had: locks of its own.
 pub(crate) fn open_again(file: &File) -> std::io::Result<File> {
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let path = fd_table::link(file.as_raw_fd());
     File::options().read(true).write(true).open(&path).or_else(|_| File::open(&path)).or_else(|_| File::options().write(true).open(&path))
 }
 
 /// On a description of our own: asking moves the position.
 fn find(file: &File, offset: u64, hole: bool) -> rustix::io::Result<Done> {
-    let own = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(|_| rustix::io::Errno::NXIO)?;
+    let own = File::open(fd_table::link(file.as_raw_fd())).map_err(|_| rustix::io::Errno::NXIO)?;
     let from = if hole { SeekFrom::Hole(offset) } else { SeekFrom::Data(offset) };
     rustix::fs::seek(&own, from).map(Done::Offset)
 }

@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mosix_sys::fd_table;
 use rustix::fs::{Mode, OFlags};
 
 use super::calls::execute;
@@ -211,7 +212,7 @@ impl Known {
 
 impl Original {
     fn watch(description: BorrowedFd<'_>, events: Option<&OwnedFd>) -> io::Result<Self> {
-        let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&description));
+        let path = fd_table::link(std::os::fd::AsRawFd::as_raw_fd(&description));
         let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let is_local = is_local(&file);
         let is_marked = events.is_some_and(|events| sys::mark(events.as_fd(), description).is_ok());

@@ -18,6 +18,7 @@ use mosix_runtime::attributes::free_cpus;
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_stub::StubEvent;
 use mosix_sys::fail_point::FailPoint;
+use mosix_sys::fd_table;
 use mosix_sys::sys::{SigInfo, fd_of};
 use mosix_transfer::failure::classify;
 use nix::unistd::{Pid, getpgid};
@@ -155,7 +156,7 @@ impl DeputyTask {
         let refill = |(id, bytes)| {
             let pipe = self.plan.channels.iter().find(|channel| channel.id == id && channel.kind == ChannelKind::PipeIn);
             let pipe = self.pipe_at_home(pipe.context(MoveError::transient("it has unread input from a socket or its terminal"))?)?;
-            Ok((id, Refill::new(Descriptor { pid: std::process::id().cast_signed(), fd: pipe.as_raw_fd() }, bytes)?))
+            Ok((id, Refill::new(Descriptor { pid: fd_table::own(), fd: pipe.as_raw_fd() }, bytes)?))
         };
         Ok(Handoff {
             images: rebuild.transfer.dir(),
