@@ -119,6 +119,11 @@ fn lab_the_slave_of_a_pseudo_terminal_keeps_its_owner() {
 }
 
 #[test]
+fn lab_a_new_pseudo_terminal_gets_the_group_and_mode_of_home() {
+    run(&["terminal_options"]);
+}
+
+#[test]
 fn lab_a_guest_learns_the_senders_of_signals() {
     run(&["senders"]);
 }

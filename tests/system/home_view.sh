@@ -334,3 +334,15 @@ with socket.create_server(('127.0.0.1', 4711)) as port: server = subprocess.Pope
     fuser -k result 4711/tcp
     wait $pid
 }
+
+terminal_options() {
+    mount -t devpts -o newinstance,ptmxmode=666,mode=660,gid=77 devpts /dev/pts
+    guest "
+step('open')
+slave = os.fstat(os.openpty()[1])
+assert (slave.st_gid, slave.st_mode & 0o777) == (77, 0o660), slave"
+    umount -l /dev/pts
+    move $pid node3
+    touch open
+    wait $pid
+}

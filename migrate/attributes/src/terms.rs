@@ -1,10 +1,11 @@
 //! What home decides for a group when it leaves. It travels beside the images to each holder, whose agent enforces it.
 
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::{fmt, fs};
 
 use mosix_model::Features;
+use mosix_sys::procfs;
 use serde::{Deserialize, Serialize};
 
 /// In the image directory: JSON.
@@ -21,6 +22,35 @@ pub struct Terms {
     pub allowed: Option<Features>,
     /// Further features of home's CPU, which a holder may lack. Code that contains them needs a recall.
     pub withheld: Features,
+    /// How home creates pseudo-terminals.
+    pub terminals: Option<TerminalAccess>,
+}
+
+/// The options of `devpts` that give a new pseudo-terminal its owner and mode. They are displayed as mount(8) takes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TerminalAccess {
+    uid: Option<u32>,
+    gid: Option<u32>,
+    mode: u32,
+}
+
+impl TerminalAccess {
+    /// Those of the caller's `/dev/pts`, if that is mounted.
+    #[must_use]
+    pub fn here() -> Option<Self> {
+        let table = procfs::mountinfo("self").ok()?;
+        let mount = procfs::mounts(&table).rfind(|mount| mount.kind == "devpts" && mount.mount_point() == Path::new("/dev/pts"))?;
+        let number =
+            |key, radix| mount.super_options.split(',').find_map(|option| u32::from_str_radix(option.strip_prefix(key)?, radix).ok());
+        Some(Self { uid: number("uid=", 10), gid: number("gid=", 10), mode: number("mode=", 8)? })
+    }
+}
+
+impl fmt::Display for TerminalAccess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mode={:o}", self.mode)?;
+        [("uid", self.uid), ("gid", self.gid)].into_iter().try_for_each(|(key, id)| id.map_or(Ok(()), |id| write!(f, ",{key}={id}")))
+    }
 }
 
 impl Terms {

@@ -6,6 +6,7 @@
 mod channel;
 mod connections;
 pub(crate) mod credit;
+pub(crate) mod devpts;
 pub(crate) mod ownership;
 mod pending_exits;
 mod pending_output;

@@ -77,9 +77,7 @@ fn prepare_namespaces(setup: &Setup) -> Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot isolate the guest's mounts from the node")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), "/proc", Some("proc"), flags, NONE).context("cannot mount /proc")?;
-    // Of its own, so that its terminals can have the numbers that they have at home.
-    let options = Some("newinstance,ptmxmode=0666,mode=0620,gid=5");
-    mount(Some("devpts"), "/dev/pts", Some("devpts"), MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, options).context("cannot mount /dev/pts")?;
+    crate::channels::devpts::mount()?;
     crate::workshop::make()?;
     resolver::show(setup).context("cannot show home's resolver to the guest")?;
     nix::unistd::sethostname(&setup.hostname).context("cannot set the host name")

@@ -189,7 +189,9 @@ impl Recalls {
     pub(crate) fn prepare(&mut self, setup: &Setup, placed: &[Placed]) -> Result<()> {
         let images = Path::new(&setup.images_dir);
         self.checks_paths = self.program.as_ref().is_some_and(|program| program.checks_paths(images));
-        let checks_code = terms::publish(images)?.withheld.instructions != 0 && !self.is_home;
+        let terms = terms::publish(images)?;
+        terms.terminals.map_or(Ok(()), crate::channels::devpts::remount)?;
+        let checks_code = terms.withheld.instructions != 0 && !self.is_home;
         ensure!(
             self.checks_paths || !checks_code,
             "a baseline needs the patched CRIU, and the defaults of moving.cpu_clocks and files.home_trees"

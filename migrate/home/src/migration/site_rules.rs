@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use mosix_attributes::terms::Terms;
+use mosix_attributes::terms::{TerminalAccess, Terms};
 use mosix_eligibility::site::{self, NodeCgroups, PacketFilter};
 use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::local::MoveError;
@@ -63,6 +63,7 @@ impl DeputyTask {
         if let Some(body) = &self.body {
             let mut terms = Terms::default();
             terms.filters_incoming = filter.drops_incoming;
+            terms.terminals = TerminalAccess::here();
             (terms.allowed, terms.withheld) = (Some(order.request.needs), order.request.needs.lacks(self.node.features));
             body.attributes().set_terms(terms);
         }
