@@ -8,6 +8,7 @@ other_process() {
     mkdir disk
     mount -t tmpfs tmpfs disk
     for test in "os.path.isdir('/proc/$other')" "'$other' in os.listdir('/proc')" "os.system('ps -p $other') == 0" \
+        "subprocess.getoutput('stat -f -c %T disk') == 'tmpfs'" \
         "os.system('mountpoint $here/disk') == 0" "os.chdir('/proc/$$') or open('comm').read() == 'bash\n'"; do
         guest "assert $test"
         wait $pid

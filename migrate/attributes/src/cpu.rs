@@ -32,6 +32,13 @@ pub fn needs(processes: &[i32], own: Features) -> Features {
     processes.first().and_then(|pid| baseline_of(*pid)).map_or(own, |baseline| own.within(baseline.and(used(processes))))
 }
 
+/// The signature of this CPU, and the words of CPUID in which a hypervisor can hide its newer instructions.
+#[must_use]
+pub fn model() -> [u32; 4] {
+    let [basic, extended] = [1, 7].map(|leaf| std::arch::x86_64::__cpuid_count(leaf, 0));
+    [basic.eax, basic.ecx, extended.ebx, extended.ecx]
+}
+
 /// The features that the code of these processes may use.
 pub(crate) fn used(processes: &[i32]) -> Features {
     let files: Vec<Code> = processes.iter().flat_map(|pid| Code::mapped(*pid)).collect();

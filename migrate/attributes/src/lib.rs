@@ -23,6 +23,7 @@
 pub mod amx;
 mod attribute;
 pub mod carried;
+pub mod command_line;
 pub mod cpu;
 pub mod cpu_time;
 pub mod file_identity;

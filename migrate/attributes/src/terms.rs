@@ -22,6 +22,8 @@ pub struct Terms {
     pub allowed: Option<Features>,
     /// Further features of home's CPU, which a holder may lack. Code that contains them needs a recall.
     pub withheld: Features,
+    /// The [model](crate::cpu::model) of home's CPU. On another one, a compiler with `-march=native` needs a recall.
+    pub cpu_model: Option<[u32; 4]>,
     /// How home creates pseudo-terminals.
     pub terminals: Option<TerminalAccess>,
 }

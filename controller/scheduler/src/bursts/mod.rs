@@ -18,6 +18,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_attributes::command_line::CommandLine;
 use mosix_config::Config;
 use mosix_eligibility::batch;
 use mosix_eligibility::eligible::AutoRules;
@@ -190,6 +191,14 @@ impl Placer {
         targets.collect()
     }
 
+    /// Whether a job could be placed on a CPU with instructions that home lacks.
+    fn has_newer_cpus(&self) -> bool {
+        let (scheduler, own) = (&self.scheduler, self.scheduler.features);
+        let window = scheduler.peers.window.borrow();
+        let mut others = window.usable(&scheduler.params, scheduler.node.now_s()).map(|heard| heard.record.features);
+        others.any(|other| other.covers(own) && !own.covers(other))
+    }
+
     fn set(&self, pid: i32, state: State) {
         self.scheduler.jobs.borrow_mut().set(pid, Some(state), Instant::now());
     }
@@ -208,8 +217,10 @@ impl Placer {
         }
         self.set(pid, State::Stopping);
         let (placer, rules) = (self.clone(), self.scheduler.node.config.automatic.clone());
+        let has_newer_cpus = self.has_newer_cpus();
+        let may_leave = move || may_hold(pid, &rules) && !(has_newer_cpus && CommandLine::of(pid).compiles_for_own_cpu());
         spawn_local(async move {
-            let state = match spawn_blocking(move || may_hold(pid, &rules).then(|| Hold::begin(pid))).await {
+            let state = match spawn_blocking(move || may_leave().then(|| Hold::begin(pid))).await {
                 Ok(Some(Ok(Some(hold)))) => {
                     placer.holds.borrow_mut().insert(pid, hold);
                     State::Held

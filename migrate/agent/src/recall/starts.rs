@@ -3,6 +3,8 @@
 use std::io::ErrorKind;
 use std::time::Instant;
 
+use mosix_attributes::command_line::CommandLine;
+use mosix_attributes::cpu;
 use mosix_attributes::file_identity::started::{Patcher, Started};
 use mosix_eligibility::calls::filter::is_program_address;
 use mosix_protocol::agent::{HeldCall, Stay};
@@ -31,11 +33,14 @@ impl Starts {
         let is_among = |names: &[&str]| names.iter().any(|name| program.ends_with(name));
         let recall = |stay| Some(HeldCall { stay, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
         // Home would serve a privileged program's files with the permissions of the group's user.
-        let needs_home =
-            !is_home && (is_privileged(call.tid) || is_among(&DEBUGGERS) || terms::code_beyond_baseline(call.tid, "exe".into()).is_some());
+        let needs_home = !is_home
+            && (is_privileged(call.tid)
+                || is_among(&DEBUGGERS)
+                || describes_machine(call.tid)
+                || terms::code_beyond_baseline(call.tid, "exe".into()).is_some());
         if let Some(allowed) = terms::published().allowed.filter(|_| !is_home) {
             // After a failure the shim finds out what the program has chosen.
-            let _ = mosix_attributes::cpu::limit(call.tid, allowed);
+            let _ = cpu::limit(call.tid, allowed);
         }
         let mut has_run = false;
         let started = if needs_home {
@@ -70,6 +75,12 @@ impl Starts {
         }
         None
     }
+}
+
+fn describes_machine(pid: i32) -> bool {
+    let command = CommandLine::of(pid);
+    command.prints_file_system()
+        || command.compiles_for_own_cpu() && terms::published().cpu_model.is_some_and(|homes| homes != cpu::model())
 }
 
 /// Whether execve(2) has given the process another user, group or capabilities: see `AT_SECURE` in getauxval(3).

@@ -63,6 +63,7 @@ impl DeputyTask {
         if let Some(body) = &self.body {
             let mut terms = Terms::default();
             terms.filters_incoming = filter.drops_incoming;
+            terms.cpu_model = Some(mosix_attributes::cpu::model());
             terms.terminals = TerminalAccess::here();
             (terms.allowed, terms.withheld) = (Some(order.request.needs), order.request.needs.lacks(self.node.features));
             body.attributes().set_terms(terms);
