@@ -124,6 +124,11 @@ fn lab_a_new_pseudo_terminal_gets_the_group_and_mode_of_home() {
 }
 
 #[test]
+fn lab_a_child_that_is_continued_away_gets_signals_from_home() {
+    run(&["continued_child"]);
+}
+
+#[test]
 fn lab_a_guest_learns_the_senders_of_signals() {
     run(&["senders"]);
 }

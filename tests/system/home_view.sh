@@ -347,3 +347,12 @@ assert (slave.st_gid, slave.st_mode & 0o777) == (77, 0o660), slave"
     touch open
     wait $pid
 }
+
+continued_child() {
+    guest "child.send_signal(signal.SIGCONT), os.mkdir('continued'), exit(child.wait() != -15)" "
+child = subprocess.Popen(['sleep', '1000'])
+child.send_signal(signal.SIGSTOP), os.waitpid(child.pid, os.WUNTRACED)"
+    creates continued
+    pkill -P $pid
+    wait $pid
+}

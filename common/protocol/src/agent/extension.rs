@@ -33,6 +33,8 @@ pub enum Extension {
     ServesNames,
     /// Asks home for a [`ToAgent::Connect`] from this service.
     Lookup(NameService),
+    /// This process, which has come with the root, is not stopped. Its stub is if it has left stopped, and then forwards no signals.
+    Runs(i32),
 }
 
 impl Extension {
@@ -43,6 +45,7 @@ impl Extension {
             Self::WantsUsage | Self::Usage(_) => Capability::ResourceUsage,
             Self::Freeze(_) => Capability::Freezing,
             Self::ServesNames | Self::Lookup(_) => Capability::NameServices,
+            Self::Runs(_) => Capability::ContinuedChildren,
         }
     }
 

@@ -26,6 +26,7 @@ use anyhow::Result;
 use mosix_criu::freezer::Freezer;
 use mosix_protocol::agent::extension::{Extension, Usage};
 use mosix_protocol::agent::{End, FromAgent, Numbers, Patience, Setup};
+use mosix_sys::procfs;
 use nix::unistd::{Pid, getpgid, getsid};
 
 use crate::control::Sink;
@@ -53,6 +54,8 @@ pub(crate) struct Processes {
     /// The reported processes other than the root.
     descendants: Tree,
     census: Census,
+    /// The restored descendants that no scan has found running.
+    maybe_stopped: Vec<i32>,
     /// `None` until the guest is about to run.
     cursor: Option<Cursor>,
     scan_due: Instant,
@@ -71,6 +74,7 @@ impl Processes {
             early_stop: None,
             descendants: Tree::default(),
             census: Census::default(),
+            maybe_stopped: Vec::new(),
             cursor: None,
             scan_due: Instant::now(),
             scan_interval: LEAST_PAUSE,
@@ -92,6 +96,7 @@ impl Processes {
     /// Home knows `pids`. New processes get their PIDs from `range`.
     pub(crate) fn begin(&mut self, pids: Vec<i32>, range: Numbers) -> Result<()> {
         self.census = Census::of(pids);
+        self.maybe_stopped = self.descendants.pids().collect();
         self.cursor = Some(Cursor::start(range, ancestors::largest_number()?));
         Ok(())
     }
@@ -103,6 +108,10 @@ impl Processes {
 
     /// The periodic scan of a running guest. Its interval doubles while nothing changes.
     pub(crate) fn scan(&mut self, shim: &mut impl Sink) -> Result<()> {
+        let runs = |pid: &mut i32| {
+            !procfs::status(*pid).is_ok_and(|it| matches!(it.state, 'T' | 't') || it.pending >> (libc::SIGSTOP - 1) & 1 == 1)
+        };
+        self.maybe_stopped.extract_if(.., runs).try_for_each(|pid| shim.send(Extension::Runs(pid).into()))?;
         if !self.report_forks(Look::Now, true, shim)? {
             self.scan_interval = (self.scan_interval * 2).min(MOST_PAUSE);
         }

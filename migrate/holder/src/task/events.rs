@@ -267,7 +267,7 @@ impl GuestTask {
                     let earlier = self.group.attributes.take_earlier_usage(&self.group.freezer.members());
                     self.links.tell_home(FromHolder::Agent(Extension::Usage(here + earlier).into())).await;
                 }
-                Some(lookup @ Extension::Lookup(_)) => self.links.tell_home(FromHolder::Agent(lookup.into())).await,
+                Some(news) if self.group.home_has(news.capability()) => self.links.tell_home(FromHolder::Agent(news.into())).await,
                 _ => {}
             },
             FromAgent::Held(call) => {

@@ -145,6 +145,7 @@ impl DeputyTask {
             FromAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
                 Some(Extension::Usage(usage)) => self.report_usage(usage).await,
                 Some(Extension::Lookup(service)) => self.accept_client(service.listener()),
+                Some(Extension::Runs(pid)) => self.child_runs(pid).await,
                 _ => {}
             },
             FromAgent::Data { id, bytes } => self.write_output(id, bytes),

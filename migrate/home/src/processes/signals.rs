@@ -12,7 +12,7 @@ use crate::migration::link::Link;
 impl DeputyTask {
     pub(crate) async fn guest_stopped(&mut self, signal: i32) {
         self.info.borrow_mut().stopped = true;
-        self.order_root(move |watcher, pid| watcher.stop(pid, signal)).await;
+        self.order_stub(self.plan.root.pid, move |watcher, pid| watcher.stop(pid, signal)).await;
         self.splits.report_stop(self.plan.root.pid, Some(signal)).await;
     }
 
@@ -20,10 +20,19 @@ impl DeputyTask {
     pub(crate) async fn guest_continued(&mut self) {
         self.info.borrow_mut().stopped = false;
         self.holder.has_continued();
-        self.order_root(|watcher, pid| watcher.cont(pid)).await;
+        self.order_stub(self.plan.root.pid, |watcher, pid| watcher.cont(pid)).await;
         self.splits.report_stop(self.plan.root.pid, None).await;
         self.propagate_closes().await;
         self.create_deferred_stubs().await;
+    }
+
+    /// See [`Extension::Runs`].
+    pub(crate) async fn child_runs(&mut self, pid: i32) {
+        if self.members.contains(pid) && stubs::is_awake(pid) {
+            self.order_stub(pid, |watcher, pid| watcher.cont(pid)).await;
+            self.propagate_closes().await;
+            self.create_deferred_stubs().await;
+        }
     }
 
     /// Forwards the signals that have been sent to these stubs so far, so that no later message overtakes them.
@@ -126,11 +135,10 @@ impl DeputyTask {
         self.members.alive().iter().find(|member| group_of(**member) == group) == Some(&pid)
     }
 
-    /// Runs a watcher operation on the root's stub. Handles a kill of the stub during the operation, which nothing else reports.
-    async fn order_root(&mut self, call: impl FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
-        let root = self.plan.root.pid;
-        if let Err(StubError::Gone { .. }) = self.watcher_call(root, call).await {
-            self.was_killed(root).await;
+    /// Runs a watcher operation on a stub. Handles a kill of the stub during the operation, which nothing else reports.
+    async fn order_stub(&mut self, pid: i32, call: impl FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
+        if let Err(StubError::Gone { .. }) = self.watcher_call(pid, call).await {
+            self.was_killed(pid).await;
         }
     }
 
