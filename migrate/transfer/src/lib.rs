@@ -26,6 +26,7 @@ mod cpu_limit;
 mod descriptors;
 pub mod downtime_limits;
 mod dump_inputs;
+mod eventfds;
 pub mod failure;
 pub mod far;
 pub mod files;
