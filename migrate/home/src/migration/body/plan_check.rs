@@ -69,6 +69,11 @@ fn knows_locks(placed: &[Placed], now: &[(i32, Fingerprint)]) -> bool {
     now.iter().all(|(pid, found)| found.locked().all(|fd| is_known(*pid, fd)))
 }
 
+/// Whether these descriptors are open. The last check can have found a child that has lived only between the two fingerprints.
+fn all_exist(placed: &[Placed], now: &[(i32, Fingerprint)]) -> bool {
+    placed.iter().all(|placed| now.iter().any(|(pid, found)| *pid == placed.pid && found.has(placed.fd)))
+}
+
 impl Check for StillAsPlanned<'_> {
     fn beforehand(&self) -> Result<()> {
         if self.body.gate.is_some() { self.judge(fingerprints(self.body.pid).unwrap_or_default()) } else { Ok(()) }
@@ -86,7 +91,8 @@ impl Check for StillAsPlanned<'_> {
 
     fn held(&self) -> Result<Vec<Placed>> {
         let seen = std::mem::take(&mut *lock(&self.seen));
-        if seen.is_empty() || seen != fingerprints(self.body.pid)? || !knows_locks(&placed(&self.body.found()), &seen) {
+        let known = placed(&self.body.found());
+        if seen.is_empty() || seen != fingerprints(self.body.pid)? || !knows_locks(&known, &seen) || !all_exist(&known, &seen) {
             let stubs = self.body.stubs.known();
             self.compare(judge_held(self.body.pid, &stubs, &self.body.plan.channels))?;
         }
@@ -121,6 +127,13 @@ mod tests {
         let now = [(pid, Fingerprint::of(pid).unwrap())];
         let placed = |locks| now[0].1.locked().map(|fd| Placed { file: 0, pid, fd, anew: false, locks }).collect::<Vec<_>>();
         assert!(knows_locks(&placed(true), &now) && !knows_locks(&placed(false), &now) && !knows_locks(&[], &now));
+    }
+
+    #[test]
+    fn a_child_that_only_the_check_has_seen_is_noticed() {
+        let own = std::process::id().cast_signed();
+        let now = [(own, Fingerprint::of(own).unwrap())];
+        assert_eq!([own, own + 1].map(|pid| all_exist(&[Placed { file: 0, pid, fd: 2, anew: false, locks: false }], &now)), [true, false]);
     }
 
     #[test]
