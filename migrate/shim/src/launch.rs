@@ -190,8 +190,9 @@ async fn watch(node: Rc<Node>, pid: i32, child: Option<Child>) {
 
 /// Removes the routes of a shim that has exited. Its leftovers are removed, or thawed.
 fn clean_up(node: &Node, pid: i32, has_ended_with_job: bool) {
+    let is_killed_session = routes::shims(&sessions_dir(&node.config.state_dir)).contains(&pid);
     let mut groups = routes::remove(&node.config.state_dir, pid);
-    if has_ended_with_job {
+    if has_ended_with_job || is_killed_session {
         groups.extend(recover::ended_groups(node, pid));
     }
     if !groups.is_empty() {
