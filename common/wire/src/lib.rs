@@ -45,3 +45,15 @@ pub mod tls;
 pub mod transport;
 pub mod view;
 pub mod words;
+
+/// The release of the calling program: the version of its package, which `cargo xtask dist` passes to the compiler. It is a macro so that a new
+/// number recompiles only the programs.
+#[macro_export]
+macro_rules! release {
+    () => {
+        match option_env!("MOSIX_PACKAGE_VERSION") {
+            Some(version) => version,
+            None => concat!(env!("CARGO_PKG_VERSION"), "+unpackaged"),
+        }
+    };
+}

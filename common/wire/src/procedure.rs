@@ -35,6 +35,16 @@ impl Procedure for CommonFeatures {
     type Output = Vec<String>;
 }
 
+/// Asks for the release of each member that has named one, by node name.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Releases {}
+
+impl Procedure for Releases {
+    const NAME: &'static str = "releases";
+    type Output = std::collections::BTreeMap<String, String>;
+}
+
 /// Asks what `mosixctl node` has ordered last.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -61,7 +61,7 @@ Exit codes: 0 done, 1 refused or failed (standard error says why), 2 wrong usage
 `run`, `restore`, `wait` and `attach` exit with the program's status, or 128 + signal if it was killed; `run`: 126 or 127 if it cannot start.";
 
 #[derive(Debug, Parser)]
-#[command(name = "mosixctl", version, about = "Show and control the MOSIX cluster from this node")]
+#[command(name = "mosixctl", version = mosix_wire::release!(), about = "Show and control the MOSIX cluster from this node")]
 #[command(infer_subcommands = true, after_help = AFTER_HELP)]
 struct Arguments {
     /// Print JSON instead of text
@@ -370,7 +370,12 @@ fn query(client: &Client, request: &Request, output: Output) -> Result<()> {
         bail!("{}", unexpected(&reply));
     }
     match reply {
-        Reply::Status(status) => output.print(&status, || show::status(&status)),
+        Reply::Status(status) => {
+            // An older mosixd knows none.
+            let releases = client.invoke(None, &mosix_wire::procedure::Releases::default()).unwrap_or_default();
+            let cluster = show::Cluster { status, releases };
+            output.print(&cluster, || show::status(&cluster))
+        }
         Reply::Ps { processes } => output.print(&processes, || show::processes(&processes)),
         Reply::Guests { guests } => output.print(&guests, || show::guests(&guests)),
         Reply::Stats(stats) => output.print(&stats, || show::stats(&stats)),

@@ -9,16 +9,26 @@ use mosix_wire::metrics::{Kind, METRICS, Metric};
 
 use crate::format::{bytes, clean, milliseconds, seconds};
 
+/// What `mosixctl status` prints.
+#[derive(serde::Serialize)]
+pub(crate) struct Cluster {
+    #[serde(flatten)]
+    pub(crate) status: Status,
+    /// By node name.
+    pub(crate) releases: std::collections::BTreeMap<String, String>,
+}
+
 /// A health line, then a table of the nodes; a star marks the one that answers.
-pub(crate) fn status(status: &Status) -> String {
+pub(crate) fn status(Cluster { status, releases }: &Cluster) -> String {
     let has_paging = status.nodes.iter().any(|node| node.paging.is_some());
     let mut titles = vec!["NODE", "STATE", ">SPEED", ">CPUS", ">LOAD", ">MEMORY", ">FREE", ">GUESTS", ">AWAY", ">AGE"];
-    titles.extend(PAGING_TITLES.into_iter().filter(|_| has_paging));
+    titles.extend(PAGING_TITLES.into_iter().filter(|_| has_paging).chain(["RELEASE"]));
     let mut table = table(&titles);
     for node in &status.nodes {
-        table.add_row(
-            node_row(node, node.name == status.this_node).into_iter().chain(paging(node.paging).into_iter().filter(|_| has_paging)),
-        );
+        let mut row = node_row(node, node.name == status.this_node);
+        row.extend(paging(node.paging).into_iter().filter(|_| has_paging));
+        row.push(releases.get(&node.name).map_or("-".into(), |release| clean(release)));
+        table.add_row(row);
     }
     format!("{}\n{}", clean(&status.health), text_of(&table))
 }
@@ -265,19 +275,20 @@ mod tests {
 
     #[test]
     fn status_is_a_health_line_and_a_table() {
-        let text = status(&Status {
+        let nodes = Status {
             health: "2 of 3 nodes up".into(),
             this_node: "ws1".into(),
             balance: Some(true),
             observed: None,
             nodes: vec![node("ws1", Some(0.0)), node("ws22", Some(4.25)), node("ws3", None)],
-        });
+        };
+        let text = status(&Cluster { status: nodes, releases: [("ws1".into(), "0.1.0+7".into())].into() });
         let expected = "\
 2 of 3 nodes up
-NODE  STATE    SPEED  CPUS  LOAD   MEMORY       FREE  GUESTS  AWAY    AGE
-ws1*  up        1.00     2  1.26  8.0 GiB  512.0 MiB       1     3  0.0 s
-ws22  up        1.00     2  1.26  8.0 GiB  512.0 MiB       1     3  4.2 s
-ws3   unknown      -     -     -        -          -       -     -      -
+NODE  STATE    SPEED  CPUS  LOAD   MEMORY       FREE  GUESTS  AWAY    AGE  RELEASE
+ws1*  up        1.00     2  1.26  8.0 GiB  512.0 MiB       1     3  0.0 s  0.1.0+7
+ws22  up        1.00     2  1.26  8.0 GiB  512.0 MiB       1     3  4.2 s  -
+ws3   unknown      -     -     -        -          -       -     -      -  -
 ";
         assert_eq!(text, expected);
     }

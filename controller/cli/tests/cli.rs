@@ -31,7 +31,8 @@ impl FakeDaemon {
                 let mut stream = stream.unwrap();
                 let mut line = String::new();
                 BufReader::new(&stream).read_line(&mut line).unwrap();
-                let request: Request = serde_json::from_str(&line).unwrap();
+                // Like an older daemon, it has no procedures.
+                let Ok(request) = serde_json::from_str::<Request>(&line) else { continue };
                 let bytes = answer(&request);
                 if sender.send(request).is_err() || stream.write_all(&bytes).is_err() {
                     return;

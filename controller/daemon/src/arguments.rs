@@ -6,7 +6,7 @@ use clap::Parser;
 
 /// The MOSIX node daemon.
 #[derive(Parser)]
-#[command(name = "mosixd", version, after_help = "Exit codes: 0 stopped on request, 1 failed (standard error says why), 2 wrong usage.")]
+#[command(name = "mosixd", version = mosix_wire::release!(), after_help = "Exit codes: 0 stopped on request, 1 failed (standard error says why), 2 wrong usage.")]
 pub(crate) struct Arguments {
     /// Configuration file.
     #[arg(short, long, default_value = "/etc/mosix/mosixd.toml")]

@@ -173,7 +173,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
     spawn_local(control::serve(daemon.clone(), control));
     spawn_local(jobs::upkeep::run(daemon.jobs.clone()));
     service::is_up();
-    daemon.recorder.note(What::Started { version: env!("CARGO_PKG_VERSION").to_owned() });
+    daemon.recorder.note(What::Started { version: mosix_wire::release!().to_owned() });
     let replaced = daemon.clone();
     spawn_local(async move { replaced.older.watch().await });
     let watched = daemon.clone();

@@ -25,6 +25,7 @@ use crate::{checkpoints, control, http, membership, metrics, pairs, rules};
 /// # Errors
 /// The port is somebody else's, or the node is no member.
 pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result<()> {
+    daemon.scheduler.set_release(mosix_wire::release!());
     let socket = Rc::new(gossip::bind(&daemon.scheduler).await?);
     let mode = measure::mode(&daemon.node.config.measuring);
     let mut probe = spawn_blocking(move || mosix_probe::open_with(mode)).await?;

@@ -11,10 +11,27 @@ use mosix_wire::cluster::Members;
 use mosix_wire::gossip::{MAX_PAYLOAD_BYTES, Opener, Sealer};
 use tokio::net::UdpSocket;
 
-use super::{Scheduler, yielding};
+use super::{Scheduler, loans, yielding};
 
 /// Larger datagrams are truncated by the read, and then fail authentication.
 const MAX_DATAGRAM_BYTES: usize = 2048;
+
+/// The contents of a datagram. That of an older node ends earlier.
+struct Payload<'a> {
+    message: Message,
+    loans: Vec<loans::Entry>,
+    yielding: Option<Vec<NodeId>>,
+    release: Option<&'a str>,
+}
+
+impl<'a> Payload<'a> {
+    fn decode(bytes: &'a [u8]) -> Option<Self> {
+        let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
+        let (loans, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let (yielding, rest) = postcard::take_from_bytes(rest).ok().unzip();
+        Some(Self { message, loans, yielding, release: rest.and_then(|rest| postcard::from_bytes(rest).ok()) })
+    }
+}
 
 /// Binds the gossip socket. The caller starts [`send`] and [`receive`].
 ///
@@ -96,7 +113,8 @@ async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sea
     let loans = scheduler.peers.loans.borrow().compose(scheduler.node.id(), &mut *scheduler.node.rng.borrow_mut());
     let yielding = yielding::compose(scheduler, &message.records);
     let mut payloads = (0..=loans.len()).rev().filter_map(|count| postcard::to_stdvec(&(&message, &loans[..count], &yielding)).ok());
-    let payload = payloads.find(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES).or_else(|| postcard::to_stdvec(&message).ok());
+    let with_release = |bytes| scheduler.peers.releases.borrow().append(scheduler.node.id(), bytes);
+    let payload = payloads.find(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES).map(with_release).or_else(|| postcard::to_stdvec(&message).ok());
     let sealed = payload.and_then(|bytes| sealer.seal(&bytes).ok());
     let Some(datagram) = sealed else { return tracing::error!("a gossip message did not fit") };
     match socket.send_to(&datagram, address).await {
@@ -131,16 +149,16 @@ pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<
         }
         let opened = opener.open(buffer.get(..length).unwrap_or_default());
         scheduler.datagrams.note(opened.as_ref().map(|(sender, _)| *sender));
-        let message = opened.as_ref().ok().and_then(|(_, payload)| postcard::take_from_bytes::<Message>(payload).ok());
-        let Some((message, rest)) = message else {
+        let decoded = opened.as_ref().ok().and_then(|(sender, bytes)| Some((NodeId(*sender), bytes.len(), Payload::decode(bytes)?)));
+        let Some((sender, payload_bytes, Payload { message, loans, yielding, release })) = decoded else {
             scheduler.log.stats.borrow_mut().gossip_dropped += 1;
             continue;
         };
         scheduler.log.stats.borrow_mut().gossip_received += 1;
         let is_member = |node: NodeId| members.by_id(node.0).is_some();
-        let (loans, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        scheduler.peers.releases.borrow_mut().note(sender, release, payload_bytes);
         scheduler.peers.loans.borrow_mut().merge(scheduler.node.id(), loans, is_member);
-        if let Ok(yielding) = postcard::from_bytes::<Vec<NodeId>>(rest) {
+        if let Some(yielding) = yielding {
             for record in message.records.iter().filter(|record| is_member(record.node)) {
                 scheduler.results.borrow_mut().yielding.announce(record, yielding.contains(&record.node));
             }

@@ -63,6 +63,7 @@ pub mod process;
 pub mod process_tree;
 mod programs;
 mod recalls;
+mod releases;
 mod results;
 mod resumed;
 mod serials;
@@ -207,6 +208,7 @@ struct Peers {
     /// Round-trip times to the members.
     trips: RefCell<RoundTrips>,
     loans: RefCell<loans::Loans>,
+    releases: RefCell<releases::Releases>,
     bandwidths: RefCell<bandwidth::Bandwidths>,
     /// A decision waits for the measurement of a bandwidth.
     is_measuring: Cell<bool>,
@@ -313,6 +315,7 @@ impl Scheduler {
                 window: RefCell::new(Window::new(node.id())),
                 heard: RefCell::default(),
                 explorer: RefCell::default(),
+                releases: RefCell::default(),
                 trips: RefCell::default(),
                 loans: RefCell::default(),
                 bandwidths: RefCell::default(),

@@ -52,7 +52,8 @@ pub(crate) fn run(workspace: &Workspace, dist: &Dist) -> Result<ExitCode> {
     setup::ensure(workspace, setup::Scope::Package)?;
     let out = workspace.target().join("dist");
     if !dist.check {
-        let programs = build(workspace, &dist.profile)?;
+        let version = package::version(workspace)?;
+        let programs = build(workspace, &dist.profile, &version)?;
         let manual = programs.join("manual");
         let bench_manual = programs.join("bench-manual");
         for (generator, out) in GENERATORS.into_iter().zip([&manual, &bench_manual]) {
@@ -64,7 +65,6 @@ pub(crate) fn run(workspace: &Workspace, dist: &Dist) -> Result<ExitCode> {
             }
         }
         let criu = setup::patched_criu(workspace)?;
-        let version = package::version(workspace)?;
         let (tree, bench) = (out.join("package"), out.join("bench"));
         tree::lay_out(workspace, &tree, &tree::Made { programs: &programs, manual: &manual, criu: &criu, version: &version })?;
         tree::lay_out_bench(workspace, &bench, &programs, &bench_manual, &version)?;
@@ -75,9 +75,9 @@ pub(crate) fn run(workspace: &Workspace, dist: &Dist) -> Result<ExitCode> {
 }
 
 /// Returns the folder of the programs.
-fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf> {
+fn build(workspace: &Workspace, profile: &str, version: &package::Version) -> Result<PathBuf> {
     let mut cargo = workspace.cargo();
-    cargo.args(["build", "--profile", profile, "--bins"]);
+    cargo.args(["build", "--profile", profile, "--bins"]).env("MOSIX_PACKAGE_VERSION", &version.number);
     for generator in GENERATORS {
         cargo.args(["--example", generator]);
     }

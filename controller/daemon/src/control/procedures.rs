@@ -8,7 +8,7 @@ use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_scheduler::baselines;
 use mosix_wire::control::Stance;
 use mosix_wire::drain::Drain;
-use mosix_wire::procedure::{CommonFeatures, Invocation, OrderedStance, Ping, Procedure};
+use mosix_wire::procedure::{CommonFeatures, Invocation, OrderedStance, Ping, Procedure, Releases};
 use serde_json::Value;
 
 use crate::daemon::Daemon;
@@ -23,6 +23,7 @@ pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: In
         CommonFeatures::NAME => {
             run(arguments, async |_: CommonFeatures| Ok(baselines::common(&daemon.scheduler).flags().map(str::to_owned).collect())).await
         }
+        Releases::NAME => run(arguments, async |_: Releases| Ok(daemon.scheduler.releases())).await,
         OrderedStance::NAME => {
             let stance = match daemon.rules.ordered() {
                 mosix_policy::Stance::Open => Stance::Open,

@@ -110,7 +110,7 @@ fn state(view: View, Found { mut events, last, .. }: Found, history: Option<&His
         events.into_iter().skip(old).map(|event| Told { sentence: sentence(&event), is_detail: event.is_detail(), event }).collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    let state = State { version: env!("CARGO_PKG_VERSION"), time_ms, view, events, last, history };
+    let state = State { version: mosix_wire::release!(), time_ms, view, events, last, history };
     match serde_json::to_string(&state) {
         Ok(text) => Response::new("application/json", text),
         Err(error) => Response::refusal("500 Internal Server Error", &error.to_string()),
