@@ -16,6 +16,8 @@
 //! | `wire` | the requests of a pager to a lender or to the disk |
 //! | `headroom` | how much memory this node has left |
 
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
 mod headroom;
 pub mod lender;
 mod node;
