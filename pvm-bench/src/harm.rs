@@ -5,11 +5,12 @@
 
 mod dask_cluster;
 mod everyday;
+pub(crate) mod gains;
 mod kinds;
 pub mod pools;
 mod scripts;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, ClusterSpec, tool_folders};
 use crate::stats::{extremes_and_median, upper_median};
+use crate::study::conditions::Conditions;
 use crate::{BenchError, Result, failed};
 use everyday::Everyday;
 pub use kinds::{KINDS, Kind};
@@ -197,20 +199,23 @@ pub fn command(args: &HarmArgs) -> Result<()> {
         print!("{JOBS} jobs at a time on one of {} workstations{files}:\n{}", args.nodes, report.text());
     }
     let scripts: Vec<_> = SCRIPTS.iter().filter(|script| is_wanted(EVERYDAY, script.name)).collect();
-    let mut wrong = Vec::new();
+    let (mut wrong, mut reasons) = (Vec::new(), BTreeMap::new());
     if !scripts.is_empty() {
         let defaults =
             ["timing.period_ms", "automatic.min_age_ms"].map(|key| format!("{key}={}", ClusterSpec::default().period_ms).parse());
         lab.set_quota(false)?;
         cluster.configure(&lab, &defaults.into_iter().flatten().collect::<Vec<_>>(), &stop)?;
-        let everyday = Everyday::new(&bench, top.path(), args.environments.as_deref())?.run(&scripts, args.repeat, &mut wrong)?;
+        let runner = Everyday::new(&bench, top.path(), args.environments.as_deref())?;
+        let everyday = runner.run(&scripts, args.repeat, &mut wrong)?;
+        reasons = runner.reasons.take();
         print!("Everyday jobs on one of {} workstations{files}:\n{}", args.nodes, everyday.text_with("", "cargo xtask setup --jobs"));
         wrong.iter().for_each(|(kind, why)| println!("WRONG: {kind}: {why}"));
         report.rows.extend(everyday.rows);
         report.skipped.extend(everyday.skipped);
     }
     if let Some(path) = &args.json {
-        let all = serde_json::json!({ "rows": report.rows, "skipped": report.skipped, "wrong": wrong });
+        let conditions = Some(Conditions::here(&format!("{} nodes with {} of a core each", args.nodes, args.speed)).now());
+        let all = serde_json::json!(gains::Stored { conditions, report, wrong: wrong.clone(), reasons });
         fs::write(path, format!("{all:#}")).map_err(failed(format!("writing {}", path.display())))?;
     }
     if !wrong.is_empty() {

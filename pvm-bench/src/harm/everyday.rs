@@ -1,12 +1,15 @@
 //! Runs the [everyday jobs](super::scripts) as an ordinary user, and compares their outputs with balancing off and on.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mosix_lab::{DATA_DISK, Exec, Node};
+use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
@@ -18,6 +21,9 @@ use crate::{Result, USER, failed};
 /// Kills the processes whose working directory is at or below `$1`: servers that a failed job has left.
 const KILL_REST: &str =
     r#"for p in /proc/[0-9]*; do case $(readlink $p/cwd) in "$1" | "$1"/*) kill -9 ${p#/proc/} 2>/dev/null ;; esac; done; true"#;
+
+/// Between two questions about a job that has not moved.
+const EXPLAIN_INTERVAL: Duration = Duration::from_secs(4);
 
 /// A new directory in `parent` that everybody may read.
 pub(super) fn temporary(parent: &str) -> Result<TempDir> {
@@ -35,6 +41,8 @@ pub(super) struct Everyday<'a> {
     data: PathBuf,
     opt: TempDir,
     venv: Option<PathBuf>,
+    /// What `explain` has last said of each job before its first move.
+    pub(super) reasons: RefCell<BTreeMap<String, String>>,
 }
 
 impl<'a> Everyday<'a> {
@@ -55,7 +63,7 @@ impl<'a> Everyday<'a> {
             }
         }
         let data = if bench.home()?.has_own(DATA_DISK.as_ref())? { DATA_DISK.into() } else { home.clone() };
-        Ok(Self { bench, top, home, data, opt, venv: find("venv") })
+        Ok(Self { bench, top, home, data, opt, venv: find("venv"), reasons: RefCell::default() })
     }
 
     /// Installs the environment `venv` on the other nodes, too.
@@ -141,11 +149,18 @@ impl<'a> Everyday<'a> {
         std::thread::sleep(SETTLE);
         lab.set_quota(true)?;
         cluster.set_balance(balance)?;
-        let started = Instant::now();
+        let (moves, started) = (cluster.migrations()?, Instant::now());
+        let mut asked = started;
         let mut job = home.spawn(self.exec("bash job.sh >stdout 2>stderr", &dir).signal_on_disconnect(Signal::SIGKILL))?;
         let mut status = None;
         while status.is_none() && started.elapsed() < PATIENCE {
             stop.check()?;
+            if balance && asked.elapsed() >= EXPLAIN_INTERVAL {
+                asked = Instant::now();
+                if cluster.migrations()? == moves {
+                    self.reasons.borrow_mut().extend(self.reason_to_stay().map(|why| (script.name.into(), why)));
+                }
+            }
             status = job.wait_for(Some(TICK))?;
         }
         let seconds = started.elapsed().as_secs_f64();
@@ -161,6 +176,15 @@ impl<'a> Everyday<'a> {
         };
         fs::remove_dir_all(&dir).map_err(failed(format!("removing {}", dir.display())))?;
         Ok(run)
+    }
+
+    /// Why the busiest process is at home. `None` if there is none, or it exits meanwhile.
+    fn reason_to_stay(&self) -> Option<String> {
+        let ask = |request| self.bench.cluster.ask(0, &request).ok();
+        let Reply::Ps { processes } = ask(Request::Ps { all: false })? else { return None };
+        let busiest = processes.into_iter().filter(|row| row.uid == USER).max_by(|one, other| one.cpu_s.total_cmp(&other.cpu_s))?;
+        let Reply::Explained(said) = ask(Request::Explain { pid: busiest.pid, cases: false })? else { return None };
+        said.refusals.into_iter().chain(said.not_automatic).chain(said.balancing).next()
     }
 
     /// A line of bash, in the environment of a login.

@@ -3,6 +3,7 @@
 //! A script runs in an empty directory, and its last line of output is a checksum of its results. With the argument `prepare` it only creates
 //! its inputs. `$N` is its size in percent, `$DATA` a directory on the data disk, `$OPT` one in `/opt`. Its header has these lines:
 //!
+//! * `# Job: TEXT`: its description in the manual.
 //! * `# Needs: PROGRAM ...`: the job is skipped without one of them.
 //! * `# Changed on node2: LIBRARY HOW`, optionally: see [`Change`].
 
@@ -72,6 +73,10 @@ pub(super) enum Change {
 impl<'a> Script<'a> {
     fn header(&self, key: &str) -> Option<&'a str> {
         self.text.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(key)?.strip_prefix(": "))
+    }
+
+    pub(super) fn description(&self) -> Option<&'a str> {
+        self.header("Job")
     }
 
     pub(super) fn needs(&self) -> impl Iterator<Item = &'a str> + use<'a> {
