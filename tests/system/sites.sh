@@ -74,6 +74,7 @@ freezer() {
     stands_still() { local before=$(wc -l <job.out); sleep 2; ! longer job.out $before; }
     await stands_still
     refused 'is frozen' mosixctl migrate $pid node3
+    grep 'is frozen' <(mosixctl explain $pid)
     echo 0 >"$1/job/cgroup.freeze"
     grows job.out
     move $pid home
@@ -93,6 +94,18 @@ limits() {
     await refused 'pids.max would not apply' mosixctl migrate $pid node2
     grep 'cannot move: .*pids.max' <(mosixctl explain $pid)
     touch go
+    wait $pid
+
+    # A guest at home has cgroups of its own.
+    guest "ends = os.openpty(); os.mkdir('opened'), step('close'), list(map(os.close, ends)), os.mkdir('closed'), step('end')"
+    creates opened
+    move $pid home | grep 'pseudo-terminal'
+    touch close
+    creates closed
+    echo $pid >"$1/cgroup.procs"
+    await grep -P '^TracerPid:\t0' /proc/$pid/task/$pid/status
+    grep -x $pid "$1/cgroup.procs"
+    touch end
     wait $pid
 }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::automatic;
 use mosix_eligibility::judging::leave_out_stubs;
+use mosix_eligibility::site;
 use mosix_policy::{Balancing, Candidate, Conclusion, Features, Ineligible, NodeId, Outcome, Stance};
 use mosix_wire::control::{DecisionRow, Explained};
 use mosix_wire::format::natural;
@@ -29,14 +30,18 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
     if away.is_none() && !unfit.is_empty() {
         unfit.extend(baselines::exceptions(scheduler, pid).await);
     }
+    let refusal = away.as_ref().and_then(|process| match process.moving {
+        true => Some("it is being moved".to_owned()),
+        false => site::confinement(&[pid], &scheduler.cgroups),
+    });
     let mut explained = match away {
         Some(process) => Explained {
             pid,
             node: scheduler.node.name_of(process.node),
             command: process.comm,
             not_rebuilt: process.not_rebuilt,
-            movable: !process.moving,
-            refusals: if process.moving { vec!["it is being moved".to_owned()] } else { Vec::new() },
+            movable: refusal.is_none(),
+            refusals: refusal.into_iter().collect(),
             not_automatic: Vec::new(),
             // A process that has returned runs as a guest of its own home.
             balancing: if process.node == scheduler.node.id() {
@@ -212,7 +217,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
             Verdict::Movable(plan) => {
                 let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));
                 let seccomp = group.members().find_map(mosix_eligibility::judging::seccomp_conflict);
-                let site = mosix_eligibility::site::reason_to_stay(&plan, &cgroups);
+                let site = site::reason_to_stay(&plan, &cgroups);
                 (
                     amx.into_iter().chain(seccomp).chain(site).collect(),
                     hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect(),

@@ -79,13 +79,20 @@ impl DeputyTask {
         }
     }
 
-    /// Brings the group home, where the limit applies.
+    /// Brings the group home, where the limit applies once it is rebuilt.
     pub(super) async fn cgroup_limited(&mut self, why: &str) {
         let info = self.info.borrow().clone();
-        if info.node != self.node.id() && !self.is_unsettled() {
-            self.node.scheduler.note("cgroup", info.root as u64, format!("it comes home, because {why}"));
-            let request = request_to_come_home(&self.node, &info, self.machine.migration_id().epoch);
-            self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(tokio::sync::oneshot::channel().0))).await;
+        let is_home = info.node == self.node.id();
+        if self.is_unsettled() || is_home && !self.take_rebuild_attempt() {
+            return;
         }
+        let text = if is_home {
+            "it must be rebuilt for the limits of its cgroup to apply".into()
+        } else {
+            format!("it comes home, because {why}")
+        };
+        self.node.scheduler.note("cgroup", info.root as u64, text);
+        let request = request_to_come_home(&self.node, &info, self.machine.migration_id().epoch);
+        self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(tokio::sync::oneshot::channel().0))).await;
     }
 }
