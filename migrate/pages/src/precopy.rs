@@ -48,7 +48,7 @@ impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Reason::Fits => "the remaining pages fit into the downtime goal",
-            Reason::NotShrinking => "the program writes as fast as pages can be sent",
+            Reason::NotShrinking => "the rounds have stopped getting shorter",
             Reason::Rounds => "the limit of rounds is reached",
             Reason::Bytes => "the limit of bytes is reached",
         })
