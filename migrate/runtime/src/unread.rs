@@ -20,8 +20,8 @@ pub fn sockets(pids: &[i32]) -> Vec<OwnedFd> {
         let pid = *pid;
         let is_waiting =
             |fd: &i32| fs::read_link(format!("/proc/{pid}/fd/{fd}")).is_ok_and(|link| waiting.contains(&*link.to_string_lossy()));
-        let numbers = procfs::fds(pid).unwrap_or_default().into_iter().filter(is_waiting);
-        numbers.filter_map(|number| sys::take_descriptor(pid, number).ok()).collect::<Vec<_>>()
+        let numbers: Vec<i32> = procfs::fds(pid).unwrap_or_default().into_iter().filter(is_waiting).collect();
+        numbers.into_iter().filter_map(|number| sys::take_descriptor(pid, number).ok()).collect::<Vec<_>>()
     };
     pids.iter().flat_map(of_process).collect()
 }
