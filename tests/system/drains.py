@@ -1,4 +1,7 @@
-"""Jobs for drains.sh. Each creates NAME.up, waits for the file `end`, checks its result, and creates NAME.done."""
+"""Jobs for drains.sh. Each creates NAME.up, waits for the file `end`, checks its result, and creates NAME.done.
+
+An exception is written to NAME.failed before that.
+"""
 
 import multiprocessing
 import os
@@ -7,6 +10,7 @@ import sqlite3
 import subprocess
 import sys
 import time
+import traceback
 
 NAME = "-".join(sys.argv[1:])
 ADDRESSES = {"tcp": (socket.AF_INET, ("127.0.0.1", 7001)), "unix": (socket.AF_UNIX, "socket")}
@@ -78,5 +82,9 @@ def pool():
 
 
 if __name__ == "__main__":
-    globals()[sys.argv[1]](*sys.argv[2:])
+    try:
+        globals()[sys.argv[1]](*sys.argv[2:])
+    except Exception:
+        with open(f"{NAME}.failed", "w") as report:
+            traceback.print_exc(file=report)
     mark("done")

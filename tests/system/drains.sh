@@ -31,6 +31,7 @@ finish() {
     await exits 1 listed '(parked|moving) +node1'
     touch end
     for name; do await test -e "$name.done"; done
+    exits 1 cat ./*.failed
 }
 
 # Two users add to a number under a lock.
