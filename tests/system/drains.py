@@ -72,6 +72,8 @@ def database(name):
     inserted = sum(db.execute("insert into rows values(?)", [name]).rowcount for _ in ticks())
     assert db.execute("select count(*) from rows where name = ?", [name]).fetchone() == (inserted,)
     assert db.execute("pragma integrity_check").fetchone() == ("ok",)
+    # It keeps a lock on the database, and one on the index that it has mapped.
+    assert open("/proc/locks").read().count(f" READ {os.getpid()} ") == 2
 
 
 def pool():

@@ -88,6 +88,14 @@ servers() {
 
 servers_after() { finish notebook database-a database-b; }
 
+# Without CAP_SYS_RESOURCE a plain CRIU dumps only root's processes.
+mapped_lock_refused() {
+    detached python3 ../jobs.py database a
+    await test -e database-a.up
+    refused 'lock on a mapped file' mosixctl park "$(pgrep -f 'database a')"
+    finish database-a
+}
+
 # Its named semaphores and the directory of its socket are deleted as by a boot.
 pool() {
     detached setpriv --reuid 4246 --regid 4246 --clear-groups python3 ../jobs.py pool

@@ -75,6 +75,11 @@ impl Features {
         self.has("mosix-lazy")
     }
 
+    /// Restores POSIX locks on a file that the process has also mapped.
+    pub fn mapped_locks(&self) -> bool {
+        self.has("mosix-mapped-locks")
+    }
+
     /// All that a move whose blackout does not depend on the size of private memory needs.
     pub fn complete(&self) -> bool {
         self.skeleton() && self.trust() && self.smaps() && self.premem() && self.kerndat()

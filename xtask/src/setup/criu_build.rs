@@ -63,6 +63,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0043-dispatch.patch", include_str!("../../../migrate/criu/patches/0043-dispatch.patch")),
     ("0044-pty-owner.patch", include_str!("../../../migrate/criu/patches/0044-pty-owner.patch")),
     ("0045-squash.patch", include_str!("../../../migrate/criu/patches/0045-squash.patch")),
+    ("0046-mapped-locks.patch", include_str!("../../../migrate/criu/patches/0046-mapped-locks.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

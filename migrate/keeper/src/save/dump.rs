@@ -14,7 +14,7 @@ use mosix_transfer::send::{DumpStage, Dumper};
 use super::TIMEOUT;
 use crate::Site;
 use crate::joint::{Pace, Step};
-use crate::links::Examination;
+use crate::links::{Examination, locks};
 
 pub(super) struct JobDumper<'a> {
     pub(super) site: &'a Site,
@@ -67,6 +67,10 @@ impl Dumper for JobDumper<'_> {
         dump_and_hold(&criu, &request, &options, freezer, &[], TIMEOUT, &mut at).map_err(MoveError::transient)?;
         let is_whole = processes_in(self.dir)?.len() == self.freezer.members().len();
         ensure!(is_whole, MoveError::transient("a process has just left the job's tree, or this CRIU lacks the patch for pipelines"));
+        ensure!(
+            !freezer.members().into_iter().any(locks::has_mapped_lock) || criu.features()?.mapped_locks(),
+            "it has a lock on a mapped file, which this CRIU would lose: use the CRIU that comes with mosixd"
+        );
         Ok(())
     }
 }
