@@ -4,6 +4,8 @@
 
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 use libc::{c_int, c_long, c_void, pid_t, user_regs_struct};
 use rustix::io::Errno;
@@ -337,6 +339,17 @@ pub fn fd_of(pid: pid_t, fd: c_int) -> io::Result<OwnedFd> {
     let copy = check(c_long::from(unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 0) }))?;
     // SAFETY: the descriptor is new, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(copy as c_int) })
+}
+
+/// Lets `command` inherit these descriptors under their own numbers. They must stay open until it is spawned.
+pub fn inherit(command: &mut Command, fds: Vec<c_int>) {
+    if fds.is_empty() {
+        return;
+    }
+    // SAFETY: no memory is involved.
+    let keep_open = |fd: &c_int| check(c_long::from(unsafe { libc::fcntl(*fd, libc::F_SETFD, 0) })).map(drop);
+    // SAFETY: between fork and exec the closure only calls fcntl, and does not allocate.
+    unsafe { command.pre_exec(move || fds.iter().try_for_each(keep_open)) };
 }
 
 /// Gives the calling thread an empty descriptor table of its own. Another thread must share its present one.

@@ -1,7 +1,7 @@
 //! `mosix-agent`: restores one guest, stands in for its parent, and carries its input, output, signals and exit status.
 //!
 //! Started by `mosix-shim` only, with the control socket as standard input (protocol: the crate's library), and a socket to home as standard output if the guest has
-//! files that stay there. If it is at home its arguments are these files, as `NUMBER=DESCRIPTOR` of `mosix-shim`. The processes of one guest:
+//! files that stay there. If it is at home its arguments are these files, as `NUMBER:DESCRIPTOR`. The processes of one guest:
 //!
 //! ```text
 //! mosix-agent            in the node's PID namespace; waits                launch
@@ -39,7 +39,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use mosix_protocol::agent::{Setup, Site, ToAgent, Trees, receive};
-use rustix::process::{PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
+use nix::unistd::{close, getpid, getppid};
 
 use files::Home;
 
@@ -85,13 +85,16 @@ fn home_socket() -> Result<Option<UnixStream>> {
     Ok(Some(UnixStream::from(socket)))
 }
 
-/// Those that cannot be had are served.
+/// An argument `NUMBER:FD` names an inherited descriptor. An older shim names one of its own by `NUMBER=FD`. Those that cannot be had are served.
 fn own_files() -> BTreeMap<u16, File> {
-    let Some(shim) = getppid().and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else { return BTreeMap::new() };
     let take = |argument: String| {
-        let (number, descriptor) = argument.split_once('=')?;
-        let file = pidfd_getfd(&shim, descriptor.parse().ok()?, PidfdGetfdFlags::empty()).ok()?;
-        Some((number.parse().ok()?, File::from(file)))
+        let (number, fd) = argument.split_once([':', '='])?;
+        let (fd, is_inherited) = (fd.parse().ok()?, argument.contains(':'));
+        let file = mosix_sys::sys::fd_of(if is_inherited { getpid() } else { getppid() }.as_raw(), fd);
+        if is_inherited {
+            close(fd).ok()?;
+        }
+        Some((number.parse().ok()?, File::from(file.ok()?)))
     };
     std::env::args().skip(1).filter_map(take).collect()
 }

@@ -10,7 +10,6 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigHandler, Signal, signal};
@@ -26,20 +25,16 @@ pub(crate) fn criu(program: &Path) -> Command {
 /// Lets `command` inherit the descriptors `fds` under their own numbers, and gives it every signal's default action: CRIU ends its
 /// helpers by SIGTERM and waits for them for ever if it has inherited that signal ignored.
 pub(crate) fn inherit(command: &mut Command, fds: Vec<RawFd>) {
-    let keep_open = move || {
-        for fd in &fds {
-            // SAFETY: the numbers are open descriptors of this process, copied by fork; borrowed for this call only.
-            let fd = unsafe { BorrowedFd::borrow_raw(*fd) };
-            fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty()))?;
-        }
+    mosix_sys::sys::inherit(command, fds);
+    let reset_signals = || {
         for which in Signal::iterator() {
             // SAFETY: SIG_DFL installs no handler code. SIGKILL and SIGSTOP refuse, which is right.
             let _ = unsafe { signal(which, SigHandler::SigDfl) };
         }
         Ok(())
     };
-    // SAFETY: the closure runs between fork and exec and only calls fcntl and signal, which are async-signal-safe; it does not allocate.
-    unsafe { command.pre_exec(keep_open) };
+    // SAFETY: the closure runs between fork and exec and only calls signal, which is async-signal-safe; it does not allocate.
+    unsafe { command.pre_exec(reset_signals) };
 }
 
 /// Whether this process ignores none of the signals that CRIU needs: see [`inherit`].

@@ -64,8 +64,7 @@ impl Ending {
 
 impl Agent {
     /// Starts an agent. `on_news` receives its messages, and `None` at the end. If files or folders of the guest stay at home, the returned
-    /// second socket must be connected to home. If the guest is at home, `own` holds these files; they must stay open until the agent has
-    /// answered.
+    /// second socket must be connected to home. If the guest is at home, `own` holds these files.
     ///
     /// # Errors
     /// The sockets, the agent's process or the thread that waits for it cannot be created.
@@ -94,7 +93,8 @@ impl Agent {
         let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
         let mut command = std::process::Command::new(program);
         command.stdin(Stdio::from(OwnedFd::from(theirs)));
-        command.args(own.iter().map(|(number, file)| format!("{number}={}", file.as_raw_fd())));
+        command.args(own.iter().map(|(number, file)| format!("{number}:{}", file.as_raw_fd())));
+        mosix_sys::sys::inherit(&mut command, own.iter().map(|(_, file)| file.as_raw_fd()).collect());
         let mut files = None;
         if !setup.served.is_empty() || !trees.folders.is_empty() {
             let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;

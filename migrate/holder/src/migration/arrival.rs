@@ -70,8 +70,6 @@ pub(crate) struct Arrival {
     filling: Filling,
     /// Directories of its home that the guest is to see.
     trees: Vec<Tree>,
-    /// Files of a process that has returned home; kept open until the agent has taken them.
-    own_files: OwnFiles,
     /// Set while a process returns home.
     returning: Option<Return>,
     own_attributes: OwnAttributes,
@@ -89,7 +87,6 @@ impl Arrival {
             body,
             filling: Filling::default(),
             trees,
-            own_files: OwnFiles::new(),
             returning: None,
             own_attributes: OwnAttributes::default(),
             is_aborted: false,
@@ -264,9 +261,7 @@ impl GuestTask {
         }
         let (group, network) = (&self.group, self.network.as_ref().map(Network::path));
         let setup = setup(group, self.links.lease(), arrival.body.images_dir(), arrival.body.prepare_supply()?, network);
-        if !setup.served.is_empty() {
-            arrival.own_files = mosix_home::own_files(&group.host.home, group.stamp).await;
-        }
+        let own_files = if setup.served.is_empty() { OwnFiles::new() } else { mosix_home::own_files(&group.host.home, group.stamp).await };
         let (events, shortcut) = (self.events.clone(), self.shortcut.clone());
         let trees = Trees { folders: std::mem::take(&mut arrival.trees), is_root: group.process.uid == 0 };
         // Such a call may be seccomp(2), whose strict mode and listener exclude another filter. The agent then installs none for signals.
@@ -274,7 +269,7 @@ impl GuestTask {
         let needs_no_filter = self.network.is_none() && !has_served_pipes && mosix_home::is_recalled_for_good(&group.host.home, group.id());
         let criu_installs_filter = !needs_no_filter && node.criu.features().is_ok_and(|features| features.filter());
         let site = Some(Site { is_home: group.is_at_home(), criu_installs_filter });
-        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &arrival.own_files, async move |news| {
+        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &own_files, async move |news| {
             if let Some(event) = from_agent(&shortcut, news) {
                 let _ = events.send(event).await;
             }
@@ -298,7 +293,6 @@ impl GuestTask {
     }
 
     async fn accept(&mut self, keys: Vec<(u16, String)>) {
-        self.arrival.own_files.clear();
         self.channels.set_keys(keys);
         // The waiting CRIU is the only process in the cgroup.
         self.arrival.body.set_waiting_criu(self.group.freezer.members().first().copied());
