@@ -6,8 +6,8 @@ use std::process::Command;
 
 use mosix_lab::Child;
 
-use crate::bed::{self, Bed, eventually};
-use crate::home_trees::separate;
+use crate::bed::{self, Bed, NO_REBUILD, eventually};
+use crate::home_trees::{run, separate};
 
 /// Adds to the one row of a database until a file is there, each time in a transaction of its own. Nobody takes away from it.
 const ADDER: &str = r#"
@@ -147,22 +147,40 @@ fn lab_two_who_append_under_a_lock_miss_no_number() {
     bed.assert_nothing_left();
 }
 
+/// Runs two of [`GUARDED`] on a file in node1's `directory`.
+fn add_under_a_lock(bed: &Bed, directory: &str, served: &str) {
+    let (end, file) = (bed.file("end"), format!("{directory}/with-{served}"));
+    run(bed, 0, &format!("printf 000000000 >{file}"));
+    let start = |name: &str| {
+        let argv = ["python3".into(), "-c".into(), GUARDED.into(), file.clone().into(), end.clone().into(), served.into()];
+        let said = File::create(bed.file(name)).unwrap();
+        bed.start(bed.program(name, argv.into()).stdout(said.try_clone().unwrap()).stderr(said))
+    };
+    let added = take_turns(bed, start, &end);
+    run(bed, 0, &format!("cat {file}; grep -qx {added:09} {file}"));
+    fs::remove_file(end).unwrap();
+}
+
 #[test]
 fn lab_a_lock_guards_other_files_however_each_is_served() {
     let Some(bed) = Bed::borrow("guarded") else { return };
-    let folder = separate(&bed);
+    separate(&bed);
     for served in ["lock", "data", "neither"] {
-        let (end, file) = (bed.file(&format!("end-{served}")), format!("/srv/job/with-{served}"));
-        let number = folder.join(format!("with-{served}"));
-        fs::write(&number, "000000000").unwrap();
-        let start = |name: &str| {
-            let argv = ["python3".into(), "-c".into(), GUARDED.into(), file.clone().into(), end.clone().into(), served.into()];
-            let said = File::create(bed.file(name)).unwrap();
-            bed.start(bed.program(name, argv.into()).stdout(said.try_clone().unwrap()).stderr(said))
-        };
-        let added = take_turns(&bed, start, &end);
-        assert_eq!(fs::read_to_string(number).unwrap(), format!("{added:09}"), "served: {served}");
+        add_under_a_lock(&bed, "/srv/job", served);
     }
+    bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_a_lock_guards_a_served_file_of_a_guest_at_home() {
+    let Some(bed) = Bed::boot_with("guarded-home", 3, false, &[NO_REBUILD]) else { return };
+    separate(&bed);
+    add_under_a_lock(&bed, "/srv/job", "data");
+    // FUSE has no passthrough to an overlay of an overlay, as it has none before Linux 6.9.
+    let overlay =
+        |n: u8| format!("mkdir {n} upper{n} work{n}; mount -t overlay -o lowerdir={},upperdir=upper{n},workdir=work{n} none {n}", n - 1);
+    run(&bed, 0, &format!("set -e; mount -t tmpfs none /srv/job; cd /srv/job; mkdir 0; {}; {}", overlay(1), overlay(2)));
+    add_under_a_lock(&bed, "/srv/job/2", "data");
     bed.assert_nothing_left();
 }
 

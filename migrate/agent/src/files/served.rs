@@ -71,7 +71,7 @@ pub(crate) struct Files {
 
 impl Files {
     /// Forks the server if any file stays at home, and mounts home's directories. The caller must have one thread.
-    pub(crate) fn start(setup: &mut Setup, trees: Trees, home: Home) -> Result<(Self, Replacements)> {
+    pub(crate) fn start(setup: &mut Setup, trees: Trees, home: Home, is_home: bool) -> Result<(Self, Replacements)> {
         let has_trees = !trees.folders.is_empty();
         if setup.served.is_empty() && !has_trees {
             return Ok(Default::default());
@@ -106,7 +106,7 @@ impl Files {
                     [home, theirs, shim, memory],
                     shown,
                     own,
-                    (trees::direct(&layout), cache),
+                    (Hooks::default().with_direct(trees::direct(&layout)).at_home(is_home), cache),
                     (pid_fence, setup.numbers),
                 ) {
                     Ok(()) => 0,
@@ -376,7 +376,7 @@ fn serve(
     [home, agent, shim, memory]: [UnixStream; 4],
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
-    (direct, cache): (Vec<String>, Option<Store>),
+    (hooks, cache): (Hooks, Option<Store>),
     (pid_fence, new_pids): (fence::Fence, Numbers),
 ) -> Result<()> {
     // Each FUSE thread has a buffer of 16 MiB, and uses little of it.
@@ -391,7 +391,7 @@ fn serve(
     setsid()?;
     ignore_terminal_signals()?;
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
-    let hooks = Hooks::default().with_direct(direct).with_memory(memory).with_node_cache(cache);
+    let hooks = hooks.with_memory(memory).with_node_cache(cache);
     let hooks = crate::recall::special::with_callbacks(hooks);
     let hooks = hooks.before_write(pid_files::before_write(pid_fence, new_pids));
     Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)

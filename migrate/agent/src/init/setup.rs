@@ -36,7 +36,7 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     stat_files::start(&setup).context("cannot start the server of /proc/PID/stat")?;
     let layout = FileLayout::of(&setup, &trees);
     // Before any path in home's directories is looked up.
-    let (mut files, file_ends) = Files::start(&mut setup, trees, home)?;
+    let (mut files, file_ends) = Files::start(&mut setup, trees, home, surroundings.is_home())?;
     let (recalls, filter_socket) = Recalls::start(&setup, surroundings, layout, files.take_memory_link())?;
     let terminal = TerminalChannel::open(setup.tty.clone())?;
     let (datagrams, mut guest_ends) = Datagrams::open(&take(&mut setup.datagrams))?;

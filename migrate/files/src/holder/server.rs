@@ -217,9 +217,17 @@ pub struct Hooks {
     memory: Option<Arc<UnixStream>>,
     more_devices: Arc<[OwnedFd]>,
     node_cache: Option<Arc<Store>>,
+    is_at_home: bool,
 }
 
 impl Hooks {
+    /// Says whether the guest is at home, where its locks and its other files do not pass through this server.
+    #[must_use]
+    pub fn at_home(mut self, is_at_home: bool) -> Self {
+        self.is_at_home = is_at_home;
+        self
+    }
+
     /// Shares the contents of files in served trees with the other guests of this node.
     #[must_use]
     pub fn with_node_cache(mut self, store: Option<Store>) -> Self {
@@ -319,11 +327,12 @@ impl Server {
         mut own: BTreeMap<u16, File>,
         hooks: Hooks,
     ) -> io::Result<()> {
+        let is_at_home = hooks.is_at_home || !own.is_empty();
         // Nothing that is written waits for home.
         files.iter_mut().for_each(|file| file.write_behind &= !own.contains_key(&file.file));
         let take = |shown: &Shown| Some((shown.file, Own { file: Arc::new(own.remove(&shown.file)?), is_description: !shown.cached }));
         let own = files.iter().filter_map(take).collect();
-        let shared = Arc::new(Shared::new(files, Home::new(home, own)?));
+        let shared = Arc::new(Shared::new(files, Home::new(home, own)?, is_at_home));
         let parent = getppid().map_or(0, Pid::as_raw_pid);
         serve_files(
             device.into_iter().map(Ok).chain(hooks.more_devices.iter().map(OwnedFd::try_clone)).collect::<Result<_, _>>()?,

@@ -47,6 +47,7 @@ pub(crate) trait FolderTrees: Send + Sync {
 pub(crate) struct Shared {
     files: Vec<Shown>,
     pub(crate) home: Arc<Home>,
+    pub(crate) is_at_home: bool,
     pub(crate) handles: Handles,
     /// The description whose handle is just being looked for.
     settling: Mutex<Option<Bound>>,
@@ -80,7 +81,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(files: Vec<Shown>, home: Home) -> Self {
+    pub(crate) fn new(files: Vec<Shown>, home: Home, is_at_home: bool) -> Self {
         let home = Arc::new(home);
         Self {
             cache: Cache::new(&files),
@@ -91,6 +92,7 @@ impl Shared {
             follows: AtomicBool::new(false),
             files,
             home,
+            is_at_home,
             handles: Handles::default(),
             settling: Mutex::default(),
             runs: AtomicBool::new(false),
@@ -136,11 +138,6 @@ impl Shared {
         bound.copy.into_iter().for_each(|copy| self.cache.reach(bound.file, copy));
         self.settles.store(true, Ordering::SeqCst);
         *lock(&self.settling) = Some(bound);
-    }
-
-    /// Home's own files are at hand.
-    pub(crate) fn is_at_home(&self) -> bool {
-        self.files.iter().any(|file| self.home.own(file.file).is_some())
     }
 
     /// What the guest's processes have open.

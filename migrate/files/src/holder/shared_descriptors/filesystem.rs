@@ -45,8 +45,14 @@ impl Filesystem for FileSystem {
         config.add_capabilities(locks).map_err(|_| io::Error::other("this kernel's FUSE cannot forward locks"))?;
         // What waits for its turn in the kernel would wait for ever if this process were killed.
         let _ = config.set_max_background(MAX_BACKGROUND);
-        if self.0.is_at_home() && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok() {
-            let _ = config.set_max_stack_depth(MAX_STACK_DEPTH);
+        if self.0.is_at_home {
+            // Each read from the page cache then begins with a GETATTR.
+            config
+                .add_capabilities(InitFlags::FUSE_AUTO_INVAL_DATA)
+                .map_err(|_| io::Error::other("this kernel's FUSE cannot revalidate reads"))?;
+            if config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok() {
+                let _ = config.set_max_stack_depth(MAX_STACK_DEPTH);
+            }
         }
         config
             .set_max_write(CHUNK_BYTES)
@@ -63,10 +69,19 @@ impl Filesystem for FileSystem {
         }
     }
 
-    fn getattr(&self, _request: &Request, node: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
-        match self.0.attributes(node) {
+    fn getattr(&self, _request: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        let shared = self.0.clone();
+        let answer = move || match shared.attributes(node) {
             Ok(attributes) => reply.attr(&Duration::ZERO, &attributes),
             Err(error) => reply.error(error),
+        };
+        // A guest at home learns of changes by locks and files that this server does not see. So each read or seek, which names its handle, checks the cache.
+        let is_cached = || self.0.shown(node).is_some_and(|file| self.0.cache.has(file.node));
+        if self.0.is_at_home && handle.is_some() && self.0.is_running() && is_cached() {
+            let waiters = self.0.waiters.clone();
+            self.0.refresh_files_then(move || waiters.take(answer));
+        } else {
+            answer();
         }
     }
 
