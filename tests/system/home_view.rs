@@ -157,3 +157,8 @@ fn lab_glibc_2_34_is_patched() {
 fn lab_glibc_2_39_is_patched() {
     with_library(&unpacked("2.39"));
 }
+
+#[test]
+fn lab_a_process_without_other_restrictions_keeps_mdwe() {
+    run(&["mdwe"]);
+}

@@ -356,3 +356,18 @@ child.send_signal(signal.SIGSTOP), os.waitpid(child.pid, os.WUNTRACED)"
     pkill -P $pid
     wait $pid
 }
+
+# prctl 65 is PR_SET_MDWE. The process sets it at home or away.
+mdwe() {
+    local set='import ctypes; prctl = ctypes.CDLL(None).prctl; prctl(65, 1, 0, 0, 0); flags = prctl(66, 0, 0, 0, 0)'
+    local check="
+for node in 'node3', 'home':
+    os.mkdir('to-' + node), step('on-' + node)
+    assert prctl(66, 0, 0, 0, 0) == flags"
+    for where in home away; do
+        if [ $where = home ]; then guest "$check" "$set"; else guest "$set$check"; fi
+        for node in node3 home; do creates to-$node; move $pid $node; touch on-$node; done
+        wait $pid
+        rm -r to-* on-*
+    done
+}

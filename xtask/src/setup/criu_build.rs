@@ -64,6 +64,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0044-pty-owner.patch", include_str!("../../../migrate/criu/patches/0044-pty-owner.patch")),
     ("0045-squash.patch", include_str!("../../../migrate/criu/patches/0045-squash.patch")),
     ("0046-mapped-locks.patch", include_str!("../../../migrate/criu/patches/0046-mapped-locks.patch")),
+    ("0047-mdwe.patch", include_str!("../../../migrate/criu/patches/0047-mdwe.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

@@ -28,6 +28,9 @@ pub(super) fn set_process(leader: &mut Thread, process: &Process, table: &Table)
     leader.queue(syscall!(SYS_fchdir, table.fd(Key::cwd(process))?))?;
     leader.queue(syscall!(SYS_umask, process.fs.umask))?;
     leader.queue(syscall!(SYS_prctl, libc::PR_SET_CHILD_SUBREAPER, process.leader.task.is_subreaper))?;
+    if process.leader.task.mdwe != 0 {
+        leader.queue(syscall!(SYS_prctl, libc::PR_SET_MDWE, process.leader.task.mdwe, 0, 0, 0))?;
+    }
     let mut commands = (0..u32::BITS).map(|bit| process.leader.task.membarriers & 1 << bit).filter(|command| *command != 0);
     commands.try_for_each(|command| leader.queue(syscall!(SYS_membarrier, command, 0, 0)))
 }

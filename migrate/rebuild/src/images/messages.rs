@@ -26,7 +26,7 @@ messages! {
         1 state: u32 = uint32; 2 exit_status: u32 = uint32; 5 blocked: u64 = uint64; 6 name: Vec<u8> = bytes;
         7 timers: Timers = message required; 8 limits: Limits = message required; 10 pending: Pending = message required;
         14 oom_score_adj: i32 = int32; 15 actions: Vec<Action> = message repeated; 18 is_subreaper: bool = bool;
-        22 membarriers: u32 = uint32; 100 personality: Option<u32> = uint32 optional;
+        22 membarriers: u32 = uint32; 100 personality: Option<u32> = uint32 optional; 110 mdwe: u32 = uint32;
     }
     Thread {
         1 robust_list: u64 = uint64; 3 nice: i32 = sint32; 4 policy: u32 = uint32; 5 priority: u32 = uint32; 6 blocked: u64 = uint64;
