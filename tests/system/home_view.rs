@@ -162,3 +162,8 @@ fn lab_glibc_2_39_is_patched() {
 fn lab_a_process_without_other_restrictions_keeps_mdwe() {
     run(&["mdwe"]);
 }
+
+#[test]
+fn lab_statfs_describes_the_file_systems_of_home() {
+    run(&["file_system_status"]);
+}

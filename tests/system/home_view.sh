@@ -8,7 +8,6 @@ other_process() {
     mkdir disk
     mount -t tmpfs tmpfs disk
     for test in "os.path.isdir('/proc/$other')" "'$other' in os.listdir('/proc')" "os.system('ps -p $other') == 0" \
-        "subprocess.getoutput('stat -f -c %T disk') == 'tmpfs'" \
         "os.system('mountpoint $here/disk') == 0" "os.chdir('/proc/$$') or open('comm').read() == 'bash\n'"; do
         guest "assert $test"
         wait $pid
@@ -370,4 +369,21 @@ for node in 'node3', 'home':
         wait $pid
         rm -r to-* on-*
     done
+}
+
+file_system_status() {
+    mkdir disk
+    mount -t tmpfs -o noexec tmpfs disk
+    guest "assert describe() == at_home, (describe(), at_home); os.mkdir('same'), step('end'); assert describe() == at_home" "
+import fcntl
+locked = open('disk/locked', 'w+'); fcntl.flock(locked, fcntl.LOCK_EX)
+files = '.', 'disk', os.open('disk', os.O_RDONLY), locked.fileno()
+describe = lambda: [(os.statvfs(file).f_fsid, os.statvfs(file).f_flag, os.pathconf(file, 'PC_FILESIZEBITS')) for file in files] + [subprocess.getoutput('stat -f -c %T,%i . disk absent')]
+at_home = describe()"
+    creates same
+    runs_on $pid node2
+    move $pid home
+    touch end
+    wait $pid
+    umount --lazy disk
 }

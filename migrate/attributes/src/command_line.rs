@@ -18,17 +18,6 @@ impl CommandLine {
         self.words().any(|word| OPTIONS.iter().any(|option| word.ends_with(option)))
     }
 
-    /// Whether it is `stat --file-system`. Other callers of statfs(2), such as find(1), adapt to FUSE.
-    #[must_use]
-    pub fn prints_file_system(&self) -> bool {
-        let is_option = |word: &[u8]| match word {
-            [b'-', b'-', name @ ..] => name.starts_with(b"fi"),
-            [b'-', letters @ ..] => letters.iter().take_while(|letter| **letter != b'c').any(|letter| *letter == b'f'),
-            _ => false,
-        };
-        self.words().next().is_some_and(|program| program == b"stat" || program.ends_with(b"/stat")) && self.words().any(is_option)
-    }
-
     fn words(&self) -> impl Iterator<Item = &[u8]> {
         self.0.split(|byte| *byte == 0)
     }
@@ -47,11 +36,5 @@ mod tests {
         let all =
             ["cc -march=native a.c", "rustc -C target-cpu=native", "rustc -Ctarget-cpu=native", "cc -march=znver2", "rustc -L native=a"];
         assert_eq!(all.map(|text| command(text).compiles_for_own_cpu()), [true, true, true, false, false]);
-    }
-
-    #[test]
-    fn only_the_option_of_stat_prints_a_file_system() {
-        let all = ["stat -fc%T .", "/bin/stat . -Lf", "stat --file-system .", "stat -c%f .", "stat --format=%s .", "vmstat -f"];
-        assert_eq!(all.map(|text| command(text).prints_file_system()), [true, true, true, false, false, false]);
     }
 }

@@ -137,8 +137,7 @@ impl Checks {
             if let Some(repeat) = repeat {
                 code.extend(jump_if_zero(here(&code)?, *repeat)?);
             }
-            code.extend(&site.replaced);
-            code.extend(jump(here(&code)?, site.address.checked_add(site.replaced.len() as u64)?)?);
+            code.extend(site.resume(here(&code)?)?);
         }
         Some((code, jumps))
     }

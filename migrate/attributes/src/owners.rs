@@ -8,17 +8,19 @@ use std::sync::Arc;
 use crate::cpu::StateSizes;
 use crate::cpu_time::{CpuClocks, is_filtered};
 use crate::file_identity::StatCalls;
+use crate::file_system_status::StatfsCalls;
 use crate::kernel_paths::PathChecks;
 use crate::name_cache::NameCaches;
 use crate::patch::{Libraries, Plan};
 use crate::resource_usage::Ledgers;
 use crate::signal_return::SignalReturns;
 
-const ALL: [Steps; 7] = [
+const ALL: [Steps; 8] = [
     steps::<CpuClocks>(),
     steps::<StatCalls>(),
     steps::<SignalReturns>(),
     steps::<PathChecks>(),
+    steps::<StatfsCalls>(),
     steps::<Ledgers>(),
     steps::<NameCaches>(),
     steps::<StateSizes>(),

@@ -220,3 +220,10 @@ pub(crate) fn signal_thread(pid: i32, tid: i32, signal: i32) -> io::Result<()> {
     // SAFETY: the call takes only integers.
     if unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, signal) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
+
+/// The `struct statfs` of a file.
+pub(crate) fn statfs_bytes(file: BorrowedFd<'_>) -> rustix::io::Result<Vec<u8>> {
+    // SAFETY: the kernel has written all of it, and it consists of integers without padding.
+    rustix::fs::fstatfs(file)
+        .map(|found| unsafe { std::mem::transmute::<rustix::fs::StatFs, [u8; size_of::<libc::statfs>()]>(found) }.into())
+}

@@ -36,7 +36,7 @@ impl Starts {
         let needs_home = !is_home
             && (is_privileged(call.tid)
                 || is_among(&DEBUGGERS)
-                || describes_machine(call.tid)
+                || compiles_for_another_cpu(call.tid)
                 || terms::code_beyond_baseline(call.tid, "exe".into()).is_some());
         if let Some(allowed) = terms::published().allowed.filter(|_| !is_home) {
             // After a failure the shim finds out what the program has chosen.
@@ -77,10 +77,8 @@ impl Starts {
     }
 }
 
-fn describes_machine(pid: i32) -> bool {
-    let command = CommandLine::of(pid);
-    command.prints_file_system()
-        || command.compiles_for_own_cpu() && terms::published().cpu_model.is_some_and(|homes| homes != cpu::model())
+fn compiles_for_another_cpu(pid: i32) -> bool {
+    CommandLine::of(pid).compiles_for_own_cpu() && terms::published().cpu_model.is_some_and(|homes| homes != cpu::model())
 }
 
 /// Whether execve(2) has given the process another user, group or capabilities: see `AT_SECURE` in getauxval(3).

@@ -55,10 +55,7 @@ impl Hooks {
     pub(super) fn patch(&self) -> Option<Patch> {
         let mut patch = Patch { code: thunks::CODE.to_vec(), jumps: Vec::new() };
         for ((function, entry), exit) in self.functions.iter().zip(thunks::ENTRIES).zip(thunks::EXITS) {
-            let at = self.area.checked_add(exit as u64)?;
-            let mut bytes = function.replaced.clone();
-            let length = bytes.len() as u64;
-            bytes.extend(jump(at.checked_add(length)?, function.address.checked_add(length)?)?);
+            let bytes = function.resume(self.area.checked_add(exit as u64)?)?;
             patch.code[exit..][..thunks::EXIT_BYTES].get_mut(..bytes.len())?.copy_from_slice(&bytes);
             patch.jumps.push(jump(function.address, self.area.checked_add(entry as u64)?)?);
         }

@@ -102,5 +102,6 @@ fn install(pid: i32, plan: &Plan, devices: &[(u64, u64)]) -> io::Result<()> {
         patch(pid, &Carried { places, may_patch: true, alias: None, open: BTreeMap::new() }, devices)?;
     }
     plan.signals.iter().try_for_each(|hook| hook.install(pid))?;
+    plan.statfs.iter().try_for_each(|corrections| corrections.install(pid))?;
     plan.paths.iter().try_for_each(|checks| checks.install(pid))
 }

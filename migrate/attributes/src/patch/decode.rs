@@ -3,7 +3,7 @@
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, InstructionInfoFactory, Mnemonic, OpAccess, Register};
 use serde::{Deserialize, Serialize};
 
-use super::memory::JUMP_BYTES;
+use super::memory::{JUMP_BYTES, jump};
 
 /// An instruction that a jump can replace. It does the same at any address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -17,6 +17,12 @@ impl Site {
     /// The same in a library that is loaded at `base`.
     pub(crate) fn loaded_at(&self, base: u64) -> Self {
         Self { address: base + self.address, replaced: self.replaced.clone() }
+    }
+
+    /// Code for the address `at` that runs the replaced instruction, and continues behind it. `None`: that is out of reach.
+    pub(crate) fn resume(&self, at: u64) -> Option<Vec<u8>> {
+        let length = self.replaced.len() as u64;
+        Some([self.replaced.clone(), jump(at.checked_add(length)?, self.address.checked_add(length)?)?].concat())
     }
 }
 

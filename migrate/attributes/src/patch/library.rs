@@ -12,7 +12,7 @@ use super::cancellable;
 use super::decode::{Function, Site};
 use crate::file_identity::{self, Call, generic};
 use crate::kernel_paths::{self, PathSite};
-use crate::{cpu_time, resource_usage, signal_return};
+use crate::{cpu_time, file_system_status, resource_usage, signal_return};
 
 pub(crate) const LIBC: &str = "/libc.so.6";
 pub(crate) const LOADER: &str = "/ld-linux-x86-64.so.2";
@@ -31,6 +31,7 @@ pub(super) struct Library {
     pub(super) generic_call: Option<u64>,
     pub(super) trampoline: Option<u64>,
     pub(super) paths: Option<BTreeSet<PathSite>>,
+    pub(super) statfs: Option<[Site; 2]>,
     pub(super) usage: Option<resource_usage::Sites>,
 }
 
@@ -72,6 +73,7 @@ impl Library {
             signal_return::find(from, bytes(from, signal_return::WINDOW_BYTES)?)
         };
         let stat_calls = file_identity::FUNCTIONS.into_iter().filter_map(|name| function(name)?.system_call());
+        let [statfs, fstatfs] = file_system_status::FUNCTIONS.map(|name| function(name)?.after_first_call());
         Some(Self {
             padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES),
             clocks: clocks(),
@@ -79,6 +81,7 @@ impl Library {
             generic_call: function(generic::FUNCTION).and_then(|function| function.find(&generic::INSTRUCTIONS)),
             trampoline: trampoline(),
             paths: path_sites(function),
+            statfs: statfs.zip(fstatfs).map(Into::into),
             usage: usage(),
         })
     }
@@ -88,9 +91,16 @@ impl Library {
 fn symbols<'a>(library: &ElfFile64<'a, LittleEndian, &'a ReadCache<File>>, code: Range<u64>) -> Option<BTreeMap<&'static str, (u64, u64)>> {
     let before = kernel_paths::CHECKED_BEFORE.map(|(name, ..)| name);
     let single = [generic::FUNCTION, signal_return::NEXT_FUNCTION];
-    let wanted =
-        [&cpu_time::FUNCTIONS[..], &file_identity::FUNCTIONS, &kernel_paths::CHECKED_AFTER, &resource_usage::FUNCTIONS, &before, &single]
-            .concat();
+    let wanted = [
+        &cpu_time::FUNCTIONS[..],
+        &file_identity::FUNCTIONS,
+        &kernel_paths::CHECKED_AFTER,
+        &resource_usage::FUNCTIONS,
+        &file_system_status::FUNCTIONS,
+        &before,
+        &single,
+    ]
+    .concat();
     let wanted: BTreeMap<&[u8], &str> = wanted.into_iter().map(|name| (name.as_bytes(), name)).collect();
     // Reading names one by one would take a system call for each.
     let names = library.section_by_name(".dynstr")?.data().ok()?;

@@ -18,7 +18,9 @@ const MAX_DISTANCE: u64 = 1 << 30;
 /// Offsets of the slots. Processes keep them across upgrades.
 pub(super) const CLOCKS: Range<u64> = HEADER.len() as u64..3072;
 pub(super) const STAT: Range<u64> = 3072..6144;
-pub(super) const SIGNALS: Range<u64> = 6144..6656;
+pub(super) const STATFS: Range<u64> = 6144..6272;
+/// This patch lies at the end of its slot.
+pub(super) const SIGNALS: Range<u64> = 6272..6656;
 pub(super) const PATHS: Range<u64> = 6656..BYTES;
 
 /// The address of the mapping, if the process has one.

@@ -13,6 +13,7 @@ use super::library::{LIBC, LOADER, Library};
 use super::mapping;
 use crate::cpu_time::Hooks;
 use crate::file_identity::{Places, Sites};
+use crate::file_system_status::Corrections;
 use crate::kernel_paths::Checks;
 use crate::resource_usage;
 use crate::signal_return::Hook;
@@ -26,6 +27,7 @@ pub(crate) struct Plan {
     pub(crate) generic_call: Option<u64>,
     pub(crate) signals: Option<Hook>,
     pub(crate) paths: Option<Checks>,
+    pub(crate) statfs: Option<Corrections>,
     /// This patch has a mapping of its own.
     pub(crate) usage: Option<resource_usage::Sites>,
     /// The address at which the process must create the mapping, and the plan from then on.
@@ -51,13 +53,18 @@ impl Plan {
         take(&mut free, signals.as_ref().map(Hook::addresses));
 
         let checks = |room| Checks::new(libc.paths.as_ref()?.iter().map(|site| site.loaded_at(base)).collect(), room);
-        let paths = free.into_iter().chain(slot(mapping::PATHS)).find_map(checks);
+        let paths = free.iter().cloned().chain(slot(mapping::PATHS)).find_map(checks);
+        take(&mut free, paths.as_ref().map(Checks::addresses));
+
+        let corrections = |room| Corrections::new(libc.statfs.as_ref()?.each_ref().map(|site| site.loaded_at(base)), room);
+        let statfs = free.into_iter().chain(slot(mapping::STATFS)).find_map(corrections);
         Self {
             clocks,
             stat,
             generic_call,
             signals,
             paths,
+            statfs,
             usage: libc.usage.as_ref().map(|sites| sites.loaded_at(base)),
             with_mapping: None,
         }
@@ -69,6 +76,7 @@ impl Plan {
             (self.stat.is_none(), "stat(2)"),
             (self.signals.is_none(), "the return from signal handlers"),
             (self.paths.is_none(), "the calls with paths"),
+            (self.statfs.is_none(), "statfs(2)"),
         ];
         all.into_iter().filter_map(|(is_missing, name)| is_missing.then_some(name))
     }
@@ -129,12 +137,13 @@ mod tests {
     fn with_any_padding_all_patches_fit_and_the_mapping_moves_none() {
         let maps = text("self", "maps").unwrap();
         let libc = Library::read(mosix_sys::procfs::maps(&maps).find(|entry| entry.name.ends_with(LIBC)).unwrap().name).unwrap();
-        let areas = |Plan { clocks, stat, signals, paths, .. }: Plan| {
+        let areas = |Plan { clocks, stat, signals, paths, statfs, .. }: Plan| {
             [
                 clocks.map(|it| it.addresses()),
                 stat.map(|it| it.addresses()),
                 signals.map(|it| it.addresses()),
                 paths.map(|it| it.addresses()),
+                statfs.map(|it| it.addresses()),
             ]
         };
         let sizes = || (0..4096).step_by(176);

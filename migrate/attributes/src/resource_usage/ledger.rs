@@ -103,9 +103,9 @@ impl Ledger {
     /// The code with its exits. `None`: it is out of the library's reach.
     fn thunks(&self) -> Option<Vec<u8>> {
         let mut code = thunks::CODE.to_vec();
-        for (Site { address, replaced }, entry) in self.sites.all() {
-            let (exit, length) = (entry + thunks::EXIT, replaced.len() as u64);
-            let bytes = [replaced.clone(), jump(self.code + exit + length, address + length)?].concat();
+        for (site, entry) in self.sites.all() {
+            let exit = entry + thunks::EXIT;
+            let bytes = site.resume(self.code + exit)?;
             code.get_mut(exit as usize..(entry + thunks::SLOT_BYTES) as usize)?.get_mut(..bytes.len())?.copy_from_slice(&bytes);
         }
         Some(code)

@@ -5,6 +5,7 @@
 //! `st_blksize` other than [`PLAIN_BLOCK_BYTES`], and the code asks for their numbers by an extended attribute of its root directory. The code then
 //! replaces the mark by home's block size.
 
+use std::ffi::CStr;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, OnceLock};
@@ -27,6 +28,8 @@ pub const FILE_ATTRIBUTE: &[u8; 16] = b"user.mosix.file.";
 const DEVICES_ATTRIBUTE: &str = "trusted.mosix.devices";
 /// Maximum number of these pairs.
 pub const MAX_DIRECT_DEVICES: usize = 15;
+/// The attribute of every served file whose value is home's `struct statfs`. The kernel checks no permission for a name in `system`.
+pub const FILE_SYSTEM_ATTRIBUTE: &CStr = c"system.mosix.statfs";
 
 /// The device of the first tree. A server process has one guest.
 static ROOT_DEVICE: OnceLock<u64> = OnceLock::new();

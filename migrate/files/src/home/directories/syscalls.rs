@@ -10,6 +10,7 @@ use rustix::fs::{AtFlags, FileType, OFlags, Statx, StatxFlags, Timespec, statx};
 use rustix::io::{Errno, ReadWriteFlags, Result};
 
 use crate::home::shared_descriptors::calls;
+use crate::trees::identity::FILE_SYSTEM_ATTRIBUTE;
 use crate::trees::protocol::{Attributes, Entry, Inode, MAX_CONTENTS_BYTES, Space, Time};
 
 /// The way to an inode by a descriptor, for calls that take a path.
@@ -149,6 +150,9 @@ pub(crate) fn space(fd: impl AsFd) -> Result<Space> {
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 
 pub(crate) fn get_attribute(file: &impl AsFd, name: &[u8]) -> Result<Vec<u8>> {
+    if name == FILE_SYSTEM_ATTRIBUTE.to_bytes() {
+        return crate::sys::statfs_bytes(file.as_fd());
+    }
     let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
     let length = rustix::fs::getxattr(link(file), name, &mut value[..])?;
     value.truncate(length);
