@@ -149,6 +149,9 @@ unsafe_programs() {
     filed time.out ./stopwatch setsid sh -c 'sleep 1000; exit' </dev/null
     await explained sleep 'stopwatch .* measures the CPU time'
     pkill -u 4242 -x sleep
+    filed time.out /usr/bin/time -v sleep 1000 </dev/null
+    await explained sleep 'would miss the page faults'
+    pkill -u 4242 -x sleep
 }
 
 # Starts Python code of the user as $pid, which then waits.

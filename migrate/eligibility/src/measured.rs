@@ -1,5 +1,6 @@
 //! Recognizes processes whose resource usage is measured by a program that cannot be [given all of it](mosix_attributes::resource_usage).
 
+use mosix_attributes::command_line::CommandLine;
 use mosix_attributes::resource_usage::{Ancestors, can_correct_wait4};
 use mosix_sys::partial::current_call;
 use mosix_sys::procfs;
@@ -20,6 +21,11 @@ pub(crate) fn reason_to_stay(root: i32, members: &[i32], may_patch: bool) -> Opt
         |pid: i32| may_patch && (members.contains(&pid) || Ancestors::of(root, |_| true).contains(pid)) && can_correct_wait4(pid);
     members.iter().copied().chain(ancestors).find_map(|pid| {
         let name = procfs::text(pid, "comm").ok()?.trim_end().to_owned();
+        if name == "time" && CommandLine::of(pid).asks_for_event_counts() {
+            return Some(format!(
+                "time (process {pid}) would miss the page faults, context switches and I/O on other nodes; the job could move under `time -f '%e %U %S %M'`"
+            ));
+        }
         let would_miss = match current_call(pid) {
             _ if is_ours(&name) => false,
             _ if name == PROFILER => true,
