@@ -167,3 +167,8 @@ fn lab_a_process_without_other_restrictions_keeps_mdwe() {
 fn lab_statfs_describes_the_file_systems_of_home() {
     run(&["file_system_status"]);
 }
+
+#[test]
+fn lab_home_shows_stopped_guests_as_stopped() {
+    run(&["stopped_states"]);
+}

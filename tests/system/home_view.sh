@@ -390,3 +390,21 @@ at_home = describe()"
     wait $pid
     umount --lazy disk
 }
+
+stopped_states() {
+    states() { [ "$(ps -o s= $pid)$(ps -o s= $child)" = "$1" ]; }
+    guest "exit(child.wait() != -15)" "child = subprocess.Popen(['sleep', '1000'])"
+    local child=$(pgrep -P $pid)
+    kill -STOP $child
+    await states ST
+    kill -CONT $child
+    kill -STOP $pid
+    await states TS
+    kill -STOP $child
+    for node in node3 home; do await states TT; move $pid $node; done
+    await states TT
+    kill -CONT $pid $child
+    await states SS
+    kill $child
+    wait $pid
+}

@@ -32,8 +32,8 @@ pub enum Capability {
     Freezing = 9,
     /// As a home, it connects guests to its name services.
     NameServices = 10,
-    /// As a home, it continues the stub of a child that was continued away.
-    ContinuedChildren = 11,
+    /// It reports and follows the stops and continuations of a guest's children.
+    ChildStops = 11,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -42,7 +42,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::ContinuedChildren);
+    pub const OWN: Self = Self::up_to(Capability::ChildStops);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

@@ -14,7 +14,8 @@ use mosix_ebpf::overlay::{Field, File, PIECE_BYTES, TEXT_BYTES, Template, key};
 static STATES: [(u32, [u8; 16], u32); 7] = [
     (0x20, *b"Z (zombie)      ", 10),
     (0x10, *b"X (dead)        ", 8),
-    (0x08, *b"t (tracing stop)", 16),
+    // A stub is always traced, and its process is not.
+    (0x08, *b"T (stopped)     ", 11),
     (0x04, *b"T (stopped)     ", 11),
     (0x02, *b"D (disk sleep)  ", 14),
     (0x01, *b"S (sleeping)    ", 12),

@@ -133,7 +133,9 @@ pub struct Info {
     pub(crate) holder: mosix_wire::capabilities::Capabilities,
     pub(crate) moves: u32,
     pub(crate) moving: bool,
+    /// The root is stopped.
     pub(crate) stopped: bool,
+    pub(crate) stopped_children: std::collections::BTreeSet<i32>,
     /// The holder has been told that the cgroup of its stubs is frozen.
     pub(crate) is_frozen: bool,
     pub(crate) homecoming: migration::rebuild::fallback::History,
@@ -167,7 +169,14 @@ pub struct Deputy {
 }
 
 impl Deputy {
-    /// The state as reported to `mosixd`.
+    /// The state of member `pid` as reported to `mosixd`.
+    pub fn state_of(&self, pid: i32) -> Process {
+        let info = self.info.borrow();
+        let has_own_state = pid != info.root && info.holder.has(mosix_wire::capabilities::Capability::ChildStops);
+        Process { stopped: if has_own_state { info.stopped_children.contains(&pid) } else { info.stopped }, ..self.state() }
+    }
+
+    /// The same for a member that stops with the root.
     pub fn state(&self) -> Process {
         let info = self.info.borrow();
         Process {
@@ -385,6 +394,7 @@ async fn adopt_for_move(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mps
 /// Starts the deputy task of a process that has not been moved before.
 async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender<Event>> {
     let mut tree = facts::descendants(pid).map_err(|error| anyhow!("{error}"))?;
+    let members = tree.clone();
     // An ancestor may be moving right now, and would take this process along.
     tree.extend(std::iter::successors(parent_of(pid), |pid| parent_of(*pid)));
     let asked = Instant::now();
@@ -393,7 +403,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
     }
     refuse_moving(home, pid, tree)?;
     // `mosixd` may have mounted overlays during a rebuild. They would still show the stub, and its tracer.
-    mosix_sys::procfs::remove_overlays(pid);
+    members.into_iter().filter(|member| !home.deputies.borrow().contains_key(member)).for_each(mosix_sys::procfs::remove_overlays);
     let of_held = move || Hold::find(pid).filter(|hold| hold.is_asleep()).and_then(|_| Fingerprint::of(pid).ok());
     let placed = tokio::task::spawn_blocking(of_held).await?;
     let (plan, facts) = plan_of(home, pid).await?;
@@ -435,6 +445,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         is_frozen: false,
         moving: false,
         stopped: false,
+        stopped_children: Default::default(),
         homecoming: Default::default(),
         placed,
     };

@@ -128,7 +128,8 @@ async fn send_messages(host: &Host, mut writer: OwnedWriteHalf, messages: &mut m
 impl SentState {
     /// Returns the changes since the last call.
     fn update(&mut self, host: &Host) -> Vec<FromShim> {
-        let processes: BTreeMap<i32, Process> = host.home.deputies.borrow().iter().map(|(pid, deputy)| (*pid, deputy.state())).collect();
+        let processes: BTreeMap<i32, Process> =
+            host.home.deputies.borrow().iter().map(|(pid, deputy)| (*pid, deputy.state_of(*pid))).collect();
         let guests: BTreeMap<u64, Guest> = host.guests.borrow().iter().map(|(group, guest)| (*group, guest.state())).collect();
         let mut changes = Vec::new();
         diff(&self.processes, &processes, |pid, state| changes.push(FromShim::Process { pid, state: state.cloned().map(Box::new) }));

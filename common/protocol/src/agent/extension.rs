@@ -33,8 +33,10 @@ pub enum Extension {
     ServesNames,
     /// Asks home for a [`ToAgent::Connect`] from this service.
     Lookup(NameService),
-    /// This process, which has come with the root, is not stopped. Its stub is if it has left stopped, and then forwards no signals.
+    /// This process, which has come with the root or was reported as stopped, is not stopped. Its stub is if it has left stopped, and then forwards no signals.
     Runs(i32),
+    /// This descendant of the root is stopped.
+    Stopped(i32),
 }
 
 impl Extension {
@@ -45,7 +47,7 @@ impl Extension {
             Self::WantsUsage | Self::Usage(_) => Capability::ResourceUsage,
             Self::Freeze(_) => Capability::Freezing,
             Self::ServesNames | Self::Lookup(_) => Capability::NameServices,
-            Self::Runs(_) => Capability::ContinuedChildren,
+            Self::Runs(_) | Self::Stopped(_) => Capability::ChildStops,
         }
     }
 

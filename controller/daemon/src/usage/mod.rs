@@ -1,4 +1,4 @@
-//! Shows CPU time and memory of processes that are away to `top`, `ps` and `htop` at home.
+//! Shows CPU time, memory and stops of processes that are away to `top`, `ps` and `htop` at home.
 //!
 //! These read `/proc/PID` of the stub, whose counters the kernel lets nobody set. So three files there get an *overlay* ([`mounts`]): a file that a BPF
 //! program prints from a template ([`texts`]). Unlike a FUSE file it cannot block its readers, of which init is one, and unlike a copy it has the stub's
@@ -27,7 +27,7 @@ use crate::shims::Shims;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which the shown CPU time reaches a reported one. Reports come once a second, but not in step with updates.
 const RAMP_MS: u64 = 2000;
-/// Processes below both of these get no overlays, nor do those that have only just left: every mount is an event for the whole machine.
+/// Running processes below both of these get no overlays, nor do those that have only just left: every mount is an event for the whole machine.
 const MIN_CPU_S: f64 = 0.5;
 const MIN_RSS_BYTES: u64 = 32 << 20;
 const MIN_ABSENCE: Duration = Duration::from_secs(1);
@@ -37,6 +37,8 @@ const MIN_ABSENCE: Duration = Duration::from_secs(1);
 struct Figures {
     cpu_s: f64,
     rss_bytes: u64,
+    /// It is stopped, and its stub is not.
+    is_stopped_child: bool,
     /// It may get overlays, if it has none.
     is_notable: bool,
 }
@@ -85,17 +87,19 @@ impl Usage {
     }
 }
 
-/// Of the first process of each group that is away. Older shims do not know that they must remove overlays before a stub is dumped.
+/// Of the first process of each group that is away, and of its stopped descendants. Older shims do not know that they must remove overlays before a stub is dumped.
 fn figures(scheduler: &Scheduler, shims: &Shims) -> BTreeMap<i32, Figures> {
     let of = |pid: i32, process: &Process| {
-        let (cpu_s, rss_bytes) = (process.work_s / scheduler.speed(), process.rss_bytes);
-        let is_large = cpu_s >= MIN_CPU_S || rss_bytes >= MIN_RSS_BYTES;
-        Figures { cpu_s, rss_bytes, is_notable: is_large && process.since.elapsed() >= MIN_ABSENCE && shims.allows_overlay(pid) }
+        let is_stopped_child = process.root != pid;
+        let (cpu_s, rss_bytes) = if is_stopped_child { (0.0, 0) } else { (process.work_s / scheduler.speed(), process.rss_bytes) };
+        let differs = cpu_s >= MIN_CPU_S || rss_bytes >= MIN_RSS_BYTES || process.stopped;
+        let is_notable = differs && process.since.elapsed() >= MIN_ABSENCE && shims.allows_overlay(pid);
+        Figures { cpu_s, rss_bytes, is_stopped_child, is_notable }
     };
     let processes = shims.processes();
     processes
         .iter()
-        .filter(|(pid, process)| process.is_stub && process.root == **pid)
+        .filter(|(pid, process)| process.is_stub && (process.root == **pid || process.stopped))
         .map(|(pid, process)| (*pid, of(*pid, process)))
         .collect()
 }
@@ -121,7 +125,7 @@ impl State {
         self.shown.is_empty()
     }
 
-    fn show(&mut self, overlays: &Overlays, pid: i32, Figures { cpu_s, rss_bytes, .. }: Figures) -> io::Result<()> {
+    fn show(&mut self, overlays: &Overlays, pid: i32, Figures { cpu_s, rss_bytes, is_stopped_child, .. }: Figures) -> io::Result<()> {
         let unknown = || io::Error::other("its files in /proc are not as expected");
         self.mounts.prepare()?;
         let [stat, status, statm] = File::ALL.map(|file| self.mounts.original(pid, file));
@@ -130,6 +134,7 @@ impl State {
         let ramp = next_ramp(self.shown.get(&pid).copied(), stat.user_ticks_for(cpu_s), now_ms);
         let all = [stat.parts(rss_bytes), texts::status(&status?, rss_bytes), texts::statm(&statm?, rss_bytes)];
         for (file, parts) in File::ALL.into_iter().zip(all) {
+            let parts = if is_stopped_child { texts::stopped(parts) } else { parts };
             overlays.set(pid.unsigned_abs(), file, &Template::new(&parts, ramp).ok_or_else(unknown)?)?;
         }
         self.shown.insert(pid, ramp);

@@ -91,6 +91,16 @@ pub(super) fn statm(original: &[u8], rss_bytes: u64) -> Parts {
     vec![(format!("{} {resident} 0 1 0 {resident} 0\n", resident.max(own_size)).into_bytes(), Field::None)]
 }
 
+/// Replaces the stub's state by that of a stopped process.
+pub(super) fn stopped(parts: Parts) -> Parts {
+    let replace = |(text, field): (Vec<u8>, Field)| match field {
+        Field::State => ([&text[..], b"T"].concat(), Field::None),
+        Field::StateInWords => ([&text[..], b"T (stopped)"].concat(), Field::None),
+        _ => (text, field),
+    };
+    parts.into_iter().map(replace).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,6 +18,7 @@ mod scan;
 mod senders;
 mod signals;
 pub(crate) mod stat_files;
+mod stops;
 
 use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
@@ -26,7 +27,6 @@ use anyhow::Result;
 use mosix_criu::freezer::Freezer;
 use mosix_protocol::agent::extension::{Extension, Usage};
 use mosix_protocol::agent::{End, FromAgent, Numbers, Patience, Setup};
-use mosix_sys::procfs;
 use nix::unistd::{Pid, getpgid, getsid};
 
 use crate::control::Sink;
@@ -54,8 +54,7 @@ pub(crate) struct Processes {
     /// The reported processes other than the root.
     descendants: Tree,
     census: Census,
-    /// The restored descendants that no scan has found running.
-    maybe_stopped: Vec<i32>,
+    stops: stops::Stops,
     /// `None` until the guest is about to run.
     cursor: Option<Cursor>,
     scan_due: Instant,
@@ -74,7 +73,7 @@ impl Processes {
             early_stop: None,
             descendants: Tree::default(),
             census: Census::default(),
-            maybe_stopped: Vec::new(),
+            stops: stops::Stops::default(),
             cursor: None,
             scan_due: Instant::now(),
             scan_interval: LEAST_PAUSE,
@@ -96,7 +95,7 @@ impl Processes {
     /// Home knows `pids`. New processes get their PIDs from `range`.
     pub(crate) fn begin(&mut self, pids: Vec<i32>, range: Numbers) -> Result<()> {
         self.census = Census::of(pids);
-        self.maybe_stopped = self.descendants.pids().collect();
+        self.stops = stops::Stops::of_restored(self.descendants.pids());
         self.cursor = Some(Cursor::start(range, ancestors::largest_number()?));
         Ok(())
     }
@@ -108,15 +107,12 @@ impl Processes {
 
     /// The periodic scan of a running guest. Its interval doubles while nothing changes.
     pub(crate) fn scan(&mut self, shim: &mut impl Sink) -> Result<()> {
-        let runs = |pid: &mut i32| {
-            !procfs::status(*pid).is_ok_and(|it| matches!(it.state, 'T' | 't') || it.pending >> (libc::SIGSTOP - 1) & 1 == 1)
-        };
-        self.maybe_stopped.extract_if(.., runs).try_for_each(|pid| shim.send(Extension::Runs(pid).into()))?;
         if !self.report_forks(Look::Now, true, shim)? {
             self.scan_interval = (self.scan_interval * 2).min(MOST_PAUSE);
         }
         self.scan_due = Instant::now() + self.scan_interval;
-        Ok(())
+        let stopped = self.census.stopped().filter(|pid| self.descendants.has(*pid));
+        self.stops.changes(stopped, stops::is_stopped).into_iter().try_for_each(|change| shim.send(change.into()))
     }
 
     /// Reports new processes, and changes of group or name. Returns whether there was any activity.

@@ -43,6 +43,7 @@ struct Seen {
     ppid: i32,
     pgid: i32,
     sid: i32,
+    is_stopped: bool,
     /// Where its arguments begin and its environment ends. execve(2) sets the second last, and `cmdline` is empty until then.
     arguments_at: [u64; 2],
 }
@@ -76,6 +77,11 @@ impl Census {
     /// Something may change at any time in a process that has just been started.
     pub(crate) fn has_young(&self) -> bool {
         self.told.values().any(Told::is_young)
+    }
+
+    /// Those that were stopped at the last look.
+    pub(crate) fn stopped(&self) -> impl Iterator<Item = i32> {
+        self.told.iter().filter(|(_, told)| told.seen.is_stopped).map(|(pid, _)| *pid)
     }
 
     /// Some have been found, and home has not been told.
@@ -172,7 +178,7 @@ fn seen(pid: i32) -> Option<Seen> {
     let stat = Stat::parse(text_of(fs::read(format!("/proc/{pid}/task/{pid}/stat")).ok()?)).filter(|stat| !stat.has_exited())?;
     let (comm, arguments_at) =
         (bytes_of(stat.name()).into_owned(), [stat.arguments().unwrap_or_default().start, stat.environment().unwrap_or_default().end]);
-    Some(Seen { comm, ppid: stat.ppid()?, pgid: stat.pgid()?, sid: stat.session()?, arguments_at })
+    Some(Seen { comm, ppid: stat.ppid()?, pgid: stat.pgid()?, sid: stat.session()?, is_stopped: stat.state() == 'T', arguments_at })
 }
 
 /// Parents before their children, and leaders of groups before their brothers.
@@ -198,7 +204,7 @@ mod tests {
     use super::*;
 
     fn process(ppid: i32, pgid: i32) -> Seen {
-        Seen { comm: b"x".to_vec(), ppid, pgid, sid: 1, arguments_at: [0; 2] }
+        Seen { comm: b"x".to_vec(), ppid, pgid, sid: 1, is_stopped: false, arguments_at: [0; 2] }
     }
 
     #[test]

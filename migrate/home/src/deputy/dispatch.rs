@@ -146,6 +146,7 @@ impl DeputyTask {
                 Some(Extension::Usage(usage)) => self.report_usage(usage).await,
                 Some(Extension::Lookup(service)) => self.accept_client(service.listener()),
                 Some(Extension::Runs(pid)) => self.child_runs(pid).await,
+                Some(Extension::Stopped(pid)) => self.child_stopped(pid),
                 _ => {}
             },
             FromAgent::Data { id, bytes } => self.write_output(id, bytes),

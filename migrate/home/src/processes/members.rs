@@ -135,7 +135,7 @@ impl Members {
     /// bounds how much is kept.
     pub(crate) fn defer_report(&mut self, news: FromAgent) -> Option<FromAgent> {
         use FromAgent::{Born, Changed, Continued, Stopped};
-        let is_about_child = matches!(&news, FromAgent::Data { id: extension::CHANNEL, bytes } if matches!(Extension::decode(bytes), Some(Extension::Runs(_))));
+        let is_about_child = matches!(&news, FromAgent::Data { id: extension::CHANNEL, bytes } if matches!(Extension::decode(bytes), Some(Extension::Runs(_) | Extension::Stopped(_))));
         if !is_about_child && !matches!(news, Born(_) | Changed(_) | Stopped { .. } | Continued) && !self.has_deferred_reports() {
             return Some(news);
         }

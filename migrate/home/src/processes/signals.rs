@@ -26,8 +26,16 @@ impl DeputyTask {
         self.create_deferred_stubs().await;
     }
 
+    /// Its stub keeps running, so that it forwards signals.
+    pub(crate) fn child_stopped(&self, pid: i32) {
+        let stopped = &mut self.info.borrow_mut().stopped_children;
+        stopped.insert(pid);
+        stopped.retain(|pid| self.members.contains(*pid));
+    }
+
     /// See [`Extension::Runs`].
     pub(crate) async fn child_runs(&mut self, pid: i32) {
+        self.info.borrow_mut().stopped_children.remove(&pid);
         if self.members.contains(pid) && stubs::is_awake(pid) {
             self.order_stub(pid, |watcher, pid| watcher.cont(pid)).await;
             self.propagate_closes().await;

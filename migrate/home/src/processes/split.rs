@@ -143,6 +143,7 @@ fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
         is_frozen: false,
         moving: false,
         stopped: false,
+        stopped_children: Default::default(),
     }
 }
 
