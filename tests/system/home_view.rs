@@ -172,3 +172,8 @@ fn lab_statfs_describes_the_file_systems_of_home() {
 fn lab_home_shows_stopped_guests_as_stopped() {
     run(&["stopped_states"]);
 }
+
+#[test]
+fn lab_a_guest_at_home_maps_the_real_file_of_a_served_descriptor() {
+    run(&["shared_mapping"]);
+}

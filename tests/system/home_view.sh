@@ -408,3 +408,18 @@ stopped_states() {
     kill $child
     wait $pid
 }
+
+# The pseudo-terminal prevents a rebuild. A mapping of the served file would keep its stores until an unlock.
+shared_mapping() {
+    guest "ends = os.openpty(); os.mkdir('opened'), step('map'); data = mmap.mmap(file.fileno(), 0); data[:] = b'new'; os.mkdir('stored'), step('end')" "
+import fcntl, mmap
+file = open('data', 'wb+', buffering=0); file.write(b'old'), fcntl.flock(file, fcntl.LOCK_EX)"
+    creates opened
+    move $pid home | grep 'pseudo-terminal'
+    touch map
+    creates stored
+    if grep -q fuse_passthrough_mmap /proc/kallsyms; then grep -x new data; fi
+    touch end
+    wait $pid
+    grep -x new data
+}
