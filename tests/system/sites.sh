@@ -97,12 +97,25 @@ limits() {
     wait $pid
 
     # A guest at home has cgroups of its own.
-    guest "ends = os.openpty(); os.mkdir('opened'), step('close'), list(map(os.close, ends)), os.mkdir('closed'), step('end')"
+    guest "
+ends, children = os.openpty(), []
+os.mkdir('opened')
+try:
+    while True:
+        children.append(subprocess.Popen(['sleep', '1000']))
+        time.sleep(0.1)
+        if len(children) > 3: children[0].kill(), children.pop(0).wait()
+except BlockingIOError:
+    for child in children: child.kill(), child.wait()
+os.mkdir('limited'), step('close'), list(map(os.close, ends)), os.mkdir('closed'), step('end')"
     creates opened
     move $pid home | grep 'pseudo-terminal'
+    echo 3 >"$1/pids.max"
+    echo $pid >"$1/cgroup.procs"
+    creates limited
+    echo 50 >"$1/pids.max"
     touch close
     creates closed
-    echo $pid >"$1/cgroup.procs"
     await grep -P '^TracerPid:\t0' /proc/$pid/task/$pid/status
     grep -x $pid "$1/cgroup.procs"
     touch end
@@ -110,9 +123,11 @@ limits() {
 }
 
 packet_filter() {
-    /usr/sbin/nft 'table inet site { chain in { type filter hook input priority 0; tcp dport 8888 drop; }; }'
     python_job "import socket; server = socket.create_server(('', 8888))" ''
-    refused 'bound to 0.0.0.0:8888' mosixctl migrate $pid node2
+    move $pid node2
+    /usr/sbin/nft 'table inet site { chain in { type filter hook input priority 0; tcp dport 8888 drop; }; }'
+    await runs_on $pid node1
+    await refused 'bound to 0.0.0.0:8888' mosixctl migrate $pid node2
     touch go
     wait $pid
     local on_loopback="import socket; private = socket.create_server(('127.0.0.1', 0))"

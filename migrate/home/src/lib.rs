@@ -138,6 +138,8 @@ pub struct Info {
     pub(crate) stopped_children: std::collections::BTreeSet<i32>,
     /// The holder has been told that the cgroup of its stubs is frozen.
     pub(crate) is_frozen: bool,
+    /// As it was when the group got home's network.
+    pub(crate) packet_filter: Option<mosix_eligibility::site::PacketFilter>,
     pub(crate) homecoming: migration::rebuild::fallback::History,
     /// For a job of a burst, which was held at its start: its fingerprint before its plan was made.
     pub(crate) placed: Option<Fingerprint>,
@@ -443,6 +445,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         holder: Default::default(),
         moves: 0,
         is_frozen: false,
+        packet_filter: None,
         moving: false,
         stopped: false,
         stopped_children: Default::default(),

@@ -49,8 +49,14 @@ impl NodeCgroups {
     /// Describes a limit that applies to one of the processes.
     #[must_use]
     pub fn limit(&self, pids: &[i32]) -> Option<String> {
-        let file = self.of_job(pids).iter().find_map(|dir| limit_in(dir, &MACHINE))?;
+        let file = self.of_job(pids).iter().find_map(|dir| limits_in(dir, &MACHINE).next())?;
         Some(format!("the limit in {} would not apply on another node", file.display()))
+    }
+
+    /// The files of all limits that apply to a process.
+    #[must_use]
+    pub fn limit_files(&self, pid: i32) -> Vec<PathBuf> {
+        self.of_job(&[pid]).iter().flat_map(|dir| limits_in(dir, &MACHINE)).collect()
     }
 }
 
@@ -68,7 +74,7 @@ static MACHINE: LazyLock<Machine> = LazyLock::new(|| Machine {
     tasks: ["pid_max", "threads-max"].iter().filter_map(|name| number(format!("/proc/sys/kernel/{name}"))).min().unwrap_or(u64::MAX),
 });
 
-fn limit_in(dir: &Path, machine: &Machine) -> Option<PathBuf> {
+fn limits_in(dir: &Path, machine: &Machine) -> impl Iterator<Item = PathBuf> {
     let bounds = [
         ("memory.max", machine.memory_bytes),
         ("memory.high", machine.memory_bytes),
@@ -80,7 +86,7 @@ fn limit_in(dir: &Path, machine: &Machine) -> Option<PathBuf> {
         // By default, systemd limits every unit to 15 % of the machine's tasks or more.
         ("pids.max", machine.tasks / 10),
     ];
-    bounds.into_iter().find_map(|(name, bound)| (number(dir.join(name))? < bound).then(|| dir.join(name)))
+    bounds.into_iter().filter(|(name, bound)| number(dir.join(name)).is_some_and(|limit| limit < *bound)).map(|(name, _)| dir.join(name))
 }
 
 /// The number with which a file begins; `None` for `max` and `-1`.
@@ -105,7 +111,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let is_limit = |text| {
                 fs::write(dir.path().join(name), format!("{text}\n")).unwrap();
-                limit_in(dir.path(), &Machine { memory_bytes: 1 << 30, tasks: 32_768 }).is_some()
+                limits_in(dir.path(), &Machine { memory_bytes: 1 << 30, tasks: 32_768 }).next().is_some()
             };
             assert_eq!([default, limit].map(is_limit), [false, true], "{name}");
         }

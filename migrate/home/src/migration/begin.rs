@@ -137,6 +137,9 @@ impl DeputyTask {
         } else if let Some(network) = &mut self.network {
             network.refresh_identity().await.map_err(|error| classify(&error).context("cannot read the addresses of home"))?;
         }
+        if self.network.is_some() {
+            self.info.borrow_mut().packet_filter.get_or_insert(filter);
+        }
         Ok(())
     }
 }

@@ -72,7 +72,7 @@ impl DeputyTask {
             MigrationEvent::BodyGone => self.body_gone().await,
             MigrationEvent::Rebuild(migration_id, event) => self.rebuild_event(migration_id, event).await,
             MigrationEvent::CgroupFrozen(is_frozen) => self.cgroup_frozen(is_frozen),
-            MigrationEvent::CgroupLimited(why) => self.cgroup_limited(&why).await,
+            MigrationEvent::NewRule(rule) => self.obey_new_rule(&rule).await,
             MigrationEvent::RetryRebuild(epoch) => self.retry_rebuild(epoch).await,
         }
     }

@@ -45,8 +45,8 @@ pub enum MigrationEvent {
     RetryRebuild(u32),
     /// The cgroup of the stubs has been frozen or thawed.
     CgroupFrozen(bool),
-    /// It has got this limit.
-    CgroupLimited(String),
+    /// This rule of the site has been added since the group left.
+    NewRule(String),
 }
 
 pub(crate) struct Migration {

@@ -141,6 +141,7 @@ fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
         holder: Default::default(),
         moves: 0,
         is_frozen: false,
+        packet_filter: old_group.packet_filter,
         moving: false,
         stopped: false,
         stopped_children: Default::default(),

@@ -99,6 +99,7 @@ impl DeputyTask {
             stamp: MigrationId { epoch: holder.epoch, ..self.machine.migration_id() },
             node: self.info.borrow().node,
             clock_lead: self.info.borrow().clock_lead,
+            packet_filter: self.info.borrow().packet_filter,
             homecoming: self.info.borrow().homecoming.of_split(),
             plan,
             files,

@@ -92,6 +92,7 @@ pub struct OldGroup {
     pub(super) stamp: MigrationId,
     pub(super) node: NodeId,
     pub(super) clock_lead: Lead,
+    pub(super) packet_filter: Option<mosix_eligibility::site::PacketFilter>,
     pub(super) homecoming: crate::migration::rebuild::fallback::History,
     /// Its channels refer to `files`.
     pub(super) plan: Plan,

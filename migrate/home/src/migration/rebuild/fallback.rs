@@ -25,8 +25,8 @@ pub(crate) struct History {
     /// It, or a group that it was split off, has been a guest at home.
     pub(crate) was_guest: bool,
     retries: u32,
-    /// Further attempts, for the limits of its cgroup.
-    limit_retries: u32,
+    /// Further attempts, for new rules of the site.
+    rule_retries: u32,
     /// The epoch for which the newest timer runs.
     retry_after: Option<u32>,
 }
@@ -103,10 +103,10 @@ impl DeputyTask {
         (history.refusal, history.was_guest) = (Some(why), true);
     }
 
-    /// Whether a guest at home may be frozen once more, so that the limits of its cgroup apply.
+    /// Whether a guest at home may be frozen once more, so that a new rule of the site applies.
     pub(in crate::migration) fn take_rebuild_attempt(&self) -> bool {
-        let may_try = self.info.borrow().homecoming.limit_retries < MAX_RETRIES && self.may_rebuild().is_ok();
-        self.info.borrow_mut().homecoming.limit_retries += u32::from(may_try);
+        let may_try = self.info.borrow().homecoming.rule_retries < MAX_RETRIES && self.may_rebuild().is_ok();
+        self.info.borrow_mut().homecoming.rule_retries += u32::from(may_try);
         may_try
     }
 
