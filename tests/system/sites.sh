@@ -131,14 +131,18 @@ packet_filter() {
     touch go
     wait $pid
     local on_loopback="import socket; private = socket.create_server(('127.0.0.1', 0))"
-    for call in "socket.create_server(('', 8888))" "socket.socket(type=socket.SOCK_DGRAM).bind(('', 8888))"; do
-        guest "$on_loopback; os.mkdir('private'), step('expose'), $call, os.mkdir('exposed'), step('end')" "$on_loopback"
+    # A pseudo-terminal prevents a rebuild. The last socket is not bound before it listens.
+    local tcp="socket.create_server(('', 8888))" udp="socket.socket(type=socket.SOCK_DGRAM); server.bind(('', 8888))"
+    for call in "server = $tcp" "server = $udp" "os.openpty(); server = "{"$tcp","$udp","socket.socket(); server.listen()"}; do
+        guest "$on_loopback; os.mkdir('private'), step('expose'); $call; print(os.fstat(server.fileno()).st_ino, flush=True), os.mkdir('exposed'), step('end')" "$on_loopback"
         creates private
         runs_on $pid node2
         move $pid node3
         touch expose
         creates exposed
         await runs_on $pid node1
+        grep -E " 4242 +0 $(cat guest.out) " /proc/net/{tcp,udp}
+        await refused 'bound to 0.0.0.0\|has a network socket' mosixctl migrate $pid node2
         touch end
         wait $pid
         rm -r private expose exposed end

@@ -360,10 +360,14 @@ pub(crate) fn leave_fd_table() -> io::Result<()> {
 
 /// `SO_RCVLOWAT` of a socket.
 pub fn receive_low_water_mark(socket: &OwnedFd) -> io::Result<c_int> {
-    let (fd, mut bytes, mut length) = (std::os::fd::AsRawFd::as_raw_fd(socket), 0, size_of::<c_int>() as libc::socklen_t);
+    socket_option(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT).map(c_int::from_ne_bytes)
+}
+
+/// getsockopt(2), for options that are known only by number.
+pub fn socket_option<const BYTES: usize>(socket: &OwnedFd, level: c_int, name: c_int) -> io::Result<[u8; BYTES]> {
+    let (fd, mut bytes, mut length) = (std::os::fd::AsRawFd::as_raw_fd(socket), [0; BYTES], BYTES as libc::socklen_t);
     // SAFETY: the kernel writes at most `length` bytes to `bytes`, which has that size.
-    let result = unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_RCVLOWAT, (&raw mut bytes).cast(), &raw mut length) };
-    if result == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
+    check(unsafe { libc::getsockopt(fd, level, name, bytes.as_mut_ptr().cast(), &raw mut length) }.into()).map(|_| bytes)
 }
 
 /// Reads foreign memory; returns how many bytes could be read.

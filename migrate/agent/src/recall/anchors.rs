@@ -76,7 +76,7 @@ fn is_everywhere(device: u64) -> bool {
 fn socket(pid: i32, fd: i32, has_network: bool) -> Option<String> {
     let socket = sys::fd_of(pid, fd).ok()?;
     if socket_domain(&socket).ok()? != AddressFamily::UNIX {
-        return (!has_network).then(|| "a network socket".to_owned());
+        return (!has_network || super::node_sockets::is_foreign(&socket)).then(|| "a network socket".to_owned());
     }
     if leads_outside(&socket) {
         return Some("a connection to a Unix socket".to_owned());

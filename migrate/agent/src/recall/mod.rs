@@ -17,7 +17,6 @@
 //! until the freeze. If the group has lost its first process, an orphan of that session replaces it; an orphan of another session, or a caller
 //! whose group contains a process that cannot move, moves with only its descendants. The filter is removed at the next move.
 
-mod abstract_names;
 pub(crate) mod anchors;
 mod backlog;
 mod direct_stat;
@@ -28,6 +27,7 @@ mod kernel_files;
 pub(crate) mod kills;
 mod listening;
 mod messages;
+mod node_sockets;
 pub(crate) mod notifier;
 mod positions;
 pub(crate) mod register;

@@ -29,7 +29,7 @@ use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{FileLayout, abstract_names, direct_stat, examine, kernel_files, messages, positions, served_pipes, starts, terms};
+use super::{FileLayout, direct_stat, examine, kernel_files, messages, node_sockets, positions, served_pipes, starts, terms};
 use crate::home_memory::{HomeMemory, buffers, server};
 use crate::network::lookups;
 use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
@@ -187,12 +187,13 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
                     {
                         recall(notifier, &call, held, libc::EIO)
                     }
+                    true if terms::filtered_address(&call).is_some() => node_sockets::answer_filtered(notifier, &call),
                     _ if has_network && is(&call, libc::SYS_listen) => {
                         listening::wait_for_home(&call, &namespaces);
                         notifier.run(&call);
                     }
                     true if [libc::SYS_accept, libc::SYS_accept4].contains(&call.number.into()) => waiting.answer(notifier, &call),
-                    true => abstract_names::answer(notifier, &call),
+                    true => node_sockets::answer(notifier, &call),
                     false => answer(notifier, &call, has_network),
                 }
             }

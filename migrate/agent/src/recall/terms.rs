@@ -7,9 +7,9 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result};
 use mosix_attributes::cpu::Code;
 use mosix_attributes::terms::Terms;
+use mosix_eligibility::calls;
 use mosix_protocol::agent::HeldCall;
-use rustix::net::sockopt::socket_type;
-use rustix::net::{SocketType, getsockname};
+use rustix::net::getsockname;
 
 use super::examine;
 use super::notifier::Held;
@@ -28,18 +28,23 @@ pub(super) fn published() -> Terms {
 }
 
 pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
-    let socket = || examine::duplicate(call.tid, call.arguments[0] as i32).ok();
-    let (name, address) = match i64::from(call.number) {
-        libc::SYS_mmap if call.arguments[2] as i32 & libc::PROT_EXEC != 0 => {
-            let library = code_beyond_baseline(call.tid, format!("fd/{}", call.arguments[4] as i32))?;
-            return Some(HeldCall::new("mmap(2)", &library, false));
-        }
+    if i64::from(call.number) == libc::SYS_mmap && call.arguments[2] as i32 & libc::PROT_EXEC != 0 {
+        let library = code_beyond_baseline(call.tid, format!("fd/{}", call.arguments[4] as i32))?;
+        return Some(HeldCall::new("mmap(2)", &library, false));
+    }
+    let address = filtered_address(call)?;
+    Some(HeldCall::new(&calls::name(call.number), &format!("{address}, behind home's packet filter"), false))
+}
+
+/// The address of a bind(2) or listen(2), if home's packet filter protects it. A process cannot be rebuilt between the two calls.
+pub(super) fn filtered_address(call: &Held) -> Option<SocketAddr> {
+    let address = match i64::from(call.number) {
         _ if !published().filters_incoming => return None,
-        libc::SYS_listen => ("listen(2)", SocketAddr::try_from(getsockname(socket()?).ok()?).ok()?),
-        libc::SYS_bind if socket_type(socket()?) == Ok(SocketType::DGRAM) => ("bind(2)", address_at(call.tid, call.arguments[1])?),
+        libc::SYS_listen => SocketAddr::try_from(getsockname(examine::duplicate(call.tid, call.arguments[0] as i32).ok()?).ok()?).ok()?,
+        libc::SYS_bind => address_at(call.tid, call.arguments[1])?,
         _ => return None,
     };
-    (!address.ip().to_canonical().is_loopback()).then(|| HeldCall::new(name, &format!("{address}, behind home's packet filter"), false))
+    Some(address).filter(|address| !address.ip().to_canonical().is_loopback())
 }
 
 /// Names the file behind a link of a process, if it has instructions that only home is certain to have.
