@@ -177,3 +177,8 @@ fn lab_home_shows_stopped_guests_as_stopped() {
 fn lab_a_guest_at_home_maps_the_real_file_of_a_served_descriptor() {
     run(&["shared_mapping"]);
 }
+
+#[test]
+fn lab_a_guest_can_share_the_port_of_its_own_socket() {
+    run(&["shared_port"]);
+}

@@ -423,3 +423,12 @@ file = open('data', 'wb+', buffering=0); file.write(b'old'), fcntl.flock(file, f
     wait $pid
     grep -x new data
 }
+
+# Only sockets of one user can.
+shared_port() {
+    guest "socket.create_server(first.getsockname(), reuse_port=True)" "
+import socket
+first = socket.create_server(('127.0.0.1', 0), reuse_port=True)
+second = socket.create_server(first.getsockname(), reuse_port=True)"
+    wait $pid
+}

@@ -65,6 +65,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0045-squash.patch", include_str!("../../../migrate/criu/patches/0045-squash.patch")),
     ("0046-mapped-locks.patch", include_str!("../../../migrate/criu/patches/0046-mapped-locks.patch")),
     ("0047-mdwe.patch", include_str!("../../../migrate/criu/patches/0047-mdwe.patch")),
+    ("0048-ipc-owners.patch", include_str!("../../../migrate/criu/patches/0048-ipc-owners.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.
