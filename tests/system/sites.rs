@@ -65,14 +65,23 @@ fn lab_a_job_with_a_cgroup_limit_comes_home_and_stays() {
     result.unwrap();
 }
 
-#[test]
-fn lab_no_socket_escapes_the_packet_filter() {
+fn with_nftables(name: &str, function: &str) {
     let has_nftables = std::process::Command::new("unshare").args(["--net", "/usr/sbin/nft", "add table inet site"]).status();
     if !has_nftables.is_ok_and(|status| status.success()) {
         return println!("skipped: needs root and a kernel with nftables");
     }
-    let Some(bed) = Bed::boot_for_sockets("filter", 3, &[]) else { return };
-    Scenario::start(&bed, "filter", SCRIPT, &["packet_filter"]).finish();
+    let Some(bed) = Bed::boot_for_sockets(name, 3, &[]) else { return };
+    Scenario::start(&bed, name, SCRIPT, &[function]).finish();
+}
+
+#[test]
+fn lab_no_socket_escapes_the_packet_filter() {
+    with_nftables("filter", "packet_filter");
+}
+
+#[test]
+fn lab_a_new_filter_rule_keeps_a_guest_at_home_and_protects_its_next_socket() {
+    with_nftables("late-filter", "late_filter");
 }
 
 #[test]

@@ -284,3 +284,20 @@ test_moves() {
     grep 'node2: a test process ran there and came back' doctor.out
     grep 'node3: takes no guests' doctor.out
 }
+
+# The pseudo-terminal prevents a rebuild.
+late_filter() {
+    guest "os.openpty(), os.mkdir('opened'), step('expose'); server = socket.create_server(('', 8888)); os.mkdir('exposed'), step('end')" "
+import socket
+private = socket.create_server(('127.0.0.1', 0))"
+    creates opened
+    /usr/sbin/nft 'table inet site { chain in { type filter hook input priority 0; tcp dport 8888 drop; }; }'
+    await runs_on $pid node1
+    await refused 'new rules of the packet filter' mosixctl migrate $pid node2
+    grep 'comes home for the new rules' <(mosixctl events)
+    touch expose
+    creates exposed
+    grep -E ':22B8 0+:0000 0A .* 4242 ' /proc/net/tcp
+    touch end
+    wait $pid
+}

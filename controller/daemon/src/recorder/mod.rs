@@ -122,7 +122,8 @@ impl Recorder {
         drop(reasons);
         match &mut event.what {
             What::MoveBegan(of) | What::Moved { of, .. } | What::MoveFailed { of, .. } => {
-                of.why = known.unwrap_or_else(|| format!("requested by {}", of.from));
+                let of_shim = Some(std::mem::take(&mut of.why)).filter(|why| !why.is_empty());
+                of.why = of_shim.or(known).unwrap_or_else(|| format!("requested by {}", of.from));
             }
             What::Left(of) => of.why = known.unwrap_or_default(),
             _ => {}

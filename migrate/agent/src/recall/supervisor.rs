@@ -187,7 +187,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
                     {
                         recall(notifier, &call, held, libc::EIO)
                     }
-                    true if terms::filtered_address(&call).is_some() => node_sockets::answer_filtered(notifier, &call),
+                    true if terms::is_filtered(&call) => node_sockets::answer_filtered(notifier, &call),
                     _ if has_network && is(&call, libc::SYS_listen) => {
                         listening::wait_for_home(&call, &namespaces);
                         notifier.run(&call);

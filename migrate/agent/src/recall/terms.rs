@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use mosix_attributes::cpu::Code;
 use mosix_attributes::terms::Terms;
 use mosix_eligibility::calls;
+use mosix_eligibility::site::PacketFilter;
 use mosix_protocol::agent::HeldCall;
 use rustix::net::getsockname;
 
@@ -32,14 +33,18 @@ pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
         let library = code_beyond_baseline(call.tid, format!("fd/{}", call.arguments[4] as i32))?;
         return Some(HeldCall::new("mmap(2)", &library, false));
     }
-    let address = filtered_address(call)?;
-    Some(HeldCall::new(&calls::name(call.number), &format!("{address}, behind home's packet filter"), false))
+    let address = published().filters_incoming.then(|| public_address(call))??;
+    Some(HeldCall::new(&calls::name(call.number), &format!("{address} behind the packet filter"), false))
 }
 
-/// The address of a bind(2) or listen(2), if home's packet filter protects it. A process cannot be rebuilt between the two calls.
-pub(super) fn filtered_address(call: &Held) -> Option<SocketAddr> {
+/// For a guest at home: whether the call gives a socket an address behind the packet filter, which may be newer than the terms.
+pub(super) fn is_filtered(call: &Held) -> bool {
+    public_address(call).is_some() && (published().filters_incoming || PacketFilter::recent().drops_incoming)
+}
+
+/// The address of a bind(2) or listen(2), unless it is loopback. A process cannot be rebuilt between the two calls.
+fn public_address(call: &Held) -> Option<SocketAddr> {
     let address = match i64::from(call.number) {
-        _ if !published().filters_incoming => return None,
         libc::SYS_listen => SocketAddr::try_from(getsockname(examine::duplicate(call.tid, call.arguments[0] as i32).ok()?).ok()?).ok()?,
         libc::SYS_bind => address_at(call.tid, call.arguments[1])?,
         _ => return None,

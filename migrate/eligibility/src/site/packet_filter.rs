@@ -3,6 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Maximum age of a listing that is used again.
+const MAX_AGE: Duration = Duration::from_secs(5);
 
 /// Rules with these words concern no connection of a guest. ufw and firewalld have them even if they allow all output.
 const HARMLESS: [&str; 7] =
@@ -32,6 +37,15 @@ impl PacketFilter {
             [legacy, usual].iter().flatten().flatten().for_each(|rules| chains.add_iptables(rules));
         }
         chains.filter()
+    }
+
+    /// The same for frequent callers, who share a listing for some seconds.
+    #[must_use]
+    pub fn recent() -> Self {
+        static LISTED: Mutex<Option<(Instant, PacketFilter)>> = Mutex::new(None);
+        let mut listed = LISTED.lock().unwrap_or_else(PoisonError::into_inner);
+        listed.take_if(|(at, _)| at.elapsed() >= MAX_AGE);
+        listed.get_or_insert_with(|| (Instant::now(), Self::read())).1
     }
 }
 

@@ -22,6 +22,8 @@ pub struct MoveOrder {
     pub(crate) not_rebuilt: Option<MoveError>,
     /// Nobody has asked for this rebuild of a guest at home.
     pub(crate) is_retry: bool,
+    /// The reason for the event log. Empty if another process has decided the move.
+    pub(crate) why: String,
 }
 
 /// Purpose of an order, with the sender for its result.
@@ -42,7 +44,17 @@ pub struct Spent {
 
 impl MoveOrder {
     pub(crate) fn new(target: NodeId, request: Request, goal: Goal) -> Self {
-        Self { target, request, spent: Spent::default(), progress: None, asked: Instant::now(), goal, not_rebuilt: None, is_retry: false }
+        Self {
+            target,
+            request,
+            spent: Spent::default(),
+            progress: None,
+            asked: Instant::now(),
+            goal,
+            not_rebuilt: None,
+            is_retry: false,
+            why: String::new(),
+        }
     }
 
     /// Directory for the images of a checkpoint; `None` for a move.

@@ -140,7 +140,7 @@ impl DeputyTask {
             home: self.node.identity.name().to_owned(),
             from: self.node.name_of(from),
             to: self.node.name_of(order.target),
-            why: String::new(),
+            why: order.why.clone(),
         }
     }
 

@@ -3,8 +3,7 @@
 mod limits;
 
 use std::convert::Infallible;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mosix_attributes::terms::{TerminalAccess, Terms};
 use mosix_eligibility::site::{self, NodeCgroups, PacketFilter};
@@ -22,6 +21,7 @@ use crate::{Event, Home, MoveOrder, request_to_come_home};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The limits and the packet filter are read at every n-th check.
 const RULE_CHECKS: u32 = 10;
+const NEW_FILTER: &str = "the new rules of the packet filter";
 
 /// Tells the deputy of a remote group when the cgroup of its first stub is frozen or thawed, and when a new rule needs it at home.
 pub(crate) async fn follow(home: &Home, group: u64) -> Infallible {
@@ -46,7 +46,7 @@ pub(crate) async fn follow(home: &Home, group: u64) -> Infallible {
             }
             match limits.first() {
                 Some(file) => MigrationEvent::NewRule(format!("the limit in {}", file.display())),
-                None if drops_more_than(filter).await => MigrationEvent::NewRule("the new rules of the packet filter".into()),
+                None if drops_more_than(filter).await => MigrationEvent::NewRule(NEW_FILTER.into()),
                 None => continue,
             }
         } else {
@@ -57,16 +57,10 @@ pub(crate) async fn follow(home: &Home, group: u64) -> Infallible {
     }
 }
 
-/// Whether the packet filter can drop packets in a direction in which it could not `before`. The groups of a shim share one listing.
+/// Whether the packet filter can drop packets in a direction in which it could not `before`.
 async fn drops_more_than(before: Option<PacketFilter>) -> bool {
-    static LISTED: Mutex<Option<(Instant, PacketFilter)>> = Mutex::new(None);
     let Some(before) = before else { return false };
-    let read = || {
-        let mut listed = LISTED.lock().unwrap_or_else(PoisonError::into_inner);
-        listed.take_if(|(at, _)| at.elapsed() >= INTERVAL * (RULE_CHECKS - 1));
-        listed.get_or_insert_with(|| (Instant::now(), PacketFilter::read())).1
-    };
-    spawn_blocking(read).await.is_ok_and(|now| now.drops_outgoing || now.drops_incoming && !before.drops_incoming)
+    spawn_blocking(PacketFilter::recent).await.is_ok_and(|now| now.drops_outgoing || now.drops_incoming && !before.drops_incoming)
 }
 
 impl DeputyTask {
@@ -74,6 +68,12 @@ impl DeputyTask {
     pub(super) async fn apply_site_rules(&self, order: &MoveOrder, wants_network: bool) -> Result<PacketFilter, MoveError> {
         if order.target == self.node.id() {
             return Ok(PacketFilter::default());
+        }
+        let root = &self.plan.root;
+        let stays = |why: String| MoveError::failed(format!("{} (process {}) stays here: {why}", root.comm, root.pid));
+        let at_departure = self.info.borrow().packet_filter;
+        if drops_more_than(at_departure).await {
+            return Err(stays(format!("{NEW_FILTER} would not apply; it can leave again after `mosixctl migrate {} home`", root.pid)));
         }
         let pids: Vec<i32> = self.plan.members().map(|member| member.pid).collect();
         let (reads_filter, has_sockets) = (wants_network && self.network.is_none(), self.plan.has_network);
@@ -83,9 +83,8 @@ impl DeputyTask {
             let why = site::confinement(&pids, &NodeCgroups::new(of_guests));
             why.or_else(|| has_sockets.then(|| site::filtered_socket(&pids, filter))?).map_or(Ok(filter), Err)
         };
-        let root = &self.plan.root;
         let filter = spawn_blocking(examine).await.unwrap_or_else(|error| Err(error.to_string()));
-        let filter = filter.map_err(|why| MoveError::failed(format!("{} (process {}) stays here: {why}", root.comm, root.pid)))?;
+        let filter = filter.map_err(stays)?;
         if let Some(body) = &self.body {
             let mut terms = Terms::default();
             terms.filters_incoming = filter.drops_incoming;
@@ -112,9 +111,12 @@ impl DeputyTask {
         if self.is_unsettled() || is_home && !self.take_rebuild_attempt() {
             return;
         }
-        let text = format!("it {} for {rule} to apply", if is_home { "must be rebuilt" } else { "comes home" });
-        self.node.scheduler.note("cgroup", info.root as u64, text);
+        let why = format!("it {} for {rule} to apply in full", if is_home { "must be rebuilt" } else { "comes home" });
+        if let Some(refusal) = info.homecoming.refusal.as_ref().filter(|_| is_home) {
+            tracing::warn!(pid = info.root, "{why}, but {refusal}");
+        }
+        self.node.scheduler.note(if rule == NEW_FILTER { "filter" } else { "cgroup" }, info.root as u64, why.clone());
         let request = request_to_come_home(&self.node, &info, self.machine.migration_id().epoch);
-        self.begin(MoveOrder::new(self.node.id(), request, Goal::Move(tokio::sync::oneshot::channel().0))).await;
+        self.begin(MoveOrder { why, ..MoveOrder::new(self.node.id(), request, Goal::Move(tokio::sync::oneshot::channel().0)) }).await;
     }
 }
