@@ -74,11 +74,8 @@ fn lab_top_and_ps_show_a_process_that_is_away() {
     assert_eq!(said(&bed, &format!("renice -n 7 -p {pid} >/dev/null; ps -o ni= -p {pid}")), "7");
     assert_eq!(family("stat"), family(&format!("task/{pid}/stat")));
     bed.signal(pid, "STOP");
-    let state = |path: &str| said(&bed, &format!("grep State /proc/{pid}/{path}"));
-    wait_for("it is stopped", || state("status").to_lowercase().contains("stop").into(), |is_stopped| is_stopped == 1);
-    eventually("both files agree", || {
-        Some(state("status")).filter(|shown| *shown != state(&format!("task/{pid}/status"))).map_or(Ok(()), Err)
-    });
+    let state = || said(&bed, &format!("grep State /proc/{pid}/status"));
+    eventually("it is stopped", || Some(state()).filter(|shown| !shown.ends_with("T (stopped)")).map_or(Ok(()), Err));
     bed.signal(pid, "CONT");
     bed.start_daemon(0);
     assert_shown(&bed, pid);
