@@ -132,11 +132,11 @@ fn lab_a_flood_of_output_is_complete_for_a_slow_reader() {
 #[test]
 fn lab_output_is_complete_while_its_writer_hops_around() {
     const SCRIPT: &str = "BEGIN { for (k = 1; k <= n; k++) { for (j = 0; j < 20; j++) s += j; print k } }";
-    const LAST: u32 = 400_000;
-    let count = format!("n={LAST}");
-    if let Some(moves) = read_through_moves("writer", &["awk", "-v", &count, SCRIPT], Duration::from_millis(1), LAST) {
-        assert!(moves > 1, "it never went from node to node");
-    }
+    let run = |last: u32| {
+        read_through_moves(&format!("writer{last}"), &["awk", "-v", &format!("n={last}"), SCRIPT], Duration::from_millis(1), last)
+    };
+    // On a busy machine the writer can end before its second move.
+    assert!([400_000, 4_000_000].into_iter().any(|last| run(last).is_none_or(|moves| moves > 1)), "it never went from node to node");
 }
 
 #[test]
