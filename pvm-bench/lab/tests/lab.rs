@@ -101,7 +101,6 @@ impl Place {
                 found.push(line);
             }
         }
-        found.extend(forgotten_mount_option());
         let is_lab = |link: &String| link.starts_with("br0") || link.starts_with("p1@");
         found.extend(links().into_iter().filter(|link| is_lab(link) && !self.links.contains(link)));
         found
@@ -109,6 +108,8 @@ impl Place {
 
     fn assert_nothing_remains(&self) {
         assert_eq!(self.remains(), Vec::<String>::new());
+        // The last lab can be that of another test, which has just removed its cgroups.
+        eventually("the mount option favordynmods is put back", || forgotten_mount_option().is_none());
     }
 }
 

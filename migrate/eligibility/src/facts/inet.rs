@@ -301,7 +301,9 @@ mod tests {
         assert_eq!((found.own.len(), found.beside, found.unsettled), (2, vec![], 0));
         assert_eq!(only(&[&listener]).beside, [tcp(address, Some(from))]);
         assert_eq!(only(&[&client]).own, [tcp(from, Some(address))]);
-        // Closed with data that nobody has read: the kernel goes on with it.
+        // Closed with data that the peer has no room for: the kernel goes on with it.
+        accepted.set_nonblocking(true).unwrap();
+        std::io::copy(&mut std::io::repeat(0), &mut &accepted).unwrap_err();
         drop(accepted);
         assert_eq!(only(&[&listener]).beside, [tcp(address, Some(from))]);
     }
