@@ -137,9 +137,13 @@ impl Layout {
 
     /// Before a restore: fails if the job would find its files missing or locked, or, unless `may_differ`, changed.
     pub(crate) fn expect_as_saved(&self, may_differ: bool) -> Result<()> {
-        for file in self.files.iter().filter(|file| file.how >= Use::Place) {
+        let needed = || self.files.iter().filter(|file| file.how >= Use::Place);
+        let find = |UsedFile { path, .. }: &UsedFile| {
+            look(path).with_context(|| format!("{} is missing: put it back, or mount its file system", path.display()))
+        };
+        // Missing files are reported first, because `--force` does not help then.
+        for (file, (found, _)) in needed().zip(needed().map(find).collect::<Result<Vec<_>>>()?) {
             let name = file.path.display();
-            let (found, _) = look(&file.path).with_context(|| format!("{name} is missing: put it back, or mount its file system"))?;
             // Taking a lock file often truncates it.
             let is_empty = found.len() == 0 && file.version.0 == 0;
             let has_changed = if file.how >= Use::Contents { version(&found) != file.version } else { found.len() < file.version.0 };
