@@ -36,8 +36,8 @@ const RETURN: u16 = 0x06;
 
 /// Maximum number of ranges of PIDs in a program; each takes three of its 4096 instructions.
 const MAX_PID_RANGES: usize = 512;
-/// Maximum number of shared files in a program; a conditional jump skips at most 255 instructions.
-const MAX_OUTPUTS: usize = 100;
+/// Maximum number of values with which a program compares an argument; a conditional jump skips at most 255 instructions.
+const MAX_VALUES: usize = 100;
 const ARCH_SET_FS: u32 = 0x1002;
 /// Sizes of `sockaddr_nl`, `sockaddr_in`, `sockaddr_in6` and `sockaddr_storage`.
 const NETWORK_ADDRESS_BYTES: [u32; 4] = [12, 16, 28, 128];
@@ -116,7 +116,7 @@ pub fn with_exemptions(program: &[u8], own: &[Range<i32>], has_network: bool) ->
 }
 
 /// Makes `program` hold calls that are no recalls, but need the supervisor before they run: if `has_starts`, the one with which a new program sets
-/// its thread pointer, and lseek(2) with `SEEK_SET`, `SEEK_CUR` or `SEEK_END` on the first `MAX_OUTPUTS` file descriptors of `outputs`.
+/// its thread pointer, and lseek(2) with `SEEK_SET`, `SEEK_CUR` or `SEEK_END` on the file descriptors `outputs`.
 #[must_use]
 pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> Vec<u8> {
     let mut native = Vec::new();
@@ -131,7 +131,7 @@ pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> V
     prepend_native(native, program)
 }
 
-/// Makes `program` hold the calls on a pipe that FUSE does not pass on: splice(2), those about its size, and on the first `MAX_OUTPUTS` of `pipes`
+/// Makes `program` hold the calls on a pipe that FUSE does not pass on: splice(2), those about its size, and on `pipes`
 /// sendfile(2) and `FIONREAD`. On other descriptors a signal must not interrupt these two.
 #[must_use]
 pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
@@ -160,9 +160,12 @@ fn if_call(number: i64, body: Vec<Instruction>) -> Vec<Instruction> {
     [vec![Instruction(LOAD, 0, 0, NUMBER), Instruction(IF_EQUAL, 0, body.len() as u8, number as u32)], body].concat()
 }
 
-/// Holds the call if the loaded argument is one of these.
+/// Holds the call if the loaded argument is one of these. With too many values it is always held, and the supervisor decides.
 fn hold_values(values: &[i32]) -> Vec<Instruction> {
-    values.iter().take(MAX_OUTPUTS).flat_map(|value| [Instruction(IF_EQUAL, 0, 1, value.cast_unsigned()), HOLD]).collect()
+    if values.len() > MAX_VALUES {
+        return vec![HOLD];
+    }
+    values.iter().flat_map(|value| [Instruction(IF_EQUAL, 0, 1, value.cast_unsigned()), HOLD]).collect()
 }
 
 fn prepend_native(native: Vec<Instruction>, program: &[u8]) -> Vec<u8> {
@@ -281,13 +284,13 @@ mod tests {
 
     #[test]
     fn preparations_add_only_their_own_calls() {
-        let many: Vec<i32> = (0..1000).rev().chain([1]).collect();
-        for (has_starts, outputs, has_output) in [(true, &[][..], false), (false, &[7, 1], true), (true, &many, false)] {
+        let many: Vec<i32> = (0..1000).rev().collect();
+        for (has_starts, outputs) in [(true, &[][..]), (false, &[7, 1]), (true, &many)] {
             let (base, program) = (away(), with_preparations(&away(), has_starts, outputs));
             for (number, argument) in (0..600).flat_map(|number| [0, 1, 7, ARCH_SET_FS].map(|argument| (number, argument))) {
                 let is_added = match i64::from(number) {
                     libc::SYS_arch_prctl => has_starts && argument == ARCH_SET_FS,
-                    libc::SYS_lseek => has_output && argument == 1,
+                    libc::SYS_lseek => argument <= libc::SEEK_END as u32 && outputs.contains(&argument.cast_signed()),
                     _ => false,
                 };
                 let expected = is_added || is_held(&base, NATIVE_ARCH, number, argument);
