@@ -1,5 +1,6 @@
 #!/usr/bin/python3
-"""A process loses the permission to search a directory as soon as its chmod(2) or change of the access list returns."""
+"""A process loses the permission to search a directory as soon as its chmod(2) or change of the access list returns.
+A file loses its set-user-ID bit by any chown(2)."""
 
 import os
 import struct
@@ -20,3 +21,7 @@ for owner in [6, 7] * 10:
     except OSError as error:
         print(error.strerror)
     print(os.path.isdir("outer/inner"))
+os.close(os.open("program", os.O_CREAT, 0o4700))
+for _ in range(2):
+    print(oct(os.stat("program").st_mode))
+    os.chown("program", -1, -1)

@@ -42,6 +42,10 @@ impl Call {
         Some(Self { number, arguments })
     }
 
+    pub(crate) fn is_chown(&self) -> bool {
+        [libc::SYS_chown, libc::SYS_fchown, libc::SYS_lchown, libc::SYS_fchownat].contains(&self.number)
+    }
+
     /// It reads or writes where the description stands, and moves that on.
     pub(crate) fn goes_on(&self, writes: bool) -> bool {
         // preadv2(2) with -1 does.

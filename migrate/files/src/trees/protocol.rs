@@ -81,6 +81,11 @@ pub struct Changes {
     pub modified: Option<Time>,
 }
 
+impl Changes {
+    /// The -1 of chown(2).
+    pub(crate) const SAME_OWNER: u32 = u32::MAX;
+}
+
 /// Something to be made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum New {

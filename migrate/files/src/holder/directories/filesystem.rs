@@ -239,7 +239,11 @@ impl Filesystem for TreeSystem {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let changes = Changes { mode, uid, gid, size, accessed: accessed.map(time), modified: modified.map(time) };
+        let mut changes = Changes { mode, uid, gid, size, accessed: accessed.map(time), modified: modified.map(time) };
+        // chown(-1, -1) clears the set-user-ID bit and sets the ctime. FUSE shows it as a request that changes nothing, as it does some writes.
+        if changes == Changes::default() && crate::holder::call::Call::of(request.pid()).is_some_and(|call| call.is_chown()) {
+            changes.uid = Some(Changes::SAME_OWNER);
+        }
         let (guest, user, tid) = (self.0.clone(), self.0.user(request), request.pid());
         let set = move |allowed: Result<Value, Errno>| {
             some!(allowed, reply);

@@ -463,7 +463,7 @@ impl Calls {
     fn set(&self, found: &Found, changes: &Changes) -> Result<Attributes> {
         let path = link(found);
         if changes.uid.is_some() || changes.gid.is_some() {
-            let (uid, gid) = (changes.uid.map(Uid::from_raw), changes.gid.map(Gid::from_raw));
+            let (uid, gid) = (changes.uid.filter(|uid| *uid != Changes::SAME_OWNER).map(Uid::from_raw), changes.gid.map(Gid::from_raw));
             rustix::fs::chownat(found, "", uid, gid, AtFlags::EMPTY_PATH)?;
         }
         if let Some(size) = changes.size {
