@@ -182,3 +182,8 @@ fn lab_a_guest_at_home_maps_the_real_file_of_a_served_descriptor() {
 fn lab_a_guest_can_share_the_port_of_its_own_socket() {
     run(&["shared_port"]);
 }
+
+#[test]
+fn lab_a_static_program_sees_homes_file_systems_and_processes() {
+    run(&["direct_lookups"]);
+}

@@ -432,3 +432,31 @@ first = socket.create_server(('127.0.0.1', 0), reuse_port=True)
 second = socket.create_server(first.getsockname(), reuse_port=True)"
     wait $pid
 }
+
+# The program makes one call after its start, because the first may recall it.
+direct_lookups() {
+    "${stranger[@]}" sleep 1000 &
+    local other=$!
+    gcc -static -o direct -DOTHER="\"/proc/$other/cwd\"" -x c - <<'END'
+#include <fcntl.h>
+#include <stdio.h>
+#include <sys/vfs.h>
+#include <unistd.h>
+int main(int count, char **arguments) {
+    struct statfs found = {0};
+    char link[4096];
+    switch (*arguments[1]) {
+    case 's': statfs(".", &found); break;
+    case 'f': fstatfs(open(".", O_RDONLY), &found); break;
+    case 'r': found.f_type = readlinkat(AT_FDCWD, OTHER, link, sizeof link); break;
+    case 'a': found.f_type = faccessat(AT_FDCWD, OTHER, F_OK, AT_SYMLINK_NOFOLLOW);
+    }
+    return printf("%lx", found.f_type) < 0;
+}
+END
+    for call in statfs fstatfs readlinkat access; do
+        guest "assert run() == at_home, at_home" "run = lambda: subprocess.check_output(['./direct', '$call']); at_home = run()"
+        wait $pid
+    done
+    kill $other
+}

@@ -2,7 +2,7 @@
 //! (`mosix_attributes::file_identity`).
 //!
 //! The supervisor answers a call for a file descriptor, which stdio and Go make for each file that they read. A call with a path is a recall:
-//! only the thread itself resolves a path with its own credentials and its own `/proc/self`.
+//! only the thread itself resolves a path with its own credentials and its own `/proc/self`. So are statfs(2) and fstatfs(2), which are rare.
 
 use std::sync::OnceLock;
 
@@ -30,7 +30,7 @@ const fn signals(numbers: &[i32]) -> u64 {
 }
 
 pub(super) fn is_one(call: &Held) -> bool {
-    filter::STAT_CALLS.contains(&call.number.into())
+    filter::STAT_CALLS.iter().chain(filter::STATFS_CALLS).any(|number| *number == i64::from(call.number))
 }
 
 /// The device numbers of this node, each with home's.
@@ -43,7 +43,7 @@ pub(super) fn devices() -> &'static [(u64, u64)] {
 pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
     let [first, second, third, fourth, fifth, _] = call.arguments;
     let (path, flags, buffer, form) = match i64::from(call.number) {
-        libc::SYS_fstat => (0, libc::AT_EMPTY_PATH, second, Form::Stat),
+        libc::SYS_fstat | libc::SYS_fstatfs => (0, libc::AT_EMPTY_PATH, second, Form::Stat),
         libc::SYS_newfstatat => (second, fourth as i32, third, Form::Stat),
         libc::SYS_statx => {
             (second, third as i32, fifth, Form::Statx { flags: third as i32 & libc::AT_STATX_SYNC_TYPE, mask: fourth as u32 })
@@ -53,7 +53,7 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
     let (fd, path) = (first as i32, read_path(call.tid, path));
     let is_for_descriptor = path.is_empty() && flags & libc::AT_EMPTY_PATH != 0 && fd >= 0;
     // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
-    if is_for_descriptor && restarts_held_calls(call.tid) {
+    if is_for_descriptor && i64::from(call.number) != libc::SYS_fstatfs && restarts_held_calls(call.tid) {
         let found = direct::status(&format!("/proc/{}/fd/{fd}", call.tid), form, devices()).map_err(|error| match error.raw_os_error() {
             Some(libc::ENOENT) | None => libc::EBADF,
             Some(errno) => errno,

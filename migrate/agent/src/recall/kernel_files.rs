@@ -7,6 +7,7 @@ use std::path::Path;
 
 use mosix_attributes::kernel_paths::{Kind, Question};
 use mosix_attributes::stat_times;
+use mosix_eligibility::calls::filter::LOOKUP_CALLS;
 use mosix_protocol::agent::{HeldCall, Numbers, Stay};
 use mosix_sys::{park, procfs};
 
@@ -32,9 +33,10 @@ impl Questions {
 
     /// Returns false for another call, or the request for a recall.
     pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held) -> bool {
-        if is_direct_open(call) {
+        if is_direct_lookup(call) {
             // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
-            let may_run = self.is_local(call.tid, call.arguments[1], true) && restarts_held_calls(call.tid);
+            let may_run =
+                self.is_local(call.tid, call.arguments[1], i64::from(call.number) == libc::SYS_openat) && restarts_held_calls(call.tid);
             // A filter of the process may kill it for the pause(2) in which it would be parked.
             return (may_run || park::own_filters(call.tid) > 0).then(|| notifier.run(call)).is_some();
         }
@@ -79,9 +81,9 @@ impl Questions {
     }
 }
 
-/// Go and static programs ask no questions, so the filter holds their openat(2).
-fn is_direct_open(call: &Held) -> bool {
-    i64::from(call.number) == libc::SYS_openat && !buffers::touches_values(call.tid, libc::SYS_openat, &call.arguments)
+/// Go and static programs ask no questions, so the filter holds their lookups.
+fn is_direct_lookup(call: &Held) -> bool {
+    LOOKUP_CALLS.contains(&call.number.into()) && !buffers::touches_values(call.tid, call.number.into(), &call.arguments)
 }
 
 /// See [`stat_times`].
@@ -95,7 +97,8 @@ fn has_selinux() -> bool {
 }
 
 pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
-    let path = read_path(call.tid, if is_direct_open(call) { call.arguments[1] } else { Question::of(call.number, call.arguments)?.path });
+    let path =
+        read_path(call.tid, if is_direct_lookup(call) { call.arguments[1] } else { Question::of(call.number, call.arguments)?.path });
     // Many programs examine the machine only while they start.
     Some(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("a lookup", &path, false) })
 }

@@ -14,7 +14,7 @@ use mosix_attributes::kernel_paths;
 use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
-pub use direct_stat::{STAT_CALLS, away_with_stat_calls, is_program_address};
+pub use direct_stat::{LOOKUP_CALLS, STAT_CALLS, STATFS_CALLS, away_with_stat_calls, is_program_address};
 pub use home_memory::{INDIRECT_CALLS, MESSAGE_CALLS, VECTOR_CALLS, pointer_arguments, with_home_memory};
 
 /// `AUDIT_ARCH_X86_64`.

@@ -1,5 +1,5 @@
 //! Holds the calls of the `stat` family that do not come from glibc. Nothing corrects their device and inode numbers
-//! (`mosix_attributes::file_identity`). The same holds for openat(2), whose path nothing checks (`mosix_attributes::kernel_paths`).
+//! (`mosix_attributes::file_identity`). The same holds for statfs(2), and for lookups, whose path nothing checks (`mosix_attributes::kernel_paths`).
 
 use std::ops::Range;
 
@@ -7,6 +7,10 @@ use super::{ALLOW, ARCH, HOLD, IF_EQUAL, Instruction, JUMP, LOAD, NATIVE_ARCH, N
 
 /// The calls that return device and inode numbers.
 pub const STAT_CALLS: [i64; 5] = [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
+/// The calls that describe a file system.
+pub const STATFS_CALLS: &[i64] = &[libc::SYS_statfs, libc::SYS_fstatfs];
+/// Further calls whose second argument may be a path in `/proc` or `/sys`.
+pub const LOOKUP_CALLS: &[i64] = &[libc::SYS_openat, libc::SYS_readlinkat, libc::SYS_faccessat, libc::SYS_faccessat2];
 
 /// Offsets of the halves of `instruction_pointer` in `struct seccomp_data`.
 const ADDRESS_LOW: u32 = 8;
@@ -18,7 +22,7 @@ const PROGRAMS: [(u32, u32); 2] = [(0, 0), (0x5555, 0x6555)];
 /// Maximum number of further ranges. With more, all these calls are held.
 const MAX_RANGES: usize = 256;
 
-/// [`away`], which also holds openat(2) and the [`STAT_CALLS`] that a program makes itself, or that come from `code`.
+/// [`away`], which also holds the [`STAT_CALLS`], [`STATFS_CALLS`] and [`LOOKUP_CALLS`] that a program makes itself, or that come from `code`.
 #[must_use]
 pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
     let mut body = vec![Instruction(LOAD, 0, 0, ADDRESS_HIGH)];
@@ -31,7 +35,7 @@ pub fn away_with_stat_calls(code: &[Range<u64>]) -> Vec<u8> {
     body.push(if pieces.len() > MAX_RANGES { HOLD } else { ALLOW });
     let body = encode(body);
 
-    let calls = [&STAT_CALLS[..], &[libc::SYS_openat]].concat();
+    let calls = [&STAT_CALLS[..], STATFS_CALLS, LOOKUP_CALLS].concat();
     let count = calls.len() as u8;
     let mut head = vec![Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 0, count + 1, NATIVE_ARCH), Instruction(LOAD, 0, 0, NUMBER)];
     // Over the remaining comparisons, the skip, and the signature with which `encode` ends the head.
