@@ -187,3 +187,8 @@ fn lab_a_guest_can_share_the_port_of_its_own_socket() {
 fn lab_a_static_program_sees_homes_file_systems_and_processes() {
     run(&["direct_lookups"]);
 }
+
+#[test]
+fn lab_only_psutil_reads_io_counters_without_a_recall() {
+    run(&["io_counters"]);
+}

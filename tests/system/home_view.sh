@@ -460,3 +460,17 @@ END
     done
     kill $other
 }
+
+io_counters() {
+    guest "
+own = psutil.Process()
+psutil.net_io_counters(), psutil.disk_io_counters(), psutil.cpu_count(), own.cpu_percent(), own.memory_info(), own.num_fds()
+os.mkdir('polled'), step('cat'), os.system('cat /proc/diskstats'), os.mkdir('printed'), step('end')" "import psutil"
+    creates polled
+    runs_on $pid node2
+    touch cat
+    creates printed
+    await runs_on $pid node1
+    touch end
+    wait $pid
+}

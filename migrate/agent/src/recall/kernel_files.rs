@@ -24,11 +24,13 @@ pub(super) struct Questions {
     numbers: Numbers,
     /// Threads that are about to search for one of this kernel's own file systems, each with the mount table that it will read.
     searches: VecDeque<(i32, &'static str)>,
+    /// The thread that has last read this node's I/O counters.
+    monitor: Option<i32>,
 }
 
 impl Questions {
     pub(super) fn new(numbers: Numbers) -> Self {
-        Self { numbers, searches: VecDeque::new() }
+        Self { numbers, searches: VecDeque::new(), monitor: None }
     }
 
     /// Returns false for another call, or the request for a recall.
@@ -60,6 +62,12 @@ impl Questions {
             // The agent's own processes and the proxies have no filter.
             Subject::Process(pid) => procfs::status(pid).map_or(self.numbers.contains(pid), |status| status.seccomp),
             Subject::Existence(pid) => self.numbers.contains(pid) || Path::new(&format!("/proc/{pid}")).exists(),
+            Subject::Disk if self.monitor == Some(tid) => true,
+            // Workers such as dask's poll these twice a second with psutil, together with this node's CPUs and memory.
+            Subject::Counters | Subject::Disk => {
+                self.monitor = has_library(tid, stat_times::is_psutil).then_some(tid);
+                self.monitor.is_some()
+            }
             Subject::Home => self.searches.iter().any(|(other, table)| *other == tid && *table == path),
         };
         self.follow_search(tid, &path);
@@ -88,8 +96,11 @@ fn is_direct_lookup(call: &Held) -> bool {
 
 /// See [`stat_times`].
 fn would_remember_start(tid: i32, pid: i32, path: &str) -> bool {
-    let has_reader = |maps: String| procfs::maps(&maps).any(|entry| stat_times::is_reader(entry.name.as_bytes()));
-    path == format!("/proc/{pid}/stat") && procfs::status(pid).is_ok() && procfs::text(tid, "maps").is_ok_and(has_reader)
+    path == format!("/proc/{pid}/stat") && procfs::status(pid).is_ok() && has_library(tid, stat_times::is_reader)
+}
+
+fn has_library(tid: i32, is_wanted: fn(&[u8]) -> bool) -> bool {
+    procfs::text(tid, "maps").is_ok_and(|maps| procfs::maps(&maps).any(|entry| is_wanted(entry.name.as_bytes())))
 }
 
 fn has_selinux() -> bool {

@@ -46,6 +46,10 @@ pub(super) enum Subject {
     Process(i32),
     /// Only whether it exists, for which a proxy suffices.
     Existence(i32),
+    /// The I/O counters of the machine.
+    Counters,
+    /// Whether a name in the counters is that of a whole disk.
+    Disk,
 }
 
 /// `reads`: the call is for the contents, and not only for the status.
@@ -58,6 +62,8 @@ pub(super) fn subject(text: &str, reads: bool) -> Subject {
         ["proc", owner, "task", _, name, ..] | ["proc", owner, name, ..] if owner != "sys" && OF_MACHINE.contains(&name) => Subject::Home,
         ["proc", "self" | "thread-self", ..] => Subject::Local,
         _ if LOCAL.iter().any(is_local) => Subject::Local,
+        ["proc", "diskstats"] | ["proc", "net", "dev"] => Subject::Counters,
+        ["sys", "block", _] if !reads => Subject::Disk,
         ["proc", pid] if !reads => pid.parse().map_or(Subject::Home, Subject::Existence),
         ["proc", pid, ..] => pid.parse().map_or(Subject::Home, Subject::Process),
         ["proc" | "sys", ..] => Subject::Home,
@@ -88,6 +94,7 @@ mod tests {
             [Subject::Local, Subject::Local, Subject::Home]
         );
         assert_eq!([false, true].map(|reads| subject("/proc/7/", reads)), [Subject::Existence(7), Subject::Process(7)]);
+        assert_eq!([false, true].map(|reads| subject("/sys/block/sda", reads)), [Subject::Disk, Subject::Home]);
         assert_eq!(subject("/proc/7/exe", false), Subject::Process(7));
     }
 }
