@@ -192,3 +192,8 @@ fn lab_a_static_program_sees_homes_file_systems_and_processes() {
 fn lab_only_psutil_reads_io_counters_without_a_recall() {
     run(&["io_counters"]);
 }
+
+#[test]
+fn lab_a_process_with_locks_on_too_many_file_systems_stays() {
+    run(&["many_file_systems"]);
+}

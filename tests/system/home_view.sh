@@ -474,3 +474,23 @@ os.mkdir('polled'), step('cat'), os.system('cat /proc/diskstats'), os.mkdir('pri
     touch end
     wait $pid
 }
+
+many_file_systems() {
+    for disk in {1..7}; do mount --mkdir -t tmpfs tmpfs $disk; done
+    python_job "
+import fcntl
+files = [open(f'{disk}/lock', 'w') for disk in range(1, 8)]
+for file in files: fcntl.flock(file, fcntl.LOCK_EX)
+devices = lambda: [os.fstat(file.fileno()).st_dev for file in files]" "
+files.pop().close(), files.pop().close()
+at_home = devices()
+os.mkdir('closed'), step('end')
+assert devices() == at_home"
+    refused 'more than 6 file systems' mosixctl migrate $pid node2
+    touch go
+    creates closed
+    move $pid node2
+    touch end
+    wait $pid
+    umount --lazy {1..7}
+}

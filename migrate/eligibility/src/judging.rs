@@ -6,6 +6,9 @@ use crate::eligible::{Channel, ChannelKind, Plan, Refusal, Verdict, as_saved, ju
 use crate::facts::{self, Facts, FactsError, Group, Own};
 use crate::in_progress::{passed_descriptor, unfinished_call};
 
+/// Maximum number of a guest's mounts for served descriptors. Each has its threads, and keeps the device number of one of home's.
+pub const MAX_SERVED_MOUNTS: usize = 6;
+
 /// Why a process cannot be moved.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -57,7 +60,7 @@ pub fn leave_out_stubs(group: &mut Group, stubs: &BTreeSet<i32>) {
 /// # Errors
 /// The process has to stay, or has ended.
 pub fn judge_process(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Result<(Plan, Facts), JudgeError> {
-    judge_by(pid, &Own::for_process(pid)?, stubs, before, |group| obstacle(group))
+    judge_by(pid, &Own::for_process(pid)?, stubs, before, |group| obstacle(group)).and_then(with_few_mounts)
 }
 
 /// The same before a move. Has the processes also tell what nobody else can find out ([`Group::ask`]).
@@ -73,6 +76,17 @@ pub fn judge_closely(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Res
         }
         found
     })
+    .and_then(with_few_mounts)
+}
+
+fn with_few_mounts((plan, facts): (Plan, Facts)) -> Result<(Plan, Facts), JudgeError> {
+    let files = plan.channels.iter().filter(|channel| matches!(channel.kind, ChannelKind::Served { stream: false, .. }));
+    let mounts: BTreeSet<&str> = files.filter_map(|channel| channel.external.as_ref()?.split(':').next()).collect();
+    if mounts.len() <= MAX_SERVED_MOUNTS {
+        return Ok((plan, facts));
+    }
+    let reasons = format!("its locked or shared files are on more than {MAX_SERVED_MOUNTS} file systems, and would change device numbers");
+    Err(JudgeError::Stays { pid: facts.pid, program: facts.comm, reasons, is_bound: false, is_brief: false, is_transient: false })
 }
 
 fn obstacle(group: &Group) -> Option<String> {

@@ -29,8 +29,6 @@ use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
 pub(super) const READ_AHEAD_KIB: u32 = 1024;
-/// Maximum number of mounts for served descriptors; each has its threads.
-const MAX_MOUNTS: usize = 6;
 /// No file system has so many files.
 const FIRST_FREE_INODE: u64 = 1 << 62;
 
@@ -291,7 +289,7 @@ fn both((mount, device): (Mount, OwnedFd)) -> (Option<Mount>, Option<OwnedFd>) {
 fn places(served: &[ServedSpec]) -> Vec<usize> {
     let mut known = BTreeMap::new();
     let mut place = |mount| {
-        let next = known.len().min(MAX_MOUNTS - 1);
+        let next = known.len().min(mosix_eligibility::judging::MAX_SERVED_MOUNTS - 1);
         *known.entry(mount).or_insert(next)
     };
     let mounts = served.iter().map(|spec| spec.key.strip_prefix("file[").filter(|_| !spec.stream)?.split(':').next());
