@@ -77,6 +77,7 @@ enum Command {
     /// Ordinary jobs, three at a time on one workstation, with balancing off and on: is any of them slower?
     Harm(HarmArgs),
     Gains(harm::gains::GainsArgs),
+    Pages(crate::pages::PagesArgs),
     Pools(PoolsArgs),
     Burst(BurstArgs),
     /// Round trips and throughput over pipes and Unix sockets between two processes of one home, of which none, one or both are away
@@ -137,6 +138,7 @@ pub fn main() -> ExitCode {
         Command::Compile(args) => compile::command(&args).map_err(anyhow::Error::from),
         Command::Harm(args) => harm::command(&args).map_err(anyhow::Error::from),
         Command::Gains(args) => harm::gains::command(&args),
+        Command::Pages(args) => crate::pages::command(&args),
         Command::Pools(args) => pools::command(&args).map_err(anyhow::Error::from),
         Command::Burst(args) => burst::command(&args).map_err(anyhow::Error::from),
         Command::Channels(args) => channels::command(&args).map_err(anyhow::Error::from),

@@ -44,6 +44,7 @@ pub mod live;
 mod machines;
 pub mod memory_limit;
 pub mod migrate;
+mod pages;
 mod paging;
 pub mod paper;
 pub mod paths;

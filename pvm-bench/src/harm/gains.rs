@@ -36,19 +36,37 @@ pub(super) struct Stored {
 }
 
 pub(crate) fn command(GainsArgs { result }: &GainsArgs) -> Result<()> {
-    let bytes = std::fs::read(result).with_context(|| format!("cannot read {}", result.display()))?;
-    let stored: Stored =
-        serde_json::from_slice(&bytes).with_context(|| format!("{} is not a result of `harm --json`", result.display()))?;
-    print!("{}", stored.table());
+    print!("{}", table_of(std::slice::from_ref(result))?);
     Ok(())
 }
 
+/// One table of the jobs in all `results`.
+pub(crate) fn table_of(results: &[PathBuf]) -> Result<String> {
+    let read = |result: &PathBuf| {
+        let bytes = std::fs::read(result).with_context(|| format!("cannot read {}", result.display()))?;
+        serde_json::from_slice(&bytes).with_context(|| format!("{} is not a result of `harm --json`", result.display()))
+    };
+    let all: Vec<Stored> = results.iter().map(read).collect::<Result<_>>()?;
+    let conditions: String = all.iter().filter_map(Stored::conditions).collect();
+    Ok(conditions + &all.into_iter().reduce(Stored::join).context("no result is named")?.table())
+}
+
 impl Stored {
+    fn conditions(&self) -> Option<String> {
+        let (Conditions { version, setting, cpus, cpu, kernel, .. }, jobs) = (self.conditions.as_ref()?, self.report.rows.len());
+        Some(format!("Version {version} ran {jobs} of the jobs on {setting}, which share {cpus} CPUs ({cpu}) and Linux {kernel}.\n\n"))
+    }
+
+    fn join(mut self, other: Self) -> Self {
+        self.report.rows.extend(other.report.rows);
+        self.report.skipped.extend(other.report.skipped);
+        self.wrong.extend(other.wrong);
+        self.reasons.extend(other.reasons);
+        self
+    }
+
     fn table(&self) -> String {
-        let mut text = self.conditions.as_ref().map_or_else(String::new, |Conditions { version, setting, cpus, cpu, kernel, .. }| {
-            format!("Measured with version {version} on {setting}. They share {cpus} CPUs ({cpu}) and Linux {kernel}.\n\n")
-        });
-        text += "| job | at home | with balancing, relative | runs | result |\n|---|---|---|---|---|\n";
+        let mut text = "| job | at home | with balancing, relative | runs | result |\n|---|---|---|---|---|\n".to_owned();
         let mut rows: Vec<_> = self.report.rows.iter().filter_map(|row| Some((row.ratio()?, row))).collect();
         rows.sort_by(|(one, _), (other, _)| one.0.total_cmp(&other.0));
         for ((median, least, most), row) in rows {

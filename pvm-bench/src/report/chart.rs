@@ -87,12 +87,17 @@ impl Chart {
 
     /// The same on white and with a legend, for a file of its own.
     pub(crate) fn svg_with_legend(&self) -> Result<String> {
+        const COLUMNS: u32 = 3;
         let entry = |(series, at): (&Series, u32)| {
-            format!(r#"<text x="{}" y="20" font-family="sans-serif" fill="rgb{:?}">■ {}</text>"#, 64 + 160 * at, series.colour, series.name)
+            let (x, y, mark) =
+                (64 + 260 * (at % COLUMNS), 20 + 20 * (at / COLUMNS), if series.source == Source::Paper { '○' } else { '●' });
+            format!(r#"<text x="{x}" y="{y}" font-family="sans-serif" fill="rgb{:?}">{mark} {}</text>"#, series.colour, series.name)
         };
-        let (legend, (width, height)) = (self.series.iter().zip(0..).map(entry).collect::<String>(), (WIDE.0, WIDE.1 + 28));
+        let entries: Vec<String> = self.series.iter().filter(|series| !series.points.is_empty()).zip(0..).map(entry).collect();
+        let (legend, top) = (entries.concat(), 8 + 20 * (entries.len() as u32).div_ceil(COLUMNS));
+        let (width, height) = (WIDE.0, top + if self.narrow { NARROW.1 } else { WIDE.1 });
         let head = format!(r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" style="background:white">"#);
-        Ok(format!(r#"{head}{legend}<g transform="translate(0 28)">{}</g></svg>"#, self.svg()?))
+        Ok(format!(r#"{head}{legend}<g transform="translate(0 {top})">{}</g></svg>"#, self.svg()?))
     }
 
     fn top(&self) -> f64 {

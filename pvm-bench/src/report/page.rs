@@ -128,7 +128,7 @@ fn distinct(runs: &[Run], text: impl Fn(&Run) -> String) -> String {
 }
 
 /// How the runs of a study were made, in sentences.
-fn made(runs: &[Run]) -> String {
+pub(crate) fn made(runs: &[Run]) -> String {
     let rounds = runs.iter().map(|run| run.step.round).max().unwrap_or(0);
     let scales: BTreeSet<String> = runs.iter().map(|run| run.step.time_scale_s.to_string()).collect();
     let is_scaled = scales.iter().any(|scale| scale != "300");
