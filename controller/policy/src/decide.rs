@@ -30,8 +30,8 @@ use crate::window::Window;
 const TELLING_PART: f64 = 0.5;
 /// Who can use several CPUs leaves only if it then needs so much less time: beside one that fills a node any small job would drive it away.
 const WIDE_GAIN: f64 = 0.2;
-/// The same for an expensive move that leaves a CPU idle to share one. Measured speeds can err by so much, and the process would then return.
-const IDLING_GAIN: f64 = 0.25;
+/// The same for an expensive move that only the speed of a crowded node favours. Measured speeds can err by so much, and the process would then return.
+const CROWDING_GAIN: f64 = 0.3;
 
 /// Picks at most one process to move now. `tried` are the nodes that refused since the last trigger.
 ///
@@ -232,7 +232,7 @@ fn faster(params: &Params, view: &View<'_>, able: &[&Candidate]) -> Vec<Offer> {
         }
         if let Some(Best { target, there, for_partner, .. }) = view.best(params, candidate, here)
             && here - there > if candidate.cpus > 1 { WIDE_GAIN * here } else { params.margin }
-            && (candidate.cost_s <= params.cost_free_s || here - there > IDLING_GAIN * here || !view.idles_a_cpu(target))
+            && (candidate.cost_s <= params.cost_free_s || here - there > CROWDING_GAIN * here || !view.crowds_a_faster_node(target))
         {
             offers.push(Offer { row: row(candidate, target, here, there), for_partner });
         }

@@ -71,3 +71,15 @@ fn a_slow_node_does_not_send_both_its_jobs_by_slow_moves() {
     };
     assert_eq!([with(""), with("cost_free_s = 100.0")], [1.0, 2.0]);
 }
+
+#[test]
+fn a_slow_move_does_not_only_reverse_an_imbalance() {
+    let with = |speed: f64| {
+        moves(&format!(
+            "name = 'reversal'\nwarmup_s = 10\nlimit_s = 3000\n[migration]\nbase_s = 10\n\
+             [[nodes]]\ncount = 1\nspeed = {speed}\n[[nodes]]\ncount = 1\n[[jobs]]\ncount = 3\non_nodes = 1\nwork_s = 1e6\n"
+        ))
+    };
+    // Equal virtual machines measure speeds that differ as much as the first two.
+    assert_eq!([0.92, 0.71, 0.5].map(with), [1.0, 1.0, 2.0]);
+}
