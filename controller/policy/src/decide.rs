@@ -274,22 +274,26 @@ fn as_long_as_the_crowd(params: &Params, local: &Local, mut offers: Vec<Offer>) 
     if committed <= cpus {
         return offers;
     }
-    let lasted_s: Vec<f64> = std::iter::once(f64::INFINITY).chain(local.crowds_s()).collect();
+    let lasted_s = local.crowds_s();
     // The processes of a crowd mostly have equal offers. Without reuse, the time grows with the square of their number.
     let mut last = None;
     offers.retain_mut(|Offer { row, for_partner }| {
+        let here_with = |processes: u16| row.here * f64::from(processes) / f64::from(committed);
         let saved_s = |(processes, lasted_s): (u16, &f64)| {
-            let here = row.here * f64::from(processes) / f64::from(committed);
+            let here = here_with(processes);
             let counts = here - row.there > params.margin && *lasted_s >= params.period_s;
             if counts { lasted_s * (1.0 - row.there / here) } else { 0.0 }
         };
         let most_s = match last {
             Some((times, most_s)) if times == (row.here, row.there) => most_s,
-            _ => (cpus..=committed).zip(&lasted_s).map(saved_s).fold(0.0, f64::max),
+            _ => (cpus + 1..=committed).zip(&lasted_s).map(saved_s).fold(0.0, f64::max),
         };
         last = Some(((row.here, row.there), most_s));
-        row.gain_s = if *for_partner { row.gain_s } else { row.gain_s.min(most_s) };
-        *for_partner || most_s > 0.0
+        let lasting = here_with(cpus) - row.there;
+        if !*for_partner {
+            row.gain_s = row.gain_s.min(most_s).max(row.gain_s * lasting / (row.here - row.there));
+        }
+        *for_partner || most_s > 0.0 || lasting > params.margin
     });
     offers
 }

@@ -162,6 +162,12 @@ fn a_burst_of_small_processes_drives_no_large_one_away() {
 }
 
 #[test]
+fn a_slightly_faster_peer_does_not_make_a_short_crowd_last() {
+    let state = Local { crowded_s: 3.0, ..local(2, vec![Candidate { cost_s: 10.0, ..process(1, 100.0) }]) };
+    assert_eq!([1.0, 1.09, 2.0].map(|speed| chosen(&state, &[Figures { speed, ..figures(1, 0) }]).is_some()), [false, false, true]);
+}
+
+#[test]
 fn a_crowd_counts_alike_whatever_the_unit_of_speed() {
     // Two share a CPU for 3 s, and will for as long again: 1.5 s can be saved.
     for speed in [1.0, 0.05] {
