@@ -23,6 +23,11 @@ fn links(pid: i32, descriptors: &[u32]) -> impl Iterator<Item = PathBuf> {
     opened.chain(fs::read_dir(format!("/proc/{pid}/map_files")).into_iter().flatten().flatten().map(|link| link.path()))
 }
 
+/// Whether this is one of the process's own files in `/proc`. These are root's until a restore gives the process its credentials.
+pub(crate) fn describes(path: &Path, pid: i32) -> bool {
+    path.parent() == Some(Path::new(&format!("/proc/{pid}")))
+}
+
 /// What a user may do with files.
 #[derive(Debug)]
 pub struct Rights {
@@ -58,7 +63,9 @@ impl Rights {
 
     /// Fails if a process has a file that its user could not have opened. `descriptors` are those that it is to have: CRIU has others there until it runs.
     pub fn expect(&self, pid: i32, descriptors: &[u32]) -> Result<()> {
-        self.refuse(links(pid, descriptors).find(|link| !self.allow_link(link)))
+        self.refuse(
+            links(pid, descriptors).find(|link| !self.allow_link(link) && !fs::read_link(link).is_ok_and(|path| describes(&path, pid))),
+        )
     }
 
     /// Fails if a symbolic link has led a process behind a directory that its user cannot search. It may keep the paths that it `had`.

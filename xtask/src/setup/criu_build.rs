@@ -66,6 +66,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0046-mapped-locks.patch", include_str!("../../../migrate/criu/patches/0046-mapped-locks.patch")),
     ("0047-mdwe.patch", include_str!("../../../migrate/criu/patches/0047-mdwe.patch")),
     ("0048-ipc-owners.patch", include_str!("../../../migrate/criu/patches/0048-ipc-owners.patch")),
+    ("0049-own-proc.patch", include_str!("../../../migrate/criu/patches/0049-own-proc.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

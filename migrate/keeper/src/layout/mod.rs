@@ -213,6 +213,10 @@ fn expect_self_contained(group: &Group, members: &BTreeSet<i32>, ends: &[End]) -
                 bail!("process {pid} ({}) shares its lock on {} with {other}, which is not part of the job", member.comm, fd.link);
             }
         }
+        for fd in member.fds.iter().filter(|fd| uid != 0 && fd.mode & libc::S_IROTH == 0 && fd.link.starts_with("/proc/")) {
+            let is_of_relative = members.iter().any(|other| *other != pid && crate::rights::describes(fd.link.as_ref(), *other));
+            ensure!(!is_of_relative, "process {pid} ({}) has opened {}, a private file of another process", member.comm, fd.link);
+        }
         let by_path = member.fds.iter().filter(|fd| !ends.iter().any(|end| end.fds.contains(&Descriptor { pid, fd: fd.fd })));
         rights.of_running(pid).expect(pid, &by_path.map(|fd| fd.fd.cast_unsigned()).collect::<Vec<_>>())?;
     }
