@@ -486,6 +486,7 @@ files.pop().close(), files.pop().close()
 at_home = devices()
 os.mkdir('closed'), step('end')
 assert devices() == at_home"
+    mosixctl --json explain $pid | grep 'more than 6 file systems'
     refused 'more than 6 file systems' mosixctl migrate $pid node2
     touch go
     creates closed

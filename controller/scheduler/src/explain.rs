@@ -120,7 +120,7 @@ fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, expla
         }
         (_, Conclusion::Alone, _) if let Some(avoided) = scheduler.avoided_nodes() => avoided,
         (_, Conclusion::Rest, _) if i32::try_from(candidate.key).is_ok_and(|pid| results::stays(scheduler, pid).is_some()) => {
-            "no node would make up for what it loses away from home".to_owned()
+            "for the reason above, no other node would be faster".to_owned()
         }
         (_, Conclusion::Rest, _) if let Some(avoided) = scheduler.avoided_nodes() => {
             format!("{avoided}; no other move would make it finish sooner")
@@ -217,7 +217,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
             Verdict::Movable(plan) => {
                 let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));
                 let seccomp = group.members().find_map(mosix_eligibility::judging::seccomp_conflict);
-                let site = site::reason_to_stay(&plan, &cgroups);
+                let site = site::reason_to_stay(&plan, &cgroups).or_else(|| mosix_eligibility::judging::too_many_mounts(&plan));
                 (
                     amx.into_iter().chain(seccomp).chain(site).collect(),
                     hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect(),
@@ -233,7 +233,8 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     not_automatic.extend(hazards);
     not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
     let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
-    if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies) {
+    // A further attempt changes nothing while another reason lasts.
+    if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies).filter(|_| refusals.is_empty() && is_safe) {
         let wait_s = pin.until.saturating_duration_since(Instant::now()).as_secs_f64();
         not_automatic.push(format!("it could not be moved (attempt {}); the next attempt is in {wait_s:.0} s", pin.failures));
     }

@@ -11,7 +11,7 @@ use super::{Scheduler, measure, pools};
 /// A process younger than this many periods may leave only once its communication has been measured.
 const IPC_WAIT_PERIODS: f64 = 3.0;
 
-pub(crate) const IS_PARENT: &str = "its children move independently, and it stays here as their parent";
+pub(crate) const IS_PARENT: &str = "its children are judged separately, and it stays here as their parent: ask about them";
 pub(crate) const IS_TOO_LARGE: &str = "copying its memory would take longer than `timing.copy_ms` allows";
 
 /// Only the cheap rules are checked here; `may_leave` checks the rest for the chosen process.

@@ -12,6 +12,14 @@ use super::programs::{LIFETIME, Program, Programs, Slowdown};
 /// The slowdown that the policy is told: no node is that much faster than home.
 const KAPPA: f64 = 1000.0;
 
+/// Advice for common recalls, by the beginning of the call's description.
+const REMEDIES: [(&str, &str); 4] = [
+    ("socket(2)", "with `moving.home_network = true`, a process can create TCP and UDP sockets away"),
+    ("a direct ", "Go and static programs make this call without glibc; they stay away if they read their input from a pipe"),
+    ("execve(2)", "musl, static and privileged programs, debuggers and code for home's CPU start only at home; try a plain glibc build"),
+    ("mmap(2) of /dev/shm/", "shared memory that is written cannot span nodes; send the data through a pipe or a queue"),
+];
+
 #[derive(Debug, Default)]
 pub(crate) struct Recalls {
     /// The call and the end of its effect, by PID at home. An entry is removed when its process exits.
@@ -47,14 +55,17 @@ impl Recalls {
 
     /// The same in words, with its duration and the remedy.
     pub(crate) fn describe(&self, pid: i32, comm: Option<Comm>, now: Instant) -> Option<String> {
-        let cause = format!("this program had to come home for {}", self.of(pid, comm, now)?.why);
+        let call = &self.of(pid, comm, now)?.why;
+        let cause = format!("this program had to come home for {call}");
         let own = match self.processes.get(&pid) {
             Some((_, None)) => return Some(format!("{cause}, and this process stays until it exits")),
             own => own.and_then(|(_, until)| *until),
         };
         let until = own.max(comm.and_then(|comm| self.programs.until(&Program::of(pid.cast_unsigned(), comm))))?;
         let minutes = (until - now).as_secs().div_ceil(60).max(1);
-        Some(format!("{cause}, and stays for another {minutes} min; `mosixctl migrate` can try sooner"))
+        let remedy =
+            REMEDIES.iter().find(|(start, _)| call.starts_with(start)).map_or("`mosixctl migrate` can try sooner", |(_, text)| text);
+        Some(format!("{cause}, and stays for another {minutes} min: {remedy}"))
     }
 }
 
@@ -82,6 +93,13 @@ mod tests {
         assert_eq!([7, 8, 9].map(|pid| call(pid, comm, now + LIFETIME)), [None, Some("semget(2)"), None]);
         let [own, for_good, of_program] = [7, 8, 9].map(|pid| recalls.describe(pid, Some(comm), now + LIFETIME / 2).unwrap());
         assert!(own.contains("another 5 min") && own == of_program && for_good.ends_with("until it exits"), "{own}; {for_good}");
+    }
+
+    #[test]
+    fn a_first_socket_has_its_own_remedy() {
+        let (mut recalls, now) = (Recalls::default(), Instant::now());
+        recalls.learn(7, Program::of(7, "client".into()), mosix_eligibility::calls::name(nix::libc::SYS_socket as _), Stay::ForAWhile, now);
+        assert!(recalls.describe(7, None, now).unwrap().contains("moving.home_network"));
     }
 
     #[test]

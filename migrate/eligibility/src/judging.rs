@@ -79,13 +79,17 @@ pub fn judge_closely(pid: i32, stubs: &BTreeSet<i32>, before: &[Channel]) -> Res
     .and_then(with_few_mounts)
 }
 
-fn with_few_mounts((plan, facts): (Plan, Facts)) -> Result<(Plan, Facts), JudgeError> {
+/// Why a process cannot leave with its served descriptors: see [`MAX_SERVED_MOUNTS`].
+#[must_use]
+pub fn too_many_mounts(plan: &Plan) -> Option<String> {
     let files = plan.channels.iter().filter(|channel| matches!(channel.kind, ChannelKind::Served { stream: false, .. }));
     let mounts: BTreeSet<&str> = files.filter_map(|channel| channel.external.as_ref()?.split(':').next()).collect();
-    if mounts.len() <= MAX_SERVED_MOUNTS {
-        return Ok((plan, facts));
-    }
-    let reasons = format!("its locked or shared files are on more than {MAX_SERVED_MOUNTS} file systems, and would change device numbers");
+    (mounts.len() > MAX_SERVED_MOUNTS)
+        .then(|| format!("its locked or shared files are on more than {MAX_SERVED_MOUNTS} file systems, and would change device numbers"))
+}
+
+fn with_few_mounts((plan, facts): (Plan, Facts)) -> Result<(Plan, Facts), JudgeError> {
+    let Some(reasons) = too_many_mounts(&plan) else { return Ok((plan, facts)) };
     Err(JudgeError::Stays { pid: facts.pid, program: facts.comm, reasons, is_bound: false, is_brief: false, is_transient: false })
 }
 

@@ -16,7 +16,8 @@ pub fn automatic(facts: &Facts, rules: &AutoRules, cpus: usize) -> Vec<String> {
         reasons.push(format!("its user {uid} is a system user (below {}): services are left alone", rules.min_uid));
     }
     if let Some(pattern) = rules.left_alone(comm, Path::new(&facts.exe.path)) {
-        reasons.push(format!("its name {comm} is on the list of programs that are left alone ({pattern})"));
+        reasons.push(format!("its name {comm} is on the list of programs that are left alone ({pattern}, in `automatic.exclude`); its children move separately \
+             unless they are too short, and `mosixctl migrate` moves it with them"));
     }
     if facts.age_ms < rules.min_age_ms {
         reasons.push(format!(
