@@ -170,7 +170,7 @@ fn by_choice(params: &Params, local: &Local, view: &View<'_>, explanation: &mut 
         }
     }
     let (offers, scale) = match params.objective {
-        Objective::Time => (as_long_as_the_crowd(params, local, faster(params, view, &able)), None),
+        Objective::Time => (as_long_as_the_crowd(params, local, view, faster(params, view, &able)), None),
         Objective::OpportunityCost => {
             let scale = scale(view.peers.iter().map(|p| p.load).chain([cpu_load(&local.figures)]));
             (cheaper(params, local, view, &able, scale), Some(scale))
@@ -232,7 +232,6 @@ fn faster(params: &Params, view: &View<'_>, able: &[&Candidate]) -> Vec<Offer> {
         }
         if let Some(Best { target, there, for_partner, .. }) = view.best(params, candidate, here)
             && here - there > if candidate.cpus > 1 { WIDE_GAIN * here } else { params.margin }
-            && (candidate.cost_s <= params.cost_free_s || here - there > CROWDING_GAIN * here || !view.crowds_a_faster_node(target))
         {
             offers.push(Offer { row: row(candidate, target, here, there), for_partner });
         }
@@ -269,8 +268,13 @@ fn goes(row: Row, rule: Rule, terms: Terms, explanation: &mut Explanation) -> Mo
 
 /// What is gained by leaving a crowd ends with it, and it is expected to last as long again as it has. Some of it may be gone at once: then the smaller one counts that
 /// has lasted. What comes from a better CPU, or from whom a process talks to, does not end.
-fn as_long_as_the_crowd(params: &Params, local: &Local, mut offers: Vec<Offer>) -> Vec<Offer> {
+fn as_long_as_the_crowd(params: &Params, local: &Local, view: &View<'_>, mut offers: Vec<Offer>) -> Vec<Offer> {
     let Figures { committed, cpus, .. } = local.figures;
+    let is_cheap = |row: &Row| row.cost_s <= params.cost_free_s;
+    let is_certain = |row: &Row, processes: u16, here: f64| {
+        is_cheap(row) || here - row.there > CROWDING_GAIN * here || !view.crowds_a_faster_node(row.target, processes)
+    };
+    offers.retain(|Offer { row, .. }| is_certain(row, committed, row.here));
     if committed <= cpus {
         return offers;
     }
@@ -281,15 +285,16 @@ fn as_long_as_the_crowd(params: &Params, local: &Local, mut offers: Vec<Offer>) 
         let here_with = |processes: u16| row.here * f64::from(processes) / f64::from(committed);
         let saved_s = |(processes, lasted_s): (u16, &f64)| {
             let here = here_with(processes);
-            let counts = here - row.there > params.margin && *lasted_s >= params.period_s;
+            let counts = here - row.there > params.margin && *lasted_s >= params.period_s && is_certain(row, processes, here);
             if counts { lasted_s * (1.0 - row.there / here) } else { 0.0 }
         };
+        let inputs = (row.here, row.there, row.target, is_cheap(row));
         let most_s = match last {
-            Some((times, most_s)) if times == (row.here, row.there) => most_s,
+            Some((before, most_s)) if before == inputs => most_s,
             _ => (cpus + 1..=committed).zip(&lasted_s).map(saved_s).fold(0.0, f64::max),
         };
-        last = Some(((row.here, row.there), most_s));
-        let lasting = here_with(cpus) - row.there;
+        last = Some((inputs, most_s));
+        let lasting = if is_certain(row, cpus, here_with(cpus)) { here_with(cpus) - row.there } else { 0.0 };
         if !*for_partner {
             row.gain_s = row.gain_s.min(most_s).max(row.gain_s * lasting / (row.here - row.there));
         }

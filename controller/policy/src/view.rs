@@ -136,10 +136,11 @@ impl<'a> View<'a> {
         head.iter().find(|p| fits(p)).or_else(of_rest)
     }
 
-    /// Whether a move ends in a crowd that is at least as dense as the one here, so that only the destination's speed is in its favour.
-    pub(crate) fn crowds_a_faster_node(&self, target: NodeId) -> bool {
-        let per_cpu = |node: &Figures, more: f64| (f64::from(node.committed) + more) / f64::from(node.cpus);
-        let is_crowded = |to: Figures| !to.has_free_cpu() && to.speed > self.own.speed && per_cpu(&to, 1.0) >= per_cpu(&self.own, 0.0);
+    /// Whether a move ends in a crowd that is at least as dense as so many `processes` here, so that only the destination's speed favours it.
+    pub(crate) fn crowds_a_faster_node(&self, target: NodeId, processes: u16) -> bool {
+        let is_denser =
+            |to: Figures| (f64::from(to.committed) + 1.0) / f64::from(to.cpus) >= f64::from(processes) / f64::from(self.own.cpus);
+        let is_crowded = |to: Figures| !to.has_free_cpu() && to.speed > self.own.speed && is_denser(to);
         self.peers.iter().any(|peer| peer.node() == target && is_crowded(peer.figures()))
     }
 

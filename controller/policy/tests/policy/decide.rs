@@ -168,6 +168,16 @@ fn a_slightly_faster_peer_does_not_make_a_short_crowd_last() {
 }
 
 #[test]
+fn a_passing_process_does_not_help_to_reverse_an_imbalance() {
+    let moves = |third_s: f64| {
+        let two_and_one = local(3, vec![Candidate { cost_s: 5.0, ..process(1, 100.0) }]);
+        let state = Local { crowded_s: 240.0, more_crowded_s: vec![third_s], ..two_and_one };
+        chosen(&state, &[Figures { speed: 1.09, ..figures(1, 1) }]).is_some()
+    };
+    assert_eq!([3.0, 240.0].map(moves), [false, true]);
+}
+
+#[test]
 fn a_crowd_counts_alike_whatever_the_unit_of_speed() {
     // Two share a CPU for 3 s, and will for as long again: 1.5 s can be saved.
     for speed in [1.0, 0.05] {
