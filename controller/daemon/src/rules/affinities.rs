@@ -63,7 +63,9 @@ fn refresh(rules: &Rules) {
             continue;
         }
         if unit.node != node.id() {
-            away.entry(unit.node).or_default().insert(key, affinity.clone());
+            for holder in next_holders(&affinity).chain([unit.node]).filter(|holder| *holder != node.id()) {
+                away.entry(holder).or_default().insert(key, affinity.clone());
+            }
         }
         own.insert(key, affinity);
     }
@@ -72,6 +74,11 @@ fn refresh(rules: &Rules) {
     if rules.away.replace(away.clone()) != away {
         rules.news.notify_one();
     }
+}
+
+/// The nodes to which rules draw a guest. They learn of the rules before it arrives, because they could otherwise send it back at once.
+fn next_holders(affinity: &Affinity) -> impl Iterator<Item = NodeId> {
+    affinity.together.iter().map(|partner| partner.node).chain(affinity.prefer.iter().copied())
 }
 
 /// By policy key, or by group if they are away.
