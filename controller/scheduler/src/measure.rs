@@ -82,6 +82,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     let config = &scheduler.node.config;
     let guest_cgroups = || config.node.guest_cgroups.iter().cloned().chain(config.freezer_root().ok()).collect();
     scheduler.measured.memory.borrow_mut().apply_limits(&mut sample, guest_cgroups);
+    remove_helpers(&mut sample.processes);
     crate::resumed::count_as_native(&mut sample.processes);
     clear_stub_demand(&mut sample.processes, &scheduler.stubs());
     let uncommitted_copies = uncommitted_copies(scheduler, &sample);
@@ -141,6 +142,14 @@ fn clear_stub_demand(processes: &mut [ProcessSample], stubs: &BTreeSet<i32>) {
     for stub in processes.iter_mut().filter(|process| stubs.contains(&(process.pid as i32))) {
         (stub.demand, stub.cpu_rate) = (0.0, 0.0);
     }
+}
+
+/// Removes the programs that `mosixd` and the shims run, such as `nft`. On a slow node they would make each move look like a further job.
+fn remove_helpers(processes: &mut Vec<ProcessSample>) {
+    // PID 1 also adopts the orphans of users.
+    let is_daemon = |process: &&ProcessSample| process.pid != 1 && matches!(&*process.comm, "mosixd" | "mosix-shim");
+    let daemons: BTreeSet<u32> = processes.iter().filter(is_daemon).map(|process| process.pid).collect();
+    processes.retain(|process| process.nested || is_ours(&process.comm) || !daemons.contains(&process.ppid));
 }
 
 fn find_trees(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<Top, Tree> {
@@ -364,6 +373,16 @@ pub(crate) fn figures_of(scheduler: &Scheduler, guest: &Guest, work: &BTreeMap<u
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_helpers_of_a_move_are_no_load() {
+        let process = |(pid, ppid, comm): (u32, u32, &str)| ProcessSample { pid, ppid, comm: comm.into(), ..ProcessSample::default() };
+        let kept = [(1, 0, "mosixd"), (2, 1, "orphan"), (3, 1, "mosix-shim"), (4, 2, "mosixctl"), (5, 4, "job")];
+        let mut processes: Vec<_> = kept.into_iter().chain([(6, 3, "nft"), (7, 3, "exe")]).map(process).collect();
+        processes.push(ProcessSample { nested: true, ..process((8, 3, "resumed")) });
+        remove_helpers(&mut processes);
+        assert_eq!(processes.iter().map(|process| process.pid).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 8]);
+    }
 
     #[test]
     fn stubs_have_no_demand() {
