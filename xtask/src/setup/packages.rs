@@ -92,11 +92,11 @@ pub(super) const FOR_PACKAGING: Packages =
 pub(super) const FOR_MACHINES: Packages =
     Packages { name: "Machines", log_name: "machines", names: &["e2fsprogs", "fdisk", "mmdebstrap", "openssh-client", "qemu-utils"] };
 
-/// For a machine without Vagrant.
+/// For a machine without Vagrant. libvirtd only recommends qemu, and does not find the one in `.tools`.
 pub(super) const FOR_VAGRANT: Packages = Packages {
     name: "Vagrant",
     log_name: "vagrant",
-    names: &["dnsmasq-base", "libvirt-clients", "libvirt-daemon-system", "vagrant", "vagrant-libvirt"],
+    names: &["dnsmasq-base", "libvirt-clients", "libvirt-daemon-system", "qemu-system-x86", "vagrant", "vagrant-libvirt"],
 };
 
 impl Step for Packages {
