@@ -52,7 +52,8 @@ pub(super) fn measure(results: &Path, commands: &[&str]) -> Result<()> {
     for (number, arguments) in (1..).zip(&missing) {
         eprintln!("benchmark {number} of {}: pvm-bench {arguments}", missing.len());
         let output = Command::new(std::env::current_exe()?).args(arguments.split_whitespace()).stderr(Stdio::inherit()).output()?;
-        let text = String::from_utf8_lossy(&output.stdout);
+        // The manual must not depend on where the clone is.
+        let text = String::from_utf8_lossy(&output.stdout).replace(&format!("{}/", std::env::current_dir()?.display()), "");
         eprint!("{text}");
         if output.status.success() {
             stored.outputs.insert((*arguments).into(), text.trim_end().lines().map(|line| line.trim_end().into()).collect());
