@@ -34,13 +34,14 @@ struct Told {
 /// Goes on as long as the daemon lives.
 pub(super) async fn run(rules: Rc<Rules>) {
     let mut told: BTreeMap<NodeId, Told> = BTreeMap::new();
+    // Each node has at most one call, so messages keep their order. A node that is down delays no other.
+    let (mut calls, mut called) = (JoinSet::new(), BTreeSet::new());
     loop {
         let wanted = rules.away.borrow().clone();
         let all: BTreeSet<NodeId> = wanted.keys().chain(told.keys()).copied().collect();
-        let mut calls = JoinSet::new();
         for id in all {
             let guests = wanted.get(&id).cloned().unwrap_or_default();
-            if is_due(&guests, told.get(&id)) {
+            if is_due(&guests, told.get(&id)) && called.insert(id) {
                 let rules = rules.clone();
                 calls.spawn_local(async move {
                     let result = tell(&rules, id, &guests).await;
@@ -48,16 +49,22 @@ pub(super) async fn run(rules: Rc<Rules>) {
                 });
             }
         }
-        while let Some(call) = calls.join_next().await {
-            let Ok((id, guests, result)) = call else { continue };
-            if let Err(error) = &result {
-                tracing::debug!("{} does not learn of rules: {error:#}", rules.node.name_of(id));
+        tokio::select! {
+            () = tokio::time::sleep(AGAIN) => {}
+            () = rules.news.notified() => {}
+            Some(Ok((id, guests, result))) = calls.join_next() => {
+                if let Err(error) = &result {
+                    tracing::debug!("{} does not learn of rules: {error:#}", rules.node.name_of(id));
+                }
+                called.remove(&id);
+                // A node that has confirmed an empty list needs no repetition.
+                if result.is_ok() && guests.is_empty() {
+                    told.remove(&id);
+                } else {
+                    told.insert(id, Told { guests: result.is_ok().then_some(guests), at: Instant::now() });
+                }
             }
-            told.insert(id, Told { guests: result.is_ok().then_some(guests), at: Instant::now() });
         }
-        // Who has none needs no repetition.
-        told.retain(|id, told| wanted.contains_key(id) || told.guests.is_none() && told.at.elapsed() < 2 * AGAIN);
-        tokio::select! { () = tokio::time::sleep(AGAIN) => {}, () = rules.news.notified() => {} }
     }
 }
 
