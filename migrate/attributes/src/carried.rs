@@ -176,10 +176,10 @@ impl Group {
         self.lock().oom_scores.clone()
     }
 
-    /// [Asks](inside::ask) the processes. A guest at home is asked about Landlock, too: only there can it restrict itself.
+    /// [Asks](inside::ask) the processes before their dump. A guest at home is asked about Landlock, too: only there can it restrict itself.
     #[must_use]
     pub fn ask(&self, processes: &[i32]) -> BTreeMap<i32, Inside> {
-        inside::ask_with(processes, self.is_home)
+        inside::ask_with(processes, self.is_home, |pid| innermost_pid(pid) == Some(pid))
     }
 
     /// Whether a process can have enabled [AMX](crate::amx). For a guest on another node than its home, the request is a recall.

@@ -1,7 +1,7 @@
 //! What a process has that the kernel tells only to itself, and that CRIU loses: it is asked during a short [visit](mosix_sys::visit).
 //!
-//! A visit is not for everybody: a call that waits for a time goes on after it, but can end early if its process is then dumped and stays. So only those are
-//! asked who are under some restriction already (`no_new_privs`, which Landlock wants of ordinary users, or a seccomp filter), or whose user has keys, or who are Wine.
+//! A visit restarts some timeouts. So the eligibility check asks only processes with a sign of such state: `no_new_privs`, a seccomp filter, a user
+//! with keys, or Wine. Root can set Landlock rules without any sign, so the others are asked just before their dump, which stops them anyway.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -48,17 +48,17 @@ pub struct Inside {
 /// Asks those processes that may have something to tell, each for some 100 us. Those that cannot be asked, because they end or are traced, are left out.
 #[must_use]
 pub fn ask(processes: &[i32]) -> BTreeMap<i32, Inside> {
-    ask_with(processes, false)
+    ask_with(processes, false, |_| false)
 }
 
 /// `may_enter`: their twins may be started in their PID namespace, where the processes can reach this node's files through them. All processes
-/// must then have the same one.
-pub(crate) fn ask_with(processes: &[i32], may_enter: bool) -> BTreeMap<i32, Inside> {
+/// must then have the same one. `always` selects the processes that are asked without a sign.
+pub(crate) fn ask_with(processes: &[i32], may_enter: bool, always: fn(i32) -> bool) -> BTreeMap<i32, Inside> {
     let mut twins = Twins::default();
     let mut ask = |pid: i32| {
         let identity = Identity::of(pid)?;
         let has_keys = twins.have_keys(&identity);
-        if !identity.is_restricted && !has_keys {
+        if !identity.is_restricted && !has_keys && !always(pid) {
             return None;
         }
         ask_one(pid, twins.of(pid, &identity, may_enter), has_keys).ok()

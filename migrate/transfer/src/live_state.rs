@@ -38,7 +38,8 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
     };
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
     let mut woken: Vec<i32> = pids.iter().copied().filter(|pid| !is_running(pid)).collect();
-    let (inside, enlarged) = (attributes.ask(pids), attributes.make_room(pids));
+    let programs: Vec<i32> = pids.iter().copied().filter(|pid| !is_stub(*pid)).collect();
+    let (inside, enlarged) = (attributes.ask(&programs), attributes.make_room(pids));
     let may_use_amx = |pid: &i32| attributes.may_use_amx(*pid) && !is_stub(*pid);
     if let Some(why) = amx::reason_to_stay(pids.iter().copied().filter(may_use_amx)) {
         bail!("{why}");

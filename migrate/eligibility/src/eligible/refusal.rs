@@ -120,7 +120,7 @@ pub enum Refusal {
     #[error("it has restricted its own access with Landlock, whose rules cannot be read or restored: it can move only without its sandbox")]
     Landlocked,
     /// `PR_SET_SYSCALL_USER_DISPATCH`.
-    #[error("it handles system calls itself (as Wine does), which CRIU cannot carry: it stays")]
+    #[error("it handles system calls itself with PR_SET_SYSCALL_USER_DISPATCH (as Wine does), which CRIU cannot carry: it stays")]
     DispatchesCalls,
     /// Keyrings.
     #[error(
