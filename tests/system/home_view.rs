@@ -189,7 +189,7 @@ fn lab_a_static_program_sees_homes_file_systems_and_processes() {
 }
 
 #[test]
-fn lab_only_psutil_reads_io_counters_without_a_recall() {
+fn lab_only_the_libraries_of_dask_read_io_counters_without_a_recall() {
     run(&["io_counters"]);
 }
 

@@ -462,10 +462,16 @@ END
 }
 
 io_counters() {
+    guest "assert psutil.net_io_counters(pernic=True).keys() == devices; os.mkdir('measured'), step('exit')" \
+        "import psutil; devices = psutil.net_io_counters(pernic=True).keys()"
+    creates measured
+    await runs_on $pid node1
+    touch exit
+    wait $pid
     guest "
 own = psutil.Process()
 psutil.net_io_counters(), psutil.disk_io_counters(), psutil.cpu_count(), own.cpu_percent(), own.memory_info(), own.num_fds()
-os.mkdir('polled'), step('cat'), os.system('cat /proc/diskstats'), os.mkdir('printed'), step('end')" "import psutil"
+os.mkdir('polled'), step('cat'), os.system('cat /proc/diskstats'), os.mkdir('printed'), step('end')" "import msgpack, psutil, tornado.util"
     creates polled
     runs_on $pid node2
     touch cat

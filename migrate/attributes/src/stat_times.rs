@@ -84,17 +84,8 @@ pub fn stored(dir: &Path) -> io::Result<BTreeMap<i32, Times>> {
 /// Whether the library at this path tells processes apart by their start times.
 #[must_use]
 pub fn is_reader(path: &[u8]) -> bool {
-    is_psutil(path) || file_name(path) == b"libjava.so"
-}
-
-/// Whether the library at this path is that of Python's psutil.
-#[must_use]
-pub fn is_psutil(path: &[u8]) -> bool {
-    file_name(path).starts_with(b"_psutil_linux")
-}
-
-fn file_name(path: &[u8]) -> &[u8] {
-    path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
+    let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    name.starts_with(b"_psutil_linux") || name == b"libjava.so"
 }
 
 /// Records that the start times of these processes may change.

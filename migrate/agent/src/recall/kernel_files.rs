@@ -63,9 +63,8 @@ impl Questions {
             Subject::Process(pid) => procfs::status(pid).map_or(self.numbers.contains(pid), |status| status.seccomp),
             Subject::Existence(pid) => self.numbers.contains(pid) || Path::new(&format!("/proc/{pid}")).exists(),
             Subject::Disk if self.monitor == Some(tid) => true,
-            // Workers such as dask's poll these twice a second with psutil, together with this node's CPUs and memory.
             Subject::Counters | Subject::Disk => {
-                self.monitor = has_library(tid, stat_times::is_psutil).then_some(tid);
+                self.monitor = is_dask_worker(tid).then_some(tid);
                 self.monitor.is_some()
             }
             Subject::Home => self.searches.iter().any(|(other, table)| *other == tid && *table == path),
@@ -96,11 +95,17 @@ fn is_direct_lookup(call: &Held) -> bool {
 
 /// See [`stat_times`].
 fn would_remember_start(tid: i32, pid: i32, path: &str) -> bool {
-    path == format!("/proc/{pid}/stat") && procfs::status(pid).is_ok() && has_library(tid, stat_times::is_reader)
+    path == format!("/proc/{pid}/stat") && procfs::status(pid).is_ok() && reads_start_times(tid)
 }
 
-fn has_library(tid: i32, is_wanted: fn(&[u8]) -> bool) -> bool {
-    procfs::text(tid, "maps").is_ok_and(|maps| procfs::maps(&maps).any(|entry| is_wanted(entry.name.as_bytes())))
+/// Such a worker polls the I/O counters twice a second, only for its dashboard. A recall would keep it at home.
+fn is_dask_worker(tid: i32) -> bool {
+    const MODULES: [&str; 3] = ["/psutil/_psutil_linux.", "/tornado/speedups.", "/msgpack/_cmsgpack."];
+    procfs::text(tid, "maps").is_ok_and(|maps| MODULES.iter().all(|module| maps.contains(module)))
+}
+
+fn reads_start_times(tid: i32) -> bool {
+    procfs::text(tid, "maps").is_ok_and(|maps| procfs::maps(&maps).any(|entry| stat_times::is_reader(entry.name.as_bytes())))
 }
 
 fn has_selinux() -> bool {
