@@ -221,16 +221,16 @@ assert libc.prctl(59, ctypes.c_long(1), zero, zero, ctypes.byref(selector)) == 0
 # Each word is a node on which the job then computes. Two programs that stay at home measure it.
 measured() {
     cat >job.py <<'END'
-import os, sys, time
+import os, resource, sys, time
 for step in range(int(sys.argv[1]) + 1):
     while not os.path.exists(f"go{step}"): time.sleep(0.01)
     until = time.process_time() + 0.4
     b"x" * (100 << 20 if step == 1 else 1)
     while time.process_time() < until: pass
     os.mkdir(f"done{step}")
-print(time.process_time())
+print(time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_minflt)
 END
-    filed job.out setsid bash -c "TIMEFORMAT='%U %S'; time /usr/bin/time -f '%U %S %M' timeout 999 python3 job.py $#" </dev/null
+    filed job.out setsid bash -c "TIMEFORMAT='%U %S'; export TIME='%U %S %M %R'; time /usr/bin/time timeout 999 python3 job.py $#" </dev/null
     local step=0 shell=$!
     pid=$shell
     touch go0
@@ -243,6 +243,7 @@ END
     done
     wait $shell
     awk 'NR == 1 { own = $1 } NR > 1 && ($1 + $2) / own > 0.9 && ($1 + $2) / own < 1.2 && (NF == 2 || $3 > 102400) { right++ } END { exit right != 2 }' job.out
+    awk 'NR == 1 { faults = $2 } NR == 2 { exit $4 < 0.9 * faults }' job.out
 }
 
 # The parent leaves and is rebuilt twice, while its child is away.

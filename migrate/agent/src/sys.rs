@@ -185,7 +185,8 @@ pub(crate) fn wait_child(pid: i32, block: bool) -> Option<ChildNews> {
         // SAFETY: as above.
         let result = unsafe { libc::wait4(pid, &raw mut status, options, &raw mut usage) };
         if result > 0 {
-            let usage = Usage::new(microseconds(usage.ru_utime), microseconds(usage.ru_stime), usage.ru_maxrss);
+            let events = [usage.ru_minflt, usage.ru_majflt, usage.ru_inblock, usage.ru_oublock, usage.ru_nvcsw, usage.ru_nivcsw];
+            let usage = Usage::new(microseconds(usage.ru_utime), microseconds(usage.ru_stime), usage.ru_maxrss).with_events(events);
             return Some(ChildNews { pid: result, status, usage });
         }
         if result == 0 || io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {

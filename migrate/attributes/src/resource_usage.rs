@@ -1,4 +1,4 @@
-//! Gives a parent the whole CPU time and peak memory of its children, and a process its own peak: `wait4()`, `getrusage()` and `times()`.
+//! Gives a parent the whole resource usage of its children, and a process its own peak memory and event counts: `wait4()`, `getrusage()` and `times()`.
 //!
 //! A kernel counts only what a task has used under it, and cannot be told the rest. So the parent gets a `ledger` of what is missing for each
 //! child, and `thunks` that add it once the child is reaped.
@@ -7,6 +7,7 @@
 //! * The [`Ancestors`] at home are credited when the group's root exits or is rebuilt. Until then the sum travels with the group (`unreported`).
 
 mod ancestors;
+mod events;
 mod ledger;
 mod table;
 mod thunks;
@@ -21,6 +22,7 @@ use mosix_sys::procfs::{self, Stat, TICKS_PER_S, innermost_pid};
 use serde::{Deserialize, Serialize};
 
 pub use self::ancestors::{Ancestors, can_correct_wait4};
+use self::events::Events;
 use self::ledger::Ledger;
 pub(crate) use self::ledger::{FUNCTIONS, Sites};
 pub(crate) use self::unreported::Unreported;
@@ -33,6 +35,8 @@ const TICK_US: i64 = 1_000_000 / TICKS_PER_S.cast_signed();
 const MIN_CPU_US: i64 = TICK_US;
 /// The same for memory that a process has freed since its peak. A restore itself needs about as much.
 const MIN_FREED_KIB: i64 = 8 << 10;
+/// The same for each kind of event. A move itself causes thousands of page faults.
+const MIN_EVENTS: i64 = 10_000;
 
 /// What this kernel has counted for a process and its reaped children. `/proc` lacks the peak of those.
 fn counted(pid: i32) -> Usage {
@@ -42,7 +46,7 @@ fn counted(pid: i32) -> Usage {
         let user = sys::cpu_time_ns(pid).map_or(us(stat.user_ticks()?), |total| total.cast_signed() / 1000 - system);
         Some(Usage::new(user + us(stat.child_user_ticks()?), system + us(stat.child_system_ticks()?), resident_kib(pid).1))
     };
-    read().unwrap_or_default()
+    read().unwrap_or_default() + Events::of(pid).total()
 }
 
 /// At present, and at most.
@@ -83,6 +87,8 @@ fn count_children(processes: &[i32]) -> BTreeMap<i32, BTreeMap<i32, Usage>> {
 struct Carried {
     ledger: Ledger,
     peak_kib: i64,
+    #[serde(default)]
+    events: Events,
     children: BTreeMap<i32, Usage>,
 }
 
@@ -108,6 +114,7 @@ impl Owner for Ledgers {
             if let Some(ledger) = Ledger::find(pid, &sites) {
                 present.push((pid, ledger));
             } else if peak - now >= MIN_FREED_KIB
+                || Events::of(pid).total().events.iter().any(|count| *count >= MIN_EVENTS)
                 || children.get(&pid).is_some_and(|all| all.values().any(|one| one.cpu_us() >= MIN_CPU_US))
             {
                 missing.push((pid, sites));
@@ -123,18 +130,20 @@ impl Owner for Ledgers {
     fn capture(&self, dir: &Path) -> io::Result<()> {
         let mut children = count_children(if self.present.is_empty() { &[] } else { &self.processes });
         let carried = |(pid, ledger): &(i32, Ledger)| {
-            let children = children.remove(pid).unwrap_or_default();
-            Some((innermost_pid(*pid)?, Carried { ledger: ledger.clone(), peak_kib: resident_kib(*pid).1, children }))
+            let (events, children) = (Events::of(*pid), children.remove(pid).unwrap_or_default());
+            Some((innermost_pid(*pid)?, Carried { ledger: ledger.clone(), peak_kib: resident_kib(*pid).1, events, children }))
         };
         Carried::store(&self.present.iter().filter_map(carried).collect(), dir)
     }
 
     fn apply(processes: &[i32], dir: &Path) -> Vec<String> {
         let here = std::cell::LazyCell::new(|| count_children(&with_descendants(processes)));
-        Carried::apply(processes, dir, |pid, Carried { ledger, peak_kib, children }| {
+        Carried::apply(processes, dir, |pid, Carried { ledger, peak_kib, events, children }| {
             ledger.connect(pid)?;
             ledger.update(pid, |table| {
-                table.peak_kib = table.peak_kib.max(*peak_kib);
+                let restoring = Events::of(pid);
+                table.own = table.own + Usage::new(0, 0, *peak_kib) + events.own - restoring.own;
+                table.credit(table::REAPED, events.reaped - restoring.reaped);
                 for (child, before) in children {
                     table.credit(*child, *before - here.get(&pid).and_then(|all| all.get(child)).copied().unwrap_or_default());
                 }

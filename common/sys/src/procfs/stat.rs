@@ -103,7 +103,10 @@ impl Stat {
         session: i32 = 6, "The session.";
         tpgid: i32 = 8, "The foreground process group of the controlling terminal; -1 without a terminal.";
         flags: u64 = 9, "The kernel's `PF_*` flags.";
+        minor_faults: u64 = 10, "Minor page faults.";
         child_minor_faults: u64 = 11, "Minor page faults of waited-for children.";
+        major_faults: u64 = 12, "Major page faults.";
+        child_major_faults: u64 = 13, "Major page faults of waited-for children.";
         user_ticks: u64 = 14, "User time, in clock ticks.";
         system_ticks: u64 = 15, "System time, in clock ticks.";
         child_user_ticks: u64 = 16, "User time of waited-for children, in clock ticks.";

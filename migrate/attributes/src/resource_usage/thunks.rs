@@ -5,7 +5,7 @@
 
 use super::table::{BYTES as TABLE_BYTES, REAPED, ROW_BYTES};
 
-const BYTES: usize = 768;
+const BYTES: usize = 896;
 pub(super) const PAGE_BYTES: u64 = 4096;
 /// Offset of the generation number. The bytes before it identify the page.
 pub(super) const GENERATION: usize = 16;
@@ -30,7 +30,7 @@ std::arch::global_asm!(
     .balign {slot}
 mosix_usage_thunks:
 .Lusage_start:
-    .ascii "mosix ledger 1\0\0"
+    .ascii "mosix ledger 2\0\0"
 .Lusage_generation:
     .quad 0
     .balign {slot}
@@ -68,8 +68,10 @@ mosix_usage_thunks:
     test eax, eax
     jnz 3f
     mov r10, rsi
-    sar edi, 31                         // the peak of a thread is that of its process
-    call .Lusage_add
+    test edi, edi
+    jle 2f
+    mov edi, {thread}
+2:  call .Lusage_add
     xor eax, eax
 3:  ret
 
@@ -77,50 +79,59 @@ mosix_usage_thunks:
     test rdi, rdi
     jz 2f
     push rax
+    sub rsp, {row}
     mov r10, rdi
-    or edi, -1
+    mov edi, {reaped}
     call .Lusage_sum
     mov ecx, {tick_us}
+    .irp time, 8, 16
+    mov rax, [rsp + \time]
     xor edx, edx
     div rcx
-    add [r10 + 16], rax
-    mov rax, rsi
-    xor edx, edx
-    div rcx
-    add [r10 + 24], rax
+    add [r10 + 8 + \time], rax
+    .endr
+    add rsp, {row}
     pop rax
 2:  ret
 
 .Lusage_add:                            // adds the sum for edi to the rusage at r10
+    sub rsp, {row}
     call .Lusage_sum
     test r10, r10
     jz 3f
-    cmp rdi, [r10 + 32]
-    jle 2f
-    mov [r10 + 32], rdi
-2:  mov rdi, r10
-    call .Lusage_add_time
-    mov rax, rsi
-    add rdi, 16
-.Lusage_add_time:                       // adds rax us to the timeval at rdi
-    add rax, [rdi + 8]
-    xor edx, edx
+    lea rsi, [rsp + 8]
     mov ecx, 1000000
+    .irp time, 0, 16                    // ru_utime, ru_stime
+    lodsq
+    add rax, [r10 + \time + 8]
+    xor edx, edx
     div rcx
-    add [rdi], rax
-    mov [rdi + 8], rdx
-3:  ret
+    add [r10 + \time], rax
+    mov [r10 + \time + 8], rdx
+    .endr
+    lodsq
+    cmp rax, [r10 + 32]                 // ru_maxrss
+    jle 2f
+    mov [r10 + 32], rax
+2:  .irp count, 64, 72, 88, 96, 128, 136
+    lodsq
+    add [r10 + \count], rax
+    .endr
+3:  add rsp, {row}
+    ret
 
-    // edi: a child, -1 for all reaped ones, 0 for the caller. Returns user time, system time and peak in rax, rsi and rdi. Keeps r10.
+    // edi: a child, all reaped ones, the calling thread, or 0 for its process. Fills the row on top of the caller's stack. Keeps r10.
 .Lusage_sum:
-    .irp register, rbx, r10, r12, r13, r14, r15
+    .irp register, rbx, r10, r12, r15
     push \register
     .endr
+    lea r12, [rsp + 40]
     mov ebx, edi
 .Lusage_again:
-    xor r12d, r12d
-    xor r13d, r13d
-    xor r14d, r14d
+    mov rdi, r12
+    mov ecx, {row}
+    xor eax, eax
+    rep stosb
     mov r15, [rip + .Lusage_generation]
     lea r9, [rip + .Lusage_start]
     add r9, {page}
@@ -131,9 +142,14 @@ mosix_usage_thunks:
     syscall
     cmp eax, [r9]
     jne .Lusage_done
-    test ebx, ebx
-    cmovz r14, [r9 + 24]
-    jz .Lusage_done
+    cmp ebx, {thread}
+    jne 2f
+    call .Lusage_add_peak               // a thread shares only this with its process
+    jmp .Lusage_end
+2:  test ebx, ebx
+    jnz .Lusage_next
+    call .Lusage_add_row
+    jmp .Lusage_end
 .Lusage_next:
     add r9, {row}
     mov esi, [r9]
@@ -155,20 +171,22 @@ mosix_usage_thunks:
     cmp r15, [rip + .Lusage_generation]
     jne .Lusage_again
 .Lusage_done:
-    mov rax, r12
-    mov rsi, r13
-    mov rdi, r14
-    .irp register, r15, r14, r13, r12, r10, rbx
+    .irp register, r15, r12, r10, rbx
     pop \register
     .endr
     ret
 
-.Lusage_add_row:
-    add r12, [r9 + 8]
-    add r13, [r9 + 16]
-    cmp r14, [r9 + 24]
-    cmovl r14, [r9 + 24]
-    ret
+.Lusage_add_row:                        // adds the row at r9 to that at r12
+    .irp word, 1, 2, 4, 5, 6, 7, 8, 9
+    mov rax, [r9 + 8 * \word]
+    add [r12 + 8 * \word], rax
+    .endr
+.Lusage_add_peak:
+    mov rax, [r9 + 24]
+    cmp rax, [r12 + 24]
+    jle 2f
+    mov [r12 + 24], rax
+2:  ret
 
 .Lusage_mark:                           // marks the row at r9 if its child esi is reaped
     test esi, esi
@@ -196,6 +214,7 @@ mosix_usage_thunks:
     echild = const libc::ECHILD,
     tick_us = const super::TICK_US,
     reaped = const REAPED,
+    thread = const REAPED - 1,
     row = const ROW_BYTES,
     table = const TABLE_BYTES,
     page = const PAGE_BYTES,
