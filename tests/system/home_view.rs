@@ -100,6 +100,11 @@ fn lab_time_reports_the_usage_of_a_job_that_exits_at_home() {
 }
 
 #[test]
+fn lab_a_guest_keeps_its_usage_across_execve() {
+    run(&["usage_after_exec"]);
+}
+
+#[test]
 fn lab_a_moving_parent_counts_its_remote_child_once() {
     run(&["measured_by_moving_parent"]);
 }

@@ -246,6 +246,29 @@ END
     awk 'NR == 1 { faults = $2 } NR == 2 { exit $4 < 0.9 * faults }' job.out
 }
 
+# The third program of a process finds the CPU time and the peak memory of the first, also after a further move.
+usage_after_exec() {
+    cat >last.py <<'END'
+import os, resource, time
+def check():
+    assert min(time.process_time(), time.thread_time(), sum(os.times()[2:4])) > 0.45
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss > 100 << 10
+check(), os.mkdir("checked")
+while not os.path.exists("end"): time.sleep(0.01)
+check()
+END
+    guest "os.execlp('env', 'env', 'python3', 'last.py')" "
+child = os.fork()
+len(b'x' * (100 << 20))
+while time.process_time() < 0.5: pass
+os.wait() if child else os._exit(0)"
+    creates checked
+    runs_on $pid node2
+    move $pid node3
+    touch end
+    wait $pid
+}
+
 # The parent leaves and is rebuilt twice, while its child is away.
 measured_by_moving_parent() {
     waiting "

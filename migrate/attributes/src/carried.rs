@@ -210,7 +210,7 @@ impl Group {
         let wanted = self.lock().without_room.clone();
         for (pid, address) in &wanted {
             // `lacks_room` reports a failure.
-            let _ = mapping::create(*pid, *address, || (), || Ok(()));
+            let _ = mapping::create(*pid, *address);
         }
         let owners = self.lock().owners.clone();
         let results: Vec<_> = owners.iter().flat_map(|owner| owner.make_room()).collect();

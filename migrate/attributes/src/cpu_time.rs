@@ -9,8 +9,9 @@
 //! 3. Before the copy runs, the target writes [`thunks`] and a [`table`] of credits into that room, and makes one instruction of each function a
 //!    jump to its thunk. On later moves only the table changes.
 //!
-//! All of this is private memory of the process: it needs no helper, travels with later dumps, and ends with execve(2). Forked children find no credit
-//! under their own numbers. Whatever differs from what is expected leaves the process unchanged, with clocks that restart.
+//! All of this is private memory of the process: it needs no helper, travels with later dumps, and ends with execve(2), after which a guest
+//! gets its [credits](crate::credits) again. Forked children find none under their own numbers.
+//! Whatever differs from what is expected leaves the process unchanged, with clocks that restart.
 //!
 //! A call that has passed that instruction when the process is frozen for the first time returns no credit.
 
@@ -27,7 +28,7 @@ use mosix_sys::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::hooks::{FUNCTIONS, Hooks};
-use self::table::Table;
+pub(crate) use self::table::Table;
 use self::usage::Usage;
 pub(crate) use self::usage::is_filtered;
 use crate::owners::{Owner, Survey};
@@ -102,6 +103,22 @@ pub fn restore(processes: &[i32], dir: &Path) -> Vec<String> {
 }
 
 fn credit(pid: i32, Carried { hooks, usage }: &Carried) -> io::Result<()> {
+    // Restoring the process has used CPU time, too, which is none of the program's.
+    let restoring = Usage::at_least(pid).ok_or_else(|| io::Error::from(ErrorKind::NotFound))?;
+    install(pid, hooks, |table| table.after_move(usage, &restoring))
+}
+
+/// The tables of the restored processes, without the threads that execve(2) ends.
+pub(crate) fn tables(images_dir: &Path) -> io::Result<BTreeMap<i32, Table>> {
+    let read = |(pid, Carried { hooks, .. })| {
+        let bytes = Memory::of(pid).ok()?.read(hooks.area + thunks::BYTES as u64, Table::bytes(hooks.accounts())).ok()?;
+        Some((pid, Table::parse(&bytes).of_leader(pid)))
+    };
+    Ok(Carried::load(images_dir)?.into_iter().filter_map(read).collect())
+}
+
+/// Patches a process that does not run. `change` gets its present table.
+pub(crate) fn install(pid: i32, hooks: &Hooks, change: impl FnOnce(Table) -> Table) -> io::Result<()> {
     let memory = Memory::of(pid)?;
     let patch = hooks.patch().ok_or_else(unexpected)?;
     let area = memory.read(hooks.area, thunks::BYTES + Table::bytes(hooks.accounts()))?;
@@ -109,9 +126,7 @@ fn credit(pid: i32, Carried { hooks, usage }: &Carried) -> io::Result<()> {
     if code != patch.code && area.iter().any(|byte| *byte != 0) {
         return Err(unexpected());
     }
-    // Restoring the process has used CPU time, too, which is none of the program's.
-    let restoring = Usage::at_least(pid).ok_or_else(|| io::Error::from(ErrorKind::NotFound))?;
-    let table = Table::parse(table).after_move(usage, &restoring);
+    let table = change(Table::parse(table));
     let jumps = hooks.functions.iter().zip(patch.jumps).map(|(site, jump)| (site.address, site.replaced.clone(), jump));
     memory.patch(hooks.area, &[patch.code, table.to_bytes(hooks.accounts())].concat(), jumps)
 }

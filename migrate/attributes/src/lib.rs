@@ -27,6 +27,7 @@ pub mod carried;
 pub mod command_line;
 pub mod cpu;
 pub mod cpu_time;
+pub mod credits;
 pub mod file_identity;
 mod file_system_status;
 pub mod inside;

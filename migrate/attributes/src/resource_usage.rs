@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::ancestors::{Ancestors, can_correct_wait4};
 use self::events::Events;
-use self::ledger::Ledger;
-pub(crate) use self::ledger::{FUNCTIONS, Sites};
+pub(crate) use self::ledger::{FUNCTIONS, Ledger, Sites};
+pub(crate) use self::table::Table;
 pub(crate) use self::unreported::Unreported;
 use crate::owners::{Owner, Survey};
 use crate::side_file::SideFile;
@@ -95,6 +95,12 @@ struct Carried {
 impl SideFile for Carried {
     const NAME: &str = "resource-usage";
     const SUBJECT: &str = "the resource usage";
+}
+
+/// The tables of the restored processes.
+pub(crate) fn tables(images_dir: &Path) -> io::Result<BTreeMap<i32, Table>> {
+    let read = |(pid, Carried { ledger, .. })| Some((pid, ledger.fresh_table(pid).ok()?));
+    Ok(Carried::load(images_dir)?.into_iter().filter_map(read).collect())
 }
 
 /// The ledgers of a group, by PID on this node.

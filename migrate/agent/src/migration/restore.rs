@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use mosix_attributes::credits;
 use mosix_criu::images::{numbers_in, sockets, written};
 use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Placed, Supply};
 use mosix_protocol::local::MoveError;
@@ -10,6 +11,7 @@ use mosix_transfer::failure::classify;
 
 use crate::init::Agent;
 use crate::processes::{ParentOrder, ancestors, cgroups, stat_files};
+use crate::workshop::WORKSHOP;
 
 /// The events that advance a restore, in their order.
 pub(crate) enum RestoreEvent {
@@ -59,7 +61,7 @@ impl Agent {
                 Err(error) => self.parent.send(&ParentOrder::Veto(self.migration.veto.keep(classify(&error)))),
             },
             // 5. Commit
-            RestoreEvent::Commit => match self.recalls.memory.hold(&self.freezer, self.processes.with_root(self.setup.pid)) {
+            RestoreEvent::Commit => match self.prepare_commit() {
                 Ok(()) => self.parent.commit(),
                 Err(error) => self.parent.send(&ParentOrder::Veto(self.migration.veto.keep(classify(&error)))),
             },
@@ -153,6 +155,15 @@ impl Agent {
         stat_files::cover(Path::new(&self.setup.images_dir))?;
         self.files.settle(&self.migration.take_served())?;
         self.terminal.begin(&self.setup)
+    }
+
+    /// The shim has patched the processes.
+    fn prepare_commit(&mut self) -> Result<()> {
+        // Home has already chosen this copy.
+        if let Err(error) = credits::save(Path::new(&self.setup.images_dir), Path::new(WORKSHOP)) {
+            eprintln!("mosix-agent: the guest's CPU clocks will restart in execve(2): {error}");
+        }
+        self.recalls.memory.hold(&self.freezer, self.processes.with_root(self.setup.pid))
     }
 
     fn start_relaying(&mut self) -> Result<()> {

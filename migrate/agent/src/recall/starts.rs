@@ -1,6 +1,7 @@
 //! The held call with which a new program sets its thread pointer: see [`mosix_attributes::file_identity::started`].
 
 use std::io::ErrorKind;
+use std::path::Path;
 use std::time::Instant;
 
 use mosix_attributes::command_line::CommandLine;
@@ -13,6 +14,7 @@ use super::direct_stat::devices;
 use super::notifier::{Held, Notifier};
 use super::{register, terms};
 use crate::processes::LEAST_PAUSE;
+use crate::workshop::WORKSHOP;
 
 /// glibc's own static program, which Python's `ctypes` runs. It compares no device numbers with home's.
 const LDCONFIG: [&str; 2] = ["ldconfig", "ldconfig.real"];
@@ -21,7 +23,8 @@ const DEBUGGERS: [&str; 2] = ["gdb", "gdbserver"];
 
 #[derive(Default)]
 pub(super) struct Starts {
-    patcher: Patcher,
+    /// Made at the first start, when init has saved the credits.
+    patcher: Option<Patcher>,
     /// When init was last woken.
     woken: Option<Instant>,
 }
@@ -42,11 +45,12 @@ impl Starts {
             // After a failure the shim finds out what the program has chosen.
             let _ = cpu::limit(call.tid, allowed);
         }
+        let patcher = self.patcher.get_or_insert_with(|| Patcher::with_credits(Path::new(WORKSHOP)));
         let mut has_run = false;
         let started = if needs_home {
-            self.patcher.prepare(call.tid, devices())
+            patcher.prepare(call.tid, devices())
         } else {
-            self.patcher.prepare_all(call.tid, devices(), || {
+            patcher.prepare_all(call.tid, devices(), || {
                 has_run = true;
                 notifier.run(call);
             })

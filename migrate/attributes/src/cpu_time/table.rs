@@ -7,6 +7,8 @@
 //! | 4 for each account | key; total, user and system time in ns |
 //! | 4 | zeros |
 
+use serde::{Deserialize, Serialize};
+
 use super::usage::{Times, Usage};
 
 pub(super) const HEADER_BYTES: usize = 16;
@@ -17,8 +19,8 @@ pub(super) const PROCESS: u32 = 1 << 24;
 /// The same for the children that a process has waited for.
 pub(super) const CHILDREN: u32 = 1 << 25;
 
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Table {
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Table {
     generation: u64,
     elapsed_ticks: i64,
     accounts: Vec<(u32, Times)>,
@@ -47,6 +49,12 @@ impl Table {
             [self.generation, self.elapsed_ticks.cast_unsigned()].into_iter().chain(words).flat_map(u64::to_le_bytes).collect();
         bytes.resize(Self::bytes(accounts), 0);
         bytes
+    }
+
+    /// Keeps the accounts of the process `pid`, of its children and of its first thread.
+    pub(super) fn of_leader(mut self, pid: i32) -> Self {
+        self.accounts.retain(|(key, _)| key & !(PROCESS | CHILDREN) == pid.unsigned_abs());
+        self
     }
 
     /// The table for a copy, for which the kernel counts `target` where it had counted `source` for the original.

@@ -7,11 +7,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use mosix_sys::procfs;
+use mosix_sys::visit::{Stopped, visit_blocked};
+use mosix_sys::{Threads, procfs};
 
 use super::{Carried, patch, table_of};
-use crate::cpu_time::is_filtered;
+use crate::cpu_time::{self, is_filtered};
+use crate::credits::Credits;
+use crate::own::LIMIT;
 use crate::patch::{Libraries, Plan, mapping};
+use crate::resource_usage::Ledger;
 use crate::side_file::SideFile as _;
 use crate::signal_return::static_program::StaticPrograms;
 
@@ -27,6 +31,7 @@ pub struct Patcher {
     libraries: Libraries,
     static_programs: StaticPrograms,
     programs: u32,
+    credits: BTreeMap<i32, Credits>,
 }
 
 /// What [`Patcher::prepare`] has found.
@@ -47,6 +52,12 @@ pub fn is_allowed(dir: &Path) -> bool {
 }
 
 impl Patcher {
+    /// One that also passes on the credits that were [saved](crate::credits::save) in `dir`, if there are any.
+    #[must_use]
+    pub fn with_credits(dir: &Path) -> Self {
+        Self { credits: Credits::load(dir).unwrap_or_default(), ..Self::default() }
+    }
+
     /// Process `pid` waits in a call. `devices` are those of [`devices_of`](mosix_files::trees::identity::devices_of). Changes nothing if the process
     /// has no glibc, a thunk, further threads or a seccomp filter of its own.
     ///
@@ -75,7 +86,7 @@ impl Patcher {
     fn start(&mut self, pid: i32, devices: &[(u64, u64)], resume: Option<&mut (dyn FnMut() + Send)>) -> io::Result<Started> {
         self.programs += 1;
         if self.programs == PROGRAMS_PER_CACHE {
-            *self = Self::default();
+            *self = Self { credits: std::mem::take(&mut self.credits), ..Self::default() };
         }
         if procfs::number(&procfs::text(pid, "status")?, "Threads") != Some(1) || is_filtered(pid) {
             return Ok(Started::Skipped);
@@ -85,17 +96,31 @@ impl Patcher {
             let _ = self.static_programs.hook_of(pid).map(|hook| hook.install(pid));
             return Ok(Started::WithoutLibrary);
         };
-        install(pid, &plan, devices)?;
-        match (resume, plan.missing(), &plan.with_mapping) {
-            (Some(_), Some(what), _) => return Err(io::Error::other(format!("{what} cannot be patched in its C library"))),
-            (Some(resume), None, Some((address, complete))) => mapping::create(pid, *address, resume, || install(pid, complete, devices))?,
-            _ => {}
+        let credits = self.credits.get(&pid).filter(|credits| credits.belong_to(pid));
+        install(pid, &plan, devices, credits)?;
+        let Some(resume) = resume else { return Ok(Started::Patched) };
+        if let Some(what) = plan.missing() {
+            return Err(io::Error::other(format!("{what} cannot be patched in its C library")));
+        }
+        let ledger = plan.usage.as_ref().zip(credits.and_then(|credits| credits.usage.as_ref()));
+        let map = |stopped: &mut Stopped| {
+            if let Some((address, complete)) = &plan.with_mapping {
+                mapping::create_in(stopped, pid, *address)?;
+                install(pid, complete, devices, credits)?;
+            }
+            ledger.map_or(Ok(()), |(sites, table)| Ledger::inherit(stopped, pid, sites, table))
+        };
+        if plan.with_mapping.is_some() || ledger.is_some() {
+            visit_blocked(pid, Threads::One, LIMIT, resume, |stopped| Ok(map(stopped))).map_err(io::Error::other)??;
         }
         Ok(Started::Patched)
     }
 }
 
-fn install(pid: i32, plan: &Plan, devices: &[(u64, u64)]) -> io::Result<()> {
+fn install(pid: i32, plan: &Plan, devices: &[(u64, u64)], credits: Option<&Credits>) -> io::Result<()> {
+    if let Some((hooks, credits)) = plan.clocks.as_ref().zip(credits) {
+        cpu_time::install(pid, hooks, |_| credits.clocks.clone())?;
+    }
     if let Some(places) = plan.stat.clone()
         && table_of(pid, &places)?.is_none()
     {

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 
-use mosix_sys::visit::visit_blocked;
+use mosix_sys::visit::{Stopped, visit};
 use mosix_sys::{Threads, procfs, sys};
 
 use super::Memory;
@@ -50,20 +50,17 @@ pub(crate) fn free_range(maps: &str, from: u64, bytes: u64) -> Option<u64> {
     used.windows(2).find(|pair| pair[0].end + bytes <= pair[1].start).map(|pair| pair[0].end)
 }
 
-/// Makes a process create the mapping, and runs `then` before it resumes. `unblock` is that of [`visit_blocked`].
-pub(crate) fn create(
-    pid: i32,
-    address: u64,
-    unblock: impl FnOnce() + Send,
-    then: impl FnOnce() -> io::Result<()> + Send,
-) -> io::Result<()> {
+/// Makes a running process create the mapping.
+pub(crate) fn create(pid: i32, address: u64) -> io::Result<()> {
+    visit(pid, Threads::One, LIMIT, |stopped| Ok(create_in(stopped, pid, address))).map_err(io::Error::other)?
+}
+
+/// The same during a visit.
+pub(crate) fn create_in(stopped: &mut Stopped, pid: i32, address: u64) -> io::Result<()> {
     let protection = (libc::PROT_READ | libc::PROT_EXEC) as u64;
     let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
-    let visited = visit_blocked(pid, Threads::One, LIMIT, unblock, |stopped| {
-        let mapped = stopped.call(libc::SYS_mmap, &[address, BYTES, protection, flags, u64::MAX, 0])?;
-        Ok(mapped.map_err(io::Error::other).and_then(|_| Memory::of(pid)?.write(address, HEADER)).and_then(|()| then()))
-    });
-    visited.map_err(io::Error::other)?
+    let mapped = stopped.call(libc::SYS_mmap, &[address, BYTES, protection, flags, u64::MAX, 0]).map_err(io::Error::other)?;
+    mapped.map_err(io::Error::other).and_then(|_| Memory::of(pid)?.write(address, HEADER))
 }
 
 #[cfg(test)]

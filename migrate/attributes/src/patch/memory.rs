@@ -45,6 +45,14 @@ impl Memory {
         self.0.read_exact_at(&mut bytes, address).map(|()| bytes)
     }
 
+    /// Stops at the first page that a userfaultfd has yet to supply.
+    pub(crate) fn read_present(&self, address: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        let count = self.0.read_at(&mut bytes, address)?;
+        bytes.truncate(count);
+        Ok(bytes)
+    }
+
     pub(crate) fn write(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
         self.0.write_all_at(bytes, address)
     }

@@ -48,7 +48,7 @@ impl Sites {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     /// The address of the thunks.
     code: u64,
     sites: Sites,
@@ -72,6 +72,16 @@ impl Ledger {
             Ok(ledger.and_then(|ledger| ledger.connect(pid).map(|()| ledger)))
         };
         visit(pid, Threads::All, LIMIT, work).map_err(io::Error::other)?
+    }
+
+    /// Gives a new program the `table` of the program that it has replaced.
+    pub(crate) fn inherit(stopped: &mut Stopped, pid: i32, sites: &Sites, table: &Table) -> io::Result<()> {
+        if Self::find(pid, sites).is_some() {
+            return Ok(());
+        }
+        let ledger = Self::map(stopped, pid, sites)?;
+        ledger.connect(pid)?;
+        ledger.update(pid, |new| new.clone_from(table))
     }
 
     /// Only a connected ledger is ever updated.
@@ -126,12 +136,24 @@ impl Ledger {
         number.map(u64::from_le_bytes).ok_or_else(unexpected)
     }
 
+    /// The addresses of the current table and of the next one.
+    fn copies(&self, generation: u64) -> [u64; 2] {
+        let mut copies = [self.code.wrapping_sub(TABLE_BYTES), self.code + thunks::PAGE_BYTES];
+        copies.rotate_left(generation as usize % 2);
+        copies
+    }
+
+    /// Reads a table that has just been updated, without waiting for its unused pages.
+    pub(super) fn fresh_table(&self, pid: i32) -> io::Result<Table> {
+        let memory = Memory::of(pid)?;
+        Ok(Table::parse(&memory.read_present(self.copies(self.generation(&memory)?)[0], table::BYTES)?, pid))
+    }
+
     /// Changes the table. The process may run.
     pub(super) fn update(&self, pid: i32, change: impl FnOnce(&mut Table)) -> io::Result<()> {
         let (memory, owner) = (Memory::of(pid)?, innermost_pid(pid).ok_or(ErrorKind::NotFound)?);
         let generation = self.generation(&memory)?;
-        let mut copies = [self.code.wrapping_sub(TABLE_BYTES), self.code + thunks::PAGE_BYTES];
-        copies.rotate_left(generation as usize % 2);
+        let copies = self.copies(generation);
         // Unlike `/proc/PID/mem`, these calls wait for a page that the memory server has yet to deliver.
         let mut bytes = vec![0; table::BYTES];
         sys::read_memory(pid, copies[0], &mut bytes)?;

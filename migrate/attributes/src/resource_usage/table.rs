@@ -7,6 +7,7 @@
 //! | the last | zeros |
 
 use mosix_protocol::agent::extension::Usage;
+use serde::{Deserialize, Serialize};
 
 pub(super) const BYTES: usize = 256 * ROW_BYTES;
 pub(super) const ROW_BYTES: usize = 8 * ROW_WORDS;
@@ -16,8 +17,8 @@ pub(super) const REAPED: i32 = -1;
 /// With more children, the oldest rows count as reaped.
 const MAX_CHILDREN: usize = BYTES / ROW_BYTES - 3;
 
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Table {
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Table {
     /// Without CPU time, which [`crate::cpu_time`] adds.
     pub(super) own: Usage,
     reaped: Usage,
