@@ -202,3 +202,15 @@ fn lab_only_the_libraries_of_dask_read_io_counters_without_a_recall() {
 fn lab_a_process_with_locks_on_too_many_file_systems_stays() {
     run(&["many_file_systems"]);
 }
+
+const FILE_ORDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/system/file_order.py");
+
+#[test]
+fn lab_a_guest_sees_the_changes_of_home_in_order() {
+    run(&["file_order", FILE_ORDER, "home"]);
+}
+
+#[test]
+fn lab_a_guest_sees_the_changes_of_another_holder_in_order() {
+    run(&["file_order", FILE_ORDER, "node3"]);
+}

@@ -525,3 +525,20 @@ assert devices() == at_home"
     wait $pid
     umount --lazy {1..7}
 }
+
+# $1 is `file_order.py`; its writer runs on the node $2.
+file_order() {
+    cp "$1" order.py
+    for way in open reopen rename create append names; do
+        install -d -o 4242 $way
+        python_job "" "os.chdir('$way'), os.execlp('python3', 'python3', '../order.py', 'write', '$way', '0')"
+        local writer=$pid
+        [ $2 = home ] || move $pid $2
+        touch go
+        creates $way/written
+        guest "os.chdir('$way'), os.execlp('python3', 'python3', '../order.py', 'read', '$way', '200')"
+        wait $pid
+        kill $writer
+        exits 143 wait $writer
+    done
+}

@@ -18,7 +18,7 @@ use super::arrays::{Arrays, may_reveal_store};
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
 use crate::protocol::{Answer, Done, NO_FILE, What, receive, send};
-use crate::trees::protocol::{Call, Outcome, User, Value};
+use crate::trees::protocol::{Call, News, Outcome, PUSHED, User, Value};
 
 /// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
 const LOOK: Duration = Duration::from_millis(10);
@@ -29,6 +29,7 @@ const ANSWERS_BYTES: usize = 64 << 10;
 type Result<T> = std::result::Result<T, i32>;
 /// What is done with an answer, on the thread that takes them all: it must not ask and wait itself.
 type Then = Box<dyn FnOnce(Result<Done>) + Send>;
+type OnPush = Box<dyn Fn(News) + Send + Sync>;
 type Pending = Receiver<Result<Done>>;
 type Open = Arc<Mutex<HashMap<u64, Then>>>;
 
@@ -52,6 +53,8 @@ pub(crate) struct Home {
     interrupted: Mutex<BTreeMap<(u16, i16), Vec<Pending>>>,
     /// Set when the guest first reads a shared array.
     pub(super) arrays: Arc<OnceLock<Arrays>>,
+    /// Gets the changes that home has [pushed](PUSHED).
+    pub(super) on_push: Arc<OnceLock<OnPush>>,
 }
 
 /// A file of home's that is at hand.
@@ -64,13 +67,18 @@ pub(crate) struct Own {
 impl Home {
     /// Starts to listen for answers.
     pub(crate) fn new(stream: UnixStream, own: BTreeMap<u16, Own>) -> io::Result<Self> {
-        let open = Open::default();
+        let (open, on_push) = (Open::default(), Arc::<OnceLock<OnPush>>::default());
+        let pushes = on_push.clone();
         let (mut answers, waiting) = (BufReader::with_capacity(ANSWERS_BYTES, stream.try_clone()?), open.clone());
         std::thread::Builder::new().name("answers".into()).spawn(move || {
             while let Ok(Answer { id, result }) = receive(&mut answers) {
                 let then = lock(&waiting).remove(&id);
                 if let Some(then) = then {
                     then(result);
+                } else if let (PUSHED, Some(apply), Ok(Done::Tree(Outcome { result: Ok(Value::News(news)), .. }))) =
+                    (id, pushes.get(), result)
+                {
+                    apply(news);
                 }
             }
         })?;
@@ -82,6 +90,7 @@ impl Home {
             abilities: OnceLock::new(),
             interrupted: Mutex::default(),
             arrays: Arc::default(),
+            on_push,
         })
     }
 

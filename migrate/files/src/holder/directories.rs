@@ -2,6 +2,7 @@
 
 pub(crate) mod answers;
 pub(crate) mod attributes;
+mod barrier;
 pub(crate) mod behind;
 mod cached_calls;
 pub(crate) mod closing;
@@ -9,11 +10,13 @@ pub(crate) mod filesystem;
 pub(crate) mod groups;
 pub(crate) mod guest;
 pub mod identity;
+pub(crate) mod invalidator;
 pub(crate) mod leaving;
 pub(crate) mod listing;
 pub(crate) mod locks;
 pub(crate) mod mappings;
 pub(crate) mod mount_points;
+mod name_leases;
 pub(crate) mod names;
 mod opens;
 pub(crate) mod programs;

@@ -7,8 +7,9 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::mpsc::{Sender, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread;
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
@@ -23,7 +24,10 @@ const INVALIDATE: i32 = 2;
 const INVALIDATE_NAME: i32 = 3;
 
 /// The way to that thread. It ends with this.
-pub(crate) struct Kernel(Sender<(Task, SyncSender<()>)>);
+pub(crate) struct Kernel {
+    tasks: Sender<(Task, SyncSender<()>)>,
+    tid: u32,
+}
 
 enum Task {
     /// A message of the FUSE protocol.
@@ -41,7 +45,7 @@ impl Kernel {
         thread::Builder::new().name("kernel".into()).spawn(move || {
             let is_alone = sys::keep_only(&system.iter().chain([&device]).collect::<Vec<_>>());
             let goes_on = is_alone.is_ok();
-            let _ = tell.send(is_alone);
+            let _ = tell.send(is_alone.map(|()| rustix::thread::gettid().as_raw_pid().cast_unsigned()));
             for (task, done) in queue.into_iter().take_while(|_| goes_on) {
                 match task {
                     // An error means that the kernel does not know the file, or serves it no more.
@@ -57,8 +61,12 @@ impl Kernel {
                 let _ = done.send(());
             }
         })?;
-        started.recv().map_err(io::Error::other)??;
-        Ok(Self(tasks))
+        Ok(Self { tasks, tid: started.recv().map_err(io::Error::other)?? })
+    }
+
+    /// The thread that makes the calls.
+    pub(crate) fn tid(&self) -> u32 {
+        self.tid
     }
 
     /// Drops all that is cached of a file; what was written there through a mapping goes home first. Waits for the pages that are just being read.
@@ -71,9 +79,12 @@ impl Kernel {
         self.wait_for(Task::Notify(invalidation(inode, -1)));
     }
 
-    /// Drops where a name of a folder leads. If the kernel can just ask again, an open file keeps its path when that is the same.
-    pub(crate) fn drop_name(&self, folder: u64, name: &[u8], asks_again: bool) {
-        self.wait_for(Task::Notify(invalidation_of_name(folder, name, asks_again)));
+    /// Drops names, each of a directory, and continues in the background after `timeout`. If the kernel can just ask again, an open file keeps its
+    /// path when that is the same.
+    pub(crate) fn drop_names(&self, names: &[(u64, &[u8])], asks_again: bool, timeout: Duration) {
+        let begin = |&(directory, name): &(u64, &[u8])| self.begin(Task::Notify(invalidation_of_name(directory, name, asks_again)));
+        let ends: Vec<_> = names.iter().map(begin).collect();
+        let _ = ends.last().map(|end| end.recv_timeout(timeout));
     }
 
     /// Has the kernel ask for the size of a file, and take the answer: it ignores one if anything else happens to the file meanwhile, and would then read only as
@@ -88,10 +99,13 @@ impl Kernel {
     }
 
     fn wait_for(&self, task: Task) {
+        let _ = self.begin(task).recv();
+    }
+
+    fn begin(&self, task: Task) -> Receiver<()> {
         let (done, end) = sync_channel(1);
-        if self.0.send((task, done)).is_ok() {
-            let _ = end.recv();
-        }
+        let _ = self.tasks.send((task, done));
+        end
     }
 }
 

@@ -12,18 +12,13 @@ const ERESTARTSYS: u64 = -512_i64 as u64;
 
 /// Calls `answer`, which answers the call of thread `tid` with EINTR. One that somebody else traces sees that: CRIU's copy makes the call again.
 pub(crate) fn interrupt(tid: u32, answer: impl FnOnce()) {
-    hold_after(tid, answer, restart);
-}
-
-/// Calls `answer`, and then `meanwhile` before thread `tid` runs on, unless it has another tracer.
-pub(crate) fn hold_after(tid: u32, answer: impl FnOnce(), meanwhile: impl FnOnce(i32) -> io::Result<()>) {
     let tid = tid.cast_signed();
     // It cannot stop before it has the answer.
     let stops = sys::seize(tid, 0).and_then(|()| sys::interrupt(tid)).is_ok();
     answer();
     if stops && !matches!(sys::wait(tid, true), Ok(Some((_, Stop::Ended(_))))) {
         // An error is the thread's end, of which its parent learns only after its tracer.
-        if meanwhile(tid).and_then(|()| sys::detach(tid, 0)).is_err() {
+        if restart(tid).and_then(|()| sys::detach(tid, 0)).is_err() {
             let _ = sys::wait(tid, true);
         }
     }

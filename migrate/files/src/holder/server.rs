@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::connection::Home;
 use super::connection::Own;
 use super::directories::guest::BeforeWrite;
+use super::directories::invalidator::Invalidator;
 use super::fence::Fenced;
 use super::kernel::Kernel;
 use super::shared::Shared;
@@ -401,12 +402,10 @@ fn serve_trees(
     hooks: Hooks,
     shared: &Arc<Shared>,
 ) -> io::Result<Arc<Guest>> {
-    let writers_kernel = Kernel::open(device.as_fd(), Some(system.try_clone()?))?;
-    let kernel = Kernel::open(device.as_fd(), Some(system))?;
+    let invalidator = Invalidator::start(device.try_clone()?, system)?;
     shared.outputs.count_in(fence.behind.as_fd().try_clone_to_owned()?);
-    let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
-    let _ = trees.writers_kernel.set(writers_kernel);
-    let _ = trees.kernel.set(Kernel::open(device.as_fd(), None)?);
+    let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind, invalidator));
+    trees.accept_pushes();
     if let Some(store) = hooks.node_cache {
         let _ = trees.node_cache.set(store);
     }
@@ -420,8 +419,6 @@ fn serve_trees(
         let _ = trees.on_privileged_program.set(callback);
     }
     let session = Session::from_fd(TreeSystem(trees.clone()), device, SessionACL::All, config())?;
-    let (orders, worker) = (trees.open(), trees.clone());
-    std::thread::Builder::new().name("changes".into()).spawn(move || worker.work(orders, &kernel))?;
     std::thread::Builder::new().name("trees".into()).spawn(move || session.run())?;
     let (worker, socket) = (trees.clone(), fence.socket);
     std::thread::Builder::new().name("behind".into()).spawn(move || worker.keep_up(socket))?;

@@ -165,8 +165,14 @@ pub const NODE_CACHE: u64 = 12;
 /// The same if it also knows [`Call::CloseUncached`].
 pub const UNCACHED_CLOSE: u64 = 13;
 
+/// The same if it also sends [`PUSHED`].
+pub(crate) const PUSHES: u64 = 14;
+
 /// The answer of this version.
-pub const ABILITIES: u64 = UNCACHED_CLOSE;
+pub const ABILITIES: u64 = PUSHES;
+
+/// The ID of an answer without a question: the [`News`] that the next answer may reveal. Older holders ignore it.
+pub(crate) const PUSHED: u64 = u64::MAX;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
 pub const MAX_HANDED_LOCKS: usize = 8192;
@@ -456,6 +462,16 @@ pub struct LockedDescriptor {
 }
 
 impl Call {
+    /// Whether the guest must see all earlier changes before it gets the result. Locks bring their own news. Writes, closes and changes of
+    /// attributes are left out, because the kernel may need their answers to drop a file.
+    pub(crate) fn may_reveal_change(&self) -> bool {
+        match self {
+            Self::Read { .. } | Self::Find { .. } => true,
+            Self::Set { .. } => false,
+            _ => self.inodes()[0].is_some(),
+        }
+    }
+
     /// The inodes that home must find for it.
     pub(crate) fn inodes(&self) -> [Option<Inode>; 2] {
         match self {

@@ -87,8 +87,11 @@ fn serve_group(pid: i32, is_root: bool, held: Arc<Held>) -> Option<Served> {
         let mut fragments = Fragments::default();
         while let Ok(ask) = receive(&mut answers) {
             let Some(Ask { id, what, .. }) = fragments.join(ask).unwrap() else { continue };
-            let writer = writer.clone();
-            let answer = move |result| drop(send(&mut *writer.lock().unwrap(), &Answer { id, result }));
+            let (writer, pusher) = (writer.clone(), trees.clone());
+            let answer = move |result| {
+                let mut writer = writer.lock().unwrap();
+                pusher.push().into_iter().chain([Answer { id, result }]).for_each(|message| drop(send(&mut *writer, &message)));
+            };
             let What::Tree(user, call) = what else {
                 // This home does not delegate locks.
                 assert_eq!(what, What::Poll);

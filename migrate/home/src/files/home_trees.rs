@@ -202,6 +202,11 @@ impl Connected {
         told.await.unwrap_or(Err(libc::EIO))
     }
 
+    /// See [`Trees::push`].
+    pub(super) fn push(&self) -> Option<mosix_files::Answer> {
+        self.trees.get()?.push()
+    }
+
     /// The holder has gone.
     pub(super) fn end_claims(&self) {
         self.trees.get().into_iter().for_each(|trees| trees.end_claims());

@@ -214,9 +214,9 @@ impl Served {
     pub(crate) async fn serve(self: Rc<Self>, home: Rc<Home>, stream: Box<dyn Connection>) {
         let (mut reader, writer) = tokio::io::split(stream);
         let (answers, queue) = mpsc::channel(MAX_OPEN);
-        let writing = tokio::task::spawn_local(write_answers(writer, queue));
         let open = Arc::new(Semaphore::new(MAX_OPEN));
         let (trees, delegations) = (self.trees.connected(), Rc::new(Delegations::default()));
+        let writing = tokio::task::spawn_local(write_answers(writer, queue, trees.clone()));
         let mut system_files = super::system_files::SystemFiles::default();
         let (mut objects, mut fragments) = (Objects::new(self.user), Fragments::default());
         while let Ok(Ok(ask)) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.map(|ask| fragments.join(ask)) {
@@ -556,10 +556,12 @@ async fn wait(stream: &File, events: i16) -> i16 {
     tokio::time::timeout(LONGEST_WAIT, come).await.unwrap_or(0)
 }
 
-async fn write_answers(mut writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>) {
+async fn write_answers(mut writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>, trees: Rc<Connected>) {
     while let Some(answer) = queue.recv().await {
-        if frame::write_frame(&mut writer, &answer).await.is_err() {
-            return;
+        for message in trees.push().into_iter().chain([answer]) {
+            if frame::write_frame(&mut writer, &message).await.is_err() {
+                return;
+            }
         }
     }
     let _ = writer.shutdown().await;

@@ -12,7 +12,8 @@ use fuser::{
 
 use super::guest::{Guest, OpenFile};
 use super::mount_points::is_mount_point;
-use super::names::{Known, Moment, Shown};
+use super::name_leases::LEASE;
+use super::names::{Known, Moment, Names, Shown};
 use super::special::answer_lookup;
 use crate::holder::shared_descriptors::filesystem::FOREVER;
 use crate::lock;
@@ -38,19 +39,22 @@ pub(super) fn find(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Known
         return Known::AskName;
     }
     let mut names = lock(&guest.names);
-    let known = names.find(folder, name);
-    match &known {
-        Known::Node(shown) => names.hold(shown.node),
+    let mut known = names.find(folder, name);
+    match &mut known {
+        Known::Node(shown) => {
+            names.hold(shown.node);
+            shown.keeps_name = guest.lease(&mut names, (folder, name), shown.keeps_name);
+        }
         Known::Absent if !names.keep_absent(folder, name) => return Known::AskName,
         _ => {}
     }
     known
 }
 
-pub(super) fn found(guest: &Arc<Guest>, tid: u32, known: Known, reply: ReplyEntry) {
+pub(super) fn found(guest: &Arc<Guest>, tid: u32, (folder, name): (u64, &[u8]), known: Known, reply: ReplyEntry) {
     match known {
         Known::Node(shown) => answer_lookup(guest, tid, shown, reply),
-        _ => absent(guest, true, reply),
+        _ => absent(guest, (folder, name), |names| names.find(folder, name) == Known::Absent, reply),
     }
 }
 
@@ -69,10 +73,7 @@ pub(super) fn entry_is(
     reply: ReplyEntry,
 ) {
     match result {
-        Err(error) if error.code() == libc::ENOENT => {
-            let is_kept = lock(&guest.names).miss(folder, name, moment);
-            absent(guest, is_kept, reply);
-        }
+        Err(error) if error.code() == libc::ENOENT => absent(guest, (folder, name), |names| names.miss(folder, name, moment), reply),
         result => answer_lookup(guest, tid, some!(hold(guest, (folder, name), moment, result), reply), reply),
     }
 }
@@ -82,25 +83,33 @@ pub(super) fn made(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, 
     show(guest, &some!(hold(guest, (folder, name), moment, result), reply), reply);
 }
 
-/// Records where a name leads, and counts the reference that the kernel is about to get.
-fn hold(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, result: Result<Value, Errno>) -> Result<Shown, Errno> {
+fn hold(guest: &Guest, entry: (u64, &[u8]), moment: Moment, result: Result<Value, Errno>) -> Result<Shown, Errno> {
     let Value::Attributes(attributes) = result? else { return Err(Errno::EIO) };
+    Ok(learn(guest, entry, moment, attributes))
+}
+
+/// Records where a name leads, and counts the reference that the kernel is about to get.
+pub(super) fn learn(guest: &Guest, (folder, name): (u64, &[u8]), moment: Moment, attributes: Attributes) -> Shown {
     let mut names = lock(&guest.names);
     let shown = names.learn(folder, name, moment, attributes);
     names.hold(shown.node);
-    Ok(shown)
+    Shown { keeps_name: guest.lease(&mut names, (folder, name), shown.keeps_name), ..shown }
 }
 
 pub(super) fn show(guest: &Guest, shown: &Shown, reply: ReplyEntry) {
-    let (name, attributes) = (ttl(guest, shown.keeps_name), ttl(guest, shown.keeps_attributes));
-    let name = if is_mount_point(shown.node) { FOREVER } else { name };
-    reply.entry_with_ttls(&attributes, &name, &attr(shown.node, &shown.attributes), Generation(0));
+    // The kernel ignores the invalidation of an inode that the asking thread has yet to create.
+    let keeps_attributes = shown.keeps_attributes && !lock(&guest.names).is_first_lookup(shown.node);
+    reply.entry_with_ttls(&ttl(guest, keeps_attributes), &name_ttl(shown), &attr(shown.node, &shown.attributes), Generation(0));
 }
 
 /// The kernel keeps the absence of a name as a name of no node.
-pub(super) fn absent(guest: &Guest, is_kept: bool, reply: ReplyEntry) {
-    if is_kept && guest.keeps() {
-        reply.entry_with_ttls(&Duration::ZERO, &FOREVER, &attr(0, &Attributes::default()), Generation(0));
+fn absent(guest: &Guest, entry: (u64, &[u8]), is_known: impl FnOnce(&mut Names) -> bool, reply: ReplyEntry) {
+    let mut names = lock(&guest.names);
+    let is_known = is_known(&mut names);
+    let is_leased = guest.lease(&mut names, entry, is_known);
+    drop(names);
+    if is_leased {
+        reply.entry_with_ttls(&Duration::ZERO, &LEASE, &attr(0, &Attributes::default()), Generation(0));
     } else {
         reply.error(Errno::ENOENT);
     }
@@ -152,15 +161,12 @@ pub(super) fn created(
 ) {
     match result {
         Ok(Value::Opened { attributes, is_watched, .. }) => {
-            let mut names = lock(&guest.names);
-            let shown = names.learn(folder, name, moment, attributes);
-            names.hold(shown.node);
-            drop(names);
+            let shown = learn(guest, (folder, name), moment, attributes);
             let how = opened(guest, shown.node, handle, is_watched, flags);
             if is_watched {
                 guest.may_write((shown.node, handle), user, flags, attributes, true);
             }
-            let ttl = ttl(guest, shown.keeps_name && shown.keeps_attributes);
+            let ttl = common_ttl(guest, &shown);
             reply.created(&ttl, &attr(shown.node, &shown.attributes), Generation(0), FileHandle(handle), how);
         }
         result => reply.error(result.err().unwrap_or(Errno::EIO)),
@@ -193,6 +199,19 @@ pub(crate) fn sized(reply: ReplyXattr, size: u32, result: Result<Value, Errno>) 
 
 pub(super) fn ttl(guest: &Guest, is_kept: bool) -> Duration {
     if is_kept && guest.keeps() { FOREVER } else { Duration::ZERO }
+}
+
+fn name_ttl(shown: &Shown) -> Duration {
+    match shown.keeps_name {
+        _ if is_mount_point(shown.node) => FOREVER,
+        true => LEASE,
+        false => Duration::ZERO,
+    }
+}
+
+/// For the answers that have one time for both the name and the attributes.
+pub(super) fn common_ttl(guest: &Guest, shown: &Shown) -> Duration {
+    ttl(guest, shown.keeps_name && shown.keeps_attributes).min(name_ttl(shown))
 }
 
 pub(crate) fn time(time: TimeOrNow) -> Time {

@@ -57,7 +57,7 @@ pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size:
 }
 
 /// Sets an attribute to a value with the flags of setxattr(2), or removes it. That changes the file's `st_ctime`, and an access list also its mode.
-pub(super) fn set(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
+pub(super) fn set(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
     let (file, name) = (some!(guest.place(node, None), reply), name.as_bytes().to_vec());
     let is_about_rights = name.starts_with(b"system.");
     let denies_search = name == ACCESS_LIST && value.is_some_and(|(list, _)| denies_owner_search(list));
@@ -66,10 +66,9 @@ pub(super) fn set(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, name:
     guest.change(user, vec![node], call, move |guest, _, result| {
         guest.drop_attributes(node);
         if denies_search && lock(&guest.names).has_names(node) {
-            return guest.close_folder(node, tid, |_| answer(reply, result));
+            return guest.close_folder(node, |_| answer(reply, result));
         }
         answer(reply, result);
-        // Not before: the kernel has locked a folder for this call.
         if is_about_rights {
             guest.reopen_folder(node);
         }

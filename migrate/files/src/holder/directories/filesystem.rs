@@ -19,10 +19,10 @@ use fuser::{
 
 use super::answers::{answer, attr, attributes_are, created, data, entry_is, find, found, kind, look, made, remove, some, time, ttl};
 use super::attributes;
-use super::guest::Guest;
+use super::guest::{Delivery, Guest};
 use super::listing::{self, Item, read_plus, read_then};
 use super::mount_points;
-use super::names::{Known, NO_NAME, ROOT, Shown};
+use super::names::{Known, Moment, NO_NAME, ROOT, Shown};
 use super::opens;
 use super::writes::{self, RangeCopy};
 use crate::holder::long_writes::Piece;
@@ -60,7 +60,7 @@ impl TreeSystem {
     }
 
     /// Whether the user may do this (R_OK, W_OK, X_OK) with a file.
-    fn check(&self, request: &Request, node: u64, mask: u32, then: impl FnOnce(Result<Value, Errno>) + Send + 'static) {
+    fn check(&self, request: &Request, node: u64, mask: u32, delivery: Delivery, then: impl FnOnce(Result<Value, Errno>) + Send + 'static) {
         let (user, shown) = (self.0.user(request), lock(&self.0.names).shown(node));
         // An access list does not concern the owner. Of others home knows more.
         let is_owners = |shown: Shown| shown.attributes.uid == user.uid && shown.attributes.mode >> 6 & mask == mask;
@@ -68,7 +68,7 @@ impl TreeSystem {
             return then(Ok(Value::Nothing));
         }
         match self.0.place(node, None) {
-            Ok(file) => self.0.call(user, Call::Access { file, mask }, |_, _, result| then(result)),
+            Ok(file) => self.0.call_with(delivery, user, Call::Access { file, mask }, |_, _, result| then(result)),
             Err(error) => then(Err(error)),
         }
     }
@@ -88,7 +88,7 @@ impl Filesystem for TreeSystem {
         for wanted in WANTED {
             let _ = config.add_capabilities(wanted);
         }
-        self.0.asks_again.store(config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok(), Ordering::Relaxed);
+        self.0.invalidator.asks_again.store(config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok(), Ordering::Relaxed);
         self.0.maps_uncached.store(config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok(), Ordering::Relaxed);
         let _ = config.set_max_background(MAX_BACKGROUND);
         config
@@ -115,12 +115,12 @@ impl Filesystem for TreeSystem {
             Known::AskFolder => {
                 let then = move |guest: &Arc<Guest>, _| match find(guest, user, parent.0, &name) {
                     Known::AskFolder | Known::AskName => look(guest, (user, tid), parent.0, name, reply),
-                    known => found(guest, tid, known, reply),
+                    known => found(guest, tid, (parent.0, &name), known, reply),
                 };
                 listing::learn_then(&self.0, user, parent.0, Box::new(then));
             }
             Known::AskName => look(&self.0, (user, tid), parent.0, name, reply),
-            known => found(&self.0, tid, known, reply),
+            known => found(&self.0, tid, (parent.0, &name), known, reply),
         }
     }
 
@@ -187,7 +187,9 @@ impl Filesystem for TreeSystem {
         let to = some!(self.0.entry(new_parent.0, new_name.as_bytes()), reply);
         let (old, new) = (from.name.clone(), to.name.clone());
         let exchanges = flags.contains(RenameFlags::RENAME_EXCHANGE);
-        let names = lock(&self.0.names);
+        let mut names = lock(&self.0.names);
+        // Before the call: a report of the new name can overtake its answer.
+        names.leases.rename([(parent.0, &old), (new_parent.0, &new)]);
         let nodes = [Some(parent.0), names.named(parent.0, &old), Some(new_parent.0), names.named(new_parent.0, &new)];
         drop(names);
         let nodes = nodes.into_iter().flatten().collect();
@@ -211,6 +213,12 @@ impl Filesystem for TreeSystem {
             return reply.attr(&ttl(&self.0, shown.keeps_attributes), &attr(node.0, &shown.attributes));
         }
         let file = some!(self.0.place(node.0, handle.map(|handle| handle.0)), reply);
+        if self.0.invalidator.has_thread(request.pid()) {
+            // This answer may be newer than pending changes, so it is not kept for the guest.
+            return self.0.call_with(Delivery::AtOnce, self.0.user(request), Call::Stat(file), move |guest, moment, result| {
+                attributes_are(guest, node.0, Moment { as_of: 0, ..moment }, result, reply)
+            });
+        }
         self.0.call(self.0.user(request), Call::Stat(file), move |guest, moment, result| {
             attributes_are(guest, node.0, moment, result, reply)
         });
@@ -244,7 +252,7 @@ impl Filesystem for TreeSystem {
         if changes == Changes::default() && crate::holder::call::Call::of(request.pid()).is_some_and(|call| call.is_chown()) {
             changes.uid = Some(Changes::SAME_OWNER);
         }
-        let (guest, user, tid) = (self.0.clone(), self.0.user(request), request.pid());
+        let (guest, user) = (self.0.clone(), self.0.user(request));
         let set = move |allowed: Result<Value, Errno>| {
             some!(allowed, reply);
             if let Some(attributes) = guest.set_behind(node.0, user, &changes) {
@@ -254,10 +262,9 @@ impl Filesystem for TreeSystem {
             let is_about_rights = mode.is_some() || uid.is_some() || gid.is_some();
             guest.change(user, vec![node.0], Call::Set { file, changes }, move |guest, moment, result| {
                 if matches!(&result, Ok(Value::Attributes(now)) if is_about_rights && now.mode & (libc::S_IFMT | libc::S_IXUSR) == libc::S_IFDIR) {
-                    return guest.close_folder(node.0, tid, move |guest| attributes_are(guest, node.0, moment, result, reply));
+                    return guest.close_folder(node.0, move |guest| attributes_are(guest, node.0, moment, result, reply));
                 }
                 attributes_are(guest, node.0, moment, result, reply);
-                // Not before: the kernel has locked the folder for this call.
                 if is_about_rights {
                     guest.reopen_folder(node.0);
                 }
@@ -269,11 +276,12 @@ impl Filesystem for TreeSystem {
         }
         // truncate(2) needs write permission, also if home uses a descriptor that the guest has opened for writing before.
         let is_by_path = size.is_some() && handle.is_none();
-        self.check(request, node.0, if is_by_path { libc::W_OK.cast_unsigned() } else { 0 }, set);
+        // The kernel writes nothing back meanwhile, so it may be unable to drop the file.
+        self.check(request, node.0, if is_by_path { libc::W_OK.cast_unsigned() } else { 0 }, Delivery::AtOnce, set);
     }
 
     fn access(&self, request: &Request, node: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        self.check(request, node.0, mask.bits().cast_unsigned(), |result| answer(reply, result));
+        self.check(request, node.0, mask.bits().cast_unsigned(), Delivery::InOrder { read: None }, |result| answer(reply, result));
     }
 
     fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -293,11 +301,11 @@ impl Filesystem for TreeSystem {
             *lock(&self.0.next_tmpfile) = Some(reference);
             return reply.ok();
         }
-        attributes::set(&self.0, (self.0.user(request), request.pid()), node.0, name, Some((value, flags)), reply);
+        attributes::set(&self.0, self.0.user(request), node.0, name, Some((value, flags)), reply);
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        attributes::set(&self.0, (self.0.user(request), request.pid()), node.0, name, None, reply);
+        attributes::set(&self.0, self.0.user(request), node.0, name, None, reply);
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
@@ -396,7 +404,7 @@ impl Filesystem for TreeSystem {
     ) {
         let piece = Piece { tid: request.pid(), handle: handle.0, offset, bytes };
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
-            writes::write_through(&self.0, self.0.user(request), node.0, piece, (Some(offset), bytes.to_vec()), reply);
+            writes::write_through(&self.0, self.0.user(request), node.0, piece, (Some(offset), bytes.to_vec()), true, reply);
         } else {
             writes::write(&self.0, request, node.0, piece, flags.0, reply);
         }
@@ -565,7 +573,7 @@ impl Filesystem for TreeSystem {
 
     fn opendir(&self, request: &Request, node: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         let guest = self.0.clone();
-        self.check(request, node.0, rustix::fs::Access::READ_OK.bits(), move |result| {
+        self.check(request, node.0, rustix::fs::Access::READ_OK.bits(), Delivery::InOrder { read: None }, move |result| {
             some!(result, reply);
             let handle = guest.new_handle();
             lock(&guest.listings).insert(handle, listing::Reading::new(node.0));

@@ -1,33 +1,31 @@
 //! The guest's end of home's folder trees: what all requests of its kernel share, and how changes at home reach it.
 //!
-//! What the kernel has cached of a file must go before the guest can hear of a change. So home's reports are worked off in order by one thread, and whoever
-//! is to tell the guest something waits behind them ([`Guest::refresh_then`]). Answers of home are taken by a thread that must not wait for the kernel.
+//! What the kernel has cached of a file must go before the guest can hear of a change. So home's answers, and whatever else is to tell the guest
+//! something ([`Guest::refresh_then`]), wait for the [`Invalidator`]. Answers of home are taken by a thread that must not wait for the kernel.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::Instant;
 
 use fuser::{Errno, Request};
 use nix::sys::eventfd::EventFd;
 
 use super::behind::Behind;
+use super::invalidator::Invalidator;
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
 use super::programs::OnPrivilegedProgram;
 use super::special::OnSpecialFile;
-use crate::holder::kernel::Kernel;
 use crate::holder::long_writes::LongWrites;
-use crate::holder::restart::hold_after;
 use crate::holder::shared::{FolderTrees, Shared};
 use crate::lock;
 use crate::lock_ranges::Ranges;
 use crate::node_cache::Store;
 use crate::protocol::{Done, Owner};
 use crate::trees::groups::Groups;
-use crate::trees::protocol::{Call, Entry, News, Outcome, Place, Reference, User, Value};
+use crate::trees::protocol::{Call, Entry, News, Outcome, PUSHES, Place, Reference, User, Value};
 
 type Then = Box<dyn FnOnce() + Send>;
 
@@ -58,7 +56,7 @@ pub(crate) struct Guest {
     opening: Mutex<HashMap<u64, Vec<Then>>>,
     /// Locks that the guest has; `None`: too many to know which.
     pub(super) locks: Mutex<BTreeMap<LockHolder, Option<Ranges>>>,
-    orders: OnceLock<Sender<Order>>,
+    pub(super) invalidator: Arc<Invalidator>,
     /// What home has not done yet, though the guest goes on.
     pub(super) behind: Mutex<Behind>,
     pub(super) long_writes: LongWrites,
@@ -66,8 +64,6 @@ pub(crate) struct Guest {
     pub(super) is_behind: EventFd,
     /// Home's, once they are known: see [`CHECKS_LOCKS`](crate::trees::protocol::CHECKS_LOCKS).
     pub(super) abilities: AtomicU64,
-    /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
-    pub(super) asks_again: AtomicBool,
     /// The kernel allows `MAP_SHARED` on a file that it does not cache.
     pub(super) maps_uncached: AtomicBool,
     /// See [`NEXT_TMPFILE`](crate::trees::nameless::NEXT_TMPFILE).
@@ -76,10 +72,6 @@ pub(crate) struct Guest {
     pub(crate) on_privileged_program: OnceLock<OnPrivilegedProgram>,
     pub(crate) before_write: OnceLock<BeforeWrite>,
     pub(crate) node_cache: OnceLock<Arc<Store>>,
-    /// A second way to the kernel, for [`Self::drop_attributes`]: the first may be waiting for the very call that is being answered.
-    pub(crate) kernel: OnceLock<Kernel>,
-    /// A third one, for [`Self::forget_bypassed_then`].
-    pub(crate) writers_kernel: OnceLock<Kernel>,
 }
 
 /// Small files whose contents wait for the first read.
@@ -97,16 +89,20 @@ pub(super) struct OpenFile {
 /// Node, handle and owner. The locks of a process belong to no handle: 0.
 pub(super) type LockHolder = (u64, u64, Owner);
 
-/// The kernel has to forget this; then the other is done.
-type Order = (BTreeSet<Task>, Then);
-
-/// For [`Guest::work`].
-pub(crate) struct Orders(Receiver<Order>);
+/// When the answer to a call is delivered.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Delivery {
+    AtOnce,
+    /// When the guest sees all changes that were complete before it. `read` is the file whose pages it fills.
+    InOrder {
+        read: Option<u64>,
+    },
+}
 
 impl Guest {
-    pub(crate) fn new(shared: Arc<Shared>, folders: Vec<String>, is_root: bool, is_behind: EventFd) -> Self {
-        let (files, listings, contents, next, opening, locks, orders) = Default::default();
-        let (behind, abilities, asks_again, learning) = Default::default();
+    pub(crate) fn new(shared: Arc<Shared>, folders: Vec<String>, is_root: bool, is_behind: EventFd, invalidator: Arc<Invalidator>) -> Self {
+        let (files, listings, contents, next, opening, locks) = Default::default();
+        let (behind, abilities, learning) = Default::default();
         let mut names = Names::default();
         names.also_served.extend(shared.files().iter().filter(|file| !file.stream && file.access != libc::O_RDONLY).map(|file| file.inode));
         Self {
@@ -123,12 +119,11 @@ impl Guest {
             next,
             opening,
             locks,
-            orders,
+            invalidator,
             behind,
             long_writes: LongWrites::default(),
             is_behind,
             abilities,
-            asks_again,
             maps_uncached: AtomicBool::default(),
             learning,
             next_tmpfile: Mutex::default(),
@@ -136,61 +131,48 @@ impl Guest {
             on_privileged_program: OnceLock::new(),
             before_write: OnceLock::new(),
             node_cache: OnceLock::new(),
-            kernel: OnceLock::new(),
-            writers_kernel: OnceLock::new(),
         }
     }
 
-    /// Takes the orders that [`Self::work`] is to obey.
-    pub(crate) fn open(&self) -> Orders {
-        let (orders, queue) = channel();
-        let _ = self.orders.set(orders);
-        Orders(queue)
-    }
-
-    /// Obeys all orders.
-    pub(crate) fn work(&self, Orders(orders): Orders, kernel: &Kernel) {
-        while let Ok(first) = orders.recv() {
-            self.obey(std::iter::once(first).chain(orders.try_iter()).collect(), kernel);
-        }
-    }
-
-    fn obey(&self, orders: Vec<Order>, kernel: &Kernel) {
-        // A size takes round trips, during which home reports further writes. One answer is newer than all of these orders.
-        let mut sized = BTreeSet::new();
-        for (tasks, then) in orders {
-            for task in tasks {
-                match task {
-                    Task::Name(folder, name) if self.mount_points.find(folder, &name).is_some() => {}
-                    Task::Name(folder, name) => kernel.drop_name(folder, &name, self.asks_again.load(Ordering::Relaxed)),
-                    Task::Attributes(node) => kernel.drop_attributes(node),
-                    Task::Contents(node) => {
-                        kernel.drop_contents(node);
-                        kernel.settle_size_of(node);
-                    }
-                    Task::Size(node) if sized.insert(node) => kernel.settle_size_of(node),
-                    Task::Size(_) => {}
-                }
-            }
-            then();
-        }
-    }
-
-    /// The kernel forgets this, if anything; then the other is done.
+    /// The kernel forgets these attributes or contents, if any; then the other is done.
     pub(super) fn forget_then(&self, tasks: BTreeSet<Task>, then: impl FnOnce() + Send + 'static) {
-        if tasks.is_empty() { then() } else { self.order((tasks, Box::new(then))) }
+        if tasks.is_empty() {
+            return then();
+        }
+        self.invalidator.add(tasks, None);
+        self.invalidator.wait(None, Box::new(then));
     }
 
     /// The kernel forgets the attributes of a node at once. It waits for nothing to do so.
     pub(super) fn drop_attributes(&self, node: u64) {
-        self.kernel.get().into_iter().for_each(|kernel| kernel.drop_attributes(node));
+        self.invalidator.drop_attributes(node);
     }
 
-    fn order(&self, order: Order) {
-        // Without the thread nothing is served any more.
-        if let Some(orders) = self.orders.get() {
-            let _ = orders.send(order);
-        }
+    /// Calls `then` when the kernel has dropped what `change` makes stale, and all that was stale before.
+    fn invalidate(&self, change: impl FnOnce(&mut Names) -> BTreeSet<Task>, then: Then) {
+        let mut names = lock(&self.names);
+        let (mut tasks, mut leases_end, now) = (change(&mut names), None, Instant::now());
+        tasks.retain(|task| match task {
+            Task::Name(folder, name) if self.mount_points.find(*folder, name).is_some() => false,
+            Task::Name(folder, name) => {
+                let end = names.leases.revoke(*folder, name, now);
+                leases_end = leases_end.max(end);
+                end.is_some()
+            }
+            Task::Attributes(node) | Task::Contents(node) | Task::Size(node) => {
+                self.share([*node]);
+                true
+            }
+        });
+        // Under the lock: an answer that finds the change applied must find its tasks, too.
+        self.invalidator.add(tasks, leases_end);
+        drop(names);
+        self.invalidator.wait(None, then);
+    }
+
+    /// Whether the kernel may keep a name that `is_known`. The caller has not unlocked `names` since it found that out.
+    pub(super) fn lease(&self, names: &mut Names, (folder, name): (u64, &[u8]), is_known: bool) -> bool {
+        is_known && self.keeps() && names.leases.grant(folder, name, Instant::now())
     }
 
     // --- home ------------------------------------------------------------------------------------------------------------
@@ -202,6 +184,25 @@ impl Guest {
         call: Call,
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
     ) {
+        let read = if let Call::Read { handle, .. } = &call { lock(&self.files).get(handle).map(|file| file.node) } else { None };
+        self.call_with(if call.may_reveal_change() { Delivery::InOrder { read } } else { Delivery::AtOnce }, user, call, then);
+    }
+
+    /// The same with a chosen delivery.
+    pub(super) fn call_with(
+        self: &Arc<Self>,
+        delivery: Delivery,
+        user: User,
+        call: Call,
+        then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
+    ) {
+        let then = move |guest: &Arc<Self>, moment: Moment, result: Result<Value, Errno>| match delivery {
+            Delivery::AtOnce => then(guest, moment, result),
+            Delivery::InOrder { read } => {
+                let (own, is_refused) = (guest.clone(), matches!(result, Err(Errno::EEXIST | Errno::ENOTEMPTY)));
+                guest.deliver(moment, is_refused, read, Box::new(move || then(&own, moment, result)));
+            }
+        };
         // The answer may lack any write that is queued while the call waits.
         let asked = lock(&self.names).now();
         let last = self.last_before(&call);
@@ -242,7 +243,6 @@ impl Guest {
                 let mut names = lock(&guest.names);
                 inodes.iter().flatten().for_each(|inode| names.doubt(inode));
             }
-            lock(&guest.names).announce(as_of);
             then(&guest, Moment { as_of, asked }, result);
         });
     }
@@ -271,24 +271,22 @@ impl Guest {
                 moment.asked = names.now();
             }
             drop(names);
-            match result {
-                Err(error) if changes_names && [libc::EEXIST, libc::ENOENT, libc::ENOTEMPTY].contains(&error.code()) => {
-                    guest.catch_up_then(move |guest| then(guest, moment, Err(error)));
-                }
-                result => then(guest, moment, result),
-            }
+            then(guest, moment, result);
         });
     }
 
-    /// Takes in all changes so far. An error has revealed one of them, and the guest may look at that name next, as
-    /// `mkdir -p` does. This cannot wait for the kernel, which has locked the folder; from Linux 6.6 on it forgets that name by itself.
-    fn catch_up_then(self: &Arc<Self>, then: impl FnOnce(&Arc<Self>) + Send + 'static) {
+    /// Home pushes its changes before an answer. An older one is asked for them if the answer shows that there are some: by its `moment`, or because
+    /// a change of names `is_refused`.
+    fn deliver(self: &Arc<Self>, moment: Moment, is_refused: bool, read: Option<u64>, then: Then) {
         let after = lock(&self.names).applied();
+        if moment.as_of <= after && (!is_refused || self.home_can(PUSHES)) {
+            return self.invalidator.wait(read, then);
+        }
         self.call(NOBODY, Call::Check(after), move |guest, _, result| {
             if let Ok(Value::News(news)) = result {
                 guest.apply(news, Box::new(|| ()));
             }
-            then(guest);
+            guest.invalidator.wait(read, then);
         });
     }
 
@@ -318,6 +316,12 @@ impl Guest {
 
     // --- changes by others -----------------------------------------------------------------------------------------------
 
+    /// To be called before the first request.
+    pub(crate) fn accept_pushes(self: &Arc<Self>) {
+        let guest = self.clone();
+        let _ = self.shared.home.on_push.set(Box::new(move |news| guest.apply(news, Box::new(|| ()))));
+    }
+
     /// Takes in what home reports, as soon as it does.
     pub(crate) fn follow(self: &Arc<Self>) {
         let after = lock(&self.names).applied();
@@ -340,54 +344,25 @@ impl Guest {
     }
 
     pub(super) fn apply(&self, news: News, then: Then) {
-        // Even without changes: others may still be waiting for the kernel.
-        let tasks = lock(&self.names).apply(news);
-        self.share(tasks.iter().filter_map(|task| match task {
-            Task::Attributes(node) | Task::Contents(node) | Task::Size(node) => Some(*node),
-            Task::Name(..) => None,
-        }));
-        self.order((tasks, then));
+        self.invalidate(|names| names.apply(news), then);
     }
 
-    /// The guest has changed who may look into a folder. The kernel does not ask for names that it keeps.
+    /// The guest has changed who may look into a folder, but may still do so itself. So the leases of its names just run out.
     pub(super) fn reopen_folder(&self, node: u64) {
-        let tasks = lock(&self.names).reopen_folder(node);
-        if !tasks.is_empty() {
-            self.order((tasks, Box::new(|| ())));
-        }
+        let mut tasks = lock(&self.names).reopen_folder(node);
+        tasks.retain(|task| !matches!(task, Task::Name(..)));
+        self.forget_then(tasks, || ());
     }
 
-    /// The same if thread `tid` may have lost the permission to search it. The kernel drops no name until it has the `answer`, so the thread
-    /// is held behind its call.
-    pub(super) fn close_folder(self: &Arc<Self>, node: u64, tid: u32, answer: impl FnOnce(&Self) + Send + 'static) {
-        const LIMIT: Duration = Duration::from_secs(1);
-        let (tasks, guest) = (lock(&self.names).reopen_folder(node), self.clone());
-        self.shared.waiters.take(move || {
-            let (done, dropped) = channel::<()>();
-            let answer = || {
-                answer(&guest);
-                guest.order((tasks, Box::new(|| drop(done))));
-            };
-            hold_after(tid, answer, |_| dropped.recv_timeout(LIMIT).or(Ok(())));
-        });
+    /// The same if it may have lost the permission to search it. The `answer` waits until the kernel has none of its names.
+    pub(super) fn close_folder(self: &Arc<Self>, node: u64, answer: impl FnOnce(&Self) + Send + 'static) {
+        let guest = self.clone();
+        self.invalidate(|names| names.reopen_folder(node), Box::new(move || answer(&guest)));
     }
 
     /// Calls `then` when the kernel has dropped the contents of a file, and home has what was written there through mappings.
     pub(super) fn forget_contents_then(&self, node: u64, then: impl FnOnce() + Send + 'static) {
-        self.order(([Task::Contents(node)].into(), Box::new(then)));
-    }
-
-    /// The same for a write that has bypassed the cache, and has locked the file. It must not queue behind other orders: these may wait for the lock of
-    /// its folder, whose owner may be renaming the file.
-    pub(super) fn forget_bypassed_then(self: &Arc<Self>, node: u64, then: impl FnOnce() + Send + 'static) {
-        let guest = self.clone();
-        self.shared.waiters.take(move || {
-            if let Some(kernel) = guest.writers_kernel.get() {
-                kernel.drop_contents(node);
-                kernel.settle_size_of(node);
-            }
-            then();
-        });
+        self.forget_then([Task::Contents(node)].into(), then);
     }
 
     // --- open files ------------------------------------------------------------------------------------------------------

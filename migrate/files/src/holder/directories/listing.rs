@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use fuser::{Errno, Generation, ReplyDirectoryPlus};
 
-use super::answers::{attr, find, some, ttl};
+use super::answers::{attr, common_ttl, find, learn, some};
 use super::guest::Guest;
 use super::names::{Known, Moment, Shown};
 use crate::lock;
@@ -246,10 +246,7 @@ fn ask_for_one(
             // It may be listed, but not looked at.
             _ => named.attributes,
         };
-        let mut names = lock(&guest.names);
-        let shown = names.learn(folder, &named.name, moment, attributes);
-        names.hold(shown.node);
-        drop(names);
+        let shown = learn(guest, (folder, &named.name), moment, attributes);
         let _ = add(guest, &named, &shown, &mut reply);
         add_all(guest, user, (folder, handle), items, true, reply);
     });
@@ -257,7 +254,7 @@ fn ask_for_one(
 
 /// Returns whether there was no room for it.
 fn add(guest: &Guest, named: &Named, shown: &Shown, reply: &mut ReplyDirectoryPlus) -> bool {
-    let ttl = ttl(guest, shown.keeps_name && shown.keeps_attributes);
+    let ttl = common_ttl(guest, shown);
     let attr = attr(shown.node, &shown.attributes);
     reply.add(attr.ino, named.next, OsStr::from_bytes(&named.name), &ttl, &attr, Generation(0))
 }

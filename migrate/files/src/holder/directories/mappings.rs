@@ -91,7 +91,7 @@ impl Guest {
     /// Calls `then` when home has all stores through mappings of a file, which the calling request may have locked.
     pub(super) fn write_back_then(self: &Arc<Self>, node: u64, then: impl FnOnce() + Send + 'static) {
         let is_mapped = lock(&self.names).is_mapped(node);
-        if is_mapped { self.forget_bypassed_then(node, then) } else { then() }
+        if is_mapped { self.forget_contents_then(node, then) } else { then() }
     }
 
     /// Asks home for a claim on an open file. When it is granted, the kernel has dropped what others have changed before.

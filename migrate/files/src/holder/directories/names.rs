@@ -1,6 +1,6 @@
 //! What the guest's end knows of home's folders and files, and when that has become old. Without I/O.
 //!
-//! The guest's kernel asks for names and attributes; most answers are here. What is `kept` is told to the kernel for good, until home reports a change:
+//! The guest's kernel asks for names and attributes; most answers are here. What is `kept` stays valid until home reports a change:
 //! then the kernel has to forget it, too ([`Task`]). Only what home watches is kept.
 //!
 //! Answers and reports come in any order, and the guest changes things meanwhile. So each answer has a [`Moment`]; if something has happened since, the answer
@@ -11,6 +11,7 @@ mod changes;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use super::name_leases::NameLeases;
 use super::special::SpecialKind;
 use crate::trees::protocol::{Attributes, Inode, Named, Place, UNWATCHED};
 
@@ -79,6 +80,7 @@ pub(super) struct Shown {
 pub(super) struct Names {
     /// Inode numbers of the files that the guest can also write through a served descriptor. It must see such a write at once, so they are not cached.
     pub(super) also_served: BTreeSet<u64>,
+    pub(super) leases: NameLeases,
     nodes: HashMap<u64, Node>,
     numbers: HashMap<Inode, u64>,
     /// Nodes by the numbers of home's reports.
@@ -86,8 +88,6 @@ pub(super) struct Names {
     /// The last change that has been taken in, and the last of something that was unknown then.
     applied: u64,
     unknown: u64,
-    /// The highest [`Moment::as_of`] of any answer.
-    announced: u64,
     spare: u64,
     /// Counts the beginnings and ends of the guest's own changes.
     now: u64,
@@ -461,6 +461,10 @@ impl Names {
         if let Some(node) = self.nodes.get_mut(&node) {
             node.lookups += 1;
         }
+    }
+
+    pub(super) fn is_first_lookup(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.lookups == 1)
     }
 
     /// The kernel has forgotten it so many times.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use fuser::{Errno, FileHandle, ReplyOpen};
 
 use super::answers::{opened, some};
-use super::guest::Guest;
+use super::guest::{Delivery, Guest};
+use super::names::Moment;
 use super::programs;
 use crate::lock;
 use crate::trees::protocol::{Call, EXECUTES, User, Value};
@@ -15,16 +16,7 @@ const IGNORED: i32 = libc::O_CLOEXEC | libc::O_LARGEFILE | LARGE_FILE | libc::O_
 /// O_LARGEFILE as the kernel has it: the C library's is 0, since it is always set.
 const LARGE_FILE: i32 = 0o100_000;
 
-/// An answer of home can overtake the report of earlier changes. A guest that has seen a new marker must not then read the old data from its cache.
-pub(super) fn open(guest: &Arc<Guest>, caller: (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
-    if flags & libc::O_ACCMODE != libc::O_WRONLY && flags & libc::O_TRUNC == 0 && lock(&guest.names).may_be_outdated(node) {
-        let refreshed = guest.clone();
-        return guest.refresh_then(move || open_now(&refreshed, caller, node, flags, reply));
-    }
-    open_now(guest, caller, node, flags, reply);
-}
-
-fn open_now(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
+pub(super) fn open(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
     let (file, handle) = (some!(guest.place(node, None), reply), guest.new_handle());
     let changed = if flags & libc::O_TRUNC != 0 { vec![node] } else { Vec::new() };
     let executes = flags & EXECUTES != 0;
@@ -37,9 +29,13 @@ fn open_now(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32,
     if is_known {
         guest.open_later(handle);
         reply.opened(FileHandle(handle), opened(guest, node, handle, true, flags));
-        return guest.call(user, call, move |guest, moment, result| {
+        // Reads that have locked pages wait for this answer.
+        return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, result| {
             if let Ok(Value::Opened { attributes, .. }) = result {
-                lock(&guest.names).refresh(node, moment, attributes);
+                let mut names = lock(&guest.names);
+                // The attributes of a file that has changed meanwhile must reach the guest in order.
+                let as_of = if names.shown(node).is_some() { moment.as_of } else { 0 };
+                names.refresh(node, Moment { as_of, ..moment }, attributes);
             }
             guest.has_opened(handle);
         });

@@ -26,7 +26,7 @@ impl Guest {
     /// Asks whether home can do several things by one call, and tells whether it may end its watch over a folder: the kernel would take all names in it for
     /// deleted if it had to forget them.
     pub(crate) fn ask_abilities(self: &Arc<Self>) {
-        let question = if self.asks_again.load(Ordering::Relaxed) { MAY_LEAVE.to_vec() } else { Vec::new() };
+        let question = if self.invalidator.asks_again.load(Ordering::Relaxed) { MAY_LEAVE.to_vec() } else { Vec::new() };
         self.call(NOBODY, Call::Root(question), |guest, _, result| {
             guest.abilities.store(if let Ok(Value::Count(abilities)) = result { abilities } else { 0 }, Ordering::Relaxed);
         });

@@ -29,7 +29,7 @@ pub(super) fn write(guest: &Arc<Guest>, request: &Request, node: u64, piece: Pie
     if appends && flags & libc::O_DIRECT == 0 && !is_cached(guest, handle) {
         match guest.long_writes.begin(piece, || guest.home_can(FRAGMENTS)) {
             Action::Acknowledge(count) => return reply.written(count),
-            Action::Write(Cow::Owned(whole)) => return write_through(guest, guest.user(request), node, piece, (None, whole), reply),
+            Action::Write(Cow::Owned(whole)) => return write_through(guest, guest.user(request), node, piece, (None, whole), false, reply),
             Action::Write(Cow::Borrowed(_)) => {}
         }
     }
@@ -50,17 +50,26 @@ pub(super) fn write(guest: &Arc<Guest>, request: &Request, node: u64, piece: Pie
         }
         Answer::Failed(error) => reply.error(Errno::from_i32(error)),
         // Others may have appended, too: only home knows the end.
-        Answer::AskHome => write_through(guest, guest.user(request), node, piece, ((!appends).then_some(offset), bytes.to_vec()), reply),
+        Answer::AskHome => write_through(
+            guest,
+            guest.user(request),
+            node,
+            piece,
+            ((!appends).then_some(offset), bytes.to_vec()),
+            is_cached(guest, handle),
+            reply,
+        ),
     }
 }
 
-/// Answers `piece` when home has written `bytes` at `offset`, or else at the end of the file.
+/// Answers `piece` when home has written `bytes` at `offset`, or else at the end of the file. `is_cached`: the kernel's pages have them.
 pub(super) fn write_through(
     guest: &Arc<Guest>,
     user: User,
     node: u64,
     piece: Piece<'_>,
     (offset, bytes): (Option<u64>, Vec<u8>),
+    is_cached: bool,
     reply: ReplyWrite,
 ) {
     let (handle, requested, is_long) = (piece.handle, piece.bytes.len(), bytes.len() > piece.bytes.len());
@@ -69,7 +78,6 @@ pub(super) fn write_through(
         let mut is_stale = false;
         let result = result.and_then(|value| {
             let Value::Written { count, attributes } = value else { return Err(Errno::EIO) };
-            let is_cached = is_cached(guest, handle);
             if mode.is_some_and(|mode| mode != attributes.mode) {
                 guest.drop_attributes(node);
             }
@@ -79,7 +87,7 @@ pub(super) fn write_through(
             Ok(count)
         });
         match if is_long { guest.long_writes.finish(handle, requested, result) } else { result } {
-            Ok(count) if is_stale => guest.forget_bypassed_then(node, move || reply.written(count)),
+            Ok(count) if is_stale => guest.forget_contents_then(node, move || reply.written(count)),
             Ok(count) => reply.written(count),
             Err(error) => reply.error(error),
         }

@@ -137,6 +137,10 @@ impl Calls {
         self.watch.logged()
     }
 
+    pub(super) fn take_unpushed(&self) -> Option<News> {
+        self.watch.take_unpushed()
+    }
+
     /// Changes attributes of a file that is served outside the trees.
     pub(super) fn set_served(&self, user: User, file: File, changes: &Changes) -> std::result::Result<Done, i32> {
         assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
@@ -163,10 +167,14 @@ impl Calls {
                 Ok(Done::Tree(Outcome { as_of: news.newest, result: Ok(Value::News(news)) }))
             }
             call => {
-                let as_of = self.watch.newest();
+                let (as_of, may_reveal_change) = (self.watch.newest(), call.may_reveal_change());
                 let has_lost_names = self.watch.has_lost_names();
                 lock(&self.kept).expire(has_lost_names, Instant::now());
                 let result = self.dispatch(user, call).map_err(Errno::raw_os_error);
+                // The result may show changes that were made during the call. Those before them must be pushed first.
+                if may_reveal_change {
+                    self.watch.newest();
+                }
                 if result == Err(libc::ESTALE) {
                     lock(&self.kept).expect_retry(Instant::now());
                 }

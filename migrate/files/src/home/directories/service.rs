@@ -19,8 +19,8 @@ use super::guards::Guards;
 use super::homecoming::Plan;
 use super::rights::Rights;
 use crate::lock;
-use crate::protocol::{Done, UserCall};
-use crate::trees::protocol::{Call, Changes, Inode, News, Outcome, User, Value};
+use crate::protocol::{Answer, Done, UserCall};
+use crate::trees::protocol::{Call, Changes, Inode, News, Outcome, PUSHED, User, Value};
 
 /// Calls of one guest that are made at a time; a disk that hangs holds up no other guest.
 const THREADS: usize = 4;
@@ -110,6 +110,12 @@ impl Trees {
     /// Number of the last known change. Each call reads the pending events, so this can grow without anybody seeing [`Self::events`] readable.
     pub fn logged(&self) -> u64 {
         self.calls.logged()
+    }
+
+    /// The changes that the guest has not been sent yet. Call this before sending any answer, and send the result first.
+    pub fn push(&self) -> Option<Answer> {
+        let news = self.calls.take_unpushed()?;
+        Some(Answer { id: PUSHED, result: Ok(Done::Tree(Outcome { as_of: news.newest, result: Ok(Value::News(news)) })) })
     }
 
     /// The file that the guest has open by a handle.

@@ -336,6 +336,13 @@ impl Watch {
         lock(&self.known).log.newest
     }
 
+    /// The changes that have been logged since the last call of this, if any.
+    pub(super) fn take_unpushed(&self) -> Option<News> {
+        let log = &mut lock(&self.known).log;
+        let pushed = std::mem::replace(&mut log.pushed, log.newest);
+        (pushed < log.newest).then(|| log.since(pushed))
+    }
+
     /// Whether others have deleted or renamed anything since this was asked last, as far as it has been heard.
     pub(super) fn has_lost_names(&self) -> bool {
         std::mem::take(&mut lock(&self.known).has_lost_names)
@@ -505,7 +512,9 @@ struct Log {
     newest: u64,
     /// Of changes up to this one not all are known.
     lost: u64,
-    changes: HashMap<(u32, Vec<u8>), Change>,
+    pushed: u64,
+    /// Each with the number of the last one that [renamed](Change::is_renamed) it.
+    changes: HashMap<(u32, Vec<u8>), (Change, u64)>,
 }
 
 impl Log {
@@ -514,10 +523,12 @@ impl Log {
             self.lose();
         }
         self.newest += 1;
-        let new = || Change { number: 0, watch, name: name.to_vec(), is_renamed: false, is_written: false };
-        let change = self.changes.entry((watch, name.to_vec())).or_insert_with(new);
+        let new = || (Change { number: 0, watch, name: name.to_vec(), is_renamed: false, is_written: false }, 0);
+        let (change, renamed) = self.changes.entry((watch, name.to_vec())).or_insert_with(new);
         change.number = self.newest;
-        change.is_renamed |= is_renamed;
+        if is_renamed {
+            *renamed = self.newest;
+        }
         change.is_written |= is_written;
     }
 
@@ -537,7 +548,8 @@ impl Log {
         if after >= self.newest {
             return News { newest: self.newest, changes: Some(Vec::new()) };
         }
-        let mut changes: Vec<Change> = self.changes.values().filter(|change| change.number > after).cloned().collect();
+        let newer = self.changes.values().filter(|(change, _)| change.number > after);
+        let mut changes: Vec<Change> = newer.map(|(change, renamed)| Change { is_renamed: *renamed > after, ..change.clone() }).collect();
         changes.sort_by_key(|change| change.number);
         /// Numbers and flags.
         const REST_BYTES: usize = 24;

@@ -55,16 +55,6 @@ impl Names {
         }
     }
 
-    /// Home has answered a call after this change.
-    pub(in crate::holder::directories) fn announce(&mut self, change: u64) {
-        self.announced = self.announced.max(change);
-    }
-
-    /// Whether the cached contents of a file may be older than an answer that the guest has had.
-    pub(in crate::holder::directories) fn may_be_outdated(&self, number: u64) -> bool {
-        self.announced > self.applied && !self.is_new(number)
-    }
-
     /// Drops the contents of a small file after its first close, if others are likely to open it next, as compilers do with headers. Home would
     /// have to report that, since they could map it. Returns whether they were dropped.
     pub(in crate::holder::directories) fn drop_if_contended(&mut self, number: u64) -> bool {
@@ -112,10 +102,12 @@ impl Names {
 
     /// Whether this is a directory of which the kernel may have cached names.
     pub(in crate::holder::directories) fn has_names(&self, node: u64) -> bool {
-        self.nodes.get(&node).is_some_and(|node| !node.names.is_empty())
+        self.nodes.get(&node).is_some_and(|node| !node.names.is_empty()) || self.leases.names_in(node).next().is_some()
     }
 
     fn forget_names(&mut self, folder: u64, change: u64, tasks: &mut BTreeSet<Task>) {
+        // A lease can outlast what is known of its name.
+        tasks.extend(self.leases.names_in(folder).map(|name| Task::Name(folder, name.to_vec())));
         let Some(known) = self.nodes.get_mut(&folder).filter(|known| !known.names.is_empty()) else { return };
         (known.is_complete, known.listing, known.walk) = (false, None, (0, 0));
         for (name, link) in std::mem::take(&mut known.names) {

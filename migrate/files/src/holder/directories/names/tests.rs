@@ -124,18 +124,6 @@ fn among_other_readers_a_file_is_kept_from_its_second_open() {
 }
 
 #[test]
-fn cached_contents_are_doubted_until_announced_changes_have_arrived() {
-    let mut names = names();
-    names.announce(1);
-    assert!(!names.may_be_outdated(20), "nothing is cached");
-    names.open(20, 1, true);
-    names.close(20, 1, true);
-    assert!(names.may_be_outdated(20));
-    names.apply(change(1, 1, "marker", true));
-    assert!(!names.may_be_outdated(20) && !names.is_new(20));
-}
-
-#[test]
 fn own_changes_need_no_questions() {
     let mut names = names();
     names.rename((HOME, b"a"), (HOME, b"b"), as_of(0), false);
