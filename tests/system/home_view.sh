@@ -221,7 +221,9 @@ assert libc.prctl(59, ctypes.c_long(1), zero, zero, ctypes.byref(selector)) == 0
 # Each word is a node on which the job then computes. Two programs that stay at home measure it.
 measured() {
     cat >job.py <<'END'
-import os, resource, sys, time
+import mmap, os, resource, sys, time
+page = mmap.mmap(-1, 1, mmap.MAP_PRIVATE)
+for _ in range(20_000): page[0] = 1; page.madvise(mmap.MADV_DONTNEED)
 for step in range(int(sys.argv[1]) + 1):
     while not os.path.exists(f"go{step}"): time.sleep(0.01)
     until = time.process_time() + 0.4

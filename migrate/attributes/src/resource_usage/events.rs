@@ -1,6 +1,7 @@
 //! Reads the page faults, block I/O and context switches that this kernel has counted for a process.
 //!
-//! `/proc` lacks the context switches of exited threads and reaped children, and has only one sum for their I/O.
+//! `/proc` lacks the context switches of exited threads and reaped children, and has only one sum for their I/O. Only the first
+//! thread's switches are read: a stub keeps those of the others out of sight, so a rebuild would count them twice.
 
 use std::ops::Add;
 
@@ -8,8 +9,6 @@ use mosix_protocol::agent::extension::Usage;
 use mosix_sys::procfs::{self, Stat};
 use serde::{Deserialize, Serialize};
 
-/// Each thread lengthens the downtime.
-const MAX_THREADS: usize = 16;
 /// The unit of `ru_inblock` and `ru_oublock`.
 const BLOCK_BYTES: i64 = 512;
 
@@ -24,14 +23,11 @@ impl Events {
     /// Zeros if the process is gone.
     pub(super) fn of(pid: i32) -> Self {
         let Ok(stat) = Stat::read(pid) else { return Self::default() };
-        let threads = procfs::threads(pid).unwrap_or_default();
-        let sum = |read: fn(i32, &str) -> Usage| {
-            threads.iter().take(MAX_THREADS).map(|tid| read(pid, &format!("task/{tid}"))).fold(Usage::default(), Add::add)
-        };
+        let of_threads = || procfs::threads(pid).into_iter().flatten().map(|tid| blocks(pid, &format!("task/{tid}")));
         let (reaped, all_blocks) = (faults([stat.child_minor_faults(), stat.child_major_faults()]), blocks(pid, "."));
-        let own_blocks = if reaped == Usage::default() { all_blocks } else { sum(blocks) };
+        let own_blocks = if reaped == Usage::default() { all_blocks } else { of_threads().fold(Usage::default(), Add::add) };
         Self {
-            own: faults([stat.minor_faults(), stat.major_faults()]) + own_blocks + sum(switches),
+            own: faults([stat.minor_faults(), stat.major_faults()]) + own_blocks + switches(pid),
             reaped: reaped + all_blocks - own_blocks,
         }
     }
@@ -51,8 +47,8 @@ fn blocks(pid: i32, directory: &str) -> Usage {
     Usage::default().with_events([0, 0, read / BLOCK_BYTES, written / BLOCK_BYTES, 0, 0])
 }
 
-fn switches(pid: i32, directory: &str) -> Usage {
-    let [voluntary, forced] = numbers(pid, &format!("{directory}/status"), ["voluntary_ctxt_switches", "nonvoluntary_ctxt_switches"]);
+fn switches(pid: i32) -> Usage {
+    let [voluntary, forced] = numbers(pid, &format!("task/{pid}/status"), ["voluntary_ctxt_switches", "nonvoluntary_ctxt_switches"]);
     Usage::default().with_events([0, 0, 0, 0, voluntary, forced])
 }
 
