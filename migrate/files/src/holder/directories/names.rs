@@ -8,7 +8,7 @@
 
 mod changes;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::name_leases::NameLeases;
@@ -88,6 +88,9 @@ pub(super) struct Names {
     /// The last change that has been taken in, and the last of something that was unknown then.
     applied: u64,
     unknown: u64,
+    /// The names that were last [doubted](Self::doubt), with their folders. A listing must not stand for their lookups, because home keeps a
+    /// replaced file reachable only after a lookup.
+    doubted: VecDeque<(u64, Vec<u8>)>,
     spare: u64,
     /// Counts the beginnings and ends of the guest's own changes.
     now: u64,
@@ -314,7 +317,11 @@ impl Names {
         }
         self.refresh(folder, moment, attributes);
         for named in names.iter().filter(|named| named.attributes.links > 0) {
-            self.learn(folder, &named.name, moment, named.attributes);
+            if !self.doubted.iter().any(|(other, name)| *other == folder && *name == named.name) {
+                self.learn(folder, &named.name, moment, named.attributes);
+            } else if let Some(known) = self.nodes.get_mut(&folder) {
+                known.names.entry(named.name.clone()).or_insert(Link::Changed(None));
+            }
         }
         // What may not be looked at has to be asked for.
         let unseen = names.iter().filter(|named| named.attributes.links == 0);

@@ -7,6 +7,8 @@ use crate::trees::protocol::{Attributes, Inode, MAX_CONTENTS_BYTES, News};
 
 /// With this many [dropped](Names::dropped) files, other processes evidently use the same files as the guest.
 const CONTENDED: u64 = 4;
+/// Maximum number of [doubted](Names::doubted) names.
+const MAX_DOUBTED: usize = 64;
 
 impl Names {
     /// Takes in changes by others.
@@ -162,6 +164,8 @@ impl Names {
         {
             *link = Link::Changed(Some(node));
         }
+        self.doubted.push_front((parent, name));
+        self.doubted.truncate(MAX_DOUBTED);
     }
 
     /// Home has opened a file, and found these attributes. It reports neither writes through mappings, nor those by a new name of a file that was never open.
