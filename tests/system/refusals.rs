@@ -53,8 +53,11 @@ fn lab_a_process_that_cannot_move_stays_with_a_reason() {
 const SANDBOXED: &str =
     "my $rights = pack('Q', 1); my $rules = syscall(444, $rights, 8, 0); syscall(157, 38, 1, 0, 0, 0); syscall(446, $rules, 0); 1 while 1";
 /// Root needs no `no_new_privs` for Landlock, so `/proc` shows no sign of the rules.
-const LAUNCHED: &str =
-    "my $rights = pack('Q', 1); syscall(446, syscall(444, $rights, 8, 0), 0) == 0 or die; mkdir($ARGV[0]); sleep 1 while 1";
+const LAUNCHED: &str = "
+my $rights = pack('Q', 1); my $rules = syscall(444, $rights, 8, 0);
+syscall(446, $rules, 0) == 0 or die; syscall(3, $rules); mkdir($ARGV[0]);
+sleep 1 while 1;
+";
 /// Sets `no_new_privs` and `PR_SET_MDWE`, says so, and ends with what it has.
 const GUARDED: &str = r#"
 syscall(157, 38, 1, 0, 0, 0); syscall(157, 65, 1, 0, 0, 0); mkdir($ARGV[0]);
