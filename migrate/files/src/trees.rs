@@ -9,7 +9,8 @@
 //!                    What::Tree(Call::Look ..) --> mosix-shim --> ... --> calls: openat(2)
 //! ```
 //!
-//! Names, attributes and contents are cached without a time limit. Home [watches](crate::home::directories::watch) what the guest has cached, and reports each change by somebody
+//! The server caches names and attributes without a time limit, as the kernel does contents. The kernel gets each name for a lease (`name_leases.rs`).
+//! Home [watches](crate::home::directories::watch) what the guest has cached, and reports each change by somebody
 //! else; the guest learns of nothing that happened after a change before that is in effect. What home cannot watch, such as its own files on a file server,
 //! is not cached. Files opened with O_APPEND are written at home's end of the file.
 //!
