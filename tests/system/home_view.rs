@@ -203,14 +203,19 @@ fn lab_a_process_with_locks_on_too_many_file_systems_stays() {
     run(&["many_file_systems"]);
 }
 
-const FILE_ORDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/system/file_order.py");
+/// Each way is a scenario of its own, because together they can outlast the timeout of one.
+fn file_order(writer: &str) {
+    for way in ["open", "reopen", "rename", "create", "append", "names"] {
+        run(&["file_order", concat!(env!("CARGO_MANIFEST_DIR"), "/system/file_order.py"), way, writer]);
+    }
+}
 
 #[test]
 fn lab_a_guest_sees_the_changes_of_home_in_order() {
-    run(&["file_order", FILE_ORDER, "home"]);
+    file_order("node1");
 }
 
 #[test]
 fn lab_a_guest_sees_the_changes_of_another_holder_in_order() {
-    run(&["file_order", FILE_ORDER, "node3"]);
+    file_order("node3");
 }

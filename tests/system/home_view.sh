@@ -528,19 +528,21 @@ assert devices() == at_home"
     umount --lazy {1..7}
 }
 
-# $1 is `file_order.py`; its writer runs on the node $2.
+# $1 is `file_order.py`, and $2 one of its ways. The writer runs on the node $3.
 file_order() {
     cp "$1" order.py
-    for way in open reopen rename create append names; do
-        install -d -o 4242 $way
-        python_job "" "os.chdir('$way'), os.execlp('python3', 'python3', '../order.py', 'write', '$way', '0')"
-        local writer=$pid
-        [ $2 = home ] || move $pid $2
-        touch go
-        creates $way/written
-        guest "os.chdir('$way'), os.execlp('python3', 'python3', '../order.py', 'read', '$way', '200')"
-        wait $pid
-        kill $writer
-        exits 143 wait $writer
-    done
+    install -d -o 4242 files
+    python_job "" "os.chdir('files'), os.execlp('python3', 'python3', '../order.py', 'write', '$2', '0')"
+    local writer=$pid
+    [ $3 = node1 ] || move $pid $3
+    touch go
+    creates files/written
+    guest "subprocess.check_call(['python3', '../order.py', 'read', '$2', '200'], cwd='files'), os.mkdir('read'), step('end')"
+    creates read
+    runs_on $pid node2
+    [ $3 = node1 ] || runs_on $writer $3
+    touch end
+    wait $pid
+    kill $writer
+    exits 143 wait $writer
 }
