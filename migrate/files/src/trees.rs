@@ -21,7 +21,7 @@
 //! A file that the guest has mapped shared is closed to other processes; one that opens it waits until the guest has come home (`guards.rs`). The guest's locks
 //! come home with it (`homecoming.rs`).
 //!
-//! Limits: directories beyond the first 32,768 are not cached, nor are the attributes of unreadable files or of files beyond the first 131,072. Home keeps up to 2048
+//! Limits: directories beyond the first 32,768 are not cached, nor are the attributes of unreadable files or of files beyond the first 131,072. Home keeps up to 4096
 //! files open that the guest has closed. While a process at home has a file open read-write, the guest rereads it often. A guest with an exclusive POSIX lock on a file
 //! that others have open fails to come home three times; the fourth attempt stops them during the move.
 

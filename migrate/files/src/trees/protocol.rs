@@ -10,6 +10,15 @@ pub const MAX_LISTING_BYTES: usize = 192 << 10;
 /// The kernel's flag (`__FMODE_EXEC`) of a file that is opened to be run.
 pub const EXECUTES: i32 = 0x20;
 
+/// A flag of [`Call::Open`]: the holder wants to keep the handle for later opens. Older homes ignore it.
+pub(crate) const DEFER_CLOSE: i32 = 1 << 30;
+
+/// Home's consent to [`DEFER_CLOSE`], as a bit of the answer's [`Attributes::mode`]. It reports a change when another process can write the file.
+pub(crate) const CLOSE_DEFERRED: u32 = 1 << 31;
+
+/// Maximum number of handles that a holder keeps for one guest.
+pub(crate) const MAX_DEFERRED: usize = 2048;
+
 /// Largest [`Value::Opened::contents`].
 pub const MAX_CONTENTS_BYTES: usize = 64 << 10;
 

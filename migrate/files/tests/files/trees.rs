@@ -37,6 +37,10 @@ fn serve_for(pid: i32, is_root: bool) -> Option<Served> {
 }
 
 fn serve_group(pid: i32, is_root: bool, held: Arc<Held>) -> Option<Served> {
+    serve_observed(pid, is_root, held, |_| ())
+}
+
+fn serve_observed(pid: i32, is_root: bool, held: Arc<Held>, on_call: impl Fn(&Call) + Send + 'static) -> Option<Served> {
     let skip = |why: String| println!("skipped: {why}");
     if !nix::unistd::geteuid().is_root() {
         return {
@@ -98,6 +102,7 @@ fn serve_group(pid: i32, is_root: bool, held: Arc<Held>) -> Option<Served> {
                 answer(Err(libc::EBADF));
                 continue;
             };
+            on_call(&call);
             match *call {
                 Call::Await(after) => wait_for_news(trees.clone(), after, Box::new(answer)),
                 call => trees.call(user, call, answer),
@@ -487,3 +492,4 @@ fn an_open_file_keeps_its_path_while_others_work_beside_it() {
 
 mod faults;
 mod mappings;
+mod warm_files;

@@ -30,7 +30,7 @@ use mosix_shm::home::Objects;
 use mosix_stub::{RecordLock, StubError, Watcher};
 use mosix_sys::fd_table;
 use mosix_wire::frame;
-use tokio::io::{AsyncWriteExt, Interest, WriteHalf};
+use tokio::io::{AsyncWriteExt, BufWriter, Interest, WriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::FileEvent;
@@ -45,6 +45,9 @@ use crate::{Event, Home};
 
 /// Maximum number of concurrent requests of one guest; further ones wait in the stream.
 const MAX_OPEN: usize = 1024;
+/// Maximum number of answers, and of their bytes, that are joined for one write.
+const MAX_BATCH: usize = 32;
+const BATCH_BYTES: usize = 32 << 10;
 /// Long-poll timeout: a request that waits for a file is then answered, and the guest repeats it if needed.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Delay between a change and its report to a waiting guest, to batch changes. Most of them are the guest's own.
@@ -556,13 +559,14 @@ async fn wait(stream: &File, events: i16) -> i16 {
     tokio::time::timeout(LONGEST_WAIT, come).await.unwrap_or(0)
 }
 
-async fn write_answers(mut writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>, trees: Rc<Connected>) {
-    while let Some(answer) = queue.recv().await {
-        for message in trees.push().into_iter().chain([answer]) {
-            if frame::write_frame(&mut writer, &message).await.is_err() {
-                return;
-            }
+/// Answers that are ready together are sent together.
+async fn write_answers(writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>, trees: Rc<Connected>) -> Result<()> {
+    let (mut writer, mut answers) = (BufWriter::with_capacity(BATCH_BYTES, writer), Vec::new());
+    while queue.recv_many(&mut answers, MAX_BATCH).await > 0 {
+        for message in trees.push().into_iter().chain(answers.drain(..)) {
+            writer.write_all(&frame::encode(&message)?).await?;
         }
+        writer.flush().await?;
     }
-    let _ = writer.shutdown().await;
+    Ok(writer.shutdown().await?)
 }

@@ -129,12 +129,20 @@ pub(super) fn attributes_are(guest: &Guest, node: u64, moment: Moment, result: R
 pub(super) fn remove(guest: &Arc<Guest>, request: &Request, parent: INodeNo, name: &OsStr, is_folder: bool, reply: ReplyEmpty) {
     let entry = some!(guest.entry(parent.0, name.as_bytes()), reply);
     let name = entry.name.clone();
-    let nodes = lock(&guest.names).named(parent.0, &name).into_iter().chain([parent.0]).collect();
-    guest.change(guest.user(request), nodes, Call::Remove { entry, is_folder }, move |guest, moment, result| {
-        if result.is_ok() {
-            lock(&guest.names).remove(parent.0, &name, moment);
-        }
-        answer(reply, result);
+    let user = guest.user(request);
+    let node = lock(&guest.names).named(parent.0, &name);
+    guest.before_unlink(node, move |guest| {
+        guest.change(
+            user,
+            node.into_iter().chain([parent.0]).collect(),
+            Call::Remove { entry, is_folder },
+            move |guest, moment, result| {
+                if result.is_ok() {
+                    lock(&guest.names).remove(parent.0, &name, moment);
+                }
+                answer(reply, result);
+            },
+        );
     });
 }
 

@@ -33,7 +33,7 @@ use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
 use crate::trees::nameless::NEXT_TMPFILE;
-use crate::trees::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, UNCACHED_CLOSE, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, Value};
 
 /// What this kernel offers of these makes it faster, or exact.
 const WANTED: [InitFlags; 10] = [
@@ -190,14 +190,17 @@ impl Filesystem for TreeSystem {
         let mut names = lock(&self.0.names);
         // Before the call: a report of the new name can overtake its answer.
         names.leases.rename([(parent.0, &old), (new_parent.0, &new)]);
-        let nodes = [Some(parent.0), names.named(parent.0, &old), Some(new_parent.0), names.named(new_parent.0, &new)];
+        let replaced = names.named(new_parent.0, &new);
+        let nodes = [Some(parent.0), names.named(parent.0, &old), Some(new_parent.0), replaced];
         drop(names);
-        let nodes = nodes.into_iter().flatten().collect();
-        self.0.change(self.0.user(request), nodes, Call::Rename { from, to, flags: flags.bits() }, move |guest, moment, result| {
-            if result.is_ok() {
-                lock(&guest.names).rename((parent.0, &old), (new_parent.0, &new), moment, exchanges);
-            }
-            answer(reply, result);
+        let (nodes, user) = (nodes.into_iter().flatten().collect(), self.0.user(request));
+        self.0.before_unlink(replaced, move |guest| {
+            guest.change(user, nodes, Call::Rename { from, to, flags: flags.bits() }, move |guest, moment, result| {
+                if result.is_ok() {
+                    lock(&guest.names).rename((parent.0, &old), (new_parent.0, &new), moment, exchanges);
+                }
+                answer(reply, result);
+            });
         });
     }
 
@@ -437,16 +440,8 @@ impl Filesystem for TreeSystem {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.0.long_writes.release(handle.0);
-        let file = self.0.remove(handle.0);
-        let may_drop = file.is_some_and(|file| !file.is_written) && self.0.home_can(UNCACHED_CLOSE);
-        let mut names = lock(&self.0.names);
-        names.close(node.0, handle.0, file.is_some_and(|file| file.is_cached));
-        let call = if may_drop && names.drop_if_contended(node.0) { Call::CloseUncached(handle.0) } else { Call::Close(handle.0) };
-        drop(names);
+        opens::release(&self.0, self.0.user(request), node.0, handle.0);
         reply.ok();
-        let (guest, user) = (self.0.clone(), self.0.user(request));
-        self.0.when_open(handle.0, move || guest.close(user, handle.0, call));
     }
 
     fn fsync(&self, request: &Request, node: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
@@ -514,6 +509,7 @@ impl Filesystem for TreeSystem {
         reply: ReplyLock,
     ) {
         let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
+        self.0.revoke_deferral(node.0);
         let tell = move |result| tell_holder(reply, (start, end), result);
         match self.0.served_for(node.0, &Lock { kind: libc::F_UNLCK as i16, ..lock }) {
             Some(file) => self.0.shared.test_lock_then(file, lock, tell),
@@ -537,6 +533,7 @@ impl Filesystem for TreeSystem {
         let process = process_of(request.pid());
         let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
         let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
+        self.0.revoke_deferral(node.0);
         self.0.shared.outputs.finish_all();
         if let Some(file) = self.0.served_for(node.0, &lock) {
             let shared = &self.0.shared;

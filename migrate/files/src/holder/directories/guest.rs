@@ -12,6 +12,7 @@ use fuser::{Errno, Request};
 use nix::sys::eventfd::EventFd;
 
 use super::behind::Behind;
+use super::deferred_closes::Contents;
 use super::invalidator::Invalidator;
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
@@ -49,8 +50,8 @@ pub(crate) struct Guest {
     pub(super) listings: Mutex<HashMap<u64, Reading>>,
     /// Folders whose names home is asked for, and what waits for the answer.
     pub(super) learning: Mutex<HashMap<u64, Vec<Learnt>>>,
-    /// Contents of files that have just been opened, by handle, for the first read.
-    contents: Mutex<HashMap<u64, (Moment, Vec<u8>)>>,
+    /// Contents of files that have just been opened, by handle, until they have been read.
+    contents: Mutex<HashMap<u64, Contents>>,
     next: AtomicU64,
     /// Files that home is just opening, though the guest has them already, and what waits for that.
     opening: Mutex<HashMap<u64, Vec<Then>>>,
@@ -74,7 +75,7 @@ pub(crate) struct Guest {
     pub(crate) node_cache: OnceLock<Arc<Store>>,
 }
 
-/// Small files whose contents wait for the first read.
+/// Small files whose contents wait to be read.
 const MAX_CONTENTS: usize = 256;
 
 /// An open file.
@@ -262,6 +263,7 @@ impl Guest {
             matches!(call, Call::Make { .. } | Call::Create { .. } | Call::Link { .. } | Call::Rename { .. } | Call::Remove { .. });
         let touch = if changes_names { Names::touch_names } else { Names::touch };
         touch(&mut lock(&self.names), &nodes);
+        self.close_due();
         self.call(user, call, move |guest, mut moment, result| {
             let mut names = lock(&guest.names);
             // The kernel locks the files and directories whose names change. Otherwise the guest may have written meanwhile.
@@ -343,8 +345,9 @@ impl Guest {
         });
     }
 
-    pub(super) fn apply(&self, news: News, then: Then) {
+    pub(super) fn apply(self: &Arc<Self>, news: News, then: Then) {
         self.invalidate(|names| names.apply(news), then);
+        self.close_due();
     }
 
     /// The guest has changed who may look into a folder, but may still do so itself. So the leases of its names just run out.
@@ -391,18 +394,22 @@ impl Guest {
     }
 
     /// Home has sent what is in a file.
-    pub(super) fn keep_contents(&self, handle: u64, moment: Moment, bytes: Vec<u8>) {
+    pub(super) fn keep_contents(&self, handle: u64, (moment, bytes): Contents) {
         let mut contents = lock(&self.contents);
         if contents.len() < MAX_CONTENTS {
             contents.insert(handle, (moment, bytes));
         }
     }
 
-    /// The answer to the first read, if it is known.
+    /// The answer to a read, if it is known.
     pub(super) fn take_contents(&self, (node, handle): (u64, u64), offset: u64, size: u32) -> Option<Vec<u8>> {
         let (moment, bytes) = lock(&self.contents).remove(&handle)?;
-        let is_all = offset == 0 && bytes.len() <= size as usize;
-        (is_all && lock(&self.names).is_as_of(node, moment)).then_some(bytes)
+        let rest = bytes.get(usize::try_from(offset).ok()?..).filter(|_| lock(&self.names).is_as_of(node, moment))?;
+        let read = rest[..rest.len().min(size as usize)].to_vec();
+        if read.len() < rest.len() {
+            self.keep_contents(handle, (moment, bytes));
+        }
+        Some(read)
     }
 
     pub(super) fn remove(&self, handle: u64) -> Option<OpenFile> {

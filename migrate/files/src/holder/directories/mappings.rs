@@ -108,6 +108,7 @@ impl Guest {
         if !self.home_can(GUARDS) {
             return then(Err("its home runs an older version, which cannot keep others from opening it".into()));
         }
+        self.revoke_deferral(node);
         if is_writable {
             lock(&self.names).map(node);
             self.drop_attributes(node);

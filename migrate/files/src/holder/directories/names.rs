@@ -7,11 +7,14 @@
 //! may be older than that, and is used only once.
 
 mod changes;
+mod open_files;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
+use super::deferred_closes::DeferredCloses;
 use super::name_leases::NameLeases;
+use super::read_ahead::ReadAhead;
 use super::special::SpecialKind;
 use crate::trees::protocol::{Attributes, Inode, Named, Place, UNWATCHED};
 
@@ -81,6 +84,8 @@ pub(super) struct Names {
     /// Inode numbers of the files that the guest can also write through a served descriptor. It must see such a write at once, so they are not cached.
     pub(super) also_served: BTreeSet<u64>,
     pub(super) leases: NameLeases,
+    pub(super) deferred: DeferredCloses,
+    pub(super) read_ahead: ReadAhead,
     nodes: HashMap<u64, Node>,
     numbers: HashMap<Inode, u64>,
     /// Nodes by the numbers of home's reports.
@@ -389,6 +394,7 @@ impl Names {
     pub(super) fn touch_names(&mut self, nodes: &[u64]) {
         self.now += 1;
         for number in nodes {
+            self.deferred.revoke(*number);
             if let Some(node) = self.nodes.get_mut(number) {
                 (node.touched, node.is_old, node.listing, node.reader) = (self.now, true, None, None);
             }
@@ -491,6 +497,7 @@ impl Names {
 
     fn forget(&mut self, number: u64) {
         let Some(node) = self.nodes.remove(&number) else { return };
+        self.deferred.revoke(number);
         self.watched.remove(&node.watch);
         if self.numbers.get(&node.inode) == Some(&number) {
             self.numbers.remove(&node.inode);
@@ -518,65 +525,6 @@ impl Names {
             });
         }
         idle.into_iter().for_each(|number| self.forget(number));
-    }
-
-    /// The guest begins to open a file, perhaps while another thread handles its last close.
-    pub(super) fn count_open(&mut self, node: u64) {
-        self.nodes.entry(node).and_modify(|node| node.opens += 1);
-    }
-
-    /// The guest has opened a file; the kernel caches it if home reports changes. Returns whether what the kernel has of it is still right.
-    pub(super) fn open(&mut self, node: u64, handle: u64, is_cached: bool) -> bool {
-        let Some(node) = self.nodes.get_mut(&node) else { return false };
-        node.handles.push(handle);
-        if !is_cached {
-            return false;
-        }
-        node.caching += 1;
-        std::mem::replace(&mut node.is_clean, true)
-    }
-
-    /// This user has been allowed to read a file.
-    pub(super) fn read_by(&mut self, number: u64, user: u32, moment: Moment) {
-        let unknown = self.unknown;
-        if let Some(node) = self.nodes.get_mut(&number).filter(|node| node.is_as_of(moment, unknown)) {
-            node.reader = Some(user);
-        }
-    }
-
-    /// Nothing has happened to a file since this user read it, and the kernel still has its contents: home need not be waited for when it is opened again.
-    pub(super) fn reopens(&self, number: u64, user: u32) -> bool {
-        self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean) && self.keeps_attributes(number)
-    }
-
-    /// The kernel has nothing of what is in a file.
-    pub(super) fn is_new(&self, number: u64) -> bool {
-        !self.nodes.get(&number).is_some_and(|node| node.is_clean)
-    }
-
-    /// It has closed it.
-    pub(super) fn close(&mut self, number: u64, handle: u64, is_cached: bool) {
-        let Some(node) = self.nodes.get_mut(&number) else { return };
-        node.handles.retain(|open| *open != handle);
-        node.is_mapped &= !node.handles.is_empty();
-        node.caching -= usize::from(is_cached && node.caching > 0);
-        let is_last = node.caching == 0;
-        if is_last && !self.keeps_attributes(number) {
-            // Nobody tells of changes any more.
-            self.nodes.entry(number).and_modify(|node| node.is_clean = false);
-        }
-        if self.is_idle(number) && !self.is_linked(number) {
-            self.forget(number);
-        }
-    }
-
-    /// The guest has written around the kernel's cache. Returns whether that must be dropped now.
-    pub(super) fn bypass(&mut self, node: u64) -> bool {
-        let Some(node) = self.nodes.get_mut(&node) else { return false };
-        if node.caching == 0 {
-            node.is_clean = false;
-        }
-        node.caching > 0
     }
 
     /// The last change that has been taken in.

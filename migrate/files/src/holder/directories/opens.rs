@@ -1,70 +1,208 @@
-//! open(2) of an existing file: whether it waits for home, and whether the kernel keeps the contents.
+//! open(2) and the last close(2) of an existing file: whether home is told or awaited, and whether the kernel keeps the contents.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use fuser::{Errno, FileHandle, ReplyOpen};
 
 use super::answers::{opened, some};
+use super::deferred_closes::{Contents, Reuse};
 use super::guest::{Delivery, Guest};
-use super::names::Moment;
+use super::names::{Moment, Names};
 use super::programs;
 use crate::lock;
-use crate::trees::protocol::{Call, EXECUTES, User, Value};
+use crate::trees::protocol::{CLOSE_DEFERRED, Call, DEFER_CLOSE, EXECUTES, UNCACHED_CLOSE, User, Value};
 
 /// Flags of open(2) that make no difference to a file that is only read.
 const IGNORED: i32 = libc::O_CLOEXEC | libc::O_LARGEFILE | LARGE_FILE | libc::O_NOATIME | libc::O_NONBLOCK | libc::O_NOFOLLOW;
 /// O_LARGEFILE as the kernel has it: the C library's is 0, since it is always set.
 const LARGE_FILE: i32 = 0o100_000;
 
+fn only_reads(flags: i32) -> bool {
+    flags & !IGNORED == libc::O_RDONLY
+}
+
+/// Home decides who may use `O_NOATIME`, and it would apply to later opens.
+fn may_defer(guest: &Guest, user: User, flags: i32) -> bool {
+    only_reads(flags) && flags & libc::O_NOATIME == 0 && guest.trusts(user)
+}
+
 pub(super) fn open(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
+    let mut names = lock(&guest.names);
+    names.count_open(node);
+    let next = if may_defer(guest, user, flags) && names.is_new(node) { names.next_files(node) } else { Vec::new() };
+    drop(names);
+    if may_defer(guest, user, flags) {
+        reuse_or_ask(guest, (user, tid), node, flags, reply);
+    } else {
+        guest.revoke_deferral(node);
+        ask_home(guest, (user, tid), node, flags, reply);
+    }
+    next.into_iter().for_each(|next| read_ahead(guest, user, next));
+}
+
+fn reuse_or_ask(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
+    let reuse = lock(&guest.names).reuse(node, user);
+    match reuse {
+        Some(Reuse::Ready(handle, contents)) => {
+            contents.into_iter().for_each(|contents| guest.keep_contents(handle, contents));
+            let how = opened(guest, node, handle, true, flags);
+            let tasks = lock(&guest.names).before_reading(node);
+            guest.forget_then(tasks, move || reply.opened(FileHandle(handle), how));
+        }
+        Some(Reuse::Pending(handle)) => {
+            let own = guest.clone();
+            guest.when_open(handle, move || reuse_or_ask(&own, (user, tid), node, flags, reply));
+        }
+        None => ask_home(guest, (user, tid), node, flags, reply),
+    }
+}
+
+fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
     let (file, handle) = (some!(guest.place(node, None), reply), guest.new_handle());
     let changed = if flags & libc::O_TRUNC != 0 { vec![node] } else { Vec::new() };
     let executes = flags & EXECUTES != 0;
     let mut names = lock(&guest.names);
-    names.count_open(node);
-    let (reads, is_new) = (flags & !IGNORED == libc::O_RDONLY, names.is_new(node));
-    let is_known = reads && guest.trusts(user) && names.reopens(node, user.uid);
+    let is_known = only_reads(flags) && guest.trusts(user) && names.reopens(node, user.uid);
+    let defers = may_defer(guest, user, flags) && names.request_deferral(node, user, handle, false);
+    let call = Call::Open { file, flags: if defers { flags | DEFER_CLOSE } else { flags }, handle, is_new: names.is_new(node) };
     drop(names);
-    let call = Call::Open { file, flags, handle, is_new };
     if is_known {
         guest.open_later(handle);
         reply.opened(FileHandle(handle), opened(guest, node, handle, true, flags));
         // Reads that have locked pages wait for this answer.
-        return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, result| {
+        return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, mut result| {
+            let mut names = lock(&guest.names);
+            settle(&mut names, (node, handle), moment, &mut result);
             if let Ok(Value::Opened { attributes, .. }) = result {
-                let mut names = lock(&guest.names);
                 // The attributes of a file that has changed meanwhile must reach the guest in order.
                 let as_of = if names.shown(node).is_some() { moment.as_of } else { 0 };
                 names.refresh(node, Moment { as_of, ..moment }, attributes);
             }
+            drop(names);
             guest.has_opened(handle);
         });
     }
-    guest.change(user, changed, call, move |guest, moment, result| match result {
-        Ok(Value::Opened { attributes, .. }) if executes && programs::changes_ids(&attributes, user) => {
-            guest.call(user, Call::Close(handle), |_, _, _| ());
-            programs::refer(guest, (user, tid), node, reply);
+    guest.change(user, changed, call, move |guest, moment, mut result| {
+        let contents = record(&mut lock(&guest.names), (node, handle), (user, flags), moment, &mut result);
+        match result {
+            Ok(Value::Opened { attributes, .. }) if executes && programs::changes_ids(&attributes, user) => {
+                guest.call(user, Call::Close(handle), |_, _, _| ());
+                programs::refer(guest, (user, tid), node, reply);
+            }
+            Err(Errno::EACCES) if executes => programs::refer(guest, (user, tid), node, reply),
+            Ok(Value::Opened { attributes, is_watched, .. }) => {
+                contents.into_iter().for_each(|contents| guest.keep_contents(handle, contents));
+                let how = opened(guest, node, handle, is_watched, flags);
+                if is_watched {
+                    guest.may_write((node, handle), user, flags, attributes, flags & libc::O_TRUNC != 0);
+                }
+                let tasks = lock(&guest.names).before_reading(node);
+                guest.forget_then(tasks, move || reply.opened(FileHandle(handle), how));
+            }
+            result => reply.error(result.err().unwrap_or(Errno::EIO)),
         }
-        Err(Errno::EACCES) if executes => programs::refer(guest, (user, tid), node, reply),
-        Ok(Value::Opened { attributes, is_watched, contents }) => {
-            let mut names = lock(&guest.names);
-            if flags & libc::O_TRUNC == 0 {
-                names.compare(node, &attributes);
-            }
-            names.refresh(node, moment, attributes);
-            if reads && is_watched {
-                names.read_by(node, user.uid, moment);
-            }
-            let contents = contents.filter(|_| !names.is_also_served(node));
-            drop(names);
-            contents.into_iter().for_each(|bytes| guest.keep_contents(handle, moment, bytes.into_vec()));
-            let how = opened(guest, node, handle, is_watched, flags);
-            if is_watched {
-                guest.may_write((node, handle), user, flags, attributes, flags & libc::O_TRUNC != 0);
-            }
-            let tasks = lock(&guest.names).before_reading(node);
-            guest.forget_then(tasks, move || reply.opened(FileHandle(handle), how));
-        }
-        result => reply.error(result.err().unwrap_or(Errno::EIO)),
     });
+}
+
+/// Opens a small file before the guest does.
+fn read_ahead(guest: &Arc<Guest>, user: User, node: u64) {
+    let (mut names, handle) = (lock(&guest.names), guest.new_handle());
+    let Some(file) = names.place(node).filter(|_| names.request_deferral(node, user, handle, true)) else { return };
+    // Under the lock: an open that finds the request must be able to wait for it.
+    guest.open_later(handle);
+    drop(names);
+    guest.call(user, Call::Open { file, flags: libc::O_RDONLY | DEFER_CLOSE, handle, is_new: true }, move |guest, moment, mut result| {
+        let mut names = lock(&guest.names);
+        let contents = record(&mut names, (node, handle), (user, libc::O_RDONLY), moment, &mut result);
+        let is_deferred = names.deferred.defer(node, handle, contents, Instant::now());
+        if !is_deferred {
+            names.read_ahead.pause();
+        }
+        drop(names);
+        if result.is_ok() && !is_deferred {
+            guest.call(user, Call::Close(handle), |_, _, _| ());
+        }
+        guest.has_opened(handle);
+        guest.close_due();
+    });
+}
+
+/// Takes home's consent to a deferred close out of its answer.
+fn settle(names: &mut Names, (node, handle): (u64, u64), moment: Moment, result: &mut Result<Value, Errno>) {
+    let mut is_granted = false;
+    if let Ok(Value::Opened { attributes, .. }) = result {
+        is_granted = attributes.mode & CLOSE_DEFERRED != 0 && names.is_as_of(node, moment);
+        attributes.mode &= !CLOSE_DEFERRED;
+    }
+    names.deferred.settle(node, handle, is_granted);
+}
+
+/// Records all of an answer that was delivered in order, and takes the contents out of it.
+fn record(
+    names: &mut Names,
+    (node, handle): (u64, u64),
+    (user, flags): (User, i32),
+    moment: Moment,
+    result: &mut Result<Value, Errno>,
+) -> Option<Contents> {
+    settle(names, (node, handle), moment, result);
+    let Ok(Value::Opened { attributes, is_watched, contents }) = result else { return None };
+    if flags & libc::O_TRUNC == 0 {
+        names.compare(node, attributes);
+    }
+    names.refresh(node, moment, *attributes);
+    if only_reads(flags) && *is_watched {
+        names.read_by(node, user.uid, moment);
+    }
+    contents.take().filter(|_| !names.is_also_served(node)).map(|bytes| (moment, bytes.into_vec()))
+}
+
+/// The guest has closed the last descriptor of a description.
+pub(super) fn release(guest: &Arc<Guest>, user: User, node: u64, handle: u64) {
+    guest.long_writes.release(handle);
+    let file = guest.remove(handle);
+    let may_drop = file.is_some_and(|file| !file.is_written) && guest.home_can(UNCACHED_CLOSE);
+    lock(&guest.names).close(node, handle, file.is_some_and(|file| file.is_cached));
+    let guest = guest.clone();
+    guest.clone().when_open(handle, move || {
+        let mut names = lock(&guest.names);
+        if names.deferred.defer(node, handle, None, Instant::now()) {
+            drop(names);
+            return guest.close_due();
+        }
+        let call = if may_drop && names.drop_if_contended(node) { Call::CloseUncached(handle) } else { Call::Close(handle) };
+        drop(names);
+        guest.close(user, handle, call);
+    });
+}
+
+impl Guest {
+    /// The guest does more than read this file, so home must see each of its closes.
+    pub(super) fn revoke_deferral(self: &Arc<Self>, node: u64) {
+        lock(&self.names).deferred.revoke(node);
+        self.close_due();
+    }
+
+    /// Sends the deferred closes that were revoked or have expired.
+    pub(super) fn close_due(self: &Arc<Self>) {
+        let due = lock(&self.names).deferred.take_due(Instant::now());
+        for (user, handle) in due {
+            self.call(user, Call::Close(handle), |guest, _, _| {
+                lock(&guest.names).deferred.closed();
+                guest.close_due();
+            });
+        }
+    }
+
+    /// Calls `then` when no deferred close keeps the space of a large file that is about to lose a name.
+    pub(super) fn before_unlink(self: &Arc<Self>, node: Option<u64>, then: impl FnOnce(&Arc<Self>) + Send + 'static) {
+        let mut names = lock(&self.names);
+        let idle = node.filter(|node| !names.is_small(*node)).and_then(|node| names.deferred.take(node));
+        drop(names);
+        match idle {
+            Some((user, handle)) => self.call(user, Call::Close(handle), |guest, _, _| then(guest)),
+            None => then(self),
+        }
+    }
 }

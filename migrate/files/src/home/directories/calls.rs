@@ -20,6 +20,7 @@ use rustix::fs::{
     Uid, openat, openat2, statx,
 };
 use rustix::io::{Errno, Result};
+use rustix::process::{Resource, getrlimit};
 
 use super::automounts::{self, open_mounted};
 use super::guards::{Claimant, Excludes};
@@ -40,12 +41,12 @@ use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, UserCall, What};
 use crate::trees::groups::Groups;
 use crate::trees::openers::{Opener, id_of, openers};
 use crate::trees::protocol::{
-    ABILITIES, Attributes, Call, Changes, EXECUTES, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE, Named, New, News, Outcome, Place,
-    Reference, Step, User, Value,
+    ABILITIES, Attributes, CLOSE_DEFERRED, Call, Changes, DEFER_CLOSE, EXECUTES, Entry, Inode, Listing, MAX_DEFERRED, MAX_LISTING_BYTES,
+    MAY_LEAVE, Named, New, News, Outcome, Place, Reference, Step, User, Value,
 };
 
 /// Files that a guest has open.
-const MAX_HANDLES: usize = 16_384;
+const MAX_HANDLES: usize = 16_384 + MAX_DEFERRED;
 /// Names that a listing may have, whatever their length.
 const MAX_NAMES: usize = 1000;
 /// Of a name in a listing beside the name itself.
@@ -542,7 +543,20 @@ impl Calls {
             }
             result => result?,
         };
-        self.opened(file, handle)
+        let mut value = self.opened(file, handle)?;
+        if let Value::Opened { attributes, is_watched: true, .. } = &mut value
+            && flags & DEFER_CLOSE != 0
+            && self.allows_deferral(&*self.handle(handle.0)?)
+        {
+            attributes.mode |= CLOSE_DEFERRED;
+        }
+        Ok(value)
+    }
+
+    /// Deferred closes must not prolong a claim, or use more than a quarter of the descriptors that all guests of this shim share.
+    fn allows_deferral(&self, file: &File) -> bool {
+        let has_room = getrlimit(Resource::Nofile).current.is_none_or(|limit| u64::from(file.as_raw_fd().cast_unsigned()) < limit / 4);
+        has_room && id_of(file).is_ok_and(|id| !self.held.guards.contains(id)) && self.watch.report_writers(file.as_fd())
     }
 
     /// A reference bypasses the permissions of directories, so it is no way to other users' files.
@@ -587,8 +601,8 @@ impl Calls {
         if let Some(file) = file {
             release(&self.watch, file.as_fd());
             self.held.remove(&file);
-            if !self.held.guards.is_empty()
-                && let Ok(id) = id_of(&*file)
+            if let Ok(id) = id_of(&*file)
+                && self.held.guards.contains(id)
             {
                 drop(file);
                 // Under the lock: a claim by a new handle comes later.

@@ -181,8 +181,8 @@ impl Guards {
         state.files.get(&id).iter().flat_map(|file| &file.waiting).filter_map(|(event, _)| Some(event.fd()?.as_raw_fd())).collect()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        lock(&self.0).files.is_empty()
+    pub(super) fn contains(&self, id: FileId) -> bool {
+        lock(&self.0).files.contains_key(&id)
     }
 
     /// Whether any file is closed to all.

@@ -97,7 +97,7 @@ impl Stores {
     }
 
     /// A read lease is granted only if nobody has the file open for writing, not even the guest.
-    fn try_lease(&mut self, now: Instant) {
+    pub(super) fn try_lease(&mut self, now: Instant) {
         let reader = self.readers.iter().filter_map(Weak::upgrade).find(|reader| access(reader) == Some(OFlags::RDONLY));
         let is_quiet = self.written.is_none_or(|written| now >= written + QUIET);
         if is_quiet && reader.is_some_and(|reader| writers::has_none(reader.as_fd())) {

@@ -5,6 +5,7 @@
 //!
 //! A file keeps its mark after it is closed ([`retained`](super::retained)): only that reports changes by a name in another folder. A store through a mapping
 //! raises no event: an open file is [polled](super::mapped_stores) while somebody could store, and the guest forgets a closed one when somebody opens it.
+//! If the holder defers the close, home still has a description with which it can tell readers from writers ([`Watch::report_writers`]).
 //!
 //! link(2) raises no event in the directory of the file's old name. So each file whose attributes the guest may cache has a mark, too ([`Watch::links`]).
 //!
@@ -21,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 
+use super::change_log::Log;
 use super::event_queues::EventQueues;
 use super::events::{Event, reported};
 use super::mapped_stores::{Search, Stores};
@@ -32,14 +34,12 @@ use crate::home::shared_descriptors::originals::is_local;
 use crate::lock;
 use crate::sys;
 use crate::trees::openers::FileId;
-use crate::trees::protocol::{Change, Inode, MAX_LISTING_BYTES, News, UNWATCHED};
+use crate::trees::protocol::{Inode, News, UNWATCHED};
 
 /// Folders and open files of one guest that are watched. Others are not cached.
 const MAX_OBJECTS: usize = 32_768;
 /// Maximum number of files whose link counts are watched for one guest. The attributes of others are not cached.
 const MAX_LINKED: usize = 1 << 17;
-/// Changes that are kept for a guest that has not asked. If there are more, anything may have changed.
-const MAX_CHANGES: usize = 4096;
 /// Changes in a folder since the guest looked at it, after which it is not watched any more.
 const MAX_UNSEEN: u32 = 32;
 /// The same for a folder to which the guest always comes back.
@@ -87,6 +87,8 @@ struct Known {
     has_marks: bool,
     /// Keys of the files that may have to be polled.
     polled: HashSet<Vec<u8>>,
+    /// Keys of the files that [report writers](Object::reports_writers), and that others have just opened.
+    untested: HashSet<Vec<u8>>,
     /// No search for writers begins before this time.
     next_search: Option<Instant>,
 }
@@ -107,6 +109,8 @@ struct Object {
     opens: u32,
     /// The guest has opened it more than once since it was marked.
     is_reopened: bool,
+    /// A new writer counts as a change.
+    reports_writers: bool,
     is_folder: bool,
     /// Changes in it since the guest looked at it.
     unseen: u32,
@@ -140,6 +144,15 @@ impl Watch {
             known.polled.extend(object.stores.must_poll().then_some(key));
         }
         number
+    }
+
+    /// Reports a change of a watched file when another process opens it for writing. Returns false if one may have done so already.
+    pub(super) fn report_writers(&self, file: BorrowedFd<'_>) -> bool {
+        let Ok(key) = key(file) else { return false };
+        let mut known = lock(&self.known);
+        let Some(object) = known.objects.get_mut(&key) else { return false };
+        object.reports_writers = !object.stores.is_possible();
+        object.reports_writers
     }
 
     /// The ID of the object's file system, if changes there are reported.
@@ -188,7 +201,17 @@ impl Watch {
         let max_unseen = left.map_or(MAX_UNSEEN, |left| left.max_unseen.saturating_mul(2).min(MOST_UNSEEN));
         known.objects.insert(
             handle.clone(),
-            Object { number, inode, opens: 1, is_reopened: false, is_folder, unseen: 0, max_unseen, stores: Stores::default() },
+            Object {
+                number,
+                inode,
+                opens: 1,
+                is_reopened: false,
+                reports_writers: false,
+                is_folder,
+                unseen: 0,
+                max_unseen,
+                stores: Stores::default(),
+            },
         );
         Some((number, handle))
     }
@@ -208,6 +231,7 @@ impl Watch {
         if object.opens > 0 {
             return;
         }
+        object.reports_writers = false;
         let may_be_mapped = object.stores.is_possible();
         let path = known.retained.take(&inode).map(|(_, path)| path);
         let path = path.or_else(|| rustix::fs::open(link(&file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok().map(Arc::new));
@@ -296,7 +320,7 @@ impl Watch {
         lock(&self.known).retained = Retained::default();
     }
 
-    /// The guest understands [`Change::ends_watch`].
+    /// The guest understands [`ends_watch`](crate::trees::protocol::Change::ends_watch).
     pub(super) fn may_leave(&self) {
         lock(&self.known).may_leave = true;
     }
@@ -338,9 +362,7 @@ impl Watch {
 
     /// The changes that have been logged since the last call of this, if any.
     pub(super) fn take_unpushed(&self) -> Option<News> {
-        let log = &mut lock(&self.known).log;
-        let pushed = std::mem::replace(&mut log.pushed, log.newest);
-        (pushed < log.newest).then(|| log.since(pushed))
+        lock(&self.known).log.take_unpushed()
     }
 
     /// Whether others have deleted or renamed anything since this was asked last, as far as it has been heard.
@@ -352,7 +374,7 @@ impl Watch {
     pub(super) fn since(&self, after: u64, has_writers: impl FnOnce(FileId) -> bool) -> News {
         let mut known = lock(&self.known);
         self.hear(&mut known);
-        let begun = Instant::now();
+        let (begun, has_polled) = (Instant::now(), !known.polled.is_empty());
         if let Some((key, search)) = known.test_writers(begun) {
             drop(known);
             let has_writers = has_writers(search.file);
@@ -362,6 +384,10 @@ impl Watch {
             self.hear(&mut known);
         }
         known.poll();
+        // A writer that has closed its file just before the test has left an event.
+        if has_polled {
+            self.hear(&mut known);
+        }
         known.retained.acknowledge(after, Instant::now());
         known.log.since(after)
     }
@@ -372,6 +398,15 @@ impl Watch {
     }
 
     fn hear(&self, known: &mut Known) {
+        self.read_events(known);
+        // A writer that has closed its file just before the test has left an event.
+        if known.test_openers() {
+            self.read_events(known);
+            known.test_openers();
+        }
+    }
+
+    fn read_events(&self, known: &mut Known) {
         let Some(events) = &self.events else { return };
         let mut buffer = std::mem::take(&mut known.buffer);
         buffer.resize(BUFFER_BYTES, 0);
@@ -455,9 +490,28 @@ impl Known {
             let Some(object) = self.objects.get_mut(&key).filter(|object| !object.is_folder) else { continue };
             object.stores.note(mask, now);
             closed.extend((object.opens == 0 && object.stores.is_possible()).then_some(object.inode));
-            self.polled.extend(object.stores.must_poll().then_some(key));
+            if object.reports_writers && object.stores.is_possible() {
+                self.untested.insert(key);
+            } else if object.stores.must_poll() {
+                self.polled.insert(key);
+            }
         }
         closed
+    }
+
+    /// Reports the [untested](Self::untested) files that may have a writer. Returns whether any file was tested.
+    fn test_openers(&mut self) -> bool {
+        let (untested, now) = (std::mem::take(&mut self.untested), Instant::now());
+        for key in &untested {
+            let Some(object) = self.objects.get_mut(key) else { continue };
+            object.stores.try_lease(now);
+            if object.stores.is_possible() {
+                object.reports_writers = false;
+                self.log.add(object.number, b"", false, true);
+                self.polled.insert(key.clone());
+            }
+        }
+        !untested.is_empty()
     }
 
     /// Tests the polled files for writers. Returns at most one search that this needs.
@@ -506,83 +560,12 @@ impl Known {
     }
 }
 
-/// The last change of each name.
-#[derive(Debug, Default)]
-struct Log {
-    newest: u64,
-    /// Of changes up to this one not all are known.
-    lost: u64,
-    pushed: u64,
-    /// Each with the number of the last one that [renamed](Change::is_renamed) it.
-    changes: HashMap<(u32, Vec<u8>), (Change, u64)>,
-}
-
-impl Log {
-    fn add(&mut self, watch: u32, name: &[u8], is_renamed: bool, is_written: bool) {
-        if self.changes.len() >= MAX_CHANGES {
-            self.lose();
-        }
-        self.newest += 1;
-        let new = || (Change { number: 0, watch, name: name.to_vec(), is_renamed: false, is_written: false }, 0);
-        let (change, renamed) = self.changes.entry((watch, name.to_vec())).or_insert_with(new);
-        change.number = self.newest;
-        if is_renamed {
-            *renamed = self.newest;
-        }
-        change.is_written |= is_written;
-    }
-
-    /// Nothing more is reported of this folder.
-    fn end(&mut self, watch: u32) {
-        self.changes.retain(|(other, _), _| *other != watch);
-        self.add(watch, b"", true, false);
-    }
-
-    fn lose(&mut self) {
-        self.newest += 1;
-        self.lost = self.newest;
-        self.changes.clear();
-    }
-
-    fn since(&self, after: u64) -> News {
-        if after >= self.newest {
-            return News { newest: self.newest, changes: Some(Vec::new()) };
-        }
-        let newer = self.changes.values().filter(|(change, _)| change.number > after);
-        let mut changes: Vec<Change> = newer.map(|(change, renamed)| Change { is_renamed: *renamed > after, ..change.clone() }).collect();
-        changes.sort_by_key(|change| change.number);
-        /// Numbers and flags.
-        const REST_BYTES: usize = 24;
-        let bytes: usize = changes.iter().map(|change| change.name.len() + REST_BYTES).sum();
-        let is_whole = after >= self.lost && bytes <= MAX_LISTING_BYTES;
-        News { newest: self.newest, changes: is_whole.then_some(changes) }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
 
     use super::*;
-
-    #[test]
-    fn changes_are_told_once_and_lost_ones_are_all() {
-        let mut log = Log::default();
-        log.add(1, b"a", false, true);
-        log.add(1, b"b", true, false);
-        log.add(1, b"a", true, false);
-        let told =
-            |log: &Log, after| log.since(after).changes.map(|all| all.into_iter().map(|one| (one.number, one.name)).collect::<Vec<_>>());
-        assert_eq!(told(&log, 0), Some(vec![(2, b"b".to_vec()), (3, b"a".to_vec())]));
-        assert!(log.since(2).changes.unwrap()[0].is_written, "the first change of it may not have been told");
-        assert_eq!(told(&log, 3), Some(vec![]));
-        log.lose();
-        log.add(2, b"", false, false);
-        assert_eq!((told(&log, 3), log.since(3).newest), (None, 5));
-        assert_eq!(told(&log, 4), Some(vec![(5, vec![])]));
-        (0..=MAX_CHANGES).for_each(|name| log.add(1, name.to_string().as_bytes(), false, true));
-        assert_eq!(told(&log, 5), None);
-    }
+    use crate::trees::protocol::Change;
 
     #[test]
     fn others_changes_are_seen_when_their_call_returns() {

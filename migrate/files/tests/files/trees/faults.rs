@@ -2,17 +2,17 @@
 
 use super::*;
 
-fn refresh(orders: &mut Orders) {
+pub(super) fn refresh(orders: &mut Orders) {
     orders.refresh().unwrap();
     orders.is_refreshed(Duration::from_secs(20)).unwrap();
 }
 
-fn read_write() -> OpenOptions {
+pub(super) fn read_write() -> OpenOptions {
     File::options().read(true).write(true).clone()
 }
 
 /// Replaces the first bytes of a file through a shared mapping.
-fn write_mapped(file: &File, bytes: &[u8]) {
+pub(super) fn write_mapped(file: &File, bytes: &[u8]) {
     // SAFETY: the mapping is new, as long as `bytes`, within the file, and not used after it is unmapped.
     unsafe {
         let memory = libc::mmap(std::ptr::null_mut(), bytes.len(), libc::PROT_WRITE, libc::MAP_SHARED, file.as_raw_fd(), 0);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Link, Names, Task};
-use crate::trees::protocol::{Attributes, Inode, MAX_CONTENTS_BYTES, News};
+use crate::trees::protocol::{Attributes, Inode, News};
 
 /// With this many [dropped](Names::dropped) files, other processes evidently use the same files as the guest.
 const CONTENDED: u64 = 4;
@@ -44,6 +44,7 @@ impl Names {
 
     fn changed(&mut self, number: u64, change: u64, is_written: bool, tasks: &mut BTreeSet<Task>) {
         let Some(node) = self.nodes.get_mut(&number) else { return };
+        self.deferred.revoke(number);
         (node.changed, node.attributes, node.listing, node.reader) = (change, None, None, None);
         if is_written && node.caching > 0 {
             tasks.insert(Task::Contents(number));
@@ -57,14 +58,14 @@ impl Names {
         }
     }
 
-    /// Drops the contents of a small file after its first close, if others are likely to open it next, as compilers do with headers. Home would
-    /// have to report that, since they could map it. Returns whether they were dropped.
+    /// Drops the contents of a small file after its first close, if others are likely to open it next, as compilers do with headers. Without
+    /// a deferred close home would have to report that, since they could map it. Returns whether they were dropped.
     pub(in crate::holder::directories) fn drop_if_contended(&mut self, number: u64) -> bool {
+        let is_small = self.is_small(number);
         let Some(node) = self.nodes.get_mut(&number).filter(|node| node.opens == 1 && node.handles.is_empty() && self.dropped >= CONTENDED)
         else {
             return false;
         };
-        let is_small = node.attributes.is_some_and(|attributes| attributes.size <= MAX_CONTENTS_BYTES as u64);
         node.is_clean &= !is_small;
         is_small
     }
@@ -134,6 +135,7 @@ impl Names {
     fn forget_all(&mut self, newest: u64, tasks: &mut BTreeSet<Task>) {
         self.unknown = newest;
         for (number, node) in &mut self.nodes {
+            self.deferred.revoke(*number);
             (node.changed, node.attributes, node.is_complete, node.listing, node.reader) = (newest, None, false, None, None);
             node.names.values_mut().for_each(|link| {
                 *link = match *link {

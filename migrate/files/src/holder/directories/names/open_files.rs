@@ -1,0 +1,93 @@
+//! Which files the guest has open, and what its next open can reuse.
+
+use super::{Moment, Names};
+use crate::holder::directories::deferred_closes::Reuse;
+use crate::trees::protocol::{MAX_CONTENTS_BYTES, User};
+
+impl Names {
+    /// The guest begins to open a file, perhaps while another thread handles its last close.
+    pub(in crate::holder::directories) fn count_open(&mut self, node: u64) {
+        self.nodes.entry(node).and_modify(|node| node.opens += 1);
+    }
+
+    /// The guest has opened a file; the kernel caches it if home reports changes. Returns whether what the kernel has of it is still right.
+    pub(in crate::holder::directories) fn open(&mut self, node: u64, handle: u64, is_cached: bool) -> bool {
+        let Some(node) = self.nodes.get_mut(&node) else { return false };
+        node.handles.push(handle);
+        if !is_cached {
+            return false;
+        }
+        node.caching += 1;
+        std::mem::replace(&mut node.is_clean, true)
+    }
+
+    /// This user has been allowed to read a file.
+    pub(in crate::holder::directories) fn read_by(&mut self, number: u64, user: u32, moment: Moment) {
+        let unknown = self.unknown;
+        if let Some(node) = self.nodes.get_mut(&number).filter(|node| node.is_as_of(moment, unknown)) {
+            node.reader = Some(user);
+        }
+    }
+
+    /// Nothing has happened to a file since this user read it, and the kernel still has its contents: home need not be waited for when it is opened again.
+    pub(in crate::holder::directories) fn reopens(&self, number: u64, user: u32) -> bool {
+        self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean) && self.keeps_attributes(number)
+    }
+
+    /// The kernel has nothing of what is in a file.
+    pub(in crate::holder::directories) fn is_new(&self, number: u64) -> bool {
+        !self.nodes.get(&number).is_some_and(|node| node.is_clean)
+    }
+
+    /// It has closed it.
+    pub(in crate::holder::directories) fn close(&mut self, number: u64, handle: u64, is_cached: bool) {
+        let Some(node) = self.nodes.get_mut(&number) else { return };
+        node.handles.retain(|open| *open != handle);
+        node.is_mapped &= !node.handles.is_empty();
+        node.caching -= usize::from(is_cached && node.caching > 0);
+        let is_last = node.caching == 0;
+        if is_last && !self.keeps_attributes(number) {
+            // Nobody tells of changes any more.
+            self.nodes.entry(number).and_modify(|node| node.is_clean = false);
+        }
+        if self.is_idle(number) && !self.is_linked(number) {
+            self.forget(number);
+        }
+    }
+
+    /// The guest has written around the kernel's cache. Returns whether that must be dropped now.
+    pub(in crate::holder::directories) fn bypass(&mut self, node: u64) -> bool {
+        let Some(node) = self.nodes.get_mut(&node) else { return false };
+        if node.caching == 0 {
+            node.is_clean = false;
+        }
+        node.caching > 0
+    }
+
+    /// Whether to ask home for a [deferred close](super::DeferredCloses). Another handle could have a lock or a mapping.
+    pub(in crate::holder::directories) fn request_deferral(&mut self, number: u64, user: User, handle: u64, is_ahead: bool) -> bool {
+        let is_closed = self.nodes.get(&number).is_some_and(|node| node.handles.is_empty());
+        is_closed && self.keeps_attributes(number) && self.deferred.request(number, user, handle, is_ahead)
+    }
+
+    /// The handle of an earlier open, if home still reports all changes of the file.
+    pub(in crate::holder::directories) fn reuse(&mut self, number: u64, user: User) -> Option<Reuse> {
+        if !self.keeps_attributes(number) {
+            self.deferred.revoke(number);
+        }
+        self.deferred.reuse(number, user)
+    }
+
+    /// The guest opens a file whose contents it lacks. Returns the small files that it will probably lack next.
+    pub(in crate::holder::directories) fn next_files(&mut self, number: u64) -> Vec<u64> {
+        let Some(node) = self.nodes.get(&number) else { return Vec::new() };
+        let names = self.read_ahead.predict(node.parent, &node.name, self.listing(node.parent));
+        names.iter().filter_map(|name| self.named(node.parent, name)).filter(|next| self.is_new(*next) && self.is_small(*next)).collect()
+    }
+
+    /// Whether it is a regular file whose contents fit into the answer to an open.
+    pub(in crate::holder::directories) fn is_small(&self, number: u64) -> bool {
+        let attributes = self.nodes.get(&number).and_then(|node| node.attributes);
+        attributes.is_some_and(|found| found.mode & libc::S_IFMT == libc::S_IFREG && found.size <= MAX_CONTENTS_BYTES as u64)
+    }
+}

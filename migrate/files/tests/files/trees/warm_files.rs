@@ -1,0 +1,64 @@
+//! Files that the guest opens without asking home, because it has read them before or they were read ahead.
+
+use std::sync::mpsc::{Receiver, channel};
+
+use super::faults::{read_write, refresh, write_mapped};
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Serves the files `100` to `199`, which contain their names. Also returns the calls to home, except its long polls and checks.
+fn serve_files() -> Option<(Served, Receiver<Call>)> {
+    let (tell, calls) = channel();
+    let served = serve_observed(std::process::id() as i32, false, Arc::default(), move |call| {
+        if !matches!(call, Call::Await(_) | Call::Check(_)) {
+            let _ = tell.send(call.clone());
+        }
+    })?;
+    (100..200).for_each(|name| fs::write(served.home.join(name.to_string()), name.to_string()).unwrap());
+    Some((served, calls))
+}
+
+#[test]
+fn warm_files_cost_no_calls_after_home_has_read_them() {
+    let Some((mut served, calls)) = serve_files() else { return };
+    let all = shell(&served.guest, "cat *");
+    assert_eq!(shell(&served.home, "cat *"), all);
+    refresh(&mut served.orders);
+    calls.try_iter().for_each(drop);
+    assert_eq!(shell(&served.guest, "cat *"), all);
+    // The kernel reports closes in the background, so a few opens can overtake them.
+    let calls: Vec<_> = calls.try_iter().collect();
+    assert!(calls.len() < 10, "{calls:?}");
+}
+
+#[test]
+fn changes_of_files_that_were_read_ahead_are_seen() {
+    let Some((mut served, calls)) = serve_files() else { return };
+    shell(&served.guest, "cat 10[0-2]");
+    while !matches!(calls.recv_timeout(TIMEOUT).unwrap(), Call::Open { file, .. } if file.path.ends_with(b"106")) {}
+    shell(&served.home, "printf +>>103; printf new >next; mv next 104");
+    write_mapped(&read_write().open(served.home.join("105")).unwrap(), b"map");
+    refresh(&mut served.orders);
+    assert_eq!(shell(&served.guest, "printf own >106; cat 10[3-6]"), "103+newmapown");
+}
+
+#[test]
+fn the_stores_of_a_new_writer_are_seen_before_its_marker() {
+    let Some((served, _)) = serve_files() else { return };
+    shell(&served.guest, "cat *");
+    for name in (100..200).map(|name| name.to_string()) {
+        let (writer, marker) = (read_write().open(served.home.join(&name)).unwrap(), format!("{name}.done"));
+        write_mapped(&writer, b"map");
+        fs::create_dir(served.home.join(&marker)).unwrap();
+        assert_eq!(fs::create_dir(served.guest.join(&marker)).unwrap_err().kind(), ErrorKind::AlreadyExists);
+        assert_eq!(fs::read_to_string(served.guest.join(&name)).unwrap(), "map");
+    }
+}
+
+#[test]
+fn the_close_of_a_warm_file_releases_its_lock() {
+    let Some((served, _)) = serve_files() else { return };
+    shell(&served.guest, "cat *; flock 3 3<100");
+    shell(&served.home, "flock -w 20 100 true");
+}
