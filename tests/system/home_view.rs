@@ -219,3 +219,8 @@ fn lab_a_guest_sees_the_changes_of_home_in_order() {
 fn lab_a_guest_sees_the_changes_of_another_holder_in_order() {
     file_order("node3");
 }
+
+#[test]
+fn lab_read_ahead_does_not_recall_another_guest() {
+    run(&["read_ahead_of_mapping"]);
+}

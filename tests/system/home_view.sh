@@ -546,3 +546,17 @@ file_order() {
     kill $writer
     exits 143 wait $writer
 }
+
+# One guest maps the file `4`. Another reads the files before it, so that it is read ahead, and then one after it.
+read_ahead_of_mapping() {
+    install -d -o 4242 files
+    for name in 1 2 3 4 5; do "${user[@]}" sh -c "echo $name >files/$name"; done
+    guest "import mmap; memory = mmap.mmap(os.open('files/4', os.O_RDWR), 0); os.mkdir('mapped'), step('end')"
+    local mapper=$pid
+    creates mapped
+    guest "os.listdir('files'); assert [open('files/' + name).read() for name in '1235'] == ['1\\n', '2\\n', '3\\n', '5\\n']; time.sleep(2)"
+    wait $pid
+    runs_on $mapper node2
+    touch end
+    wait $mapper
+}

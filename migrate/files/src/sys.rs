@@ -167,7 +167,7 @@ pub(crate) fn watch_links(group: BorrowedFd<'_>, directory: BorrowedFd<'_>, name
 }
 
 const CHANGE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB | libc::FAN_CLOSE_WRITE;
-const FILE_EVENTS: u64 = CHANGE_EVENTS | libc::FAN_OPEN;
+const FILE_EVENTS: u64 = CHANGE_EVENTS | libc::FAN_OPEN | libc::FAN_MOVE_SELF;
 const FOLDER_EVENTS: u64 = CHANGE_EVENTS
     | libc::FAN_CREATE
     | libc::FAN_DELETE

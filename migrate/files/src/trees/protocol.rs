@@ -13,6 +13,9 @@ pub const EXECUTES: i32 = 0x20;
 /// A flag of [`Call::Open`]: the holder wants to keep the handle for later opens. Older homes ignore it.
 pub(crate) const DEFER_CLOSE: i32 = 1 << 30;
 
+/// A flag of [`Call::Open`]: the guest has not asked for the file, so home fails rather than recall a group that has mapped it.
+pub(crate) const READ_AHEAD: i32 = 1 << 29;
+
 /// Home's consent to [`DEFER_CLOSE`], as a bit of the answer's [`Attributes::mode`]. It reports a change when another process can write the file.
 pub(crate) const CLOSE_DEFERRED: u32 = 1 << 31;
 

@@ -133,6 +133,8 @@ struct Node {
     is_mapped: bool,
     /// Who has opened it to read, and would be allowed to again.
     reader: Option<u32>,
+    /// It has several links, and home has watched the file itself since the `reader`'s open. The end of that watch is reported as a change.
+    has_own_watch: bool,
     /// Of a folder.
     names: HashMap<Vec<u8>, Link>,
     is_complete: bool,
@@ -242,15 +244,20 @@ impl Names {
         self.nodes.get(&node.parent).is_some_and(|parent| parent.watch != 0 && parent.names.get(&node.name) == Some(&Link::Node(number)))
     }
 
-    /// Home reports all changes of its attributes: of a folder by itself, of a file by the folder with its only name.
+    /// Home reports all changes of its attributes: of a folder by itself, of a file by the folder with its only name, or by its own watch.
     fn keeps_attributes(&self, number: u64) -> bool {
         let Some(node) = self.nodes.get(&number) else { return false };
         match node.current() {
             Some(attributes) if attributes.is_folder() => node.watch != 0,
-            Some(_) if self.is_also_served(number) => false,
-            Some(attributes) => attributes.links == 1 && attributes.watch != UNWATCHED && self.is_linked(number),
+            Some(attributes) => (attributes.links == 1 || node.has_own_watch && node.reader.is_some()) && self.is_cacheable(number),
             None => false,
         }
+    }
+
+    /// Home reports changes of a file's name and link count.
+    fn is_cacheable(&self, number: u64) -> bool {
+        let attributes = self.nodes.get(&number).and_then(Node::current);
+        attributes.is_some_and(|attributes| attributes.watch != UNWATCHED) && !self.is_also_served(number) && self.is_linked(number)
     }
 
     /// See [`Self::also_served`].

@@ -11,7 +11,7 @@ use super::guest::{Delivery, Guest};
 use super::names::{Moment, Names};
 use super::programs;
 use crate::lock;
-use crate::trees::protocol::{CLOSE_DEFERRED, Call, DEFER_CLOSE, EXECUTES, UNCACHED_CLOSE, User, Value};
+use crate::trees::protocol::{CLOSE_DEFERRED, Call, DEFER_CLOSE, EXECUTES, READ_AHEAD, UNCACHED_CLOSE, User, Value};
 
 /// Flags of open(2) that make no difference to a file that is only read.
 const IGNORED: i32 = libc::O_CLOEXEC | libc::O_LARGEFILE | LARGE_FILE | libc::O_NOATIME | libc::O_NONBLOCK | libc::O_NOFOLLOW;
@@ -112,7 +112,8 @@ fn read_ahead(guest: &Arc<Guest>, user: User, node: u64) {
     // Under the lock: an open that finds the request must be able to wait for it.
     guest.open_later(handle);
     drop(names);
-    guest.call(user, Call::Open { file, flags: libc::O_RDONLY | DEFER_CLOSE, handle, is_new: true }, move |guest, moment, mut result| {
+    let call = Call::Open { file, flags: libc::O_RDONLY | DEFER_CLOSE | READ_AHEAD, handle, is_new: true };
+    guest.call(user, call, move |guest, moment, mut result| {
         let mut names = lock(&guest.names);
         let contents = record(&mut names, (node, handle), (user, libc::O_RDONLY), moment, &mut result);
         let is_deferred = names.deferred.defer(node, handle, contents, Instant::now());
@@ -129,13 +130,14 @@ fn read_ahead(guest: &Arc<Guest>, user: User, node: u64) {
 }
 
 /// Takes home's consent to a deferred close out of its answer.
-fn settle(names: &mut Names, (node, handle): (u64, u64), moment: Moment, result: &mut Result<Value, Errno>) {
+fn settle(names: &mut Names, (node, handle): (u64, u64), moment: Moment, result: &mut Result<Value, Errno>) -> bool {
     let mut is_granted = false;
     if let Ok(Value::Opened { attributes, .. }) = result {
         is_granted = attributes.mode & CLOSE_DEFERRED != 0 && names.is_as_of(node, moment);
         attributes.mode &= !CLOSE_DEFERRED;
     }
     names.deferred.settle(node, handle, is_granted);
+    is_granted
 }
 
 /// Records all of an answer that was delivered in order, and takes the contents out of it.
@@ -146,7 +148,7 @@ fn record(
     moment: Moment,
     result: &mut Result<Value, Errno>,
 ) -> Option<Contents> {
-    settle(names, (node, handle), moment, result);
+    let is_granted = settle(names, (node, handle), moment, result);
     let Ok(Value::Opened { attributes, is_watched, contents }) = result else { return None };
     if flags & libc::O_TRUNC == 0 {
         names.compare(node, attributes);
@@ -155,7 +157,8 @@ fn record(
     if only_reads(flags) && *is_watched {
         names.read_by(node, user.uid, moment);
     }
-    contents.take().filter(|_| !names.is_also_served(node)).map(|bytes| (moment, bytes.into_vec()))
+    let moment = names.set_own_watch(node, is_granted && attributes.links > 1, moment);
+    contents.take().filter(|_| flags & libc::O_DIRECT == 0 && !names.is_also_served(node)).map(|bytes| (moment, bytes.into_vec()))
 }
 
 /// The guest has closed the last descriptor of a description.

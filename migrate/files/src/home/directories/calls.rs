@@ -23,7 +23,7 @@ use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
 
 use super::automounts::{self, open_mounted};
-use super::guards::{Claimant, Excludes};
+use super::guards::{Claimant, Excludes, unless_guarded};
 use super::kept::Kept;
 use super::rights::{Identity, Rights, assume, assume_root};
 use super::service::Held;
@@ -42,7 +42,7 @@ use crate::trees::groups::Groups;
 use crate::trees::openers::{Opener, id_of, openers};
 use crate::trees::protocol::{
     ABILITIES, Attributes, CLOSE_DEFERRED, Call, Changes, DEFER_CLOSE, EXECUTES, Entry, Inode, Listing, MAX_DEFERRED, MAX_LISTING_BYTES,
-    MAY_LEAVE, Named, New, News, Outcome, Place, Reference, Step, User, Value,
+    MAY_LEAVE, Named, New, News, Outcome, Place, READ_AHEAD, Reference, Step, User, Value,
 };
 
 /// Files that a guest has open.
@@ -531,10 +531,11 @@ impl Calls {
             rustix::fs::accessat(CWD, link(&found), Access::EXEC_OK, AtFlags::EACCESS)?;
         }
         let open = || open_with(flags, |flags| openat(CWD, link(&found), flags, Mode::empty()));
-        let file = match open() {
+        let file = match if flags & READ_AHEAD == 0 { open() } else { unless_guarded(open) } {
             // CRIU: see `Held`.
             Err(Errno::ACCESS | Errno::PERM)
                 if user.uid == 0
+                    && flags & READ_AHEAD == 0
                     && (self.held.has_made(&place.inode)
                         || self.held.allows((place.inode.device, place.inode.number), flags & libc::O_ACCMODE)) =>
             {
@@ -546,6 +547,8 @@ impl Calls {
         let mut value = self.opened(file, handle)?;
         if let Value::Opened { attributes, is_watched: true, .. } = &mut value
             && flags & DEFER_CLOSE != 0
+            // An empty file is not tested for writers, and often serves as a lock.
+            && attributes.size > 0
             && self.allows_deferral(&*self.handle(handle.0)?)
         {
             attributes.mode |= CLOSE_DEFERRED;

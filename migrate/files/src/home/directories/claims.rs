@@ -3,16 +3,22 @@
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use mosix_sys::{fd_table, procfs};
+use rustix::fs::OFlags;
 
 use super::calls::Calls;
 use super::guards::{Claimant, Excludes};
 use super::rights::assume_root;
+use super::rivals::is_shim;
 use super::service::Held;
 use crate::lock;
 use crate::sys;
 use crate::trees::openers::{FileId, Opener, id_of, openers};
+
+/// The waits for other guests to give up their [deferred closes](crate::trees::protocol::DEFER_CLOSE), which a new writer has revoked.
+const REVOCATION_PAUSES_MS: &[u64] = &[10, 30, 100];
 
 impl Held {
     /// Sets what is called, with that call in words, when another process waits to open a file that the group has mapped: the group must then come home. It is called
@@ -37,13 +43,14 @@ impl Held {
         if self.guards.close(file.as_fd(), claimant, excludes).map_err(failed)? {
             return Ok(());
         }
-        let result = self.check_alone(file, id, excludes);
+        let writes = rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::ACCMODE != OFlags::RDONLY);
+        let result = self.check_alone(file, id, excludes, if writes { REVOCATION_PAUSES_MS } else { &[] });
         self.guards.settle(id, claimant, excludes, result.is_ok());
         result
     }
 
     /// A lease is the kernel's own count, but fails for the group's other descriptions, too. Only then are all processes searched.
-    fn check_alone(&self, file: &File, id: FileId, excludes: Excludes) -> Result<(), String> {
+    fn check_alone(&self, file: &File, id: FileId, excludes: Excludes, pauses_ms: &[u64]) -> Result<(), String> {
         let Err(error) = try_lease(file, excludes) else { return Ok(()) };
         let conflicts: Vec<Opener> = openers(id).into_iter().filter(|opener| opener.writes || excludes == Excludes::All).collect();
         let mut descriptors = self.guards.descriptors(id);
@@ -55,6 +62,12 @@ impl Held {
             _ => self.guards.is_own(opener.pid),
         };
         if let Some(other) = conflicts.iter().find(|opener| !is_own(opener)) {
+            if let [pause, rest @ ..] = pauses_ms
+                && conflicts.iter().all(|opener| is_own(opener) || !opener.writes && is_shim(opener.pid))
+            {
+                std::thread::sleep(Duration::from_millis(*pause));
+                return self.check_alone(file, id, excludes, rest);
+            }
             let name = procfs::text(other.pid, "comm").unwrap_or_default();
             return Err(format!("PID {} ({}) has it open{}", other.pid, name.trim_end(), if other.writes { " for writing" } else { "" }));
         }

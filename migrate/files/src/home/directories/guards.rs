@@ -8,6 +8,7 @@
 //! each one is either found or delayed.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ffi::CStr;
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::{Arc, Mutex};
@@ -271,6 +272,9 @@ impl State {
         if self.own.passes(event.pid(), file) || is_reader() {
             return answer(group, &event, Response::FAN_ALLOW);
         }
+        if procfs::text(event.pid(), "comm").is_ok_and(|name| name.trim_end().as_bytes() == IMPATIENT.to_bytes()) {
+            return answer(group, &event, Response::FAN_DENY);
+        }
         file.waiting.push((event, Instant::now()));
     }
 
@@ -290,6 +294,18 @@ impl State {
         }
         why
     }
+}
+
+/// The name of a thread within [`unless_guarded`]. The guard may belong to another shim, which learns only the thread's ID.
+const IMPATIENT: &CStr = c"mosix-readahead";
+
+/// Makes an open that fails with `EPERM` where another would wait for a group to come home.
+pub(super) fn unless_guarded<T>(open: impl FnOnce() -> rustix::io::Result<T>) -> rustix::io::Result<T> {
+    let name = rustix::thread::name()?;
+    rustix::thread::set_name(IMPATIENT)?;
+    let result = open();
+    rustix::thread::set_name(&name)?;
+    result
 }
 
 /// Answers the events of `group` until `dropped` is closed.

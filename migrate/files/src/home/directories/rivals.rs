@@ -79,7 +79,7 @@ pub fn is_shim_or_stub(pid: i32) -> bool {
     is_shim(pid) || is_stub(pid)
 }
 
-fn is_shim(pid: i32) -> bool {
+pub(super) fn is_shim(pid: i32) -> bool {
     pid.cast_unsigned() == std::process::id() || procfs::text(pid, "comm").is_ok_and(|name| name == "mosix-shim\n")
 }
 

@@ -22,6 +22,7 @@ fn serve_files() -> Option<(Served, Receiver<Call>)> {
 #[test]
 fn warm_files_cost_no_calls_after_home_has_read_them() {
     let Some((mut served, calls)) = serve_files() else { return };
+    shell(&served.home, "ln 1?[05] ..");
     let all = shell(&served.guest, "cat *");
     assert_eq!(shell(&served.home, "cat *"), all);
     refresh(&mut served.orders);
@@ -61,4 +62,21 @@ fn the_close_of_a_warm_file_releases_its_lock() {
     let Some((served, _)) = serve_files() else { return };
     shell(&served.guest, "cat *; flock 3 3<100");
     shell(&served.home, "flock -w 20 100 true");
+}
+
+#[test]
+fn changes_of_warm_files_by_another_link_are_seen() {
+    let Some((mut served, _)) = serve_files() else { return };
+    const SHOW: &str = "stat -c '%s %a %h %y %z' 10?; cat 10?";
+    shell(&served.home, "ln 10? ..; ln 105 second");
+    for change in ["printf +>>../100", "chmod 600 ../101", "rm ../102", "mv ../103 ../moved", "printf new 1<>../104"] {
+        (0..2).for_each(|_| drop(shell(&served.guest, SHOW)));
+        shell(&served.home, change);
+        refresh(&mut served.orders);
+        assert_eq!(shell(&served.guest, SHOW), shell(&served.home, SHOW), "after {change}");
+    }
+    for change in ["printf +>>second", "rm second"] {
+        shell(&served.guest, change);
+        assert_eq!(shell(&served.guest, SHOW), shell(&served.home, SHOW), "after {change}");
+    }
 }

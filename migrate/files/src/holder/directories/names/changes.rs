@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Link, Names, Task};
-use crate::trees::protocol::{Attributes, Inode, News};
+use crate::trees::protocol::{Attributes, Inode, MAX_CONTENTS_BYTES, News};
 
 /// With this many [dropped](Names::dropped) files, other processes evidently use the same files as the guest.
 const CONTENDED: u64 = 4;
@@ -61,13 +61,13 @@ impl Names {
     /// Drops the contents of a small file after its first close, if others are likely to open it next, as compilers do with headers. Without
     /// a deferred close home would have to report that, since they could map it. Returns whether they were dropped.
     pub(in crate::holder::directories) fn drop_if_contended(&mut self, number: u64) -> bool {
-        let is_small = self.is_small(number);
         let Some(node) = self.nodes.get_mut(&number).filter(|node| node.opens == 1 && node.handles.is_empty() && self.dropped >= CONTENDED)
         else {
             return false;
         };
-        node.is_clean &= !is_small;
-        is_small
+        let drops = !node.has_own_watch && node.attributes.is_some_and(|attributes| attributes.size <= MAX_CONTENTS_BYTES as u64);
+        node.is_clean &= !drops;
+        drops
     }
 
     /// What the kernel must forget before it reads from this file, which has just been opened.

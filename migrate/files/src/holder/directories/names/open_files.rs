@@ -29,6 +29,18 @@ impl Names {
         }
     }
 
+    /// Records whether an open has given a file [its own watch](super::Node::has_own_watch). If so, other pending answers may be older than that
+    /// watch, and are not kept. Returns the moment for the rest of the open's own answer.
+    pub(in crate::holder::directories) fn set_own_watch(&mut self, number: u64, has_own_watch: bool, mut moment: Moment) -> Moment {
+        let Some(node) = self.nodes.get_mut(&number) else { return moment };
+        node.has_own_watch = has_own_watch;
+        if has_own_watch {
+            self.now += 1;
+            (node.touched, moment.asked) = (self.now, self.now);
+        }
+        moment
+    }
+
     /// Nothing has happened to a file since this user read it, and the kernel still has its contents: home need not be waited for when it is opened again.
     pub(in crate::holder::directories) fn reopens(&self, number: u64, user: u32) -> bool {
         self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean) && self.keeps_attributes(number)
@@ -67,12 +79,12 @@ impl Names {
     /// Whether to ask home for a [deferred close](super::DeferredCloses). Another handle could have a lock or a mapping.
     pub(in crate::holder::directories) fn request_deferral(&mut self, number: u64, user: User, handle: u64, is_ahead: bool) -> bool {
         let is_closed = self.nodes.get(&number).is_some_and(|node| node.handles.is_empty());
-        is_closed && self.keeps_attributes(number) && self.deferred.request(number, user, handle, is_ahead)
+        is_closed && self.is_cacheable(number) && self.deferred.request(number, user, handle, is_ahead)
     }
 
     /// The handle of an earlier open, if home still reports all changes of the file.
     pub(in crate::holder::directories) fn reuse(&mut self, number: u64, user: User) -> Option<Reuse> {
-        if !self.keeps_attributes(number) {
+        if !self.is_cacheable(number) {
             self.deferred.revoke(number);
         }
         self.deferred.reuse(number, user)
@@ -85,9 +97,9 @@ impl Names {
         names.iter().filter_map(|name| self.named(node.parent, name)).filter(|next| self.is_new(*next) && self.is_small(*next)).collect()
     }
 
-    /// Whether it is a regular file whose contents fit into the answer to an open.
+    /// Whether it is a file whose contents home sends with the answer to an open.
     pub(in crate::holder::directories) fn is_small(&self, number: u64) -> bool {
         let attributes = self.nodes.get(&number).and_then(|node| node.attributes);
-        attributes.is_some_and(|found| found.mode & libc::S_IFMT == libc::S_IFREG && found.size <= MAX_CONTENTS_BYTES as u64)
+        attributes.is_some_and(|found| found.mode & libc::S_IFMT == libc::S_IFREG && (1..=MAX_CONTENTS_BYTES as u64).contains(&found.size))
     }
 }
