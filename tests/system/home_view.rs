@@ -224,3 +224,13 @@ fn lab_a_guest_sees_the_changes_of_another_holder_in_order() {
 fn lab_read_ahead_does_not_recall_another_guest() {
     run(&["read_ahead_of_mapping"]);
 }
+
+#[test]
+fn lab_stamped_input_follows_the_changes_before_it() {
+    run(&["input_after_change", "pass"]);
+}
+
+#[test]
+fn lab_input_arrives_while_home_refuses_the_signals_of_a_guest() {
+    run(&["input_after_change", "while True:\n        with contextlib.suppress(PermissionError): os.kill(other, 0)"]);
+}

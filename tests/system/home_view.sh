@@ -560,3 +560,42 @@ read_ahead_of_mapping() {
     touch end
     wait $mapper
 }
+
+# The guest answers each line with the contents of a cached file, which home changes for some lines. $1 is the code of a second thread.
+input_after_change() {
+    echo 0 >state
+    mkfifo answers
+    sleep 1000 &
+    local other=$!
+    ask() {
+        set +x
+        await test -e go
+        for round in $(seq 0 499); do
+            ((round % 5)) || echo $((round / 5)) 1<>state
+            echo
+            read -r answer
+            [ "$answer" = $((round / 5)) ]
+        done
+        touch asked
+        await test -e end
+    }
+    exec 8> >(cat >answers)
+    ask <answers 8>&- | "${user[@]}" python3 -c "
+import contextlib, os, sys, threading
+def beside(other=$other):
+    $1
+os.mkdir('ready')
+for count, _ in enumerate(sys.stdin):
+    if count == 0: threading.Thread(target=beside, daemon=True).start()
+    print(open('state').read(), end='', flush=True)" >&8 8>&- &
+    exec 8>&-
+    pid=$!
+    creates ready
+    move $pid node2
+    touch go
+    creates asked
+    runs_on $pid node2
+    touch end
+    wait $pid
+    kill $other
+}

@@ -59,7 +59,16 @@ impl<M> Clone for Sender<M> {
 impl<M: Serialize> Sender<M> {
     /// Sends a message, or queues it. The loss of the stream is reported by [`Queue::write`], not here.
     pub fn send(&self, message: &M) {
-        let rest = match encode(message) {
+        self.send_frames(encode(message));
+    }
+
+    /// Sends two messages with one write.
+    pub fn send_pair(&self, first: &M, second: &M) {
+        self.send_frames(encode(first).and_then(|first| Ok([first, encode(second)?].concat())));
+    }
+
+    fn send_frames(&self, frames: Result<Vec<u8>, FrameError>) {
+        let rest = match frames {
             Ok(mut frame) => match self.shared.write_now(&frame) {
                 None => return,
                 Some(written) => Ok(frame.split_off(written)),

@@ -34,6 +34,8 @@ pub enum Capability {
     NameServices = 10,
     /// It reports and follows the stops and continuations of a guest's children.
     ChildStops = 11,
+    /// As a holder, it delivers stamped input without asking home for changes of files.
+    Stamps = 12,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -42,7 +44,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::ChildStops);
+    pub const OWN: Self = Self::up_to(Capability::Stamps);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

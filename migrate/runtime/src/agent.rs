@@ -113,8 +113,10 @@ impl Agent {
         let (reader, mut writer) = UnixStream::from_std(ours)?.into_split();
         let (orders, mut queue) = mpsc::channel(QUEUE);
         tokio::task::spawn_local(async move {
-            while let Some(order) = queue.recv().await {
-                let Ok(bytes) = encode(&order) else { continue };
+            // Two at a time, so that an input and its stamp wake the agent once.
+            let mut orders = Vec::new();
+            while queue.recv_many(&mut orders, 2).await > 0 {
+                let bytes = orders.drain(..).filter_map(|order| encode(&order).ok()).collect::<Vec<_>>().concat();
                 if writer.write_all(&bytes).await.is_err() {
                     break;
                 }

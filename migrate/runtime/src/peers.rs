@@ -14,7 +14,7 @@
 //! | `SharedConnections` | each job has a connection of its own |
 //! | `Reports` | its streams are [reopened](keep_open) ever more rarely |
 //! | `NameServices` | the lookup is a recall |
-//! | `SignalSenders`, `ResourceUsage`, `Freezing`, `ChildStops` | the message is [left out](understands) |
+//! | `SignalSenders`, `ResourceUsage`, `Freezing`, `ChildStops`, `Stamps` | the message is [left out](understands) |
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -37,6 +37,22 @@ pub enum Extension {
     Runs(i32),
     /// This descendant of the root is stopped.
     Stopped(i32),
+    /// To the agent: the state of the served files after home has read the [`ToAgent::Data`] of this channel that follows.
+    Stamp(u16, Stamp),
+}
+
+/// A position in home's log of changes. No file that a guest caches has changed between two equal stamps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp {
+    log: u64,
+    position: u64,
+}
+
+impl Stamp {
+    /// Each holder of a group has a `log` with a number of its own.
+    pub const fn new(log: u64, position: u64) -> Self {
+        Self { log, position }
+    }
 }
 
 impl Extension {
@@ -48,6 +64,7 @@ impl Extension {
             Self::Freeze(_) => Capability::Freezing,
             Self::ServesNames | Self::Lookup(_) => Capability::NameServices,
             Self::Runs(_) | Self::Stopped(_) => Capability::ChildStops,
+            Self::Stamp(..) => Capability::Stamps,
         }
     }
 

@@ -2,10 +2,13 @@
 //!
 //! Input or a signal may tell the guest that a file has changed, and the guest must then see the change. Home answers a refresh on another
 //! connection and may be late, so init queues the orders and keeps listening to the shim.
+//!
+//! Input needs no refresh if its [`Stamp`] had arrived before an earlier one began.
 
 use std::collections::VecDeque;
 
-use mosix_protocol::agent::{ToAgent, extension};
+use mosix_protocol::agent::ToAgent;
+use mosix_protocol::agent::extension::{self, Extension, Stamp};
 
 /// Maximum number of queued orders. A further order blocks init until the refresh is complete.
 const MAX_QUEUED: usize = 1024;
@@ -25,14 +28,30 @@ pub(crate) struct RefreshQueue {
     orders: VecDeque<ToAgent>,
     /// Number of orders that arrived before the current refresh began.
     covered: usize,
+    /// The channel that the previous order has stamped.
+    stamped: Option<u16>,
+    /// The newest stamp: now, when the current refresh began, and when the last completed one began.
+    newest: Option<Stamp>,
+    refreshing: Option<Stamp>,
+    refreshed: Option<Stamp>,
 }
 
 impl RefreshQueue {
-    /// `is_cached`: the guest runs, and has cached files.
+    /// Must see each order before its admission. Returns whether a stamp shows that the cached files are current for it.
+    pub(crate) fn check_stamp(&mut self, order: &ToAgent) -> bool {
+        let stamped = self.stamped.take();
+        if let Some(Extension::Stamp(id, stamp)) = Extension::of(order) {
+            (self.stamped, self.newest) = (Some(id), Some(stamp));
+        }
+        matches!(order, ToAgent::Data { id, .. } if stamped == Some(*id)) && self.newest == self.refreshed
+    }
+
+    /// `is_cached`: the guest runs, and has cached files that may be stale.
     pub(crate) fn admission(&self, order: &ToAgent, is_cached: bool) -> Admission {
         // A write that waits for an echo has locked its page, for which the refresh may be waiting.
         let is_urgent = matches!(order, ToAgent::Kill | ToAgent::Abort | ToAgent::Beat | ToAgent::Echo(_) | ToAgent::Processes(_));
-        if is_urgent || self.orders.is_empty() && !(is_cached && may_reveal_change(order)) {
+        let is_stamp = matches!(Extension::of(order), Some(Extension::Stamp(..)));
+        if is_urgent || is_stamp || self.orders.is_empty() && !(is_cached && may_reveal_change(order)) {
             Admission::Now
         } else if order.is_daily() && self.orders.len() < MAX_QUEUED {
             Admission::Queue
@@ -48,13 +67,14 @@ impl RefreshQueue {
 
     /// Assigns all queued orders to a refresh that is about to begin. Returns false if there are none.
     pub(crate) fn cover_all(&mut self) -> bool {
-        self.covered = self.orders.len();
+        (self.covered, self.refreshing) = (self.orders.len(), self.newest);
         self.covered > 0
     }
 
     /// The next order that the completed refresh has covered.
     pub(crate) fn pop_covered(&mut self) -> Option<ToAgent> {
         self.covered = self.covered.checked_sub(1)?;
+        self.refreshed = self.refreshing;
         self.orders.pop_front()
     }
 }
@@ -136,5 +156,44 @@ mod tests {
         assert!(queue.cover_all());
         assert_eq!(queue.pop_covered(), Some(input(2)));
         assert!(!queue.cover_all());
+    }
+
+    proptest::proptest! {
+        /// Home's version of the files is `home`, and the guest has cached `cached`. Each input contains the version that it announces.
+        #[test]
+        fn no_input_overtakes_a_change(steps in proptest::collection::vec(0..8_u8, 0..200)) {
+            let (mut queue, mut link) = (RefreshQueue::default(), VecDeque::new());
+            let (mut home, mut cached, mut refresh) = (0_u8, 0, None);
+            for step in steps {
+                let (announcement, mut executed) = (ToAgent::Data { id: 1, bytes: vec![home] }, Vec::new());
+                match step {
+                    0 => home += 1,
+                    1 => link.push_back(announcement),
+                    2 => link.extend([Extension::Stamp(1, Stamp::new(0, home.into())).into(), announcement]),
+                    3 if refresh.is_some() => {
+                        cached = refresh.take().unwrap();
+                        executed.extend(std::iter::from_fn(|| queue.pop_covered()));
+                    }
+                    _ => {
+                        let Some(order) = link.pop_front() else { continue };
+                        let is_current = queue.check_stamp(&order);
+                        if queue.admission(&order, !is_current) == Admission::Now { executed.push(order) } else { queue.push(order) }
+                    }
+                }
+                refresh = refresh.or_else(|| queue.cover_all().then_some(home));
+                assert!(!executed.iter().any(|order| matches!(order, ToAgent::Data { id: 1, bytes } if bytes[0] > cached)));
+            }
+        }
+    }
+
+    #[test]
+    fn a_refreshed_stamp_counts_for_the_next_input_of_its_channel() {
+        let (mut queue, stamp) = (RefreshQueue::default(), || ToAgent::from(Extension::Stamp(1, Stamp::new(0, 7))));
+        queue.check_stamp(&stamp());
+        assert!(!queue.check_stamp(&input(1)));
+        queue.push(input(1));
+        assert!(queue.cover_all() && queue.pop_covered().is_some());
+        let found = [stamp(), input(1), input(1), stamp(), input(2)].map(|order| queue.check_stamp(&order));
+        assert_eq!(found, [false, true, false, false, false]);
     }
 }

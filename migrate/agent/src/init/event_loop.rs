@@ -103,6 +103,10 @@ impl Agent {
         // Comes last: it reads from the control socket, and the signal follows the output that precedes it.
         if ready.kills && self.migration.is_running() {
             self.serve_kill()?;
+            // The call may have consumed the answer to the refresh for which orders are queued.
+            if !self.files.is_refreshing() {
+                self.advance_queue()?;
+            }
         }
         Ok(())
     }

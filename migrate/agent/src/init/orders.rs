@@ -35,7 +35,8 @@ impl Agent {
         let is_cached = self.migration.is_running() && self.files.are_cached();
         // Only a refresh makes the copies of arrays expire.
         let is_signal_for_arrays = is_cached && matches!(order, ToAgent::Signal { .. }) && self.recalls.memory.has_arrays();
-        let admission = self.refresh_queue.admission(&order, is_cached);
+        let is_current = self.refresh_queue.check_stamp(&order);
+        let admission = self.refresh_queue.admission(&order, is_cached && !is_current);
         match if is_signal_for_arrays && admission == Admission::Now { Admission::Queue } else { admission } {
             Admission::Now => self.execute(order),
             Admission::Queue => {
@@ -61,6 +62,11 @@ impl Agent {
             bail!("the server of home's files has exited");
         }
         self.files.await_refresh(&mut self.control)?;
+        self.advance_queue()
+    }
+
+    /// Executes the orders whose refresh is complete, and begins one for the others.
+    pub(super) fn advance_queue(&mut self) -> Result<()> {
         self.execute_covered()?;
         self.refresh_for_queue()
     }

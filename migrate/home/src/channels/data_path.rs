@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{FromAgent, ToAgent};
 use mosix_protocol::peer::{FromHolder, ToHolder};
 use mosix_protocol::sender::Sender;
@@ -14,6 +15,7 @@ use mosix_runtime::stubs;
 use super::flow_control::FlowControl;
 use super::output::Outputs;
 use crate::Event;
+use crate::files::served::Served;
 
 /// Open while the deputy is idle and the group at rest with its holder.
 pub(crate) type DataPath = Shortcut<Event, Direct>;
@@ -24,12 +26,18 @@ pub(crate) struct Direct {
     pub(super) outputs: Rc<Outputs>,
     pub(super) flow_control: Rc<FlowControl>,
     pub(super) root: RootStub,
+    /// The source of stamps, if the holder understands them.
+    pub(super) files: Option<Rc<Served>>,
 }
 
 /// PID and event queue of the root's stub.
 pub(crate) type RootStub = (i32, Arc<SignalQueue>);
 
 impl Direct {
+    pub(crate) fn with_stamps(self, files: Option<Rc<Served>>) -> Self {
+        Self { files, ..self }
+    }
+
     /// Whether input could overtake a signal to the root. Checking all stubs would cost too much for each message.
     pub(super) fn may_overtake_signal(&self) -> bool {
         let (pid, signal_queue) = &self.root;
@@ -39,7 +47,11 @@ impl Direct {
     /// Sends input to the guest.
     pub(super) fn send_input(&self, id: u16, bytes: Vec<u8>) {
         self.flow_control.fill(id, bytes.len());
-        self.holder.send(&ToHolder::Agent(ToAgent::Data { id, bytes }));
+        let input = ToHolder::Agent(ToAgent::Data { id, bytes });
+        match self.files.as_ref().and_then(|files| files.stamp()) {
+            Some(stamp) => self.holder.send_pair(&ToHolder::Agent(Extension::Stamp(id, stamp).into()), &input),
+            None => self.holder.send(&input),
+        }
     }
 
     /// Writes output of the guest. Returns what the deputy has to handle: any other message, or the rest of the data.

@@ -146,7 +146,7 @@ impl Stdio {
 
     /// Returns the handles with which data to and from `holder` bypasses the deputy.
     pub(crate) fn data_path(&self, holder: Sender<ToHolder>, root: RootStub) -> Direct {
-        Direct { holder, root, outputs: self.writers.outputs.clone(), flow_control: self.flow_control.clone() }
+        Direct { holder, root, files: None, outputs: self.writers.outputs.clone(), flow_control: self.flow_control.clone() }
     }
 
     /// Starts to forward or report input ([`ChannelEvent::InputReady`]), and to report clients ([`ChannelEvent::ClientWaiting`]).

@@ -17,6 +17,7 @@ use mosix_eligibility::eligible::Plan;
 use mosix_protocol::agent::ToAgent;
 use mosix_runtime::Node;
 use mosix_runtime::watched::Watched;
+use mosix_wire::capabilities::Capability;
 use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
 
@@ -155,8 +156,9 @@ impl DeputyTask {
     /// the bodies become stubs.
     fn direct(&self) -> Option<Direct> {
         let is_steady = self.machine.has_settled() && self.body.is_none() && !self.members.has_deferred_reports();
-        let holder = self.holder.link().filter(|_| is_steady)?.sender();
-        self.channels.direct(holder, (self.plan.root.pid, self.members.signal_queue().clone()))
+        let link = self.holder.link().filter(|_| is_steady)?;
+        let direct = self.channels.direct(link.sender(), (self.plan.root.pid, self.members.signal_queue().clone()))?;
+        Some(direct.with_stamps(self.files.served().filter(|_| link.capabilities().has(Capability::Stamps)).cloned()))
     }
 
     /// The order of the current move, until it is answered.

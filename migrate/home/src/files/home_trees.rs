@@ -14,6 +14,7 @@ use mosix_files::protocol::{Done, UserCall};
 use mosix_files::trees::protocol::{Call, Changes, EXECUTES, Outcome, User};
 use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news};
 use mosix_protocol::agent::HeldCall;
+use mosix_protocol::agent::extension::Stamp;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_runtime::deferred_drop::Shared;
 use mosix_runtime::sys;
@@ -131,6 +132,13 @@ impl HomeTrees {
         connected.retain(|one| one.strong_count() > 0);
         connected.push(Rc::downgrade(&new));
         new
+    }
+
+    /// See [`Trees::stamp`]. There is none while two holders are connected.
+    pub(super) fn stamp(&self) -> Option<Stamp> {
+        let connected = self.connected.borrow();
+        let mut all = connected.iter().filter_map(Weak::upgrade);
+        all.next().filter(|_| all.next().is_none())?.trees.get()?.stamp()
     }
 
     /// Closes the files of all connections when the group has ended: its locks must not outlive it, whatever its holder does.

@@ -21,6 +21,7 @@ use mosix_files::memory::MemoryCall;
 use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, UserCall, Versions};
 use mosix_files::trees::protocol::Call;
 use mosix_files::{Answer, Ask, Fragments, Originals, What, execute, is_same_file};
+use mosix_protocol::agent::extension::Stamp;
 use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::deferred_drop::{CLOSING, Shared};
 pub use mosix_runtime::shared_connections::Connection;
@@ -68,6 +69,8 @@ pub(crate) struct Served {
     turns: Turns,
     /// User and group of the first process.
     user: (u32, u32),
+    /// The guest may have copies of shared memory, which only a refresh makes expire.
+    uses_memory: Cell<bool>,
 }
 
 struct Description {
@@ -119,7 +122,17 @@ impl Served {
         let trees = HomeTrees::new(plan, events.clone(), node.config.files.served_roots());
         let originals = RefCell::new(originals.map(Shared::new));
         let (turns, user) = (Turns::default(), (plan.root.uid, plan.root.gid));
-        Ok(Self { files: RefCell::new(files), originals, watcher: node.watcher.clone(), events, calls, trees, turns, user })
+        Ok(Self {
+            files: RefCell::new(files),
+            originals,
+            watcher: node.watcher.clone(),
+            events,
+            calls,
+            trees,
+            turns,
+            user,
+            uses_memory: Cell::new(false),
+        })
     }
 
     /// Updates the stubs' descriptors from a new plan: some may have been opened or closed.
@@ -162,6 +175,11 @@ impl Served {
             Io::File(file) if !needs_proxy => Some(file.clone()),
             _ => None,
         }
+    }
+
+    /// See [`HomeTrees::stamp`]. The changes of cached descriptions and of shared memory are not in that log.
+    pub(crate) fn stamp(&self) -> Option<Stamp> {
+        if self.originals.borrow().is_some() || self.uses_memory.get() { None } else { self.trees.stamp() }
     }
 
     pub(crate) fn trees(&self) -> &HomeTrees {
@@ -240,6 +258,7 @@ impl Served {
                 self.calls.libraries.borrow_mut().note(call);
             }
             if let What::Memory(call) = what {
+                self.uses_memory.set(true);
                 // At once: the next question may check for changes that precede this call.
                 let ((tell, told), answers) = (oneshot::channel(), answers.clone());
                 objects.call(*call, move |result| drop(tell.send(result)));

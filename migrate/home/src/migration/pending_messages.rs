@@ -47,6 +47,8 @@ impl PendingMessages {
     /// `channels` channels.
     pub(super) fn take_back(&mut self, order: ToAgent, channels: usize) -> bool {
         let bytes = match &order {
+            // It means nothing to the next holder, and has taken no credit.
+            _ if matches!(Extension::of(&order), Some(Extension::Stamp(..))) => return true,
             ToAgent::Data { bytes, .. } => message_cost(bytes.len()),
             _ => message_cost(0),
         };

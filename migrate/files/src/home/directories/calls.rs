@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mosix_protocol::agent::extension::Stamp;
 use rustix::fs::{
     Access, AtFlags, CWD, FallocateFlags, FileType, Gid, Mode, OFlags, RawDir, RenameFlags, ResolveFlags, SeekFrom, StatxFlags, Timestamps,
     Uid, openat, openat2, statx,
@@ -136,6 +137,10 @@ impl Calls {
 
     pub(super) fn logged(&self) -> u64 {
         self.watch.logged()
+    }
+
+    pub(super) fn stamp(&self) -> Option<Stamp> {
+        Some(Stamp::new(self.number, self.watch.try_newest()?))
     }
 
     pub(super) fn take_unpushed(&self) -> Option<News> {

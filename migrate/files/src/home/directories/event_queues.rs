@@ -57,6 +57,11 @@ impl EventQueues {
         lock(&self.subvolumes).values().chain([&self.shared]).cloned().find_map(read)
     }
 
+    /// Whether it is certain that no group has events.
+    pub(super) fn is_empty(&self) -> bool {
+        self.epoll.wait(&mut [EpollEvent::empty()], 0_u8) == Ok(0)
+    }
+
     /// A descriptor that is readable while there are events.
     pub(super) fn pollable(&self) -> io::Result<OwnedFd> {
         self.epoll.0.try_clone()

@@ -11,6 +11,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 
+use mosix_protocol::agent::extension::Stamp;
 use mosix_sys::procfs;
 use nix::sched::{CloneFlags, unshare};
 
@@ -110,6 +111,11 @@ impl Trees {
     /// Number of the last known change. Each call reads the pending events, so this can grow without anybody seeing [`Self::events`] readable.
     pub fn logged(&self) -> u64 {
         self.calls.logged()
+    }
+
+    /// The present state of all that the guest may cache. Never blocks. `None`: only a [`Call::Check`] can tell.
+    pub fn stamp(&self) -> Option<Stamp> {
+        self.calls.stamp()
     }
 
     /// The changes that the guest has not been sent yet. Call this before sending any answer, and send the result first.

@@ -355,6 +355,12 @@ impl Watch {
         known.log.newest
     }
 
+    /// The same, if that is known without waiting for a lock or a disk, and anything is watched.
+    pub(super) fn try_newest(&self) -> Option<u64> {
+        let known = self.known.try_lock().ok()?;
+        (known.last > 0 && known.polled.is_empty() && self.events.as_ref()?.is_empty()).then_some(known.log.newest)
+    }
+
     /// The same, as far as the events have been read.
     pub(super) fn logged(&self) -> u64 {
         lock(&self.known).log.newest
