@@ -48,10 +48,14 @@ impl Direct {
     pub(super) fn send_input(&self, id: u16, bytes: Vec<u8>) {
         self.flow_control.fill(id, bytes.len());
         let input = ToHolder::Agent(ToAgent::Data { id, bytes });
-        match self.files.as_ref().and_then(|files| files.stamp()) {
-            Some(stamp) => self.holder.send_pair(&ToHolder::Agent(Extension::Stamp(id, stamp).into()), &input),
-            None => self.holder.send(&input),
+        let Some((files, stamp)) = self.files.as_ref().and_then(|files| Some((files, files.stamp()?))) else {
+            return self.holder.send(&input);
+        };
+        // Balancing must see that the guest waits for a reply. Without a stamp it counts the refresh.
+        if self.flow_control.take_has_output() {
+            files.calls().note(id);
         }
+        self.holder.send_pair(&ToHolder::Agent(Extension::Stamp(id, stamp).into()), &input);
     }
 
     /// Writes output of the guest. Returns what the deputy has to handle: any other message, or the rest of the data.

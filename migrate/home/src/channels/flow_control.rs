@@ -1,7 +1,7 @@
 //! Flow control windows of each channel between home and the guest's holder. Window updates are batched: an update costs as much as a small
 //! data message, and one per data message would be two of the four messages of a ping-pong.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use mosix_protocol::agent::{INPUT_WINDOW_BYTES, OUTPUT_WINDOW_BYTES, message_cost};
@@ -13,6 +13,7 @@ pub(super) struct FlowControl {
     room: RefCell<BTreeMap<u16, isize>>,
     /// Credit of written output that the holder has not been sent yet.
     owed: RefCell<BTreeMap<u16, usize>>,
+    has_output: Cell<bool>,
 }
 
 impl FlowControl {
@@ -49,10 +50,16 @@ impl FlowControl {
 
     /// Output that took `bytes` of the guest's credit has been written. Returns the credit to be sent to the holder now.
     pub(super) fn written(&self, id: u16, bytes: usize) -> Option<usize> {
+        self.has_output.set(true);
         let mut credits = self.owed.borrow_mut();
         let owed = credits.entry(id).or_default();
         *owed += bytes;
         (*owed >= OUTPUT_WINDOW_BYTES / 4).then(|| std::mem::take(owed))
+    }
+
+    /// Whether any output has been written since the last call.
+    pub(super) fn take_has_output(&self) -> bool {
+        self.has_output.take()
     }
 
     /// Removes a closed channel; its number may be reused.

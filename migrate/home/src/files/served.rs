@@ -182,6 +182,10 @@ impl Served {
         if self.originals.borrow().is_some() || self.uses_memory.get() { None } else { self.trees.stamp() }
     }
 
+    pub(crate) fn calls(&self) -> &Calls {
+        &self.calls
+    }
+
     pub(crate) fn trees(&self) -> &HomeTrees {
         &self.trees
     }
