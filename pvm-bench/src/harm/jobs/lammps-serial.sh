@@ -26,7 +26,9 @@ fi
 
 pids=()
 for i in 1 2 3; do
-    lmp -in melt.in -log log$i -var seed $i -var steps $SIZE >out$i &
+    # Open MPI 4.1 fails if two processes create its session directory at the same moment.
+    mkdir -p tmp$i
+    TMPDIR=$PWD/tmp$i lmp -in melt.in -log log$i -var seed $i -var steps $SIZE >out$i &
     pids+=($!)
 done
 for pid in "${pids[@]}"; do wait "$pid"; done
