@@ -50,6 +50,35 @@ fn lab_a_process_keeps_files_that_are_replaced_during_its_move() {
     bed.assert_nothing_left();
 }
 
+const READER: &str = r#"
+with open("first", "w") as file: file.write("old")
+data = os.open("first", os.O_RDONLY)
+step("moved")
+assert os.read(data, 3) == b"old"
+"#;
+
+#[test]
+fn lab_a_guest_keeps_a_renamed_file_that_is_replaced_during_its_move() {
+    let Some(bed) = steps::are_enabled().then(|| Bed::boot("renamed", 3, false)).flatten() else { return };
+    let job = separate(&bed);
+    for target in [2, 0] {
+        let reader = Program::start(&bed, &format!("reader{target}"), READER);
+        reader.reaches("moved");
+        bed.must_move(reader.child.pid(), "node2");
+        fs::rename(job.join("first"), job.join("second")).unwrap();
+        fs::write(job.join("other"), "new").unwrap();
+        // The holder has found the new name by now.
+        let replace = || fs::rename(job.join("other"), job.join("second")).unwrap();
+        if let (Err(why), ()) = (Route { source: 1, target }).move_with(&bed, reader.child.pid(), FailPoint::Copied, replace) {
+            assert!(why.contains("/srv/job/second was replaced during the move"), "{why}");
+            bed.must_move(reader.child.pid(), &bed.node(target).name);
+        }
+        fs::write(job.join("moved"), "").unwrap();
+        reader.succeeds();
+        fs::remove_file(job.join("moved")).unwrap();
+    }
+}
+
 /// Its descriptors alternate between a deleted file and a named one, as in a shell's redirections.
 const REDIRECTOR: &str = r#"
 pairs = [(opened(f"named{number}"), os.dup(2), opened(f"deleted{number}")) for number in range(20)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 use mosix_criu::freezer::Moment;
 use mosix_criu::images::renamed::give_names;
-use mosix_files::trees::{Misnamed, nameless};
+use mosix_files::trees::{Misnamed, nameless, reopened};
 use mosix_protocol::agent::{Carried, DumpStep, FromAgent, MAX_MESSAGE_BYTES, SkeletonSpec, ToAgent};
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::highest_thread;
@@ -48,7 +48,7 @@ impl Agent {
         let external = match self
             .check_sockets()
             .and_then(|()| criu_dump::drop_io_workers(&self.freezer, images_dir))
-            .and_then(|()| self.list_external())
+            .and_then(|()| self.list_external(Path::new(images_dir)))
         {
             Ok(external) => external,
             Err(error) => return self.send(FromAgent::DumpFailed { why: classify(&error).encode() }),
@@ -106,11 +106,12 @@ impl Agent {
         self.channels.sockets().chain(listeners).chain(self.datagrams.sockets())
     }
 
-    fn list_external(&mut self) -> Result<External> {
+    fn list_external(&mut self, images_dir: &Path) -> Result<External> {
         // A cached name still leads to a file that has just been renamed at home.
         self.files.refresh(&mut self.control)?;
         let mut keys = self.files.external();
         let (misnamed, _pins) = self.files.misnamed(|| self.freezer.members());
+        reopened::record_renamed(&misnamed, images_dir)?;
         keys.extend(misnamed.renamed.keys().chain(misnamed.unlinked.iter().flat_map(|file| &file.key)).cloned());
         keys.extend(self.channels.sockets().chain(self.datagrams.sockets()).map(|(_, inode)| format!("unix[{inode}]")));
         keys.extend(self.terminal.external(&self.setup, &self.freezer)?);

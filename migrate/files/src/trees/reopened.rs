@@ -14,8 +14,12 @@ use mosix_sys::procfs;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
+use crate::holder::directories::renamed::{Misnamed, key_at};
+
 /// In the image directory: a list of [`Original`].
 const RECORD: &str = "open-inodes";
+/// In the image directory of a holder: the keys of the files that get a new name in the images, one a line.
+const RENAMED: &str = "renamed-files";
 /// From here on, inode numbers of served files are made up by the holder.
 const FIRST_MADE_UP: u64 = 1 << 62;
 
@@ -51,18 +55,32 @@ struct Original {
     inode: Inode,
 }
 
+/// Tells a later [`record`] of the [renamed](super::Misnamed::renamed) files. They are opened by name, even if they appear deleted here.
+///
+/// # Errors
+/// The list cannot be written.
+pub fn record_renamed(misnamed: &Misnamed, dir: &Path) -> io::Result<()> {
+    let keys: String = misnamed.renamed.keys().flat_map(|key| [key, "\n"]).collect();
+    if keys.is_empty() { Ok(()) } else { fs::write(dir.join(RENAMED), keys) }
+}
+
 /// Records in the image directory `dir` the files and directories that these stopped processes use.
 ///
 /// # Errors
 /// The record cannot be written.
 pub fn record(pids: &[i32], dir: &Path) -> io::Result<()> {
     let (stores, mut originals) = (pids.first().map(stores).unwrap_or_default(), Vec::new());
+    let renamed = match fs::read_to_string(dir.join(RENAMED)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        keys => keys?,
+    };
+    let is_renamed = |path: &str| !renamed.is_empty() && key_at(Path::new(path)).is_some_and(|key| renamed.lines().any(|line| line == key));
     for (pid, own) in pids.iter().filter_map(|pid| Some((*pid, procfs::innermost_pid(*pid)?))) {
         for link in links(pid) {
             let path = format!("/proc/{pid}/{link}");
             // A deleted file is not opened by name: see `super::nameless`.
-            let named =
-                inode_at(&path, &stores).filter(|(_, links)| *links > 0 && !fs::read_link(&path).is_ok_and(|name| is_deleted(&name)));
+            let has_name = |links: u32| links > 0 && !fs::read_link(&path).is_ok_and(|name| is_deleted(&name));
+            let named = inode_at(&path, &stores).filter(|(_, links)| has_name(*links) || is_renamed(&path));
             originals.extend(named.map(|(inode, _)| Original { pid: own, link, inode }));
         }
     }

@@ -48,7 +48,7 @@ pub fn pin_misnamed_files(pids: &[i32], device: u64) -> (Misnamed, Vec<OwnedFd>)
         let mut path = [0; libc::PATH_MAX as usize];
         let Ok(length) = rustix::fs::getxattr(&link, PATH_AT_HOME, &mut path[..]) else { continue };
         let path = Path::new(OsStr::from_bytes(&path[..length]));
-        let key = format!("file[{mount:x}:{:x}]", file.1);
+        let key = key(mount, file.1);
         if leads_there(path) {
             misnamed.renamed.insert(key, path.to_owned());
         } else if std::fs::metadata(&link).is_ok_and(|found| found.is_file() && found.nlink() > 0) {
@@ -59,6 +59,15 @@ pub fn pin_misnamed_files(pids: &[i32], device: u64) -> (Misnamed, Vec<OwnedFd>)
         pins.push(pin);
     }
     (misnamed, pins)
+}
+
+/// CRIU's name of the file behind a link in `/proc`.
+pub(crate) fn key_at(link: &Path) -> Option<String> {
+    identity(link, AtFlags::STATX_DONT_SYNC).map(|(mount, (_, inode))| key(mount, inode))
+}
+
+fn key(mount: u64, inode: u64) -> String {
+    format!("file[{mount:x}:{inode:x}]")
 }
 
 fn links(pid: i32, device: u64) -> Vec<String> {
