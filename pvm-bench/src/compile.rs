@@ -50,6 +50,9 @@ pub struct CompileArgs {
     /// Build once more, in a folder that only the first workstation has
     #[arg(long)]
     separate: bool,
+    /// Leave out the builds without the daemons
+    #[arg(long)]
+    no_baseline: bool,
     /// Archive with CRIU's source [default: the one that the set-up has fetched]
     #[arg(long)]
     source: Option<PathBuf>,
@@ -91,13 +94,14 @@ pub fn command(args: &CompileArgs) -> Result<()> {
         .with_failure_logs();
     let compiler = project.write_compiler(&lab)?;
     run(Command::new("chown").args(["--recursive", &format!("{USER}:{USER}")]).arg(&project.dir))?;
-    let mut rows = vec![
-        project.build(&lab, "all in one workstation", None, &stop)?,
-        project.build(&lab, "each on the next one", Some(&compiler), &stop)?,
-    ];
-    match Command::new("distccd").arg("--version").output() {
-        Ok(_) => rows.push(project.build_by_distcc(&lab, &stop)?),
-        Err(_) => println!("1 build skipped: distcc is not installed"),
+    let mut rows = Vec::new();
+    if !args.no_baseline {
+        rows.push(project.build(&lab, "all in one workstation", None, &stop)?);
+        rows.push(project.build(&lab, "each on the next one", Some(&compiler), &stop)?);
+        match Command::new("distccd").arg("--version").output() {
+            Ok(_) => rows.push(project.build_by_distcc(&lab, &stop)?),
+            Err(_) => println!("1 build skipped: distcc is not installed"),
+        }
     }
     lab.set_quota(false)?;
     let cluster = Cluster::boot_inside_quota(&lab, &ClusterSpec::default(), &stop)?;
