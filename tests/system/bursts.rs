@@ -33,10 +33,15 @@ int main(int argc, char **argv) {
 const STREAM: &str =
     r#"cd "$1"; seq 9999 | xargs -P 6 -I@ sh -c '[ -e stop ] && exit 255; "$0" @; echo @ $? >>statuses' "$2" 2>/dev/null | cat >output"#;
 
-fn boot(name: &str, nodes: usize, more: &[&str]) -> Option<(Bed, PathBuf)> {
+pub(crate) fn boot(name: &str, nodes: usize, more: &[&str]) -> Option<(Bed, PathBuf)> {
     let bed = Bed::boot_with(name, nodes, true, &[&["timing.period_ms=1000", "automatic.min_age_ms=1000"], more].concat())?;
     if !bed.counters(0).probe.starts_with("bpf") {
         println!("skipped: placement needs BPF");
+        return None;
+    }
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    if release.split('.').take(2).map(|number| number.parse::<u32>().unwrap()).lt([6, 8]) {
+        println!("skipped: the gate needs Linux 6.8");
         return None;
     }
     bed.lab.set_quota(false).unwrap();
@@ -86,6 +91,28 @@ fn await_placements(bed: &Bed, count: u64) {
     eventually("jobs are placed", || if bed.counters(0).placed >= count { Ok(()) } else { Err("too few".into()) });
 }
 
+fn events(bed: &Bed, details: bool) -> impl Iterator<Item = What> + use<> {
+    match bed.ask(0, &Request::Events(Query { details, limit: 1000, ..Query::default() })) {
+        Ok(Reply::Events { events, .. }) => events.into_iter().map(|event| event.what),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The programs of the jobs that were placed without any memory or image.
+pub(crate) fn executed(bed: &Bed) -> Vec<String> {
+    let program = |what| if let What::Moved { of, sent_bytes: 0, .. } = what { (of.why == PLACED).then_some(of.command) } else { None };
+    events(bed, true).filter_map(program).collect()
+}
+
+pub(crate) fn await_executed(bed: &Bed, count: usize, program: &str) {
+    for wanted in 1..=count {
+        eventually("a job is executed", || {
+            let all = executed(bed);
+            (all.iter().filter(|name| *name == program).count() >= wanted).then_some(()).ok_or_else(|| format!("{all:?}"))
+        });
+    }
+}
+
 #[test]
 fn lab_a_burst_is_placed_and_its_events_are_summed_up() {
     let Some((bed, program)) = boot("burst", 3, &[]) else { return };
@@ -98,10 +125,7 @@ fn lab_a_burst_is_placed_and_its_events_are_summed_up() {
         is_same.then_some(()).ok_or_else(|| format!("{shims:?}"))
     });
     assert_eq!(burst.finish(), 0);
-    let events = |details| match bed.ask(0, &Request::Events(Query { details, limit: 1000, ..Query::default() })) {
-        Ok(Reply::Events { events, .. }) => events.into_iter().map(|event| event.what),
-        other => panic!("{other:?}"),
-    };
+    let events = |details| events(&bed, details);
     let is_placement = |what: What| matches!(what, What::Moved { of, .. } if of.why == PLACED);
     assert!(events(true).any(is_placement) && !events(false).any(is_placement));
     let is_summary = |what: &What| matches!(what, What::Decision { text, .. } if text.ends_with(" x job"));
@@ -166,14 +190,24 @@ fn lab_a_burst_ends_while_mosixd_hangs() {
     assert_eq!(killed, 0);
 }
 
-/// Runs `fault` at each point of the first move of a burst, and then `repair`. A job may end with a party that `carries` it after the commit.
-fn kill_at_each_step(name: &str, carries: bool, fault: fn(&Bed), repair: fn(&Bed)) {
+/// Which placement of a burst meets the fault.
+#[derive(Clone, Copy, PartialEq)]
+enum Victim {
+    /// The first one, which CRIU moves.
+    Moved,
+    Executed,
+}
+
+/// Runs `fault` at each point of a placement, and then `repair`. A job may end with a party that `carries` it after the commit.
+fn kill_at_each_step(name: &str, victim: Victim, carries: bool, fault: fn(&Bed), repair: fn(&Bed)) {
     let Some((bed, program)) = steps::are_enabled().then(|| boot(name, 2, &["policy.max_in=1"])).flatten() else { return };
     for point in FailPoint::ALL {
         let (path, known) = (Route::AWAY.socket(&bed, point), bed.commit_records().len());
+        let (before, start) = (executed(&bed).len(), || Burst::start(&bed, &format!("{point:?}"), &program));
+        let running = (victim == Victim::Executed).then(start).inspect(|_| await_executed(&bed, before + 2, "job"));
         let listener = UnixListener::bind(&path).unwrap();
         listener.set_nonblocking(true).unwrap();
-        let burst = Burst::start(&bed, &format!("{point:?}"), &program);
+        let burst = running.unwrap_or_else(start);
         let held = eventually("a move reaches the point", || listener.accept().map_err(|error| error.to_string()));
         fs::remove_file(path).unwrap();
         burst.stop();
@@ -194,15 +228,26 @@ fn restart_mosixd(bed: &Bed) {
 
 #[test]
 fn lab_each_job_runs_once_if_mosixd_is_killed_at_any_step() {
-    kill_at_each_step("placer", false, |bed| processes::end(bed.daemon(0)), restart_mosixd);
+    kill_at_each_step("placer", Victim::Moved, false, |bed| processes::end(bed.daemon(0)), restart_mosixd);
 }
 
 #[test]
 fn lab_no_job_runs_twice_if_the_shim_at_home_is_killed_at_any_step() {
-    kill_at_each_step("sender", true, |bed| bed.session_shims(0).into_iter().for_each(processes::end), restart_mosixd);
+    kill_at_each_step("sender", Victim::Moved, true, |bed| bed.session_shims(0).into_iter().for_each(processes::end), restart_mosixd);
 }
 
 #[test]
 fn lab_no_job_runs_twice_if_the_shim_at_the_target_is_killed_at_any_step() {
-    kill_at_each_step("taker", true, |bed| bed.guest_shims(1).into_iter().for_each(processes::end), restart_mosixd);
+    kill_at_each_step("taker", Victim::Moved, true, |bed| bed.guest_shims(1).into_iter().for_each(processes::end), restart_mosixd);
+}
+
+#[test]
+fn lab_no_executed_job_runs_twice_if_the_shim_at_home_is_killed_at_any_step() {
+    let fault = |bed: &Bed| bed.session_shims(0).into_iter().for_each(processes::end);
+    kill_at_each_step("execsender", Victim::Executed, true, fault, restart_mosixd);
+}
+
+#[test]
+fn lab_no_executed_job_runs_twice_if_the_shim_at_the_target_is_killed_at_any_step() {
+    kill_at_each_step("exectaker", Victim::Executed, true, |bed| bed.guest_shims(1).into_iter().for_each(processes::end), restart_mosixd);
 }

@@ -80,6 +80,7 @@ mod pairs;
 mod parting;
 mod pending;
 mod pipes;
+mod placed;
 mod plain;
 mod positions;
 mod postcopy;

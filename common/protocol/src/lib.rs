@@ -7,7 +7,7 @@
 //! | [`paging`] | `mosixd` or a shim, and the pagers and the lender of its node |
 //! | [`agent`] | a shim and the agent of a guest |
 //!
-//! [`attribute`], [`named_file`], [`network`], [`plan`] and [`shared_memory`] are parts of these messages. [`pace`] has the periodic timers of both programs.
+//! [`attribute`], [`named_file`], [`network`], [`placement`], [`plan`] and [`shared_memory`] are parts of these messages. [`pace`] has the periodic timers of both programs.
 //! `mosixctl` talks to `mosixd` by `mosix_wire::control`.
 
 pub mod agent;
@@ -21,6 +21,7 @@ pub mod network;
 pub mod pace;
 pub mod paging;
 pub mod peer;
+pub mod placement;
 pub mod plan;
 pub mod sender;
 pub mod shared_memory;

@@ -10,7 +10,8 @@
 //! Each guest has a shim of its own. The connecting node says before the handshake which group a stream is about ([`crate::subject`]), and the shim with the port
 //! passes the connection on. Older nodes do not say it: then that shim relays the stream (`Opening::Relayed`), or holds the offered group itself.
 //!
-//! The streams of a burst's jobs are parts of one such connection (`Opening::Shared`, `mosix_runtime::shared_connections`).
+//! The streams of a burst's jobs are parts of one such connection (`Opening::Shared`, `mosix_runtime::shared_connections`). The offer of
+//! such a job may describe it for execution at the destination ([`crate::placement`]); it then has no body stream.
 //!
 //! Streams about a group outlive their TCP connections (`mosix_wire::transport`). Below, a stream is *lost* when that has failed, too.
 //!

@@ -3,6 +3,7 @@
 //! The process is sent through a few instructions of ours (`code`), in which it sleeps. It has no tracer then, so it gets its signals and can be
 //! dumped. It continues when it is released, or 250 ms after the last renewal: a holder that dies or hangs leaves no process asleep.
 
+mod at_exec;
 mod code;
 
 use std::fs::File;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use libc::user_regs_struct;
 
-use self::code::{BYTES, CODE, LEASE, RELEASED, RESUME, SLICE_NS};
+use self::code::{BYTES, CODE, LEASE, RELEASED, RESUME, SLICE_NS, UNSTARTED};
 use crate::park::with_stopped;
 use crate::partial::{self, place};
 use crate::procfs::{self, maps, text};
@@ -67,11 +68,16 @@ impl Hold {
         let is_safe = is_unchanged && can_detour(&now, &mappings) && is_plain(pid) && interrupted_sequence(pid).is_none();
         let dispatches_calls = sys::syscall_dispatch(pid).ok().flatten().is_some();
         let Some(address) = room(pid, &mappings).filter(|_| is_safe && !dispatches_calls) else { return Ok(None) };
+        Self::install(pid, address, now, false).map(Some)
+    }
+
+    fn install(pid: i32, address: u64, now: user_regs_struct, is_unstarted: bool) -> io::Result<Self> {
         let (hold, mut code) = (Self::at(pid, address)?, CODE);
         code[RESUME..LEASE].copy_from_slice(&now.rip.to_ne_bytes());
+        code[UNSTARTED] = is_unstarted.into();
         hold.memory.write_all_at(&code, address)?;
         sys::set_registers(pid, user_regs_struct { rip: address, orig_rax: u64::MAX, ..now })?;
-        Ok(Some(hold))
+        Ok(hold)
     }
 
     fn at(pid: i32, address: u64) -> io::Result<Self> {
@@ -100,6 +106,22 @@ impl Hold {
     pub fn is_asleep(&self) -> bool {
         let code = self.address..self.address + BYTES as u64;
         partial::current_call(self.pid).is_some_and(|(call, arguments)| call == libc::SYS_ppoll && code.contains(&arguments[2]))
+    }
+
+    /// Whether the hold has begun before the program's first instruction. It may have expired since.
+    #[must_use]
+    pub fn precedes_program(&self) -> bool {
+        let mut flag = [0];
+        self.memory.read_exact_at(&mut flag, self.address + UNSTARTED as u64).is_ok_and(|()| flag != [0])
+    }
+
+    /// Whether the process, which must be frozen, has not left the hold.
+    #[must_use]
+    pub fn is_in_effect(&self) -> bool {
+        // The last word is the instruction pointer, also outside a system call.
+        let position = |line: String| u64::from_str_radix(line.trim_end().rsplit_once(" 0x")?.1, 16).ok();
+        let code = self.address..self.address + RESUME as u64;
+        text(self.pid, "syscall").ok().and_then(position).is_some_and(|position| code.contains(&position))
     }
 
     /// Prolongs the sleep. It has no effect on a process that has continued.

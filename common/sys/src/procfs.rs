@@ -5,6 +5,27 @@
 mod maps;
 mod mounts;
 mod stat;
+/// An entry of the auxiliary vector of a process: see getauxval(3).
+///
+/// # Errors
+/// The process has ended, or lacks the entry.
+pub fn auxiliary(pid: i32, key: u64) -> io::Result<u64> {
+    let words: Vec<u64> = std::fs::read(format!("/proc/{pid}/auxv"))?.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect();
+    words.as_chunks().0.iter().find_map(|[found, value]| (*found == key).then_some(*value)).ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+/// The path that a process has passed to execve(2), unless it has overwritten that.
+///
+/// # Errors
+/// The process has ended.
+pub fn executed_path(pid: i32) -> io::Result<std::path::PathBuf> {
+    let mut bytes = vec![0; libc::PATH_MAX as usize];
+    // The string lies at the end of the stack, so the read can be short.
+    crate::sys::read_memory(pid, auxiliary(pid, libc::AT_EXECFN)?, &mut bytes)?;
+    bytes.truncate(bytes.iter().position(|byte| *byte == 0).ok_or(io::ErrorKind::InvalidData)?);
+    Ok(<std::ffi::OsString as std::os::unix::ffi::OsStringExt>::from_vec(bytes).into())
+}
+
 #[cfg(test)]
 mod tests;
 

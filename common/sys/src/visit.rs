@@ -232,6 +232,21 @@ fn stop(pid: i32, at: u64, which: Threads, deadline: Instant, unblock: impl FnOn
         }
         stopped = threads.len();
     }
+    take_over(pid, first, at, threads, deadline)
+}
+
+/// Visits a process with one thread, which the calling thread has stopped. `before_detach` runs when its state is restored.
+pub(crate) fn visit_tracee(
+    pid: i32,
+    deadline: Instant,
+    work: impl FnOnce(&mut Stopped) -> Result<(), VisitError>,
+    before_detach: impl FnOnce(),
+) -> Result<(), VisitError> {
+    let mut stopped = take_over(pid, pid, find_syscall(pid)?, vec![pid], deadline)?;
+    work(&mut stopped).and(leave_after(stopped, before_detach))
+}
+
+fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, deadline: Instant) -> Result<Stopped, VisitError> {
     // The process may have called execve(2) since the search.
     let mut code = [0; 2];
     let at = if sys::read_memory(first, at, &mut code).is_ok() && code == tracee::SYSCALL { at } else { find_syscall(pid)? };

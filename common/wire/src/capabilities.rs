@@ -36,6 +36,8 @@ pub enum Capability {
     ChildStops = 11,
     /// As a holder, it delivers stamped input without asking home for changes of files.
     Stamps = 12,
+    /// On a shared connection, a `Placement` precedes each offer.
+    Placements = 13,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -44,7 +46,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::Stamps);
+    pub const OWN: Self = Self::up_to(Capability::Placements);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

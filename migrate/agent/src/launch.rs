@@ -26,7 +26,8 @@ pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees,
     }
     sys::forget_keys();
     clocks::set(setup.clocks).context("cannot set the guest's clocks")?;
-    let surroundings = recall::Surroundings { site, network: File::open("/proc/self/ns/net").context("this node's network namespace")? };
+    let network = File::open("/proc/self/ns/net").context("this node's network namespace")?;
+    let surroundings = recall::Surroundings { site, network, patcher: Default::default() };
     network::enter_namespace(&setup)?;
     match sys::clone_into_namespaces(surroundings.is_home()).context("cannot create the guest's namespaces")? {
         Fork::Child => {

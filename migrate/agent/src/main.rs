@@ -13,7 +13,8 @@
 //!              `- guest  the restored process and its descendants          processes
 //! ```
 //!
-//! The phases of a move are in `migration::restore` and `migration::dump`.
+//! The phases of a move are in `migration::restore` and `migration::dump`. A placed job starts by `migration::exec`, and leaves its
+//! `init::environment` to the next one.
 //!
 //! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`migration::split`).
 

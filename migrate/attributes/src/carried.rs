@@ -273,13 +273,31 @@ impl Group {
         self.check_baseline(processes)?;
         let state = self.lock();
         state.owners.iter().try_for_each(|owner| owner.capture(dir))?;
-        state.terms.store(dir)?;
         state.unreported.store(processes, dir)?;
+        self.store_unpatched(&state, processes, dir)
+    }
+
+    /// The same for a process that is executed again at its destination, and gets its patches there. Returns false if it has an attribute
+    /// that only it can set, which its program would lack at first.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn store_unstarted(&self, process: i32, dir: &Path) -> io::Result<bool> {
+        let state = self.lock();
+        if self.carries_cpu_clocks {
+            crate::file_identity::started::allow(dir)?;
+        }
+        self.store_unpatched(&state, &[process], dir)?;
+        Ok(self.not_carried(&state, process)?.iter().all(|(_, attribute)| !attribute.is_own()))
+    }
+
+    fn store_unpatched(&self, state: &State, processes: &[i32], dir: &Path) -> io::Result<()> {
+        state.terms.store(dir)?;
         crate::stat_times::store(processes, dir)?;
         let mut text = String::new();
         for process in processes {
             // Who has just ended needs nothing.
-            for (thread, attribute) in self.not_carried(&state, *process).unwrap_or_default() {
+            for (thread, attribute) in self.not_carried(state, *process).unwrap_or_default() {
                 let Some(thread) = innermost_pid(thread) else { continue };
                 text += &serde_json::to_string(&Line { thread, attribute })?;
                 text.push('\n');

@@ -21,8 +21,8 @@ pub mod started;
 mod thunk;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use mosix_files::trees::identity::devices_of;
 use mosix_sys::procfs::innermost_pid;
@@ -85,7 +85,7 @@ impl Owner for StatCalls {
     fn capture(&self, dir: &Path) -> io::Result<()> {
         self.direct.store(dir)?;
         if self.may_patch && !self.corrected.values().any(|carried| carried.may_patch) {
-            fs::write(dir.join(started::ALLOWED), [])?;
+            started::allow(dir)?;
         }
         Carried::store(&self.corrected, dir)
     }
@@ -175,7 +175,7 @@ for line in sys.stdin:
             output.read_line(&mut line).unwrap();
             line.split_whitespace().map(|word| word.parse().unwrap()).collect::<Vec<u64>>()
         };
-        let [proc, root] = ["/proc", "/"].map(|path| fs::metadata(path).unwrap().dev());
+        let [proc, root] = ["/proc", "/"].map(|path| std::fs::metadata(path).unwrap().dev());
         assert_eq!(ask(), [proc, proc, proc, proc, root]);
         let Some((_, carried)) = StatCalls::examine(&Survey::of(&[pid], true)).corrected.pop_first() else {
             child.kill().and_then(|()| child.wait()).unwrap();

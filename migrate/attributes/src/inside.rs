@@ -7,19 +7,18 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::process::{Child, Command, Stdio};
+use std::thread::Builder;
 
 use libc::c_long;
 use mosix_sys::park::own_filters;
 use mosix_sys::procfs::{self, innermost_pid, text};
 use mosix_sys::sys::read_memory;
 use mosix_sys::{Stopped, Threads, VisitError, visit};
-use rustix::process::{getegid, geteuid};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::{Deserialize, Serialize};
 
 use crate::own::LIMIT;
-use crate::sys::{KEYCTL_DESCRIBE, KEYCTL_GET_KEYRING_ID, KEYCTL_READ, PR_GET_MDWE};
+use crate::sys::{self, KEYCTL_DESCRIBE, KEYCTL_GET_KEYRING_ID, KEYCTL_READ, PR_GET_MDWE};
 
 /// Most keys that are named.
 const MAX_KEYS: usize = 8;
@@ -114,7 +113,7 @@ fn is_wine(pid: i32) -> bool {
 #[derive(Default)]
 struct Twins {
     /// Programs that have ended, by user and group. A process may look into one of its own user, unless Landlock forbids it: a domain reaches only itself.
-    ended: BTreeMap<[u32; 2], Option<Child>>,
+    ended: BTreeMap<[u32; 2], Option<i32>>,
     /// Whether a user has keys.
     keys: BTreeMap<u32, bool>,
 }
@@ -128,9 +127,9 @@ impl Twins {
         if is_nested && !may_enter || users(&pid.to_string()) != users("self") {
             return None;
         }
-        let spawn = || command("/bin/true", identity).spawn().ok();
+        let spawn = || sys::spawn_true(identity.user, identity.group).ok();
         let start = || if is_nested { in_pid_namespace_of(pid, spawn) } else { spawn() };
-        let twin = self.ended.entry([identity.user, identity.group]).or_insert_with(start).as_ref()?.id() as i32;
+        let twin = self.ended.entry([identity.user, identity.group]).or_insert_with(start).as_ref().copied()?;
         // Who has more capabilities is out of reach, too.
         (Identity::of(twin)?.permitted & !identity.permitted == 0).then_some(twin)
     }
@@ -140,10 +139,13 @@ impl Twins {
         let users = || std::fs::read_to_string("/proc/key-users").unwrap_or_default();
         let is_his = |line: &str| line.split_once(':').is_some_and(|(id, _)| id.trim().parse() == Ok(identity.user));
         let look = || {
-            let keys = || match [identity.user, identity.group] == [geteuid().as_raw(), getegid().as_raw()] {
-                true => std::fs::read("/proc/keys"),
-                false => command("/bin/cat", identity).arg("/proc/keys").output().map(|output| output.stdout),
+            let as_user = || {
+                sys::set_file_ids(identity.user, identity.group);
+                std::fs::read("/proc/keys")
             };
+            // These IDs belong to a thread.
+            let keys =
+                || std::thread::scope(|scope| Builder::new().spawn_scoped(scope, as_user)?.join().map_err(|_| io::ErrorKind::Other)?);
             users().lines().any(is_his) && keys().is_ok_and(|keys| String::from_utf8_lossy(&keys).lines().any(is_key))
         };
         *self.keys.entry(identity.user).or_insert_with(look)
@@ -151,22 +153,15 @@ impl Twins {
 }
 
 /// Runs `spawn` on a thread of its own, whose children are in the PID namespace of a process.
-fn in_pid_namespace_of(pid: i32, spawn: impl FnOnce() -> Option<Child> + Send) -> Option<Child> {
+fn in_pid_namespace_of(pid: i32, spawn: impl FnOnce() -> Option<i32> + Send) -> Option<i32> {
     let namespace = File::open(format!("/proc/{pid}/ns/pid")).ok()?;
     let enter = || move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ProcessID)).ok().and_then(|()| spawn());
-    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, enter).ok()?.join().ok()?)
-}
-
-fn command(program: &str, identity: &Identity) -> Command {
-    use std::os::unix::process::CommandExt;
-    let mut command = Command::new(program);
-    command.uid(identity.user).gid(identity.group).env_clear().current_dir("/").stdin(Stdio::null()).stderr(Stdio::null());
-    command
+    std::thread::scope(|scope| Builder::new().spawn_scoped(scope, enter).ok()?.join().ok()?)
 }
 
 impl Drop for Twins {
     fn drop(&mut self) {
-        self.ended.values_mut().flatten().for_each(|twin| drop(twin.wait()));
+        self.ended.values_mut().flatten().for_each(|twin| drop(mosix_sys::sys::wait(*twin, true)));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::ffi::CStr;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::c_long;
 
@@ -99,4 +100,46 @@ pub(crate) fn times_epoch_ticks(lead_ns: i64, tick_ns: u64) -> io::Result<i64> {
     // SAFETY: without a buffer the kernel writes nothing.
     let ticks = unsafe { libc::times(std::ptr::null_mut()) };
     Ok(ticks - (clock_ns(libc::CLOCK_MONOTONIC)? + lead_ns).div_euclid(tick_ns.cast_signed()))
+}
+
+/// Sets the user and group with which the calling thread opens files.
+pub(crate) fn set_file_ids(user: u32, group: u32) {
+    // SAFETY: both calls take a number, and change only this thread.
+    unsafe { (libc::setfsgid(group), libc::setfsuid(user)) };
+}
+
+/// Starts `/bin/true` with these IDs, and returns its PID. `Command` would fork for that, which takes a large caller milliseconds.
+pub(crate) fn spawn_true(user: u32, group: u32) -> io::Result<i32> {
+    const STACK_WORDS: usize = 1024;
+    extern "C" fn child(ids: *mut libc::c_void) -> libc::c_int {
+        let (program, none) = (c"/bin/true".as_ptr(), [std::ptr::null::<libc::c_char>()]);
+        // SAFETY: `ids` points to the tuple below, whose thread waits. The raw calls touch no state of the C library but that thread's errno.
+        unsafe {
+            let (user, group, has_failed) = *ids.cast::<(u32, u32, &AtomicBool)>();
+            // An unprivileged caller cannot drop its groups, and asks only about its own user.
+            libc::syscall(libc::SYS_setgroups, 0, 0);
+            if libc::syscall(libc::SYS_setgid, group) == 0 && libc::syscall(libc::SYS_setuid, user) == 0 {
+                libc::syscall(libc::SYS_execve, program, [program, none[0]].as_ptr(), none.as_ptr());
+            }
+            has_failed.store(true, Ordering::Relaxed);
+        }
+        1
+    }
+    let has_failed = AtomicBool::new(false);
+    let (mut ids, mut stack) = ((user, group, &has_failed), vec![0_u128; STACK_WORDS]);
+    let (all, mut mask) = (u64::MAX, 0_u64);
+    // SAFETY: the child runs on its own stack with all signals blocked, so no handler runs there. This thread waits until it has executed a program
+    // or exited, so the stack and the IDs outlive it. The kernel reads and writes signal sets of 8 bytes.
+    let pid = unsafe {
+        libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const all, &raw mut mask, 8);
+        let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
+        let pid = libc::clone(child, stack.as_mut_ptr_range().end.cast(), flags, (&raw mut ids).cast());
+        let result = if pid < 0 { Err(io::Error::last_os_error()) } else { Ok(pid) };
+        libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const mask, 0, 8);
+        result
+    }?;
+    if !has_failed.load(Ordering::Relaxed) {
+        return Ok(pid);
+    }
+    mosix_sys::sys::wait(pid, true).and(Err(io::Error::other("cannot execute /bin/true")))
 }

@@ -29,6 +29,8 @@ pub const IN_HOME_TREE: i32 = 1 << 28;
 pub const MAX_DELEGATIONS: usize = 4;
 /// Stands for the description in questions that are about none.
 pub const NO_FILE: u16 = u16::MAX;
+/// With [`What::Poll`]: all later questions concern the job to which home has offered this stream's environment.
+pub const NEXT_JOB: u16 = u16::MAX - 1;
 /// Longest message.
 pub const MAX_MESSAGE_BYTES: usize = CHUNK_BYTES as usize + 1024;
 

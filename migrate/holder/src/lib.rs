@@ -1,11 +1,12 @@
 //! Guests: processes of other homes, and returned ones of this home, that this node holds, is about to receive, or sends on.
 //!
-//! Each offer starts a guest task (`task`): an event loop that owns the components of the five other modules.
+//! Each offer starts a guest task (`task`): an event loop that owns the components of the other modules.
 //!
 //! | module | subject |
 //! |---|---|
 //! | `migration` | the phases of an arrival and of a hop |
 //! | `channels` | pipes and Unix sockets |
+//! | `environment` | the agent, and its reuse for the next job of a burst |
 //! | `files` | files that stay at home |
 //! | `network` | the network namespace, and direct connections |
 //! | `processes` | the group, splits, placeholders, proxies and attributes |
@@ -13,6 +14,7 @@
 //! A process that comes home is [rebuilt in its stub](mosix_home::receive_body). If that is impossible, it becomes a guest of home's own holder.
 
 mod channels;
+mod environment;
 mod files;
 mod migration;
 mod network;
@@ -37,6 +39,7 @@ use mosix_model::{Features, NodeId};
 use mosix_protocol::agent::Tree;
 use mosix_protocol::local::{self, Moment};
 use mosix_protocol::peer::{Inlet, Lease, Offer, PartOrder, Share};
+use mosix_protocol::placement::Placement;
 use mosix_runtime::watched::Watched;
 use mosix_runtime::{Node, predecessors};
 use mosix_wire::tls::{PeerName, Stream};
@@ -66,6 +69,7 @@ pub struct Host {
     pub guests: Watched<BTreeMap<u64, Guest>>,
     /// Tasks that receive the images of a checkpoint. Their groups run elsewhere, or here as guests.
     copies: RefCell<BTreeMap<u64, Guest>>,
+    environments: environment::Environments,
     /// The newest copies that were complete here and never ran.
     pub never_ran: RefCell<VecDeque<MigrationId>>,
     /// Time until which homes may ask about the copies in `never_ran`.
@@ -80,6 +84,7 @@ impl Host {
         Self {
             guests: Watched::new(BTreeMap::new(), &node.changed),
             copies: RefCell::default(),
+            environments: Default::default(),
             never_ran: RefCell::new(never_ran),
             asked_until: Cell::default(),
             node,
@@ -191,10 +196,25 @@ impl Guest {
 /// # Errors
 /// The limit of guests is reached.
 pub async fn take(host: &Rc<Host>, stream: impl Connection + 'static, home: String, offer: Offer, trees: Vec<Tree>) -> Result<()> {
+    take_job(host, Box::new(stream), home, offer, trees, None).await
+}
+
+/// The same for a placed job.
+///
+/// # Errors
+/// As [`take`].
+pub async fn take_job(
+    host: &Rc<Host>,
+    stream: Box<dyn Connection>,
+    home: String,
+    offer: Offer,
+    trees: Vec<Tree>,
+    placement: Option<Placement>,
+) -> Result<()> {
     if host.guests.borrow().len() >= MAX_GUESTS {
         bail!("limit of {MAX_GUESTS} guests reached");
     }
-    task::run(host.clone(), Box::new(stream), home, offer, trees, None).await;
+    task::run(host.clone(), stream, home, offer, (trees, placement), None).await;
     Ok(())
 }
 

@@ -26,6 +26,7 @@ pub use migration::checkpoint;
 use migration::order::Goal;
 pub use migration::order::{MoveOrder, Spent};
 pub use migration::rebuild::{receive_body, receive_page_stream};
+use migration::recent::Recent;
 use mosix_attributes::amx;
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
@@ -77,6 +78,11 @@ pub struct Home {
     mirrors: Mirrors,
     /// Cached comparisons of directory trees with other nodes.
     trees: Comparisons,
+    /// The same for placed jobs, by the mount table.
+    recent_trees: Recent<String, Vec<mosix_protocol::agent::Tree>>,
+    /// The programs, by device and inode, whose libraries other nodes have been found to have.
+    recent_programs: Recent<(u64, u64), ()>,
+    environments: files::environments::Environments,
     /// File contents that the caches of other nodes have.
     sent: RefCell<mosix_files::node_cache::Sent>,
     /// The same for `/usr`, from its first use on.
@@ -98,6 +104,9 @@ impl Home {
             numbers: RefCell::new(Ranges::of_node(&node.config.state_dir)),
             mirrors: Mirrors::default(),
             trees: Comparisons::default(),
+            recent_trees: Recent::default(),
+            recent_programs: Recent::default(),
+            environments: Default::default(),
             sent: RefCell::default(),
             sent_system: RefCell::default(),
             settling: RefCell::default(),
@@ -406,7 +415,8 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
     refuse_moving(home, pid, tree)?;
     // `mosixd` may have mounted overlays during a rebuild. They would still show the stub, and its tracer.
     members.into_iter().filter(|member| !home.deputies.borrow().contains_key(member)).for_each(mosix_sys::procfs::remove_overlays);
-    let of_held = move || Hold::find(pid).filter(|hold| hold.is_asleep()).and_then(|_| Fingerprint::of(pid).ok());
+    let of_held =
+        move || Hold::find(pid).filter(|hold| hold.precedes_program() || hold.is_asleep()).and_then(|_| Fingerprint::of(pid).ok());
     let placed = tokio::task::spawn_blocking(of_held).await?;
     let (plan, facts) = plan_of(home, pid).await?;
     if !home.node.criu.features().is_ok_and(|criu| criu.io_uring()) && plan.members().any(|member| io_uring::is_used_by(member.pid)) {

@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
-use tokio::net::unix::OwnedReadHalf;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 
 use crate::deferred_drop::Shared;
@@ -33,6 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub struct Agent {
     orders: mpsc::Sender<ToAgent>,
+    /// Gives the task that writes the orders its next queue.
+    queues: mpsc::UnboundedSender<mpsc::Receiver<ToAgent>>,
     ending: Ending,
 }
 
@@ -110,26 +112,34 @@ impl Agent {
         // If no thread can be started, the socket closes and the agent ends by itself.
         let waiting = std::thread::Builder::new().spawn(move || drop(child.wait())).context("cannot start a thread")?;
         ours.set_nonblocking(true)?;
-        let (reader, mut writer) = UnixStream::from_std(ours)?.into_split();
-        let (orders, mut queue) = mpsc::channel(QUEUE);
-        tokio::task::spawn_local(async move {
-            // Two at a time, so that an input and its stamp wake the agent once.
-            let mut orders = Vec::new();
-            while queue.recv_many(&mut orders, 2).await > 0 {
-                let bytes = orders.drain(..).filter_map(|order| encode(&order).ok()).collect::<Vec<_>>().concat();
-                if writer.write_all(&bytes).await.is_err() {
-                    break;
-                }
-            }
-        });
+        let (reader, writer) = UnixStream::from_std(ours)?.into_split();
+        let ((orders, queue), (queues, later)) = (mpsc::channel(QUEUE), mpsc::unbounded_channel());
+        tokio::task::spawn_local(write_orders(writer, queue, later));
         tokio::task::spawn_local(listen(reader, on_news));
-        let agent = Self { orders, ending: Ending { pid, waiting } };
+        let agent = Self { orders, queues, ending: Ending { pid, waiting } };
+        agent.begin(site, setup, trees)?;
+        Ok((agent, files))
+    }
+
+    /// Sends the first orders for a guest. Only an agent that has kept its environment takes another one.
+    ///
+    /// # Errors
+    /// The agent has ended.
+    pub fn begin(&self, site: Option<Site>, setup: Setup, trees: Trees) -> Result<()> {
         let setup = Box::new(setup);
         let first = if trees.folders.is_empty() { ToAgent::Setup(setup) } else { ToAgent::SetupWithTrees(setup, trees) };
-        for message in site.map(ToAgent::Site).into_iter().chain([first]) {
-            agent.orders.try_send(message).context("the agent's queue is full")?;
-        }
-        Ok((agent, files))
+        site.map(ToAgent::Site)
+            .into_iter()
+            .chain([first])
+            .try_for_each(|order| self.orders.try_send(order).context("the agent takes no orders"))
+    }
+
+    /// Disconnects all [senders](Self::sender), so that no late order for a guest reaches the next one.
+    pub fn disconnect_senders(&mut self) {
+        let (orders, queue) = mpsc::channel(QUEUE);
+        // If the agent has ended, the new queue is closed.
+        let _ = self.queues.send(queue);
+        self.orders = orders;
     }
 
     /// PID of the agent.
@@ -162,6 +172,27 @@ impl Agent {
 pub(crate) fn init_of(agent: i32) -> Option<i32> {
     let [init] = mosix_sys::procfs::children(agent, agent).ok()?[..] else { return None };
     Some(init)
+}
+
+async fn write_orders(
+    mut writer: OwnedWriteHalf,
+    mut queue: mpsc::Receiver<ToAgent>,
+    mut later: mpsc::UnboundedReceiver<mpsc::Receiver<ToAgent>>,
+) {
+    let mut orders = Vec::new();
+    loop {
+        tokio::select! {
+            biased;
+            Some(next) = later.recv() => queue = next,
+            // Two at a time, so that an input and its stamp wake the agent once.
+            count = queue.recv_many(&mut orders, 2) => {
+                let bytes = orders.drain(..).filter_map(|order| encode(&order).ok()).collect::<Vec<_>>().concat();
+                if count == 0 || writer.write_all(&bytes).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
 }
 
 async fn listen<F>(reader: OwnedReadHalf, on_news: F)

@@ -24,6 +24,7 @@ use mosix_eligibility::facts::{FactsError, NamedFile, named_files};
 use mosix_protocol::local::{FromShim, MoveError};
 use mosix_protocol::peer::{FileVersion, MAX_MESSAGE_BYTES, Opening};
 use mosix_protocol::streams::open;
+use mosix_sys::procfs::{self, Stat};
 use mosix_transfer::members::with_orphans;
 use mosix_wire::capabilities::Capability;
 use mosix_wire::frame;
@@ -87,6 +88,23 @@ pub(crate) type Files = JoinHandle<Result<Needed, FactsError>>;
 pub fn files_of_plan(plan: &Plan) -> Files {
     let (root, stay) = (plan.root.pid, plan.connected_descriptors());
     spawn_blocking(move || Needed::of(root, &stay))
+}
+
+/// The same for a process whose program has not started. The libraries of a running sibling stand for those that it is going to load.
+pub fn files_of_unstarted(plan: &Plan) -> Files {
+    let (root, stay) = (plan.root.clone(), plan.connected_descriptors());
+    spawn_blocking(move || {
+        let mut needed = Needed::of(root.pid, &stay)?;
+        let program = |pid: i32| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
+        let (own, is_of_session) = (program(root.pid), |pid| Stat::read(pid).is_ok_and(|stat| stat.session() == Some(root.sid)));
+        let siblings = procfs::pids().unwrap_or_default().into_iter().filter(|pid| is_of_session(*pid) && program(*pid) == own);
+        let is_new = |(file, _): &(NamedFile, _)| file.bytes.is_some() && needed.files.iter().all(|(known, _)| known != file);
+        // Stubs and other held jobs map no library.
+        let libraries = |pid| Some(Needed::of(pid, &BTreeSet::new()).ok()?.files.into_iter().filter(is_new).collect::<Vec<_>>());
+        let more = siblings.filter_map(libraries).find(|new| !new.is_empty());
+        needed.files.extend(more.unwrap_or_default());
+        Ok(needed)
+    })
 }
 
 /// Files of a guest, or of one of its processes. Files that stay at home have no name here.

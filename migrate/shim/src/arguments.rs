@@ -39,6 +39,12 @@ pub(crate) struct Arguments {
     /// Internal: run as the pager of a user, see `mosix_paging::pager`.
     #[arg(long, hide = true, value_name = "UID")]
     pub(crate) pager: Option<u32>,
+    /// Internal: hold the processes of a user and a session that execute this program, see `gate`.
+    #[arg(long, hide = true, value_name = "PROGRAM", requires_all = ["uid", "session"])]
+    pub(crate) gate: Option<PathBuf>,
+    /// Internal: that user.
+    #[arg(long, hide = true, requires = "gate")]
+    pub(crate) uid: Option<u32>,
     /// Internal: run as the userfaultfd helper, see `mosix_transfer::follow`.
     #[arg(long, hide = true, value_name = "PID")]
     pub(crate) take_userfaultfd: Option<i32>,

@@ -7,11 +7,13 @@ use anyhow::{Context, Result, bail, ensure};
 use mosix_holder::Host;
 use mosix_protocol::agent::Tree;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
+use mosix_protocol::placement::Placement;
 use mosix_runtime::shared_connections::{Connection, Incoming};
 use mosix_runtime::{Node, same_files, trees};
-use mosix_wire::capabilities::Capabilities;
+use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
+use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_local;
 
@@ -30,20 +32,29 @@ pub(crate) async fn serve_shared(host: Rc<Host>) {
 async fn serve_incoming(host: &Rc<Host>, mut incoming: Incoming, offers: &Cell<usize>) -> Result<()> {
     let node = &host.node;
     ensure!(node.id_of(&incoming.peer.name).is_some(), "{} is not a member according to members.toml", incoming.peer);
+    let mut placement = None;
     let (_route, opening) = match read_opening(node, &mut incoming.stream).await? {
         // Home then connects to a new shim.
         Opening::SharedOffer { .. } if offers.get() >= MAX_OFFERS || node.is_retired.get() || node.closing.get() => return Ok(()),
         Opening::SharedOffer { group } => {
             offers.update(|count| count + 1);
-            (Some(node.shared_connections.accept_offer(&mut incoming, group).await?), read_opening(node, &mut incoming.stream).await?)
+            let route = node.shared_connections.accept_offer(&mut incoming, group).await?;
+            if route.capabilities().has(Capability::Placements) {
+                placement = Some(read_in_time(node, &mut incoming.stream).await?);
+            }
+            (Some(route), read_opening(node, &mut incoming.stream).await?)
         }
         opening => (None, opening),
     };
-    serve(host, incoming.capabilities(), Box::new(incoming.stream), incoming.peer, opening).await
+    serve_with(host, incoming.capabilities(), Box::new(incoming.stream), incoming.peer, opening, placement).await
 }
 
 /// Reads the first message of a stream.
 pub(crate) async fn read_opening(node: &Node, stream: &mut impl Connection) -> Result<Opening> {
+    read_in_time(node, stream).await
+}
+
+async fn read_in_time<T: DeserializeOwned>(node: &Node, stream: &mut impl Connection) -> Result<T> {
     let opening = tokio::time::timeout(node.config.connect_timeout(), frame::read_frame(stream, MAX_MESSAGE_BYTES));
     Ok(opening.await.context("timed out waiting for the opening message")??)
 }
@@ -52,15 +63,29 @@ pub(crate) async fn read_opening(node: &Node, stream: &mut impl Connection) -> R
 pub(crate) async fn serve(
     host: &Rc<Host>,
     capabilities: Capabilities,
-    mut stream: Box<dyn Connection>,
+    stream: Box<dyn Connection>,
     peer: PeerName,
     opening: Opening,
 ) -> Result<()> {
+    serve_with(host, capabilities, stream, peer, opening, None).await
+}
+
+async fn serve_with(
+    host: &Rc<Host>,
+    capabilities: Capabilities,
+    mut stream: Box<dyn Connection>,
+    peer: PeerName,
+    opening: Opening,
+    placement: Option<Placement>,
+) -> Result<()> {
     match opening {
-        Opening::Offer(offer) => accept_offer(host, capabilities, stream, peer, *offer, Vec::new()).await,
+        Opening::Offer(offer) => {
+            let trees = placement.as_ref().and_then(|placement| placement.trees.clone()).unwrap_or_default();
+            accept_offer(host, capabilities, stream, peer, *offer, trees, placement).await
+        }
         Opening::Trees(paths) => {
             let (offer, trees) = trees::answer(&host.node, &mut stream, paths).await?;
-            accept_offer(host, capabilities, stream, peer, offer, trees).await
+            accept_offer(host, capabilities, stream, peer, offer, trees, placement).await
         }
         Opening::Settings { group } => mosix_holder::settings::serve(host, stream, &peer.name, group).await,
         Opening::OpenFiles { group, files } => mosix_holder::open_files::serve(host, stream, &peer.name, group, files).await,
@@ -84,10 +109,11 @@ async fn accept_offer(
     peer: PeerName,
     offer: Offer,
     trees: Vec<Tree>,
+    placement: Option<Placement>,
 ) -> Result<()> {
     ensure!(offer.request.home.0 == peer.id, "{} offers a process of another home", peer.name);
     let _known = host.node.homes.record(offer.stamp.group, capabilities);
-    mosix_holder::take(host, stream, peer.name, offer, trees).await
+    mosix_holder::take_job(host, stream, peer.name, offer, trees, placement).await
 }
 
 /// A holder whose guest has left does not wait for the answer.

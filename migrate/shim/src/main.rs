@@ -19,6 +19,7 @@
 mod arguments;
 mod control;
 mod examine;
+mod gate;
 mod group_streams;
 mod guest_shim;
 mod handover;
@@ -81,6 +82,9 @@ fn main() -> ExitCode {
     let status = |result: Result<()>| {
         result.inspect_err(|error| eprintln!("mosix-shim: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
     };
+    if let (Some(program), Some(uid), Some(session)) = (&args.gate, args.uid, args.session) {
+        return status(gate::run(program, uid, session));
+    }
     if args.session.is_none() || args.enter_job.is_some() {
         return status(start(&args));
     }

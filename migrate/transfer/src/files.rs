@@ -64,6 +64,25 @@ pub(crate) fn send(stream: &mut impl Write, dir: &Path) -> Result<u64> {
     Ok(total)
 }
 
+/// The names and contents of the files in `dir`, for a body that fits into one message.
+///
+/// # Errors
+/// A file cannot be read.
+pub fn read_all(dir: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
+    let read = |entry: fs::DirEntry| Ok((entry.file_name().to_string_lossy().into_owned(), fs::read(entry.path())?));
+    fs::read_dir(dir)?.map(|entry| read(entry?)).collect()
+}
+
+/// Writes one of those files to `dir`.
+///
+/// # Errors
+/// Its name is a path, or it cannot be written.
+pub fn write_one(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    ensure!(is_plain_name(name), "an image is named {name:?}, which is not a plain file name");
+    let path = dir.join(name);
+    fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))
+}
+
 /// Marks the end of the files.
 pub(crate) fn end(stream: &mut impl Write, carried: Carried, trusted: Vec<Trusted>) -> Result<()> {
     mosix_protocol::agent::send(stream, &ImageFrame::End { carried, trusted })?;

@@ -38,7 +38,7 @@ pub mod page_target;
 pub mod postcopy;
 mod precopy;
 pub mod receive;
-mod remote_flush;
+pub mod remote_flush;
 pub mod room;
 mod rounds;
 mod saved_registers;

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The data could not be written, or not in time.
-pub(super) fn flush(pids: &[i32]) -> Result<()> {
+pub fn flush(pids: &[i32]) -> Result<()> {
     let Some(first) = pids.first() else { return Ok(()) };
     // All processes of a tree have the same mounts.
     let mounts = Mounts::served(&procfs::mountinfo(first).unwrap_or_default());

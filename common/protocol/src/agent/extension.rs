@@ -39,6 +39,10 @@ pub enum Extension {
     Stopped(i32),
     /// To the agent: the state of the served files after home has read the [`ToAgent::Data`] of this channel that follows.
     Stamp(u16, Stamp),
+    /// To the agent: it is to keep its environment for another job.
+    KeepsEnvironment,
+    /// Precedes the [`FromAgent::Empty`] of an agent that does so. It then ignores all orders up to the next [`ToAgent::Site`].
+    Idle,
 }
 
 /// A position in home's log of changes. No file that a guest caches has changed between two equal stamps.
@@ -65,6 +69,7 @@ impl Extension {
             Self::ServesNames | Self::Lookup(_) => Capability::NameServices,
             Self::Runs(_) | Self::Stopped(_) => Capability::ChildStops,
             Self::Stamp(..) => Capability::Stamps,
+            Self::KeepsEnvironment | Self::Idle => Capability::Placements,
         }
     }
 

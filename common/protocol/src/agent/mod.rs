@@ -27,6 +27,9 @@
 //! process group likewise for a second after its start, later within a fraction of a second. `Exited` comes after all of the process's output, but for what
 //! nobody reads (see [`Patience`]).
 //!
+//! For a placed job, `Restore` may execute a program instead of running CRIU. After `Empty`, its agent may begin again with the `Setup` of
+//! the next job ([`Extension::KeepsEnvironment`](extension::Extension::KeepsEnvironment)).
+//!
 //! `Processes` may come at any time after `Setup`. Those that come before `Commit` are there when the guest begins to run.
 //!
 //! If the socket ends, or nothing comes for long, not even a `Beat`, the agent kills what it holds and ends: a guest without its home may not go on.

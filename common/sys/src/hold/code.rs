@@ -11,6 +11,8 @@ pub(super) const RESUME: usize = 128;
 pub(super) const LEASE: usize = 136;
 /// Offset of a byte that ends the hold if it is not 0.
 pub(super) const RELEASED: usize = 137;
+/// Offset of a byte that is not 0 if the hold precedes the program's first instruction.
+pub(super) const UNSTARTED: usize = 138;
 /// Length of one sleep.
 pub(super) const SLICE_NS: u64 = 125_000_000;
 

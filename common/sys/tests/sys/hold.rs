@@ -55,6 +55,30 @@ fn assert_intact(mut child: Child) {
     assert!(child.wait().unwrap().success());
 }
 
+/// A static program has no padding for the code.
+#[test]
+fn a_process_that_is_held_at_its_exec_has_run_nothing() {
+    for flags in [&[][..], &["-static"]] {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("spin.c"), SPINNER).unwrap();
+        assert!(Command::new("cc").args(["-O1", "-w", "spin.c"]).args(flags).current_dir(&dir).status().unwrap().success());
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "echo; read line; exec ./a.out"]).current_dir(&dir).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = shell.spawn().unwrap();
+        let (input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        output.read_exact(&mut [0]).unwrap();
+        let hold = Hold::at_exec(child.id().cast_signed(), || (drop(input), true).1).unwrap().unwrap();
+        until(|| {
+            hold.renew();
+            hold.is_in_effect().then_some(())
+        });
+        assert!(hold.precedes_program() && !std::fs::read_to_string(format!("/proc/{}/maps", child.id())).unwrap().contains("libc.so"));
+        hold.release();
+        output.read_exact(&mut [0]).unwrap();
+        assert_intact(child);
+    }
+}
+
 #[test]
 fn a_released_process_continues_unchanged() {
     for flags in [&[][..], &["-static"]] {

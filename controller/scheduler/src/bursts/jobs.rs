@@ -14,6 +14,8 @@ const MAX_JOBS: usize = 4096;
 const MAX_BURSTS: usize = 256;
 /// A burst without jobs is forgotten after this time.
 const BURST_LIFETIME: Duration = Duration::from_secs(5);
+/// A gate stays open for this long after its burst was large.
+const GATE_LINGER: Duration = Duration::from_secs(2);
 /// A job that is found asleep this many times in a row wants no CPU.
 const ASLEEP_LOOKS: u8 = 3;
 /// So little work does not show how a job's time is divided between itself and the kernel.
@@ -59,6 +61,10 @@ pub(super) struct Job {
     pub(super) anonymous_kib: u64,
     /// Cost of its calls to home.
     pub(super) served_s: f64,
+    /// It will start the real job as its child, and has that one's kind.
+    pub(super) is_driver: bool,
+    /// An attempt to place it has failed.
+    pub(super) has_failed: bool,
 }
 
 impl Job {
@@ -81,6 +87,8 @@ pub(super) struct Burst {
     last_seen: Option<Instant>,
     /// It has had enough jobs at once to be placed, and still has more than home has CPUs.
     pub(super) is_large: bool,
+    /// When it was last large.
+    pub(super) last_large: Option<Instant>,
     /// Jobs that have left.
     pub(super) placed: u64,
     /// A job could not leave, so its siblings stay until this time.
@@ -123,6 +131,8 @@ impl Jobs {
                 total_s: 0.0,
                 anonymous_kib: 0,
                 served_s: 0.0,
+                is_driver: false,
+                has_failed: false,
             };
             self.all.insert(pid, job);
         }
@@ -139,11 +149,26 @@ impl Jobs {
         for (_, burst) in self.bursts.iter_mut().filter(|(kind, _)| is_sibling(kind)) {
             if job.node().is_some() {
                 burst.siblings.ended_away(job.served_s);
-            } else {
+            } else if !job.is_driver {
                 let share = (job.usage.work_s + START_WORK_S) / (job.total_s + START_WORK_S);
                 burst.siblings.ended_at_home(Usage { work_s: share * total_s, ..job.usage });
             }
         }
+    }
+
+    /// A job whose `parent` is a driver at home takes over that one's CPU.
+    pub(super) fn succeed_driver(&mut self, pid: i32, parent: i32, now: Instant) {
+        let kind = self.all.get(&pid).and_then(|job| job.kind.clone());
+        if let Some(driver) = self.all.get_mut(&parent).filter(|job| job.is_driver && job.state == State::Home && job.kind == kind) {
+            driver.asleep_looks = 1;
+            self.set(pid, Some(State::Home), now);
+        }
+    }
+
+    /// Whether the new jobs of a burst should be held before their first instruction.
+    pub(super) fn wants_gate(&self, kind: &Kind, now: Instant) -> bool {
+        let was_large = self.bursts.get(kind).and_then(|burst| burst.last_large).is_some_and(|at| now < at + GATE_LINGER);
+        was_large && matches!(self.forecast(kind, now), Forecast::Gains(_))
     }
 
     pub(super) fn forget(&mut self, pid: i32, now: Instant) -> Option<Job> {
@@ -174,12 +199,13 @@ impl Jobs {
             if self.bursts.len() < MAX_BURSTS || self.bursts.contains_key(kind) {
                 let burst = self.bursts.entry(kind.clone()).or_default();
                 (burst.last_seen, burst.is_large) = (Some(now), burst.is_large && count > cpus.into() || is_burst(count, cpus));
+                burst.last_large = burst.is_large.then_some(now).or(burst.last_large);
             }
         }
     }
 
     pub(super) fn at_home<'a>(&'a self, kind: &'a Kind) -> impl Iterator<Item = (&'a i32, &'a Job)> {
-        self.all.iter().filter(move |(_, job)| job.state == State::Home && job.kind.as_ref() == Some(kind))
+        self.all.iter().filter(move |(_, job)| job.state == State::Home && !job.is_driver && job.kind.as_ref() == Some(kind))
     }
 
     pub(super) fn forecast(&self, kind: &Kind, now: Instant) -> Forecast {
@@ -272,6 +298,20 @@ mod tests {
             jobs.update(1, now);
             assert_eq!(jobs.bursts[&kind].is_large, is_large);
         }
+    }
+
+    #[test]
+    fn a_driver_and_its_child_take_one_cpu_and_count_as_one_job() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(4, now);
+        jobs.all.get_mut(&0).unwrap().is_driver = true;
+        jobs.succeed_driver(1, 0, now);
+        assert_eq!(jobs.all[&1].state, State::New, "the driver has no CPU at home");
+        jobs.set(0, Some(State::Home), now);
+        jobs.succeed_driver(1, 0, now);
+        assert_eq!((jobs.all[&1].state, jobs.load_at_home()), (State::Home, 1));
+        jobs.exited(0, 0.001, now);
+        assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
     }
 
     #[test]

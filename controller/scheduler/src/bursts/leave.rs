@@ -10,11 +10,13 @@ use mosix_eligibility::hazards::{hazards, is_plain, missing_patch};
 use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{NodeId, Pace, Request};
 use mosix_protocol::local::Cause;
+use mosix_sys::hold::Hold;
 use mosix_wire::events::PLACED;
 use tokio::task::{spawn_blocking, spawn_local};
 
 use super::jobs::{Kind, State};
 use crate::migrator::Migration;
+use crate::programs::Program;
 use crate::results::Trial;
 use crate::{Scheduler, backoff, moves, troubles};
 
@@ -41,6 +43,11 @@ pub(super) async fn leave(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, targ
         backoff::failed(scheduler, pid as u64, target, &error);
         return State::Held;
     }
+    // A job that runs at home beside the others slows down their placement.
+    let is_first_failure = scheduler.jobs.borrow_mut().all.get_mut(&pid).is_some_and(|job| !std::mem::replace(&mut job.has_failed, true));
+    if error.is_transient && is_first_failure && Hold::find(pid).is_some_and(|hold| hold.precedes_program()) {
+        return State::Held;
+    }
     if !error.is_transient && !has_ended(pid) {
         backoff::failed(scheduler, pid as u64, target, &error);
         if let Some(burst) = scheduler.jobs.borrow_mut().bursts.get_mut(kind) {
@@ -55,16 +62,18 @@ fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId)
     scheduler.log.stats.borrow_mut().placed += 1;
     let name = scheduler.node.name_of(target);
     scheduler.remember("placed", Some(pid as u64), format!("on {name} at its start, because its burst had taken the CPUs of home"));
+    let driver = scheduler.jobs.borrow().all.get(&pid).filter(|job| job.is_driver).map(|job| Program::of(pid.cast_unsigned(), job.comm));
+    let program = driver.unwrap_or_else(|| kind.program.clone());
     if scheduler.migrator.processes().contains_key(&pid) {
         let pace = Pace { demand: 1.0, work_per_s: scheduler.effective_speed() };
-        scheduler.results.borrow_mut().begin(pid, Trial::placed(kind.program.clone(), pace));
+        scheduler.results.borrow_mut().begin(pid, Trial::placed(program.clone(), pace));
     }
     let mut jobs = scheduler.jobs.borrow_mut();
     jobs.bursts.entry(kind.clone()).and_modify(|burst| burst.placed += 1);
     if jobs.unreported.is_empty() {
         spawn_local(report(scheduler.clone()));
     }
-    *jobs.unreported.entry(kind.program.comm()).or_default() += 1;
+    *jobs.unreported.entry(program.comm()).or_default() += 1;
 }
 
 async fn report(scheduler: Rc<Scheduler>) {
@@ -122,6 +131,13 @@ async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String>
         burst.examined = Some(Instant::now());
     }
     why
+}
+
+/// Returns a test of whether a running process could leave with its children. That blocks.
+pub(super) fn could_leave(scheduler: &Scheduler) -> impl FnOnce(i32) -> bool + Send + use<> {
+    let (rules, cpus) = (AutoRules { min_age_ms: 0, ..scheduler.node.config.automatic.clone() }, scheduler.free_cpus());
+    let (stubs, wants_patches) = (scheduler.stubs(), scheduler.node.config.moving.cpu_clocks);
+    move |pid| super::may_hold(pid, &rules) && matches!(obstacle(pid, &rules, cpus, &stubs, wants_patches), Ok(None))
 }
 
 fn obstacle(pid: i32, rules: &AutoRules, cpus: usize, stubs: &BTreeSet<i32>, wants_patches: bool) -> Result<Option<String>, JudgeError> {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use mosix_policy::burst::{SERVED_CALL_WORK_S, Usage};
 use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
 
+use super::gates::Gates;
 use super::jobs::{Job, Kind, State};
 use crate::Scheduler;
 use crate::programs::Program;
@@ -27,8 +28,10 @@ pub(super) fn has_started_up(scheduler: &Scheduler, pid: i32) -> bool {
 pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
     let mut jobs = scheduler.jobs.borrow_mut();
     let is_needed = jobs.all.values().any(|job| job.is_undecided() && now >= job.started + MIN_AGE);
+    let mut new = Vec::new();
     jobs.all.retain(|pid, job| {
         let is_due = match job.state {
+            _ if job.is_driver => false,
             // Hundreds of jobs may be waiting for a CPU, and get on only slowly.
             State::New => now >= job.looked + MIN_AGE.max(now.saturating_duration_since(job.started) / 8),
             State::Home if job.is_awake() => {
@@ -37,8 +40,23 @@ pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
             State::Home => is_needed && now >= job.looked + INTERVAL,
             _ => false,
         };
-        !is_due || measure(scheduler, *pid, job, now).is_some()
+        let is_first = job.kind.is_none();
+        !is_due || measure(scheduler, *pid, job, now).map(|parent| new.extend(is_first.then_some((*pid, parent)))).is_some()
     });
+    new.into_iter().for_each(|(pid, parent)| jobs.succeed_driver(pid, parent, now));
+}
+
+/// Takes the first look at a job that a gate holds. Returns whether it is undecided.
+pub(super) fn at_caught(scheduler: &Scheduler, gates: &Gates, pid: i32, now: Instant) -> bool {
+    let mut jobs = scheduler.jobs.borrow_mut();
+    let Some(job) = jobs.all.get_mut(&pid).filter(|job| job.state == State::New) else { return false };
+    let Some(parent) = measure(scheduler, pid, job, now) else { return false };
+    job.asleep_looks = 0;
+    if let Some(kind) = job.kind.as_ref().and_then(|own| gates.driven_by(own)) {
+        (job.kind, job.is_driver) = (Some(kind.clone()), true);
+    }
+    jobs.succeed_driver(pid, parent, now);
+    jobs.all.get(&pid).is_some_and(|job| job.state == State::New)
 }
 
 /// Updates a job from a report of its shim.
@@ -71,8 +89,8 @@ fn call_s(scheduler: &Scheduler) -> f64 {
     SERVED_CALL_WORK_S + scheduler.peers.trips.borrow().shortest.unwrap_or_default().as_secs_f64() * scheduler.effective_speed()
 }
 
-/// `None`: the process has ended.
-fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, now: Instant) -> Option<()> {
+/// Returns the parent. `None`: the process has ended.
+fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, now: Instant) -> Option<i32> {
     let stat = Stat::read(pid).ok()?;
     job.looked = now;
     job.asleep_looks = if matches!(stat.state(), 'R' | 'D' | 't') { 0 } else { job.asleep_looks + 1 };
@@ -93,5 +111,5 @@ fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, now: Instant) -> Opti
         let remote_io_s = sum(["syscr", "syscw"]) * call_s(scheduler) + sum(["rchar", "wchar"]) * byte_s;
         job.usage = Usage { remote_io_s, memory_bytes: job.usage.memory_bytes.max(procfs::resident_bytes(pid).unwrap_or(0)), ..job.usage };
     }
-    Some(())
+    stat.ppid()
 }

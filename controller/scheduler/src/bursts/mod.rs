@@ -1,12 +1,14 @@
 //! Places the surplus jobs of a burst on other nodes before they have memory.
 //!
-//! 1. The probe reports each execve(2), which never waits for this daemon. `jobs` lists the new programs, and `look` measures them.
+//! 1. The probe reports each execve(2). `jobs` lists the new programs, and `look` measures them.
 //! 2. When enough siblings want a CPU, those without one are [held](mosix_sys::hold). The others run at full speed, and show what to expect.
-//! 3. [`mosix_policy::burst`] decides for each held job.
-//! 4. `leave` orders an ordinary move, whose dump ends the hold. After any failure the job runs at home.
-//! 5. `balancing` corrects the result.
+//! 3. If the jobs gain by leaving, `gates` hold the later ones before their first instruction.
+//! 4. [`mosix_policy::burst`] decides for each held job.
+//! 5. `leave` orders its move. The shim has a job that has not started executed at the destination. After any failure the job runs at home.
+//! 6. `balancing` corrects the result.
 
 mod balancing;
+mod gates;
 mod jobs;
 mod leave;
 mod look;
@@ -29,9 +31,11 @@ use mosix_policy::{Affinity, Balancing, Figures, NodeId, Stance};
 use mosix_probe::{ProgramEvent, ProgramEvents};
 use mosix_sys::hold::{Hold, RENEWAL};
 use mosix_sys::procfs::Stat;
+use tokio::sync::Notify;
 use tokio::task::{spawn_blocking, spawn_local};
 
 pub(crate) use self::balancing::{is_young_job, leave_out_jobs};
+use self::gates::{Gates, HEARTBEAT, Programs};
 pub(crate) use self::jobs::Jobs;
 use self::jobs::{Kind, State};
 pub(crate) use self::look::{heard, sampled};
@@ -44,6 +48,8 @@ const MAX_NEW_WORK_S: f64 = 0.1;
 const MAX_LEAVING: Duration = Duration::from_secs(3);
 /// Pause while all jobs are shorter than this: looking at them only slows them down.
 const CALM_TICK_S: f64 = 0.05;
+/// Pause while a gate is open: a CPU that becomes free should get the next job at once.
+const GATED_TICK: Duration = Duration::from_millis(2);
 /// Each takes a file descriptor.
 const MAX_HOLDS: usize = 512;
 /// Jobs that are being stopped at once; each takes two threads.
@@ -59,6 +65,9 @@ struct Placer {
     /// The rules of the user of a new process.
     affinity: Box<dyn Fn(i32) -> Affinity>,
     holds: RefCell<BTreeMap<i32, Hold>>,
+    gates: RefCell<Gates>,
+    /// Ends a pause: a job has been held, or has left.
+    wake: Rc<Notify>,
 }
 
 /// Places jobs until the daemon exits.
@@ -66,32 +75,77 @@ struct Placer {
 /// # Errors
 /// The events cannot be waited for.
 pub async fn run(scheduler: Rc<Scheduler>, events: ProgramEvents, affinity: impl Fn(i32) -> Affinity + 'static) -> std::io::Result<()> {
-    let placer = Rc::new(Placer { scheduler, affinity: Box::new(affinity), holds: RefCell::default() });
+    let wake = Rc::new(Notify::new());
+    let gates = RefCell::new(Gates::new(scheduler.node.config.shim().ok(), wake.clone()));
+    let placer = Rc::new(Placer { scheduler, affinity: Box::new(affinity), holds: RefCell::default(), gates, wake });
     let (scheduler, mut events, mut renewed) = (&placer.scheduler, sys::watch(events)?, Instant::now());
     loop {
-        if placer.holds.borrow().is_empty() && scheduler.jobs.borrow().count(jobs::Job::is_undecided) == 0 {
-            events.readable().await?.clear_ready();
-        } else if scheduler.jobs.borrow().only_waits_for_exits(Instant::now())
-            && let Ok(ready) = tokio::time::timeout_at((renewed + RENEWAL).into(), events.readable()).await
-        {
-            ready?.clear_ready();
+        let due = placer.next_round(renewed);
+        tokio::select! {
+            biased;
+            ready = events.readable() => ready?.clear_ready(),
+            () = placer.wake.notified() => {}
+            () = tokio::time::sleep_until(due.unwrap_or(renewed).into()), if due.is_some() => {}
         }
-        let now = Instant::now();
+        // In this order: the probe has reported a process before its gate does.
+        let (now, caught) = (Instant::now(), placer.gates.borrow().take_caught());
         events.get_mut().for_each(|event| placer.note(event, now));
+        caught.into_iter().for_each(|pid| placer.take_caught(pid, now));
         look::at_home(scheduler, now);
         scheduler.jobs.borrow_mut().update(scheduler.cpus(), now);
         placer.decide(now);
         placer.release_decided(now);
+        placer.update_gates(now);
         if now >= renewed + RENEWAL {
             renewed = now;
             placer.holds.borrow().values().for_each(Hold::renew);
         }
-        let is_calm = placer.holds.borrow().is_empty() && scheduler.jobs.borrow().all_end_before(CALM_TICK_S);
-        tokio::time::sleep(Duration::from_secs_f64(if is_calm { CALM_TICK_S } else { TICK_S })).await;
+        tokio::time::sleep(placer.pause()).await;
     }
 }
 
 impl Placer {
+    /// When the next round is due without an event.
+    fn next_round(&self, renewed: Instant) -> Option<Instant> {
+        let (jobs, is_gated, now) = (self.scheduler.jobs.borrow(), self.gates.borrow().is_any_open(), Instant::now());
+        if self.holds.borrow().is_empty() && jobs.count(jobs::Job::is_undecided) == 0 {
+            is_gated.then(|| now + HEARTBEAT)
+        } else if jobs.only_waits_for_exits(now) {
+            Some(renewed + RENEWAL)
+        } else {
+            Some(now + Duration::from_secs_f64(TICK_S).saturating_sub(self.pause()))
+        }
+    }
+
+    /// The minimum time between two rounds.
+    fn pause(&self) -> Duration {
+        let is_calm = self.holds.borrow().is_empty() && self.scheduler.jobs.borrow().all_end_before(CALM_TICK_S);
+        if self.gates.borrow().is_any_open() { GATED_TICK } else { Duration::from_secs_f64(if is_calm { CALM_TICK_S } else { TICK_S }) }
+    }
+
+    fn update_gates(self: &Rc<Self>, now: Instant) {
+        let (jobs, mut gates) = (self.scheduler.jobs.borrow(), self.gates.borrow_mut());
+        let is_wanted = |kind: &Kind| self.is_on() && jobs.wants_gate(kind, now) && !self.targets(&jobs, kind, now).is_empty();
+        gates.beat(now, is_wanted);
+        for kind in jobs.bursts.keys().filter(|kind| is_wanted(kind)) {
+            let Some((&sibling, _)) = jobs.at_home(kind).next().filter(|_| gates.claim(kind, now)) else { continue };
+            let (placer, kind, could_leave) = (self.clone(), kind.clone(), leave::could_leave(&self.scheduler));
+            spawn_local(async move {
+                let programs = spawn_blocking(move || Programs::of(sibling, could_leave)).await;
+                placer.gates.borrow_mut().open(kind, programs.ok().flatten());
+                placer.wake.notify_one();
+            });
+        }
+    }
+
+    /// A gate has held this process.
+    fn take_caught(self: &Rc<Self>, pid: i32, now: Instant) {
+        if !(look::at_caught(&self.scheduler, &self.gates.borrow(), pid, now) && self.hold(pid, true)) {
+            self.set(pid, State::Home);
+            spawn_blocking(move || Hold::find(pid).map(Hold::release));
+        }
+    }
+
     fn is_on(&self) -> bool {
         self.scheduler.balancing() == Balancing::On && self.scheduler.stance() != Stance::Drain && !self.scheduler.migrator.is_stopping()
     }
@@ -125,7 +179,7 @@ impl Placer {
                 (Dispatch::Leave(target), State::Held, Forecast::Gains(usage)) => self.send(pid, kind, target, usage.memory_bytes),
                 _ => {
                     if state == State::New && look::has_started_up(&self.scheduler, pid) {
-                        self.hold(pid);
+                        self.hold(pid, false);
                     }
                     if decision == Dispatch::Wait && !waiting.contains(&kind) {
                         waiting.push(kind);
@@ -210,27 +264,35 @@ impl Placer {
         }
     }
 
-    fn hold(self: &Rc<Self>, pid: i32) {
+    /// Begins a hold, or takes that of a gate over. Returns false if there are too many.
+    fn hold(self: &Rc<Self>, pid: i32, is_caught: bool) -> bool {
         if self.holds.borrow().len() >= MAX_HOLDS || self.scheduler.jobs.borrow().count(|job| job.state == State::Stopping) >= MAX_STOPPING
         {
-            return;
+            return false;
         }
         self.set(pid, State::Stopping);
         let (placer, rules) = (self.clone(), self.scheduler.node.config.automatic.clone());
         let has_newer_cpus = self.has_newer_cpus();
         let may_leave = move || may_hold(pid, &rules) && !(has_newer_cpus && CommandLine::of(pid).compiles_for_own_cpu());
+        let begin = move || match (may_leave(), is_caught) {
+            (true, false) => Hold::begin(pid).map_or((None, State::Home), |hold| (hold, State::New)),
+            (true, true) => (Hold::find(pid), State::Home),
+            (false, _) => {
+                is_caught.then(|| Hold::find(pid).map(Hold::release));
+                (None, State::Home)
+            }
+        };
         spawn_local(async move {
-            let state = match spawn_blocking(move || may_leave().then(|| Hold::begin(pid))).await {
-                Ok(Some(Ok(Some(hold)))) => {
-                    placer.holds.borrow_mut().insert(pid, hold);
-                    State::Held
-                }
-                Ok(Some(Ok(None))) => State::New,
-                _ => State::Home,
-            };
+            let (hold, without_hold) = spawn_blocking(begin).await.unwrap_or((None, State::Home));
+            let state = if hold.is_some() { State::Held } else { without_hold };
+            placer.holds.borrow_mut().extend(hold.map(|hold| (pid, hold)));
             placer.advance(pid, State::Stopping, state);
             placer.release_decided(Instant::now());
+            if state == State::Held {
+                placer.wake.notify_one();
+            }
         });
+        true
     }
 
     fn send(self: &Rc<Self>, pid: i32, kind: Kind, target: NodeId, memory_bytes: u64) {
@@ -241,6 +303,7 @@ impl Placer {
             let state = leave::leave(&placer.scheduler, pid, &kind, target, memory_bytes).await;
             let is_released = state == State::Held && !placer.holds.borrow().contains_key(&pid);
             placer.advance(pid, State::Leaving(target), if is_released { State::Home } else { state });
+            placer.wake.notify_one();
         });
     }
 

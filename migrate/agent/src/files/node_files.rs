@@ -7,6 +7,7 @@ use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use mosix_files::Mount;
 use mosix_protocol::agent::{SPILL_PARENT, Setup, SkeletonSpec, Supply};
 use nix::mount::{MsFlags, mount};
 
@@ -34,7 +35,7 @@ pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
         setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new).filter(|path| !path.starts_with(SYS));
     let spill = Some(Path::new(SPILL_PARENT)).filter(|dir| dir.is_dir());
     make_mirror().context("cannot create a directory for this node's files")?;
-    for path in spill.into_iter().chain([state_dir, Path::new(&setup.criu)]).chain(cgroups) {
+    for path in spill.into_iter().chain([state_dir, Path::new(&setup.criu), Path::new(Mount::DEVICE)]).chain(cgroups) {
         bind(path).with_context(|| format!("cannot keep {} for the agent", path.display()))?;
     }
     relocate_setup(setup);

@@ -3,9 +3,10 @@
 //! Delaying each write after a fork would create a stub for every short child. So only short writes count, and only if they contain the PID as text.
 
 use std::fs::File;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use mosix_files::Hooks;
 use mosix_protocol::agent::Numbers;
 
 use crate::fence::Fence;
@@ -16,12 +17,18 @@ const MAX_BYTES: usize = 512;
 /// Maximum delay. Init answers nothing during a dump, and may itself be waiting for the file server.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The file server's callback for each write. New processes have their PIDs from `range`.
-pub(super) fn before_write(fence: Fence, range: Numbers) -> impl Fn(i32, &[u8]) + Send + Sync {
+/// Makes the file server examine each write. The new processes of the first job have their PIDs from `range`.
+pub(super) fn with_callbacks(hooks: Hooks, fence: Fence, range: Numbers) -> Hooks {
+    let range = Arc::new(Mutex::new(range));
+    hooks.before_write(before_write(fence, range.clone())).on_job(move |next| *range.lock().unwrap_or_else(PoisonError::into_inner) = next)
+}
+
+fn before_write(fence: Fence, range: Arc<Mutex<Numbers>>) -> impl Fn(i32, &[u8]) + Send + Sync {
     let cursor = File::open(CURSOR).ok();
     // With the newest PID at the last wait.
     let state = Mutex::new((fence, None));
     move |tid, bytes| {
+        let range = *range.lock().unwrap_or_else(PoisonError::into_inner);
         if bytes.len() > MAX_BYTES || !numbers_in(bytes).any(|pid| range.contains(pid) && mosix_sys::sys::kill(pid, 0).is_ok()) {
             return;
         }

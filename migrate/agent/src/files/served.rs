@@ -31,6 +31,7 @@ use crate::sys::{self, Fork};
 pub(super) const READ_AHEAD_KIB: u32 = 1024;
 /// No file system has so many files.
 const FIRST_FREE_INODE: u64 = 1 << 62;
+const CANNOT_MOUNT: &str = "cannot create a file system for home's files";
 
 /// Files for CRIU, each with the key of the dumped one that it replaces.
 pub(crate) type Replacements = Vec<(String, OwnedFd)>;
@@ -82,11 +83,8 @@ impl Files {
             node_files::keep(setup)?;
         }
         let served = std::mem::take(&mut setup.served);
-        let cannot = "cannot create a file system for home's files";
-        let places = places(&served);
-        let count = places.iter().max().map_or(0, |last| last + 1);
-        let (mounts, devices): (Vec<Mount>, Vec<OwnedFd>) = (0..count).map(|_| Mount::make()).collect::<Result<_, _>>().context(cannot)?;
-        let (tree_mount, tree_device) = if has_trees { Mount::make_for_trees().map(both).context(cannot)? } else { (None, None) };
+        let (mounts, devices) = make_mounts(&served)?;
+        let (tree_mount, tree_device) = if has_trees { Mount::make_for_trees().map(both).context(CANNOT_MOUNT)? } else { (None, None) };
         let system = tree_mount.as_ref().map(Mount::system).transpose()?;
         let (shown, layout) = (shown(&served), trees::layout(&trees));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
@@ -119,13 +117,31 @@ impl Files {
         }
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
-        let (keys, guest_ends) = open_all(places.iter().map(|place| &mounts[*place]), &served, &shown)?;
+        let (keys, guest_ends) = open_all(&mounts, &served, &shown)?;
         let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
         let (memory_link, pid_fence) = (Some(memory_link), Some(pid_requests));
         Ok((
             Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout, memory_link, pid_fence },
             guest_ends,
         ))
+    }
+
+    /// The job has ended, and the environment is kept.
+    pub(crate) fn end_job(&mut self) {
+        self.server.iter_mut().for_each(Orders::end_job);
+    }
+
+    /// As [`Self::start`], for a further job in the same directories.
+    pub(crate) fn begin_job(&mut self, setup: &mut Setup) -> Result<Replacements> {
+        reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
+        node_files::relocate_setup(setup);
+        (self.served, self.timeout) = (std::mem::take(&mut setup.served), Duration::from_millis(setup.silence_ms));
+        let ((mounts, devices), shown) = (make_mounts(&self.served)?, shown(&self.served));
+        let server = self.server.as_mut().context("no files of home are served")?;
+        server.begin_job(shown.clone(), &devices, setup.numbers, self.timeout).context("home's files")?;
+        let (keys, guest_ends) = open_all(&mounts, &self.served, &shown)?;
+        self.keys = keys;
+        Ok(guest_ends)
     }
 
     /// The stream for calls on home's shared memory. `None`: the guest has no server.
@@ -285,6 +301,12 @@ fn both((mount, device): (Mount, OwnedFd)) -> (Option<Mount>, Option<OwnedFd>) {
     (Some(mount), Some(device))
 }
 
+/// The file systems for these files, and their FUSE devices.
+fn make_mounts(served: &[ServedSpec]) -> Result<(Vec<Mount>, Vec<OwnedFd>)> {
+    let count = places(served).iter().max().map_or(0, |last| last + 1);
+    (0..count).map(|_| Mount::make_by(Path::new(&node_files::relocated(Mount::DEVICE)))).collect::<Result<_, _>>().context(CANNOT_MOUNT)
+}
+
 /// For each file, the index of its mount. Files that were on different mounts stay so, and can keep their device numbers.
 fn places(served: &[ServedSpec]) -> Vec<usize> {
     let mut known = BTreeMap::new();
@@ -297,13 +319,9 @@ fn places(served: &[ServedSpec]) -> Vec<usize> {
 }
 
 /// Opens each served file on its mount. Also returns their names for the next dump.
-fn open_all<'a>(
-    mounts: impl Iterator<Item = &'a Mount>,
-    served: &[ServedSpec],
-    shown: &[Shown],
-) -> Result<(Vec<(u16, String)>, Replacements)> {
+fn open_all(mounts: &[Mount], served: &[ServedSpec], shown: &[Shown]) -> Result<(Vec<(u16, String)>, Replacements)> {
     let (mut keys, mut guest_ends) = (Vec::new(), BTreeMap::new());
-    for ((spec, shown), mount) in served.iter().zip(shown).zip(mounts) {
+    for ((spec, shown), mount) in served.iter().zip(shown).zip(places(served).into_iter().map(|place| &mounts[place])) {
         if shown.cached {
             // Without it more questions go home.
             let _ = mount.read_ahead(READ_AHEAD_KIB);
@@ -391,7 +409,7 @@ fn serve(
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
     let hooks = hooks.with_memory(memory).with_node_cache(cache);
     let hooks = crate::recall::special::with_callbacks(hooks);
-    let hooks = hooks.before_write(pid_files::before_write(pid_fence, new_pids));
+    let hooks = pid_files::with_callbacks(hooks, pid_fence, new_pids);
     Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)
 }
 

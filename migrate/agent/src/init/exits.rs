@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use mosix_protocol::agent::FromAgent;
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::extension::{Extension, Usage};
 
-use super::Agent;
+use super::{Agent, Reuse};
 use crate::channels::relay::Relay;
 use crate::migration::Phase;
 use crate::processes::Look;
@@ -57,6 +57,10 @@ impl Agent {
         }
         if phase == Phase::Running && self.setup.pid == 0 && !self.freezer.holds_anybody() && self.relay().drain_with_overdraft()? {
             self.report_descendant_exits(&self.processes.exited())?;
+            if self.reuse == Reuse::Wanted {
+                self.send(Extension::Idle.into())?;
+                self.reuse = Reuse::Announced;
+            }
             self.send(FromAgent::Empty)?;
             self.migration.end();
         }

@@ -115,6 +115,7 @@ impl Agent {
                     let has_stand_in = self.proxies.has(pid) || is_ancestor && !self.freezer.members().contains(&pid);
                     self.processes.senders.expect(pid, uid, has_stand_in);
                 }
+                Some(Extension::KeepsEnvironment) => self.reuse = super::Reuse::Wanted,
                 Some(Extension::WantsUsage) => self.processes.reports_usage = true,
                 Some(Extension::Freeze(true)) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).freeze()?,
                 Some(Extension::Freeze(false)) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).thaw()?,

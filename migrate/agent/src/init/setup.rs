@@ -1,42 +1,56 @@
-//! Creates all that must exist before the guest: mounts, helper processes, and the ends of its channels.
+//! Creates all that a guest needs besides its environment: helper processes, and the ends of its channels.
 
 use std::mem::take;
 use std::os::unix::net::UnixStream;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use mosix_criu::freezer::Freezer;
 use mosix_protocol::agent::{Setup, Trees};
-use nix::mount::{MsFlags, mount};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::signal::Signal;
 use nix::unistd::setsid;
 
-use super::Agent;
+use super::environment::Environment;
+use super::{Agent, Reuse};
 use crate::channels::Channels;
 use crate::channels::terminal::TerminalChannel;
-use crate::control::Control;
 use crate::files::refresh_queue::RefreshQueue;
-use crate::files::{Files, Home};
+use crate::files::{Home, Replacements};
 use crate::migration::Migration;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
-use crate::network::resolver;
 use crate::processes::leaders::Leaders;
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
-use crate::processes::{Processes, ancestors, stat_files};
+use crate::processes::{Processes, ancestors};
 use crate::recall::{FileLayout, Recalls, Surroundings};
 
-/// Init's main function. Several steps fork, so no thread may be started before the event loop.
-pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Trees, surroundings: Surroundings) -> Result<()> {
+/// Init's main function. Several steps fork, so no thread may be started.
+pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Trees, mut surroundings: Surroundings) -> Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     setsid()?;
-    prepare_namespaces(&setup)?;
-    let sigchld = watch_children()?;
-    stat_files::start(&setup).context("cannot start the server of /proc/PID/stat")?;
-    let layout = FileLayout::of(&setup, &trees);
-    // Before any path in home's directories is looked up.
-    let (mut files, file_ends) = Files::start(&mut setup, trees, home, surroundings.is_home())?;
+    let mut layout = FileLayout::of(&setup, &trees);
+    let (mut environment, mut file_ends) = Environment::create(control, home, &mut setup, trees, surroundings.is_home())?;
+    loop {
+        let mut agent = start(environment, setup, file_ends, &mut surroundings, layout)?;
+        agent.serve()?;
+        let Some(idle) = agent.into_idle_environment() else { return Ok(()) };
+        environment = idle;
+        environment.clear()?;
+        let Some((site, next, trees)) = environment.await_job()? else { return Ok(()) };
+        (surroundings.site, layout, setup) = (Some(site), FileLayout::of(&next, &trees), next);
+        surroundings.patcher.decode_own_library();
+        file_ends = environment.admit(&mut setup)?;
+    }
+}
+
+fn start(
+    environment: Environment,
+    mut setup: Setup,
+    file_ends: Replacements,
+    surroundings: &mut Surroundings,
+    layout: FileLayout,
+) -> Result<Agent> {
+    let Environment { control, sigchld, mut files, fixtures } = environment;
     let (recalls, filter_socket) = Recalls::start(&setup, surroundings, layout, files.take_memory_link())?;
     let terminal = TerminalChannel::open(setup.tty.clone())?;
     let (datagrams, mut guest_ends) = Datagrams::open(&take(&mut setup.datagrams))?;
@@ -50,9 +64,9 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     guest_ends.extend(file_ends);
     guest_ends.extend(filter_socket);
     let parent = ParentLink::new(ancestors::start(&setup, terminal.pty(), guest_ends)?, Leaders::new(&setup));
-    let mut agent = Agent {
+    Ok(Agent {
         setup,
-        control: Control::new(control),
+        control,
         parent,
         sigchld,
         terminal,
@@ -67,25 +81,18 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
         migration,
         proxies: Proxies::default(),
         recalls,
-    };
-    agent.serve()
+        fixtures,
+        reuse: Reuse::Unwanted,
+    })
 }
 
-fn prepare_namespaces(setup: &Setup) -> Result<()> {
-    const NONE: Option<&str> = None;
-    // Not private: what the node mounts later must be seen here, or an automounted folder ends in ELOOP.
-    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot isolate the guest's mounts from the node")?;
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some("proc"), "/proc", Some("proc"), flags, NONE).context("cannot mount /proc")?;
-    crate::channels::devpts::mount()?;
-    crate::workshop::make()?;
-    resolver::show(setup).context("cannot show home's resolver to the guest")?;
-    nix::unistd::sethostname(&setup.hostname).context("cannot set the host name")
-}
-
-fn watch_children() -> Result<SignalFd> {
-    let mut mask = SigSet::empty();
-    mask.add(Signal::SIGCHLD);
-    mask.thread_block()?;
-    Ok(SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?)
+impl Agent {
+    /// Drops the components of the job. `None`: the environment ends with it.
+    fn into_idle_environment(self) -> Option<Environment> {
+        if self.reuse != Reuse::Announced {
+            return None;
+        }
+        let Self { control, sigchld, files, fixtures, .. } = self;
+        Some(Environment { control, sigchld, files, fixtures })
+    }
 }

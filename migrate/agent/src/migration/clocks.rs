@@ -27,6 +27,15 @@ pub(crate) fn set(offsets: ClockOffsets) -> Result<()> {
     fs::write(OFFSETS, text).with_context(|| format!("cannot write {OFFSETS}"))
 }
 
+/// Moves the caller, which has the offsets `from` and one thread, into a new namespace with the offsets `to`.
+pub(crate) fn change(from: ClockOffsets, to: ClockOffsets) -> Result<()> {
+    set(ClockOffsets { monotonic_ns: to.monotonic_ns - from.monotonic_ns, boottime_ns: to.boottime_ns - from.boottime_ns })?;
+    match fs::File::open("/proc/self/ns/time_for_children") {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        namespace => Ok(nix::sched::setns(namespace?, nix::sched::CloneFlags::empty())?),
+    }
+}
+
 /// What to write, given what is there: `monotonic SECONDS NANOSECONDS`, and the same for `boottime`.
 fn lines(own: &str, offsets: ClockOffsets) -> Option<String> {
     let own = ClockOffsets::parse(own)?;

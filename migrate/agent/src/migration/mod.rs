@@ -1,12 +1,13 @@
 //! The guest's arrival and departure. [`restore`] and [`dump`] have the phases in order, and [`Migration`] has the state between them.
 //!
 //! [`lazy_memory`] supplies pages after the guest has resumed, [`clocks`] keeps its time continuous, and [`criu_dump`] runs CRIU. [`split`] is
-//! a second agent that dumps only some of the guest's processes.
+//! a second agent that dumps only some of the guest's processes. [`exec`] starts a placed job without CRIU.
 
 pub(crate) mod clocks;
 mod criu_dump;
 pub(crate) mod detach;
 mod dump;
+pub(crate) mod exec;
 mod lazy_memory;
 pub(crate) mod restore;
 pub(crate) mod split;
@@ -20,6 +21,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mosix_criu::images::limits::Limits;
+use mosix_criu::images::processes_in;
+use mosix_exec::Exec;
 use mosix_protocol::agent::{Placed, Setup, Supply, ToAgent};
 use mosix_protocol::local::MoveError;
 use mosix_transfer::failure::FirstError;
@@ -30,6 +33,12 @@ use userfaultfd_keeper::Keeper;
 
 /// Maximum number of orders postponed during a dump. The shim normally holds them back itself.
 const MAX_POSTPONED: usize = 64;
+
+/// The PIDs with which the guest arrives.
+pub(crate) fn arriving(root: i32, images_dir: &str) -> io::Result<Vec<i32>> {
+    let dir = Path::new(images_dir);
+    if Exec::is_in(dir) { Ok(vec![root]) } else { Ok(processes_in(dir)?) }
+}
 
 /// The state of the guest on this node.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

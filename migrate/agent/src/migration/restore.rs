@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use mosix_attributes::credits;
 use mosix_criu::images::{numbers_in, sockets, written};
+use mosix_exec::Exec;
 use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Placed, Supply};
 use mosix_protocol::local::MoveError;
 use mosix_transfer::failure::classify;
@@ -33,7 +34,7 @@ impl Agent {
     ///
     /// 1. **Ready.** The namespaces and channels exist. If memory is sent ahead, CRIU is started and waits.
     /// 2. **Pre-copy.** CRIU takes memory while the process still runs at the source.
-    /// 3. **Restore.** The images are complete. Init adapts them to this node, and CRIU restores the processes.
+    /// 3. **Restore.** The images are complete. Init adapts them to this node, and CRIU restores the processes. A placed job is executed instead.
     /// 4. **Prepare.** The processes exist but have not run. Init does all remaining work that can fail.
     /// 5. **Commit.** Home has chosen this copy, and CRIU resumes it.
     /// 6. **Run.** Init makes the stand-ins for semaphores fault, delivers unread input and starts to relay.
@@ -54,7 +55,7 @@ impl Agent {
             RestoreEvent::MemoryOrder(order) => self.parent.send(&ParentOrder::Memory(order)),
             RestoreEvent::MemoryAnswer(answer) => self.send(FromAgent::Memory(answer)),
             // 3. Restore
-            RestoreEvent::ImagesComplete(carried) => self.start_criu(carried),
+            RestoreEvent::ImagesComplete(carried) => self.create_processes(carried),
             // 4. Prepare
             RestoreEvent::Restored => match self.prepare_to_run() {
                 Ok(()) => self.send(FromAgent::Prepared),
@@ -102,17 +103,21 @@ impl Agent {
         self.send(FromAgent::Ready { keys })
     }
 
-    fn start_criu(&mut self, carried: Carried) -> Result<()> {
+    fn create_processes(&mut self, carried: Carried) -> Result<()> {
         ancestors::reserve_numbers(&self.setup, carried.max_tid).context("cannot reserve the guest's PIDs")?;
         self.migration.begin_restore(carried.unread, carried.served.clone());
         // Pipes are filled before anything runs, because the guest may write to them, too.
         let piped = self.migration.take_unread(|id| self.channels.is_input_pipe(id));
         self.relay().restore_unread(piped)?;
-        match self
-            .adapt_images(&carried.sockets, &carried.callers, &carried.served)
-            .and_then(|()| self.migration.serve_lazy_memory(&self.setup))
-        {
-            Ok(lazy) => self.parent.send(&ParentOrder::Restore { lazy }),
+        let order = if Exec::is_in(Path::new(&self.setup.images_dir)) {
+            self.recalls.prepare(&self.setup, &carried.served).map(|()| ParentOrder::Exec)
+        } else {
+            self.adapt_images(&carried.sockets, &carried.callers, &carried.served)
+                .and_then(|()| self.migration.serve_lazy_memory(&self.setup))
+                .map(|lazy| ParentOrder::Restore { lazy })
+        };
+        match order {
+            Ok(order) => self.parent.send(&order),
             Err(error) => self.restore(RestoreEvent::Failed { error: classify(&error), never_ran: false }),
         }
     }

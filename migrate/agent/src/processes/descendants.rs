@@ -4,10 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::Path;
 
 use anyhow::{Context, Result};
-use mosix_criu::images::processes_in;
 use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys::pidfd_open;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -69,7 +67,7 @@ pub(crate) fn orphans(root: i32, members: &[i32]) -> Vec<i32> {
 
 /// The living processes of a restored guest, but for `root`.
 pub(crate) fn restored_with(root: i32, images_dir: &str) -> std::io::Result<Vec<i32>> {
-    let orphans = orphans(root, &processes_in(Path::new(images_dir))?);
+    let orphans = orphans(root, &crate::migration::arriving(root, images_dir)?);
     let trees = orphans.into_iter().flat_map(|orphan| std::iter::once(orphan).chain(below(orphan)));
     Ok(below(root).into_iter().chain(trees).collect())
 }

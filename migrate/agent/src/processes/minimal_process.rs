@@ -104,6 +104,15 @@ fn call(number: c_long, arguments: &[u64]) -> [u64; 7] {
 /// Where these processes begin: mapped in the agent, and so in each that it forks.
 pub(crate) struct Nursery(());
 
+impl Drop for Nursery {
+    fn drop(&mut self) {
+        for range in [CODE, DATA] {
+            // SAFETY: `open` has mapped these pages, and only `self` has used them.
+            unsafe { libc::munmap(range.start as *mut _, length(&range)) };
+        }
+    }
+}
+
 impl Nursery {
     /// Maps it. There must be no other.
     pub(crate) fn open() -> io::Result<Self> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use mosix_criu::{Criu, CriuError, Region, Reply, RestoreOptions, RestoreRequest, Stage, WaitingRestore};
+use mosix_exec::Exec;
 use mosix_protocol::agent::extension::Usage;
 use mosix_protocol::agent::{MemoryOrder, SentSignal, Setup, Supply};
 use mosix_transfer::failure::classify;
@@ -25,6 +26,7 @@ use super::proxies::sent_signal;
 use crate::channels::ownership;
 use crate::channels::pty;
 use crate::migration::detach::Detach;
+use crate::migration::exec::Stopped;
 use crate::recall::supervisor;
 use crate::sys::{self, Fork};
 
@@ -63,6 +65,8 @@ pub(crate) enum ParentOrder {
         /// Some memory comes later; init serves it.
         lazy: bool,
     },
+    /// The guest is a placed job, and has no images.
+    Exec,
     Go,
     Veto(String),
     /// This process group has the terminal.
@@ -114,7 +118,8 @@ pub(crate) fn run(setup: &Setup, link: Link, ends: Ends, group: Option<i32>) -> 
         Ok(()) => link.send(&ParentNews::Running)?,
         Err(error) => {
             // CRIU kills what it has made, and then says that it failed. Of one that just ended something may have escaped.
-            let is_killed = matches!(error.downcast_ref(), Some(CriuError::Refused { .. } | CriuError::Vetoed(_)));
+            let is_killed = matches!(error.downcast_ref(), Some(CriuError::Refused { .. } | CriuError::Vetoed(_)))
+                || Exec::is_in(Path::new(&setup.images_dir));
             let told = link.send(&ParentNews::Failed { why: classify(&error).encode(), never_ran: is_killed && !resumes });
             // Init closes its end when a move is aborted, and that is then the cause of this failure.
             return told
@@ -161,13 +166,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
     let (criu, mut detach) = (Criu::at(&setup.criu), Detach::new(setup));
     let mut on_stage = |stage| match stage {
-        Stage::PostRestore => {
-            // CRIU has given it to the guest, which may be a job in the background.
-            if let (Some(terminal), Some(spec)) = (&ends.terminal, &setup.tty) {
-                pty::give_to(terminal, spec.window.foreground, setup.sid);
-            }
-            ask(link, |group| ends.terminal.iter().for_each(|terminal| pty::give_to(terminal, group, setup.sid)))
-        }
+        Stage::PostRestore => await_commit(setup, link, ends),
         Stage::PreResume => {
             if let Err(error) = supervisor::before_resume(&ends.pipes) {
                 return Reply::Veto(format!("{error:#}"));
@@ -181,10 +180,13 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
     };
     let common = RestoreOptions { no_breakpoints: true, tcp_established: setup.network.is_some(), group, ..RestoreOptions::default() };
     match &setup.supply {
-        Supply::Images => {
-            restore_order(link)?;
-            criu.restore(&request, &common, deadline, &mut on_stage)?;
-        }
+        Supply::Images => match link.receive()? {
+            ParentOrder::Exec => return execute(setup, link, ends, group),
+            order => {
+                is_lazy(order)?;
+                criu.restore(&request, &common, deadline, &mut on_stage)?;
+            }
+        },
         Supply::Waiting { kerndat } => {
             let options = RestoreOptions { kerndat: Some(Path::new(kerndat)), ..common };
             let waiting = criu.prepare_restore(&request, &options, deadline)?;
@@ -195,7 +197,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
         Supply::Store { .. } => {
             let ready = criu.ready_restore(&request, &common)?;
             link.send(&ParentNews::Waiting { pid: ready.pid() })?;
-            let lazy = restore_order(link)?;
+            let lazy = is_lazy(link.receive()?)?;
             ready.go(lazy, deadline, &mut on_stage)?;
         }
     }
@@ -208,9 +210,32 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
     detach.finish().context("cannot thaw the restored processes")
 }
 
-/// Waits for it; returns whether some memory comes later.
-fn restore_order(link: &Link) -> Result<bool> {
-    match link.receive()? {
+/// Starts a placed job. After an error its program has not run.
+fn execute(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>) -> Result<()> {
+    let exec = Exec::load(Path::new(&setup.images_dir)).context("cannot read the state of the process")?;
+    if let Some((modes, terminal)) = exec.terminal().zip(ends.terminal.as_ref()) {
+        modes.set(terminal, false).context("cannot set the modes of its terminal")?;
+    }
+    let stopped = Stopped::start(setup, &exec, &ends.pipes, group)?;
+    if let Reply::Veto(why) = await_commit(setup, link, ends) {
+        return Err(anyhow!(why));
+    }
+    supervisor::before_resume(&ends.pipes)?;
+    ownership::hand_over(setup.pid, &setup.images_dir, ends.terminal.as_ref().map(AsFd::as_fd));
+    stopped.release()
+}
+
+fn await_commit(setup: &Setup, link: &Link, ends: &Ends) -> Reply {
+    // CRIU has given it to the guest, which may be a job in the background.
+    if let (Some(terminal), Some(spec)) = (&ends.terminal, &setup.tty) {
+        pty::give_to(terminal, spec.window.foreground, setup.sid);
+    }
+    ask(link, |group| ends.terminal.iter().for_each(|terminal| pty::give_to(terminal, group, setup.sid)))
+}
+
+/// Whether some memory comes after this order to restore.
+fn is_lazy(order: ParentOrder) -> Result<bool> {
+    match order {
         ParentOrder::Restore { lazy } => Ok(lazy),
         other => Err(anyhow!("expected the order to restore, not {other:?}")),
     }

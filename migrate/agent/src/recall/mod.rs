@@ -46,7 +46,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use mosix_attributes::file_identity::direct;
-use mosix_criu::images::{processes_in, supervised};
+use mosix_attributes::file_identity::started::Patcher;
+use mosix_criu::images::supervised;
 use mosix_eligibility::calls::filter;
 use mosix_files::protocol::CACHED;
 use mosix_protocol::agent::{HeldCall, Placed, Setup, Site, Trees};
@@ -66,6 +67,8 @@ pub(crate) struct Surroundings {
     pub(crate) site: Option<Site>,
     /// This node's network namespace.
     pub(crate) network: File,
+    /// Each supervisor inherits it, with the libraries that it has decoded.
+    pub(crate) patcher: Patcher,
 }
 
 impl Surroundings {
@@ -134,7 +137,7 @@ impl Recalls {
     /// Starts the supervisor if the guest needs one. The caller must have one thread. Also returns the socket by which the filter is installed.
     pub(crate) fn start(
         setup: &Setup,
-        surroundings: Surroundings,
+        surroundings: &mut Surroundings,
         files: FileLayout,
         memory_link: Option<UnixStream>,
     ) -> Result<(Self, Replacements)> {
@@ -154,9 +157,8 @@ impl Recalls {
         let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
         let (kills, forwarder) = kills::pair(setup.ppid).context("cannot create a socket to the supervisor of system calls")?;
         let (memory, server) = memory_link.filter(|_| !is_home).map(HomeMemory::with_server).transpose()?.unzip();
-        let (socket, program) =
-            supervisor::start(setup, site, surroundings.network, Helpers { waiting, kills: forwarder, memory: server }, files)
-                .context("cannot start the supervisor of system calls")?;
+        let (socket, program) = supervisor::start(setup, site, surroundings, Helpers { waiting, kills: forwarder, memory: server }, files)
+            .context("cannot start the supervisor of system calls")?;
         Ok((
             Self {
                 is_home,
@@ -202,7 +204,7 @@ impl Recalls {
         };
         let code = direct::code_in(images).context("cannot read the addresses of direct stat calls")?;
         program.checks_code = checks_code;
-        program.send(setup, &processes_in(images)?, &code, placed, &self.memory)
+        program.send(setup, &crate::migration::arriving(setup.pid, &setup.images_dir)?, &code, placed, &self.memory)
     }
 
     /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].

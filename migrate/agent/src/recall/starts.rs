@@ -21,15 +21,19 @@ const LDCONFIG: [&str; 2] = ["ldconfig", "ldconfig.real"];
 /// These call ptrace(2) between vfork(2) and execve(2), when no process can be recalled.
 const DEBUGGERS: [&str; 2] = ["gdb", "gdbserver"];
 
-#[derive(Default)]
 pub(super) struct Starts {
-    /// Made at the first start, when init has saved the credits.
-    patcher: Option<Patcher>,
+    patcher: Patcher,
+    /// They are loaded at the first start, when init has saved them.
+    has_credits: bool,
     /// When init was last woken.
     woken: Option<Instant>,
 }
 
 impl Starts {
+    pub(super) fn new(patcher: Patcher) -> Self {
+        Self { patcher, has_credits: false, woken: None }
+    }
+
     /// Answers the call, or returns it as a recall.
     pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held, is_home: bool) -> Option<HeldCall> {
         let program = std::fs::read_link(format!("/proc/{}/exe", call.tid)).unwrap_or_default();
@@ -45,7 +49,10 @@ impl Starts {
             // After a failure the shim finds out what the program has chosen.
             let _ = cpu::limit(call.tid, allowed);
         }
-        let patcher = self.patcher.get_or_insert_with(|| Patcher::with_credits(Path::new(WORKSHOP)));
+        if !std::mem::replace(&mut self.has_credits, true) {
+            self.patcher = std::mem::take(&mut self.patcher).and_credits(Path::new(WORKSHOP));
+        }
+        let patcher = &mut self.patcher;
         let mut has_run = false;
         let started = if needs_home {
             patcher.prepare(call.tid, devices())
@@ -87,7 +94,5 @@ fn compiles_for_another_cpu(pid: i32) -> bool {
 
 /// Whether execve(2) has given the process another user, group or capabilities: see `AT_SECURE` in getauxval(3).
 fn is_privileged(pid: i32) -> bool {
-    let vector = std::fs::read(format!("/proc/{pid}/auxv")).unwrap_or_default();
-    let words: Vec<u64> = vector.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect();
-    words.as_chunks().0.contains(&[libc::AT_SECURE, 1])
+    mosix_sys::procfs::auxiliary(pid, libc::AT_SECURE).is_ok_and(|value| value == 1)
 }

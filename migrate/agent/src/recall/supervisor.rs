@@ -29,7 +29,7 @@ use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{FileLayout, direct_stat, examine, kernel_files, messages, node_sockets, positions, served_pipes, starts, terms};
+use super::{FileLayout, Surroundings, direct_stat, examine, kernel_files, messages, node_sockets, positions, served_pipes, starts, terms};
 use crate::home_memory::{HomeMemory, buffers, server};
 use crate::network::lookups;
 use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
@@ -108,7 +108,7 @@ pub(super) struct Helpers {
 pub(super) fn start(
     setup: &Setup,
     site: Site,
-    network: File,
+    surroundings: &mut Surroundings,
     helpers: Helpers,
     files: FileLayout,
 ) -> Result<((String, OwnedFd), Option<PendingProgram>)> {
@@ -116,7 +116,7 @@ pub(super) fn start(
     reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
     let handover = Handover::new(&ours, if site.criu_installs_filter { setup.pid } else { parent_number(setup)? })?;
     if let Fork::Child = sys::fork()? {
-        let served = serve(setup, site, &ours, handover, &network, helpers);
+        let served = serve(setup, site, &ours, handover, surroundings, helpers);
         std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }
     let program = PendingProgram { socket: ours, site, files, checks_code: false };
@@ -130,7 +130,15 @@ pub(super) fn start(
 
 /// For the process that is about to start CRIU: installs the filter if CRIU cannot.
 pub(crate) fn before_restore(ends: &[(String, OwnedFd)]) -> Result<()> {
-    let Some((_, socket)) = ends.iter().find(|(key, _)| key == FOR_PARENT) else { return Ok(()) };
+    ends.iter().find(|(key, _)| key == FOR_PARENT).map_or(Ok(()), |(_, socket)| install(socket))
+}
+
+/// For a placed job that is about to execute its program: installs the filter as CRIU would.
+pub(crate) fn before_exec(ends: &[(String, OwnedFd)]) -> Result<()> {
+    install(&ends.iter().find(|(key, _)| key == FOR_CRIU).context("the guest has no supervisor of system calls")?.1)
+}
+
+fn install(socket: &OwnedFd) -> Result<()> {
     let mut program = vec![0; MAX_PROGRAM_BYTES];
     let (length, _) = recv(socket, &mut program[..], RecvFlags::DONTWAIT)?;
     program.truncate(length);
@@ -138,7 +146,7 @@ pub(crate) fn before_restore(ends: &[(String, OwnedFd)]) -> Result<()> {
     Ok(descriptors::send(socket.as_fd(), listener.as_fd())?)
 }
 
-/// For the same process, before CRIU lets the guest go: all later calls are the guest's own.
+/// For the parent, before CRIU lets the guest go: all later calls are the guest's own.
 pub(crate) fn before_resume(ends: &[(String, OwnedFd)]) -> Result<()> {
     for (_, socket) in ends.iter().filter(|(key, _)| key == FOR_CRIU || key == FOR_PARENT) {
         register::open().context("cannot open the register of held calls")?;
@@ -147,7 +155,8 @@ pub(crate) fn before_resume(ends: &[(String, OwnedFd)]) -> Result<()> {
     Ok(())
 }
 
-fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, network: &File, helpers: Helpers) -> Result<()> {
+fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, surroundings: &mut Surroundings, helpers: Helpers) -> Result<()> {
+    let (network, patcher) = (&surroundings.network, std::mem::take(&mut surroundings.patcher));
     let Helpers { mut waiting, kills, memory } = helpers;
     let own = [socket.as_raw_fd(), network.as_raw_fd(), waiting.socket().as_raw_fd(), handover.program_read.0.as_raw_fd()];
     sys::close_all_but(
@@ -169,7 +178,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, networ
         // A decision may wait for home. Meanwhile further calls must be read, because signals can interrupt them until then. This thread starts
         // now, while new threads get numbers that the guest does not need.
         scope.spawn(|| {
-            let mut starts = starts::Starts::default();
+            let mut starts = starts::Starts::new(patcher);
             let is = |call: &Held, number: i64| call.arch == filter::NATIVE_ARCH && i64::from(call.number) == number;
             let is_recall = |call: &Held| calls::decide(call.number, &call.arguments, has_network) == Decision::Recall;
             for (call, notifier) in queued.into_iter().filter_map(|call| Some((call, notifier.get()?))) {

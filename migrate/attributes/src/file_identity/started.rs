@@ -23,7 +23,7 @@ use crate::signal_return::static_program::StaticPrograms;
 const PROGRAMS_PER_CACHE: u32 = 4096;
 
 /// In the image directory, empty: home allows patches, although no process of the group can have one.
-pub(super) const ALLOWED: &str = "patch-started";
+const ALLOWED: &str = "patch-started";
 
 /// Patches the programs that a guest starts.
 #[derive(Default)]
@@ -45,6 +45,11 @@ pub enum Started {
     Skipped,
 }
 
+/// Records in the image directory that home allows patches.
+pub(crate) fn allow(dir: &Path) -> io::Result<()> {
+    std::fs::write(dir.join(ALLOWED), [])
+}
+
 /// Whether the guest's home allows patches, according to the image directory.
 #[must_use]
 pub fn is_allowed(dir: &Path) -> bool {
@@ -55,7 +60,18 @@ impl Patcher {
     /// One that also passes on the credits that were [saved](crate::credits::save) in `dir`, if there are any.
     #[must_use]
     pub fn with_credits(dir: &Path) -> Self {
-        Self { credits: Credits::load(dir).unwrap_or_default(), ..Self::default() }
+        Self::default().and_credits(dir)
+    }
+
+    /// The same for one that exists.
+    #[must_use]
+    pub fn and_credits(self, dir: &Path) -> Self {
+        Self { credits: Credits::load(dir).unwrap_or_default(), ..self }
+    }
+
+    /// Decodes the caller's own C library, which most programs share, so that a forked child need not.
+    pub fn decode_own_library(&mut self) {
+        self.libraries.plan(std::process::id().cast_signed());
     }
 
     /// Process `pid` waits in a call. `devices` are those of [`devices_of`](mosix_files::trees::identity::devices_of). Changes nothing if the process

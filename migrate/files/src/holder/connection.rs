@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::arrays::{Arrays, may_reveal_store};
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
-use crate::protocol::{Answer, Done, NO_FILE, What, receive, send};
+use crate::protocol::{Answer, Done, NEXT_JOB, NO_FILE, What, receive, send};
 use crate::trees::protocol::{Call, News, Outcome, PUSHED, User, Value};
 
 /// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
@@ -43,9 +43,12 @@ struct Question<'a> {
 
 /// See the module.
 pub(crate) struct Home {
-    stream: Mutex<UnixStream>,
+    /// With the number of the job that it serves.
+    stream: Arc<Mutex<(UnixStream, u64)>>,
+    /// The job whose served descriptions this asks about.
+    job: u64,
     open: Open,
-    next: AtomicU64,
+    next: Arc<AtomicU64>,
     abilities: OnceLock<u64>,
     own: Mutex<BTreeMap<u16, Own>>,
     /// Waits that a signal has interrupted, by file and events; at most as many as threads have waited at once. Home keeps only so many requests
@@ -83,15 +86,34 @@ impl Home {
             }
         })?;
         Ok(Self {
-            stream: Mutex::new(stream),
+            stream: Arc::new(Mutex::new((stream, 0))),
+            job: 0,
             open,
-            next: AtomicU64::new(0),
+            next: Arc::default(),
             own: Mutex::new(own),
             abilities: OnceLock::new(),
             interrupted: Mutex::default(),
             arrays: Arc::default(),
             on_push,
         })
+    }
+
+    /// Hands the stream to the next job. Late questions about the descriptions of this one fail, because their numbers are used again.
+    pub(crate) fn for_next_job(&self) -> Self {
+        lock(&self.stream).1 = self.job + 1;
+        let next = Self {
+            stream: self.stream.clone(),
+            job: self.job + 1,
+            open: self.open.clone(),
+            next: self.next.clone(),
+            own: Mutex::default(),
+            abilities: self.abilities.clone(),
+            interrupted: Mutex::default(),
+            arrays: Arc::default(),
+            on_push: self.on_push.clone(),
+        };
+        next.ask_then(NEXT_JOB, &What::Poll, drop);
+        next
     }
 
     /// Home's own file, if it is at hand.
@@ -131,7 +153,10 @@ impl Home {
         };
         lock(&self.open).insert(id, Box::new(then));
         // An error is the loss of home.
-        let _ = self.send(id, file, what);
+        if self.send(id, file, what).is_ok_and(|is_sent| !is_sent) {
+            let then = lock(&self.open).remove(&id);
+            then.into_iter().for_each(|then| then(Err(libc::EBADF)));
+        }
     }
 
     /// See [`Arrays::expire`].
@@ -139,13 +164,18 @@ impl Home {
         self.arrays.get().into_iter().for_each(Arrays::expire);
     }
 
-    fn send(&self, id: u64, file: u16, what: &What) -> io::Result<()> {
-        if !what.exceeds_frame() {
-            return send(&mut *lock(&self.stream), &Question { id, file, what });
+    /// Returns false if the question concerns a description of an earlier job.
+    fn send(&self, id: u64, file: u16, what: &What) -> io::Result<bool> {
+        let encoded = what.exceeds_frame().then(|| postcard::to_stdvec(what)).transpose().map_err(io::Error::other)?;
+        let (stream, job) = &mut *lock(&self.stream);
+        if file != NO_FILE && *job != self.job {
+            return Ok(false);
         }
-        let encoded = postcard::to_stdvec(what).map_err(io::Error::other)?;
-        let mut stream = lock(&self.stream);
-        crate::fragments::split(&encoded).try_for_each(|what| send(&mut *stream, &Question { id, file, what: &what }))
+        match encoded {
+            None => send(stream, &Question { id, file, what })?,
+            Some(encoded) => crate::fragments::split(&encoded).try_for_each(|what| send(stream, &Question { id, file, what: &what }))?,
+        }
+        Ok(true)
     }
 
     /// Asks, and waits for the answer.
@@ -225,6 +255,17 @@ fn forever() -> ! {
 mod tests {
     use super::*;
     use crate::protocol::Ask;
+
+    #[test]
+    fn an_earlier_job_cannot_ask_about_the_descriptions_of_the_next_one() {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let first = Home::new(ours, BTreeMap::new()).unwrap();
+        let second = first.for_next_job();
+        assert_eq!(first.ask(3, &What::Close), Err(libc::EBADF));
+        first.ask_then(NO_FILE, &What::Poll, drop);
+        second.ask_then(3, &What::Close, drop);
+        assert_eq!([(); 3].map(|()| receive::<crate::Ask>(&mut theirs).unwrap().file), [NEXT_JOB, NO_FILE, 3]);
+    }
 
     #[test]
     fn a_thread_is_called_by_signals_and_tracers() {

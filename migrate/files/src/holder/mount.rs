@@ -26,12 +26,23 @@ pub struct Mount {
 }
 
 impl Mount {
+    /// The device of FUSE.
+    pub const DEVICE: &str = "/dev/fuse";
+
     /// Makes it, and the device by which it is served. Process numbers will be those of the caller's namespace.
     ///
     /// # Errors
     /// This kernel has no FUSE, or the caller may not mount.
     pub fn make() -> io::Result<(Self, OwnedFd)> {
-        Self::new(None, MountAttrFlags::MOUNT_ATTR_NOEXEC)
+        Self::make_by(Path::new(Self::DEVICE))
+    }
+
+    /// The same by another path of [`Self::DEVICE`].
+    ///
+    /// # Errors
+    /// As [`Self::make`].
+    pub fn make_by(device: &Path) -> io::Result<(Self, OwnedFd)> {
+        Self::new(device, None, MountAttrFlags::MOUNT_ATTR_NOEXEC)
     }
 
     /// The same for folder trees, with [`TREES`] as its type.
@@ -39,11 +50,11 @@ impl Mount {
     /// # Errors
     /// As [`Self::make`].
     pub fn make_for_trees() -> io::Result<(Self, OwnedFd)> {
-        Self::new(TREES.strip_prefix("fuse."), MountAttrFlags::empty())
+        Self::new(Path::new(Self::DEVICE), TREES.strip_prefix("fuse."), MountAttrFlags::empty())
     }
 
-    fn new(subtype: Option<&str>, more: MountAttrFlags) -> io::Result<(Self, OwnedFd)> {
-        let device = File::options().read(true).write(true).open("/dev/fuse");
+    fn new(device: &Path, subtype: Option<&str>, more: MountAttrFlags) -> io::Result<(Self, OwnedFd)> {
+        let device = File::options().read(true).write(true).open(device);
         let device = device.map_err(|error| io::Error::new(error.kind(), format!("/dev/fuse: {error}; is the module fuse loaded?")))?;
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
         let device_number = device.as_raw_fd().to_string();

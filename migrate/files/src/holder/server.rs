@@ -10,6 +10,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
+use mosix_protocol::agent::Numbers;
 use mosix_protocol::local::MoveError;
 use rustix::fs::fsync;
 use rustix::process::{Pid, getppid};
@@ -70,6 +71,8 @@ enum Order {
     HandOver { descriptors: Vec<Descriptor>, is_mapped: bool },
     /// Home is to keep these objects of shared memory, and the supervisor will use them.
     Attach(Vec<Nameless>),
+    /// The next job of the environment has these files, on the agent's FUSE `devices`.
+    BeginJob { files: Vec<Shown>, devices: Vec<i32>, numbers: Numbers },
 }
 
 /// To the agent.
@@ -120,6 +123,23 @@ impl Orders {
             self.copies.push(copy);
         }
         self.order(&Order::Run).map(drop)
+    }
+
+    /// The guest has ended: closes the agent's copies of its descriptions.
+    pub fn end_job(&mut self) {
+        self.copies.clear();
+    }
+
+    /// Serves another job in the same trees, with its own `files` on new `devices`. Its processes get their PIDs from `numbers`. It sees all
+    /// changes that were made before this call.
+    ///
+    /// # Errors
+    /// The server has ended, or home has not answered within `patience`.
+    pub fn begin_job(&mut self, files: Vec<Shown>, devices: &[OwnedFd], numbers: Numbers, patience: Duration) -> io::Result<()> {
+        self.is_refreshed(patience)?;
+        self.socket.set_read_timeout(Some(patience))?;
+        self.order(&Order::BeginJob { files, devices: devices.iter().map(AsRawFd::as_raw_fd).collect(), numbers })?;
+        self.socket.set_read_timeout(None)
     }
 
     /// What the frozen guest has open, for the next [`Orders::settle`]. Home knows its positions when this returns.
@@ -214,6 +234,7 @@ pub struct Hooks {
     on_special_file: Option<OnSpecialFile>,
     on_privileged_program: Option<OnPrivilegedProgram>,
     before_write: Option<BeforeWrite>,
+    on_job: Option<Arc<dyn Fn(Numbers) + Send + Sync>>,
     direct: Vec<String>,
     memory: Option<Arc<UnixStream>>,
     more_devices: Arc<[OwnedFd]>,
@@ -261,6 +282,13 @@ impl Hooks {
     #[must_use]
     pub fn before_write(mut self, callback: impl Fn(i32, &[u8]) + Send + Sync + 'static) -> Self {
         self.before_write = Some(Arc::new(callback));
+        self
+    }
+
+    /// Passes the PID range of each [further job](Orders::begin_job) to `callback`.
+    #[must_use]
+    pub fn on_job(mut self, callback: impl Fn(Numbers) + Send + Sync + 'static) -> Self {
+        self.on_job = Some(Arc::new(callback));
         self
     }
 
@@ -333,13 +361,13 @@ impl Server {
         files.iter_mut().for_each(|file| file.write_behind &= !own.contains_key(&file.file));
         let take = |shown: &Shown| Some((shown.file, Own { file: Arc::new(own.remove(&shown.file)?), is_description: !shown.cached }));
         let own = files.iter().filter_map(take).collect();
-        let shared = Arc::new(Shared::new(files, Home::new(home, own)?, is_at_home));
+        let mut shared = Arc::new(Shared::new(files, Home::new(home, own)?, is_at_home));
         let parent = getppid().map_or(0, Pid::as_raw_pid);
         serve_files(
             device.into_iter().map(Ok).chain(hooks.more_devices.iter().map(OwnedFd::try_clone)).collect::<Result<_, _>>()?,
             &shared,
         )?;
-        let (memory, node_cache) = (hooks.memory.clone(), hooks.node_cache.clone());
+        let (memory, node_cache, on_job) = (hooks.memory.clone(), hooks.node_cache.clone(), hooks.on_job.clone());
         let trees = trees.map(|trees| serve_trees(trees, hooks, &shared)).transpose()?;
         while let Ok(order) = receive(&mut agent) {
             let report = match order {
@@ -370,6 +398,15 @@ impl Server {
                 }
                 Order::Attach(objects) => super::memory::attach(&shared, objects, memory.clone(), node_cache.clone())
                     .map_or_else(|error| Report::Refused(error.to_string()), |()| Report::Done),
+                Order::BeginJob { files, devices, numbers } => {
+                    let trees = trees.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+                    shared = Arc::new(shared.for_next_job(files));
+                    on_job.iter().for_each(|callback| callback(numbers));
+                    join(&shared, trees)?;
+                    serve_files(devices.into_iter().map(|fd| mosix_sys::sys::fd_of(parent, fd)).collect::<Result<_, _>>()?, &shared)?;
+                    wait_for(|done| trees.begin_job(shared.clone(), done));
+                    Report::Done
+                }
                 Order::List => {
                     shared.write_back();
                     shared.delegations.return_all();
@@ -403,8 +440,8 @@ fn serve_trees(
     shared: &Arc<Shared>,
 ) -> io::Result<Arc<Guest>> {
     let invalidator = Invalidator::start(device.try_clone()?, system)?;
-    shared.outputs.count_in(fence.behind.as_fd().try_clone_to_owned()?);
     let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind, invalidator));
+    join(shared, &trees)?;
     trees.accept_pushes();
     if let Some(store) = hooks.node_cache {
         let _ = trees.node_cache.set(store);
@@ -425,8 +462,14 @@ fn serve_trees(
     trees.follow();
     trees.ask_abilities();
     trees.ask_devices(hooks.direct);
-    shared.outputs.follow(shared.trees.get_or_init(|| trees.clone()));
     Ok(trees)
+}
+
+/// Orders the writes to a job's served descriptions against those in the trees.
+fn join(shared: &Shared, trees: &Arc<Guest>) -> io::Result<()> {
+    shared.outputs.count_in(trees.is_behind.as_fd().try_clone_to_owned()?);
+    shared.outputs.follow(shared.trees.get_or_init(|| trees.clone()));
+    Ok(())
 }
 
 fn config() -> Config {

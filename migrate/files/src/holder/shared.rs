@@ -110,6 +110,11 @@ impl Shared {
         }
     }
 
+    /// The same for the next job of this environment. The threads of the waiters never end, so it takes them over.
+    pub(crate) fn for_next_job(&self, files: Vec<Shown>) -> Self {
+        Self { waiters: self.waiters.clone(), ..Self::new(files, self.home.for_next_job(), self.is_at_home) }
+    }
+
     /// What the kernel is to use itself for a file: home's own, if that is at hand. The first handle decides. A file that is not cached needs it
     /// only for mmap(2).
     pub(crate) fn backing(&self, shown: Shown, open: impl Fn(&File) -> io::Result<BackingId>) -> Option<Arc<BackingId>> {

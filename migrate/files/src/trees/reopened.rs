@@ -69,6 +69,18 @@ pub fn record_renamed(misnamed: &Misnamed, dir: &Path) -> io::Result<()> {
 /// # Errors
 /// The record cannot be written.
 pub fn record(pids: &[i32], dir: &Path) -> io::Result<()> {
+    record_links(pids, dir, links)
+}
+
+/// The same for a process that is executed again, and so gets other addresses.
+///
+/// # Errors
+/// The record cannot be written.
+pub fn record_unstarted(pid: i32, dir: &Path) -> io::Result<()> {
+    record_links(&[pid], dir, |pid| descriptors(pid).chain(["cwd".into(), "exe".into()]).collect())
+}
+
+fn record_links(pids: &[i32], dir: &Path, links: fn(i32) -> Vec<String>) -> io::Result<()> {
     let (stores, mut originals) = (pids.first().map(stores).unwrap_or_default(), Vec::new());
     let renamed = match fs::read_to_string(dir.join(RENAMED)) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
@@ -110,7 +122,7 @@ pub fn verify_at(dir: &Path, path_of: impl Fn(i32, &str) -> Option<String>) -> i
         if inode_at(&path, &stores).is_some_and(|(found, _)| found.differs_from(inode)) {
             let name = fs::read_link(path)?;
             // A holder can learn only during the dump that a mapped file or a directory was deleted. CRIU then copies it.
-            let is_copy = inode.store == Store::HomeTrees && !link.starts_with("fd/") && is_deleted(&name);
+            let is_copy = inode.store == Store::HomeTrees && !link.starts_with("fd/") && link != "exe" && is_deleted(&name);
             let is_stand_in = name.as_os_str().as_bytes().starts_with(b"/memfd:");
             if !is_copy && !is_stand_in {
                 return Err(io::Error::other(MoveError::transient(format!("{} was replaced during the move; try again", name.display()))));
@@ -133,8 +145,11 @@ fn links(pid: i32) -> Vec<String> {
     let (maps, mut seen) = (procfs::text(pid, "maps").unwrap_or_default(), BTreeSet::new());
     let mapped = procfs::maps(&maps).filter(|entry| entry.name.starts_with('/') && seen.insert((entry.device(), entry.inode())));
     let mapped = mapped.filter_map(|entry| entry.addresses()).map(|range| format!("map_files/{:x}-{:x}", range.start, range.end));
-    let open = procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("fd/{fd}"));
-    open.chain(mapped).chain(["cwd".into()]).collect()
+    descriptors(pid).chain(mapped).chain(["cwd".into()]).collect()
+}
+
+fn descriptors(pid: i32) -> impl Iterator<Item = String> {
+    procfs::fds(pid).unwrap_or_default().into_iter().map(|fd| format!("fd/{fd}"))
 }
 
 /// The mounts of a process that are not [`Store::Local`], by ID.

@@ -113,6 +113,10 @@ impl Links {
     }
 
     /// The process of a dismissed agent, to wait for its exit.
+    pub(crate) fn take_agent(&mut self) -> Option<Agent> {
+        self.agent.take()
+    }
+
     pub(crate) fn take_ending(&mut self) -> Option<Ending> {
         self.ending.take()
     }

@@ -8,13 +8,14 @@ use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Carried, Setup, Site, Supply, ToAgent, Tree, Trees};
 use mosix_protocol::local::{MoveError, PostCopyEnd};
 use mosix_protocol::peer::FromHolder;
+use mosix_protocol::placement::Placement;
 use mosix_runtime::agent::{Agent, OwnFiles};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
 use mosix_transfer::postcopy::{PageStream, Stage, Starved};
 use mosix_wire::capabilities::Capability;
-use mosix_wire::control::PostCopy;
+use mosix_wire::control::{MemoryMode, PostCopy};
 use mosix_wire::tls::Stream;
 
 use super::admission::Admission;
@@ -22,9 +23,8 @@ use super::body::{Body, BodyEvent, ReceivingThread};
 use super::filling::Filling;
 use super::hop_state::{HopState, Input};
 use super::setup::setup;
-use crate::channels::data_path::from_agent;
+use crate::environment::{self, Environment, Job};
 use crate::files::homecoming::Return;
-use crate::files::relay;
 use crate::network::namespace::Network;
 use crate::processes::attributes::OwnAttributes;
 use crate::processes::origin::Origin;
@@ -70,6 +70,10 @@ pub(crate) struct Arrival {
     filling: Filling,
     /// Directories of its home that the guest is to see.
     trees: Vec<Tree>,
+    /// It is a job of a burst, whose environment is kept.
+    is_placed: bool,
+    /// The idle environment that home suggests.
+    environment: Option<u64>,
     /// Set while a process returns home.
     returning: Option<Return>,
     own_attributes: OwnAttributes,
@@ -80,11 +84,15 @@ pub(crate) struct Arrival {
 }
 
 impl Arrival {
-    pub(crate) fn new(stamp: MigrationId, body: Body, trees: Vec<Tree>) -> Self {
+    pub(crate) fn new(stamp: MigrationId, body: Body, trees: Vec<Tree>, placement: Option<Placement>) -> Self {
+        let is_placed = placement.is_some();
+        let Placement { unstarted, environment, .. } = placement.unwrap_or_default();
         Self {
+            is_placed,
+            environment: environment.filter(|_| unstarted.is_some()),
             machine: Destination::new(stamp.group, stamp.epoch.saturating_sub(1)),
             admission: Admission::default(),
-            body,
+            body: body.with_unstarted(unstarted),
             filling: Filling::default(),
             trees,
             returning: None,
@@ -129,7 +137,7 @@ impl GuestTask {
     /// The phases of an arrival:
     ///
     /// 1. **Admission.** The policy reserves room, and an agent creates the namespaces and channels. Home gets `Accepted`.
-    /// 2. **Transfer.** A thread receives the pages while the original runs, then the images.
+    /// 2. **Transfer.** A thread receives the pages while the original runs, then the images. A job that is executed here needs neither.
     /// 3. **Restore.** CRIU builds the copy and holds it. Home gets `Prepared`.
     /// 4. **Commit.** Home decides for the copy, which starts to run. Home gets `Done`, or `Resumed` at a post-copy.
     /// 5. **Fill.** The last pages of a lazy restore or a post-copy arrive. From now on the guest can hop.
@@ -243,7 +251,9 @@ impl GuestTask {
     /// Reserves room or refuses, then prepares what the copy needs.
     async fn admit(&mut self) {
         FailPoint::Offered.reach();
-        if let Err(error) = self.arrival.admission.reserve(&self.group, self.arrival.body.memory_mode()).await {
+        // Only the patched CRIU needs as little room for images as a job that is executed.
+        let takes = if self.arrival.body.is_unstarted() { MemoryMode::Patched } else { self.arrival.body.memory_mode() };
+        if let Err(error) = self.arrival.admission.reserve(&self.group, takes).await {
             let why = self.arrival.error.keep(error);
             return Box::pin(self.step(On::Denied { why })).await;
         }
@@ -262,26 +272,25 @@ impl GuestTask {
         let (group, network) = (&self.group, self.network.as_ref().map(Network::path));
         let setup = setup(group, self.links.lease(), arrival.body.images_dir(), arrival.body.prepare_supply()?, network);
         let own_files = if setup.served.is_empty() { OwnFiles::new() } else { mosix_home::own_files(&group.host.home, group.stamp).await };
-        let (events, shortcut) = (self.events.clone(), self.shortcut.clone());
+        let job = Job { events: self.events.clone(), shortcut: self.shortcut.clone() };
         let trees = Trees { folders: std::mem::take(&mut arrival.trees), is_root: group.process.uid == 0 };
         // Such a call may be seccomp(2), whose strict mode and listener exclude another filter. The agent then installs none for signals.
         let has_served_pipes = setup.served.iter().any(|file| file.stream);
         let needs_no_filter = self.network.is_none() && !has_served_pipes && mosix_home::is_recalled_for_good(&group.host.home, group.id());
-        let criu_installs_filter = !needs_no_filter && node.criu.features().is_ok_and(|features| features.filter());
-        let site = Some(Site { is_home: group.is_at_home(), criu_installs_filter });
-        let (agent, files) = Agent::start_at(site, &node.agent_program, setup, trees, &own_files, async move |news| {
-            if let Some(event) = from_agent(&shortcut, news) {
-                let _ = events.send(event).await;
-            }
-        })?;
-        if let Some(files) = files {
-            let (connection, events) = (relay::connect(group.host.clone(), group.home.clone(), group.stamp, files), self.events.clone());
-            tokio::task::spawn_local(async move {
-                if let Err(error) = connection.await {
-                    let _ = events.send(Event::LinkLost(format!("{error:#}"))).await;
-                }
-            });
+        let criu_installs_filter =
+            arrival.body.is_unstarted() || !needs_no_filter && node.criu.features().is_ok_and(|features| features.filter());
+        let site = Site { is_home: group.is_at_home(), criu_installs_filter };
+        let is_kept = arrival.is_placed && environment::is_plain(&setup, &trees);
+        let (environment, agent) =
+            match arrival.environment.filter(|_| is_kept).and_then(|id| group.host.environments.take(id, &trees, &job)) {
+                Some((environment, agent)) => agent.begin(Some(site), setup, trees).map(|()| (environment, agent))?,
+                None => Environment::start((&group.host, &group.home, group.stamp), (site, setup, trees), &own_files, job)?,
+            };
+        if is_kept {
+            agent.tell(Extension::KeepsEnvironment.into()).await;
         }
+        tracing::debug!(offered = arrival.environment, is_reused = environment.is_reused(), is_kept, "the guest has an environment");
+        self.environment = Some(environment);
         let pid = agent.pid();
         self.links.forward_heartbeats(&agent);
         group.info.borrow_mut().agent_pid = Some(pid);
@@ -297,6 +306,9 @@ impl GuestTask {
         // The waiting CRIU is the only process in the cgroup.
         self.arrival.body.set_waiting_criu(self.group.freezer.members().first().copied());
         self.step(On::Admitted).await;
+        if let Some(stored) = self.arrival.body.store_unstarted().filter(|_| !self.is_over) {
+            self.restore(stored).await;
+        }
     }
 
     async fn restore(&mut self, received: Result<Carried, MoveError>) {
@@ -462,6 +474,7 @@ impl GuestTask {
             // The next node has everything, so the agent is not needed any more, whatever home decides.
             return self.dismiss_agent();
         }
+        let was_reused = self.environment.as_ref().is_some_and(|environment| environment.is_reused());
         self.dismiss_agent();
         match self.arrival.machine.state() {
             DestinationState::Running => {
@@ -477,6 +490,8 @@ impl GuestTask {
                 self.links.tell_home(FromHolder::Unknown).await;
                 self.is_over = true;
             }
+            // One of its threads may have a PID that the job needs.
+            _ if was_reused => self.fail(MoveError::transient("the environment of an earlier job has ended; try again"), false).await,
             _ => self.fail(MoveError::failed("the agent of the copy was killed"), false).await,
         }
     }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use mosix_home::checkpoint;
 use mosix_protocol::agent::{Carried, MemoryOrder, Supply};
 use mosix_protocol::local::MoveError;
+use mosix_protocol::placement::Unstarted;
 use mosix_runtime::sys::memory_bytes;
 use mosix_transfer::failure::classify;
 use mosix_transfer::page_target::{PageTarget, Windows, make_stores};
@@ -46,6 +47,8 @@ pub(crate) struct Body {
     thread: Option<ReceivingThread>,
     /// At the last call of [`Self::has_progressed`]; `None` before and after the transfer.
     received_bytes: Option<u64>,
+    /// Set until the restore if the body has come with the offer.
+    unstarted: Option<Unstarted>,
 }
 
 /// A thread that receives a body.
@@ -67,7 +70,32 @@ impl Body {
     pub(crate) fn new(images_dir: PathBuf, checkpoint_dir: Option<PathBuf>, precopy: Option<Precopy>) -> Self {
         // The images of a checkpoint must contain all memory.
         let precopy = precopy.filter(|_| checkpoint_dir.is_none());
-        Self { images_dir, checkpoint_dir, precopy, waiting_pid: None, answers: VecDeque::new(), thread: None, received_bytes: None }
+        Self {
+            images_dir,
+            checkpoint_dir,
+            precopy,
+            waiting_pid: None,
+            answers: VecDeque::new(),
+            thread: None,
+            received_bytes: None,
+            unstarted: None,
+        }
+    }
+
+    /// A job that is executed here has no memory to receive.
+    pub(crate) fn with_unstarted(self, unstarted: Option<Unstarted>) -> Self {
+        Self { precopy: self.precopy.filter(|_| unstarted.is_none()), unstarted, ..self }
+    }
+
+    pub(super) fn is_unstarted(&self) -> bool {
+        self.unstarted.is_some()
+    }
+
+    /// Writes the body that has come with the offer to the image directory. `None`: it comes by a stream.
+    pub(super) fn store_unstarted(&mut self) -> Option<Result<Carried, MoveError>> {
+        let Unstarted { files, carried, .. } = self.unstarted.take()?;
+        let written = files.iter().try_for_each(|(name, bytes)| mosix_transfer::files::write_one(&self.images_dir, name, bytes));
+        Some(written.map(|()| carried).map_err(|error| classify(&error)))
     }
 
     pub(super) fn images_dir(&self) -> &Path {

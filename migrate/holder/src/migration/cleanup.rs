@@ -9,6 +9,7 @@ use mosix_runtime::cgroups::remove_when_empty;
 use mosix_transfer::files;
 
 use super::body::ReceivingThread;
+use crate::environment::Environments;
 use crate::task::GuestTask;
 
 /// How often, and at what interval, the processes of a cancelled split are moved back to their old group.
@@ -16,9 +17,14 @@ const REJOIN_ATTEMPTS: u32 = 300;
 const REJOIN_PAUSE: Duration = Duration::from_secs(1);
 
 impl GuestTask {
-    /// Ends the agent, and with it the guest.
+    /// Ends the agent, and with it the guest. An agent whose job has exited may be kept for the next one.
     pub(super) fn dismiss_agent(&mut self) {
         self.channels.close();
+        if let Some(environment) = self.environment.take().filter(|environment| environment.is_idle())
+            && let Some(agent) = self.links.take_agent()
+        {
+            Environments::park(&self.group.host, environment, agent);
+        }
         self.links.dismiss_agent();
     }
 

@@ -66,7 +66,7 @@ pub(crate) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order
             let offer = offer(host, &order, &part, origin.whole());
             let told = frame::write_frame(&mut stream, &FromHolder::Part(Box::new(part))).await;
             if told.is_ok() {
-                task::run(host.clone(), Box::new(stream), home, offer, Vec::new(), Some(origin)).await;
+                task::run(host.clone(), Box::new(stream), home, offer, Default::default(), Some(origin)).await;
             }
             told.map_err(anyhow::Error::from)
         }

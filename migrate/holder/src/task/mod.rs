@@ -12,6 +12,7 @@ use mosix_criu::freezer::Freezer;
 use mosix_protocol::agent::Tree;
 use mosix_protocol::clock::Clocks;
 use mosix_protocol::peer::{FromHolder, Offer};
+use mosix_protocol::placement::Placement;
 use mosix_protocol::sender::channel;
 use mosix_runtime::shared_connections::Connection;
 use mosix_runtime::shortcut::Shortcut;
@@ -22,6 +23,7 @@ use tracing::Instrument;
 use crate::channels::Channels;
 use crate::channels::data_path::{DataPath, from_home};
 use crate::channels::links::Links;
+use crate::environment::Environment;
 use crate::migration::arrival::{Arrival, ArrivalEvent};
 use crate::migration::body::Body;
 use crate::migration::hop_state::HopState;
@@ -46,6 +48,8 @@ pub(crate) struct GuestTask {
     pub(crate) links: Links,
     pub(crate) arrival: Arrival,
     pub(crate) channels: Channels<Event>,
+    /// Set while there is an agent, unless the group was split off.
+    pub(crate) environment: Option<Rc<Environment>>,
     /// Home's addresses, if the guest has sockets.
     pub(crate) network: Option<Network>,
     pub(crate) hop_state: HopState,
@@ -62,7 +66,14 @@ pub(crate) struct GuestTask {
 }
 
 /// Runs until the guest has ended or moved on, or was not taken. With an `origin` the group is already here.
-pub(crate) async fn run(host: Rc<Host>, stream: Box<dyn Connection>, home: String, offer: Offer, trees: Vec<Tree>, origin: Option<Origin>) {
+pub(crate) async fn run(
+    host: Rc<Host>,
+    stream: Box<dyn Connection>,
+    home: String,
+    offer: Offer,
+    (trees, placement): (Vec<Tree>, Option<Placement>),
+    origin: Option<Origin>,
+) {
     let clocks = offer.clocks.ahead_of(&Clocks::now());
     let stamp = offer.stamp;
     let span = span(stamp);
@@ -76,7 +87,7 @@ pub(crate) async fn run(host: Rc<Host>, stream: Box<dyn Connection>, home: Strin
     let (events, mut queue) = mpsc::channel(QUEUE);
     let (to_home, outgoing) = channel();
     let (source, links) = (offer.source.clone(), Links::new(to_home, offer.lease.checked()));
-    let mut task = GuestTask::new(GuestGroup::new(host, home, offer, clocks, freezer), source, trees, links, events.clone());
+    let mut task = GuestTask::new(GuestGroup::new(host, home, offer, clocks, freezer), source, (trees, placement), links, events.clone());
     // After the registration, by which the node's shim finds the cgroup if this one is killed.
     let cgroup = task.group.freezer.dir();
     if let Err(error) = if origin.is_some() { Freezer::create_child(cgroup) } else { Freezer::create(cgroup) } {
@@ -123,7 +134,13 @@ pub(crate) async fn run(host: Rc<Host>, stream: Box<dyn Connection>, home: Strin
 
 impl GuestTask {
     /// Registers the guest. `source` is the node that may send its body.
-    fn new(group: GuestGroup, source: String, trees: Vec<Tree>, links: Links, events: mpsc::Sender<Event>) -> Self {
+    fn new(
+        group: GuestGroup,
+        source: String,
+        (trees, placement): (Vec<Tree>, Option<Placement>),
+        links: Links,
+        events: mpsc::Sender<Event>,
+    ) -> Self {
         let (node, stamp) = (group.node(), group.stamp);
         let checkpoint_dir = group.host.home.saving.borrow().get(&stamp.group).map(|(_, dir)| dir.clone()).filter(|_| group.is_at_home());
         let (info, freezer, attributes) = (group.info.clone(), group.freezer.clone(), group.attributes.clone());
@@ -132,8 +149,9 @@ impl GuestTask {
         Self {
             shortcut: Shortcut::new(events.clone()),
             links,
-            arrival: Arrival::new(stamp, body, trees),
+            arrival: Arrival::new(stamp, body, trees, placement),
             channels: Channels::new(node.id(), events.clone()),
+            environment: None,
             network: None,
             hop_state: HopState::default(),
             hop: None,

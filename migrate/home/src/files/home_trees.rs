@@ -2,7 +2,7 @@
 //!
 //! Each present or future holder has its own connection, with its own open files. The former holder's files are closed when it releases the group.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -20,7 +20,9 @@ use mosix_runtime::deferred_drop::Shared;
 use mosix_runtime::sys;
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 
+use super::environments::Environments;
 use super::lock_turns::Turns;
+use super::served::Served;
 use super::used_files::Activity;
 use crate::Event;
 use crate::migration::recall::recall;
@@ -58,7 +60,8 @@ struct Group {
 }
 
 impl Group {
-    async fn held(&self) -> Result<Arc<Held>, i32> {
+    /// `earlier` is that of the environment's last job.
+    async fn held(&self, earlier: Option<Arc<Held>>) -> Result<Arc<Held>, i32> {
         let (pids, deputy, runtime) = (self.pids.clone(), self.deputy.clone(), tokio::runtime::Handle::current());
         let fetch = move |text| {
             let deputy = deputy.clone();
@@ -67,9 +70,10 @@ impl Group {
             });
         };
         let new = move || {
-            let held = Held::by(&pids);
+            let held = earlier.unwrap_or_default();
+            held.pass_to(&pids);
             held.on_opener(fetch);
-            Ok(Arc::new(held))
+            Ok(held)
         };
         self.held.get_or_try_init(|| blocking(new)).await.cloned()
     }
@@ -78,13 +82,20 @@ impl Group {
 /// The trees as served on one holder's connection.
 pub(super) struct Connected {
     folders: Vec<PathBuf>,
-    group: Rc<Group>,
+    /// The holder, and the group number of the first job that this connection has served.
+    node: String,
+    pub(super) environment: u64,
+    group: RefCell<Rc<Group>>,
+    /// The job to which the idle environment has been offered.
+    pub(super) next_job: Cell<Weak<Served>>,
+    /// A job has used locks or shared mappings, which must end with it.
+    is_entangled: Cell<bool>,
     /// Opened on first use.
     trees: OnceCell<Arc<Trees>>,
     /// Ends the wait for events when a file must be polled, or when another call has read them.
     polls: Notify,
     /// [`Trees::logged`] after the last call.
-    logged: std::cell::Cell<u64>,
+    logged: Cell<u64>,
     pub(super) turns: Turns,
 }
 
@@ -117,21 +128,45 @@ impl HomeTrees {
         tokio::task::spawn_local(async move {
             let examine = move || served.iter().map(|(id, end, file)| ServedFile::new(*id, (end.pid, end.fd), file)).collect();
             let served = blocking(examine).await.unwrap_or_default();
-            if let Ok(Ok(homecoming)) = group.held().await.map(|held| held.expect(agent)) {
+            if let Ok(Ok(homecoming)) = group.held(None).await.map(|held| held.expect(agent)) {
                 let _ = reply.send(homecoming.with_served(served));
             }
         });
     }
 
-    /// Creates the state for a new connection.
-    pub(super) fn connected(&self) -> Rc<Connected> {
-        let (folders, group) = (self.folders.clone(), self.group.clone());
-        let new =
-            Rc::new(Connected { folders, group, trees: OnceCell::new(), polls: Notify::new(), logged: 0.into(), turns: Turns::default() });
+    /// Creates the state for a new connection from `node`.
+    pub(super) fn connected(&self, node: String, environment: u64) -> Rc<Connected> {
+        let (folders, group) = (self.folders.clone(), RefCell::new(self.group.clone()));
+        let (next_job, is_entangled, trees, polls, logged, turns) = Default::default();
+        let new = Rc::new(Connected { folders, node, environment, group, next_job, is_entangled, trees, polls, logged, turns });
+        self.add(&new);
+        new
+    }
+
+    fn add(&self, new: &Rc<Connected>) {
         let mut connected = self.connected.borrow_mut();
         connected.retain(|one| one.strong_count() > 0);
-        connected.push(Rc::downgrade(&new));
-        new
+        connected.push(Rc::downgrade(new));
+    }
+
+    /// Takes over the connection of an idle environment.
+    pub(super) async fn adopt(&self, connected: &Rc<Connected>) -> Result<(), i32> {
+        let earlier = connected.group.replace(self.group.clone());
+        // They are equal, or the environment would not have been offered.
+        let _ = earlier.rights.get().map(|rights| self.group.rights.set(rights.clone()));
+        self.add(connected);
+        self.group.held(earlier.held.get().cloned()).await.map(drop)
+    }
+
+    /// The holder keeps the environment of the group, which has ended. Its files stay open unless that could block other processes.
+    pub(super) fn park(&self, environments: &Environments) {
+        let mut connected = self.connected.borrow_mut();
+        if let [only] = &connected.iter().filter_map(Weak::upgrade).collect::<Vec<_>>()[..]
+            && !only.is_entangled.get()
+        {
+            environments.park(only);
+            connected.clear();
+        }
     }
 
     /// See [`Trees::stamp`]. There is none while two holders are connected.
@@ -152,6 +187,16 @@ impl HomeTrees {
 }
 
 impl Connected {
+    /// Whether a job with these rights can use this connection on `node`.
+    pub(super) fn serves(&self, node: &str, rights: &Rights) -> bool {
+        self.node == node && self.group.borrow().rights.get() == Some(rights)
+    }
+
+    /// The environment must end with its present job.
+    pub(super) fn entangle(&self) {
+        self.is_entangled.set(true);
+    }
+
     pub(super) async fn answer(&self, user: User, call: Call) -> Result<Done, i32> {
         let trees = self.trees.get_or_try_init(|| self.open()).await?;
         let Call::Await(after) = call else {
@@ -162,7 +207,7 @@ impl Connected {
             };
             let answer = if is_shown { run_open(trees, user, call).await } else { run_call(trees, user, call).await };
             if is_shown {
-                self.group.opens.notify_one();
+                self.group.borrow().opens.notify_one();
             }
             let logged = trees.logged();
             if self.logged.replace(logged) != logged || opens && trees.polls() {
@@ -227,9 +272,10 @@ impl Connected {
     }
 
     async fn open(&self) -> Result<Arc<Trees>, i32> {
-        let held = self.group.held().await?;
-        let (folders, pids) = (self.folders.clone(), self.group.pids.clone());
-        let rights = self.group.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await?.clone();
+        let group = self.group.borrow().clone();
+        let held = group.held(None).await?;
+        let (folders, pids) = (self.folders.clone(), group.pids.clone());
+        let rights = group.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await?.clone();
         blocking(move || Ok(Arc::new(Trees::open(&folders, rights, held)?))).await
     }
 }

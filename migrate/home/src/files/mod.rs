@@ -6,6 +6,7 @@
 //! - [`used_files`] finds what they must open.
 
 mod calls;
+pub(crate) mod environments;
 mod handlers;
 mod home_trees;
 mod libraries;

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_files::memory::MemoryCall;
-use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NO_FILE, Owner, UserCall, Versions};
+use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NEXT_JOB, NO_FILE, Owner, UserCall, Versions};
 use mosix_files::trees::protocol::Call;
 use mosix_files::{Answer, Ask, Fragments, Originals, What, execute, is_same_file};
 use mosix_protocol::agent::extension::Stamp;
@@ -36,6 +36,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::FileEvent;
 use super::calls::Calls;
+use super::environments::Environments;
 use super::home_trees::{Connected, HomeTrees};
 use super::lock_delegations::Delegations;
 use super::lock_turns::{LockedFile, Turns};
@@ -235,17 +236,33 @@ impl Served {
         self.trees.close();
     }
 
-    /// Answers requests until the other end closes the stream.
-    pub(crate) async fn serve(self: Rc<Self>, home: Rc<Home>, stream: Box<dyn Connection>) {
+    /// See [`HomeTrees::park`].
+    pub(crate) fn park(&self, environments: &Environments) {
+        self.trees.park(environments);
+    }
+
+    /// Answers the requests of `group` from the node `peer`, and of later jobs in its environment, until that closes the stream.
+    pub(crate) async fn serve(mut self: Rc<Self>, home: Rc<Home>, (peer, group): (String, u64), stream: Box<dyn Connection>) {
         let (mut reader, writer) = tokio::io::split(stream);
         let (answers, queue) = mpsc::channel(MAX_OPEN);
         let open = Arc::new(Semaphore::new(MAX_OPEN));
-        let (trees, delegations) = (self.trees.connected(), Rc::new(Delegations::default()));
+        let (trees, delegations) = (self.trees.connected(peer, group), Rc::new(Delegations::default()));
         let writing = tokio::task::spawn_local(write_answers(writer, queue, trees.clone()));
         let mut system_files = super::system_files::SystemFiles::default();
         let (mut objects, mut fragments) = (Objects::new(self.user), Fragments::default());
         while let Ok(Ok(ask)) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.map(|ask| fragments.join(ask)) {
             let Some(Ask { id, file, what }) = ask else { continue };
+            if file == NEXT_JOB {
+                let Some(next) = trees.next_job.take().upgrade() else { break };
+                if next.trees.adopt(&trees).await.is_err() || answers.send(Answer { id, result: Ok(Done::Nothing) }).await.is_err() {
+                    break;
+                }
+                self = next;
+                continue;
+            }
+            if is_entangling(&what) {
+                trees.entangle();
+            }
             let Ok(permit) = open.clone().acquire_owned().await else { break };
             let is_of_system = matches!(&what, What::Cached(.., call) | What::Tree(_, call) if system_files.note(call));
             let (what, offer) = match what {
@@ -494,6 +511,14 @@ impl Served {
                 _ => return Err(libc::ENOLCK),
             }
         }
+    }
+}
+
+/// Whether the request leaves state at home for which other processes may wait.
+fn is_entangling(what: &What) -> bool {
+    match what {
+        What::Tree(_, call) => matches!(**call, Call::Lock { .. } | Call::LockAndCheck { .. } | Call::Claim { .. } | Call::HandOver(_)),
+        what => matches!(what, What::Lock(_) | What::LockAndCheck(_) | What::Delegation(..) | What::Memory(_)),
     }
 }
 

@@ -3,6 +3,7 @@
 mod freezer;
 mod plan_check;
 mod tree_stubs;
+mod unstarted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -8,12 +8,13 @@ use anyhow::Result;
 use mosix_commit::MigrationId;
 use mosix_protocol::local::FromShim;
 use mosix_protocol::peer::{AfterTrees, FromHolder, Lease, MAX_MESSAGE_BYTES, Offer, Opening, ToHolder};
+use mosix_protocol::placement::Placement;
 use mosix_protocol::sender::{Queue, Sender, channel};
 use mosix_protocol::subject::Subject;
 use mosix_runtime::shared_connections::{self, Connection, Route};
 use mosix_runtime::shortcut::Shortcut;
 use mosix_runtime::{Node, peers, trees};
-use mosix_wire::capabilities::Capabilities;
+use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
 use tokio::io::ReadHalf;
@@ -46,17 +47,24 @@ pub(crate) struct Link {
     pub(crate) epoch: u32,
     messages: Sender<ToHolder>,
     /// Empty until the link is open.
-    holder: Rc<Cell<Capabilities>>,
+    holder: Rc<Cell<Negotiated>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Negotiated {
+    capabilities: Capabilities,
+    /// The holder has got the [`Placement`].
+    has_placement: bool,
 }
 
 impl Link {
     /// Connects in the background and sends the offer. Messages and the loss of the link are reported to `events`; data may take the
-    /// shortcut. `subject` selects the shim of another node.
+    /// shortcut. `subject` selects the shim of another node. The placement is sent only on a shared connection.
     pub(crate) fn open(
         home: &Rc<Home>,
         target: String,
         subject: Subject,
-        offer: Offer,
+        (offer, placement): (Offer, Placement),
         events: mpsc::Sender<Event>,
         shortcut: Rc<DataPath>,
     ) -> Self {
@@ -65,7 +73,7 @@ impl Link {
         let (home, holder) = (home.clone(), Rc::default());
         let negotiated = Rc::clone(&holder);
         tokio::task::spawn_local(async move {
-            let why = match connect(&home, &target, subject, offer, &negotiated).await {
+            let why = match connect(&home, &target, subject, (offer, placement), &negotiated).await {
                 Ok((stream, _route)) => relay(stream, stamp, lease, queue, &events, &shortcut).await,
                 Err(error) => {
                     home.node.scheduler.tell(FromShim::Unreachable { name: target.clone() });
@@ -95,13 +103,17 @@ impl Link {
     }
 
     pub(crate) fn send(&self, message: ToHolder) {
-        if peers::understands(self.holder.get(), &message) {
+        if peers::understands(self.capabilities(), &message) {
             self.messages.send(&message);
         }
     }
 
     pub(crate) fn capabilities(&self) -> Capabilities {
-        self.holder.get()
+        self.holder.get().capabilities
+    }
+
+    pub(crate) fn has_sent_placement(&self) -> bool {
+        self.holder.get().has_placement
     }
 
     /// Whether the backlog of unsent messages is long.
@@ -122,12 +134,15 @@ async fn connect(
     home: &Home,
     target: &str,
     subject: Subject,
-    mut offer: Offer,
-    holder: &Cell<Capabilities>,
+    (mut offer, mut placement): (Offer, Placement),
+    holder: &Cell<Negotiated>,
 ) -> Result<(Box<dyn Connection>, Option<Rc<Route>>)> {
     let (node, group) = (&home.node, offer.stamp.group);
     node.shared_connections.remove_route(target, group);
-    let own = trees::own(node, &home.trees, target).await?;
+    let mounts = placement.unstarted.as_ref().and_then(|_| mosix_sys::procfs::mountinfo("self").ok());
+    placement.trees = mounts.as_ref().and_then(|mounts| home.recent_trees.get(target, mounts, Instant::now()));
+    let own = if placement.trees.is_none() { Some(trees::own(node, &home.trees, target).await?) } else { None };
+    let own = async || if let Some(own) = own { Ok(own) } else { trees::own(node, &home.trees, target).await };
     let started = Instant::now();
     let shared = match (subject, node.id_of(target)) {
         (Subject::Burst(burst), Some(id)) if id != node.id() => {
@@ -139,14 +154,24 @@ async fn connect(
     let connecting;
     let (mut stream, route, trees): (Box<dyn Connection>, _, _) = if let Some((mut stream, route)) = shared {
         connecting = started.elapsed();
-        holder.set(route.capabilities());
-        let trees = trees::compare_shared(node, &home.trees, target, &mut stream, own).await?;
+        let has_placement = route.capabilities().has(Capability::Placements);
+        holder.set(Negotiated { capabilities: route.capabilities(), has_placement });
+        if has_placement {
+            frame::write_frame(&mut stream, &placement).await?;
+        }
+        let trees = match placement.trees.filter(|_| has_placement) {
+            Some(_) => None,
+            None => trees::compare_shared(node, &home.trees, target, &mut stream, own().await?).await?,
+        };
+        if let Some((mounts, trees)) = mounts.zip(trees.clone()).filter(|_| has_placement) {
+            home.recent_trees.insert(target, mounts, trees, Instant::now());
+        }
         (Box::new(stream), Some(route), trees)
     } else {
         let stream = connect_to_shim(node, target, subject, group).await?;
         connecting = started.elapsed();
-        let (stream, trees) = trees::compare(node, &home.trees, target, stream, own).await?;
-        holder.set(Capabilities::of(&stream));
+        let (stream, trees) = trees::compare(node, &home.trees, target, stream, own().await?).await?;
+        holder.set(Negotiated { capabilities: Capabilities::of(&stream), has_placement: false });
         (Box::new(stream), None, trees)
     };
     // Connecting includes the start of a shim, which can take seconds on a busy node. The comparison is a round trip, too.

@@ -21,6 +21,7 @@ mod pending_messages;
 mod phases;
 pub(crate) mod rebuild;
 pub(crate) mod recall;
+pub(crate) mod recent;
 mod requests;
 pub(crate) mod site_rules;
 mod state;

@@ -5,11 +5,14 @@ use std::time::{Duration, Instant};
 
 use mosix_commit::{Action, DestinationEvent, Event as On, Input, MigrationId, Record, Step};
 use mosix_eligibility::eligible::Member;
+use mosix_exec::Exec;
+use mosix_files::trees::Rights;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_protocol::peer::ToHolder;
+use mosix_protocol::placement::{Placement, Unstarted};
 use mosix_protocol::subject;
-use mosix_runtime::same_files::{expect, files_of_plan};
+use mosix_runtime::same_files::{expect, files_of_plan, files_of_unstarted};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::classify;
 use mosix_transfer::far::Far;
@@ -39,7 +42,7 @@ impl DeputyTask {
     pub(super) async fn run_phase(&mut self, step: Step) -> Option<Input> {
         match step {
             // 1. Offer. The destination reserves room and starts an agent. Ends with `Accepted`.
-            Step::Protocol(Action::SendOffer { target }) => return self.send_offer(target),
+            Step::Protocol(Action::SendOffer { target }) => return self.send_offer(target).await,
             // 2. Copy. The source copies the memory, freezes the group and dumps it; the destination restores it. Ends with `Dumped` and `Prepared`.
             Step::Protocol(Action::StartDump) => return self.start_copy().await,
             // 3. Decide. After this record, the source stays frozen even if this shim crashes. Ends with `Logged`.
@@ -68,7 +71,7 @@ impl DeputyTask {
         None
     }
 
-    fn send_offer(&mut self, destination: String) -> Option<Input> {
+    async fn send_offer(&mut self, destination: String) -> Option<Input> {
         if self.tell_rebuild(DestinationEvent::Offer) {
             return None;
         }
@@ -79,12 +82,28 @@ impl DeputyTask {
         } else {
             subject::Subject::Offer
         };
+        let mut placement = Placement::default();
+        if matches!(subject, subject::Subject::Burst(_)) {
+            placement.unstarted = self.describe_unstarted().await;
+            let job = placement.unstarted.as_ref().and(self.files.served()).zip(Rights::of(&[self.plan.root.pid]).ok());
+            placement.environment = job.and_then(|(served, rights)| self.home.environments.reserve(&destination, &rights, served));
+        }
         let (Some(offer), Some(migration)) = (self.offer(), &mut self.migration) else {
             return Some(On::Cancel { why: "the move was cancelled".into() }.into());
         };
         migration.progress(format!("asking {destination}"));
-        migration.connect(Link::open(&self.home, destination, subject, offer, self.events.clone(), self.channels.shortcut()));
+        migration.connect(Link::open(&self.home, destination, subject, (offer, placement), self.events.clone(), self.channels.shortcut()));
         None
+    }
+
+    /// `None`: CRIU must move the job.
+    async fn describe_unstarted(&mut self) -> Option<Unstarted> {
+        let (body, id) = (self.body.clone()?, self.machine.migration_id());
+        let dir = self.node.images_dir("home", id.group, id.epoch);
+        let described = tokio::task::spawn_blocking(move || body.describe(&dir)).await.ok()?;
+        let (exec, unstarted) = described.inspect_err(|why| tracing::debug!("a placed job is moved by CRIU: {why:#}")).ok()?;
+        self.migration.as_mut()?.exec = Some(exec);
+        Some(unstarted)
     }
 
     async fn start_copy(&mut self) -> Option<Input> {
@@ -105,6 +124,9 @@ impl DeputyTask {
         if !is_rebuild {
             self.network.iter().for_each(|network| network.connect(target.clone(), stamp));
             self.introduce(stamp);
+        }
+        if let Some(exec) = self.migration.as_mut()?.take_exec() {
+            return self.freeze_unstarted(stamp, target, exec);
         }
         if self.body.is_some() {
             return self.dump_body(stamp, target).await;
@@ -128,6 +150,32 @@ impl DeputyTask {
         let siblings = self.info.borrow().placed.as_ref().map(|_| self.plan.root.comm.clone().into_bytes());
         let subject = Subject { stamp, holder, user: uid, parent: self.parent(), session: sid, leaders, is_cpu_bound, siblings };
         tokio::task::spawn_local(report(self.home.clone(), subject, self.events.clone()));
+    }
+
+    /// Takes the place of the dump for a job that the destination executes.
+    fn freeze_unstarted(&mut self, migration_id: MigrationId, destination: String, exec: Exec) -> Option<Input> {
+        let (node, events, body, pid) = (self.node.clone(), self.events.clone(), self.body.clone()?, self.plan.root.pid);
+        let (request, home, plan) = (&self.order()?.request, self.home.clone(), self.plan.clone());
+        let departure = node.scheduler.depart(pid as u64, pid, Some(request.cpus), request.memory_bytes);
+        node.scheduler.wish_is_answered(pid as u64);
+        self.migration.as_mut()?.dumping(departure);
+        let freezing = async move {
+            let _needed = node.needed.clone();
+            let frozen = async {
+                if home.recent_programs.get(&destination, &exec.program_file(), Instant::now()).is_none() {
+                    expect(&node, pid as u64, files_of_unstarted(&plan), &destination, migration_id).await?;
+                    home.recent_programs.insert(&destination, exec.program_file(), (), Instant::now());
+                }
+                tokio::task::spawn_blocking(move || body.freeze_unstarted(&exec)).await?
+            };
+            let result = match frozen.await {
+                Ok(sent) => Ok(events.send(Event::Migration(MigrationEvent::Sent(migration_id, Box::new(sent)))).await.ok().and(None)),
+                Err(error) => Err(classify(&error)),
+            };
+            let _ = events.send(Event::Migration(MigrationEvent::Dumped(migration_id, Box::new(result)))).await;
+        };
+        tokio::task::spawn_local(freezing.in_current_span());
+        Some(Input::DumpStarted)
     }
 
     /// Starts the dump of the body at home.

@@ -54,6 +54,8 @@ pub(crate) struct Migration {
     departure: Option<Departure>,
     /// Link to the destination, until that has become the holder.
     link: Option<Link>,
+    /// The description of a placed job in the offer.
+    pub(super) exec: Option<mosix_exec::Exec>,
     /// Takes the place of the link if the group is rebuilt at home.
     rebuild: Option<Box<Rebuild>>,
     /// Set until the order is answered, which is before the source is released.
@@ -99,6 +101,7 @@ impl Migration {
         Self {
             departure: None,
             link: None,
+            exec: None,
             rebuild: None,
             order: Some(order),
             keys: Vec::new(),
@@ -159,6 +162,11 @@ impl Migration {
     /// Whether the link to the destination is open, and belongs to this epoch.
     pub(crate) fn has_link(&self, epoch: u32) -> bool {
         self.link.as_ref().is_some_and(|link| link.epoch == epoch)
+    }
+
+    /// `None` unless the destination executes the job.
+    pub(super) fn take_exec(&mut self) -> Option<mosix_exec::Exec> {
+        self.exec.take().filter(|_| self.link.as_ref().is_some_and(Link::has_sent_placement))
     }
 
     pub(super) fn take_link(&mut self) -> Option<Link> {

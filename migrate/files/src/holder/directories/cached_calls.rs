@@ -15,7 +15,7 @@ impl Guest {
     pub(super) fn send(self: &Arc<Self>, user: User, call: Call, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
         match self.node_cache.get().and_then(|store| store.offer()).filter(|_| self.home_can(NODE_CACHE) && self.only_reads(&call)) {
             Some(offer) => self.send_cached(offer, user, call, Box::new(then)),
-            None => self.shared.home.ask_then(NO_FILE, &What::Tree(user, Box::new(call)), then),
+            None => self.shared().home.ask_then(NO_FILE, &What::Tree(user, Box::new(call)), then),
         }
     }
 
@@ -30,7 +30,7 @@ impl Guest {
 
     fn send_cached(self: &Arc<Self>, offer: Offer, user: User, call: Call, then: Then) {
         let guest = self.clone();
-        self.shared.home.ask_then(NO_FILE, &What::Cached(offer, user, Box::new(call.clone())), move |answer| {
+        self.shared().home.ask_then(NO_FILE, &What::Cached(offer, user, Box::new(call.clone())), move |answer| {
             let Ok(Done::Cached(mut outcome, contents)) = answer else { return then(answer) };
             if !guest.node_cache.get().is_some_and(|store| store.complete(&mut outcome, contents)) {
                 match &mut outcome.result {

@@ -417,7 +417,7 @@ impl Filesystem for TreeSystem {
         let (guest, user, tid) = (self.0.clone(), self.0.user(request), request.pid());
         // Its locks may end with this, and may guard any file.
         if self.0.has_lock(node.0) {
-            self.0.shared.outputs.finish_all();
+            self.0.shared().outputs.finish_all();
         }
         let last = lock(&self.0.behind).last_of(|other| other == node.0);
         self.0.store_then(last, move || {
@@ -512,7 +512,7 @@ impl Filesystem for TreeSystem {
         self.0.revoke_deferral(node.0);
         let tell = move |result| tell_holder(reply, (start, end), result);
         match self.0.served_for(node.0, &Lock { kind: libc::F_UNLCK as i16, ..lock }) {
-            Some(file) => self.0.shared.test_lock_then(file, lock, tell),
+            Some(file) => self.0.shared().test_lock_then(file, lock, tell),
             None => self.0.test_lock_then(self.0.user(request), (node.0, handle.0), lock, tell),
         }
     }
@@ -534,9 +534,9 @@ impl Filesystem for TreeSystem {
         let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
         let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
         self.0.revoke_deferral(node.0);
-        self.0.shared.outputs.finish_all();
+        self.0.shared().outputs.finish_all();
         if let Some(file) = self.0.served_for(node.0, &lock) {
-            let shared = &self.0.shared;
+            let shared = &self.0.shared();
             shared.flush_writes();
             shared.locks(file, process);
             if kind != libc::F_UNLCK {

@@ -16,7 +16,7 @@ impl Guest {
         if !self.trusts(user)
             && self.home_can(REOPENS)
             && let Some(groups) = groups_of(request.pid()).filter(|groups| *groups != self.groups.of(user))
-            && self.shared.home.ask(NO_FILE, &What::Tree(user, Box::new(Call::Groups(groups.clone())))).is_ok()
+            && self.shared().home.ask(NO_FILE, &What::Tree(user, Box::new(Call::Groups(groups.clone())))).is_ok()
         {
             self.groups.set(user, groups);
         }

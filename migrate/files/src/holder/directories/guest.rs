@@ -35,7 +35,8 @@ pub(crate) type BeforeWrite = Arc<dyn Fn(i32, &[u8]) + Send + Sync>;
 
 /// What all requests share.
 pub(crate) struct Guest {
-    pub(super) shared: Arc<Shared>,
+    /// The served descriptions of the present job.
+    shared: Mutex<Arc<Shared>>,
     /// Absolute paths of the trees.
     pub(super) folders: Vec<String>,
     pub(super) mount_points: MountPoints,
@@ -62,7 +63,7 @@ pub(crate) struct Guest {
     pub(super) behind: Mutex<Behind>,
     pub(super) long_writes: LongWrites,
     /// Readable while there is any.
-    pub(super) is_behind: EventFd,
+    pub(crate) is_behind: EventFd,
     /// Home's, once they are known: see [`CHECKS_LOCKS`](crate::trees::protocol::CHECKS_LOCKS).
     pub(super) abilities: AtomicU64,
     /// The kernel allows `MAP_SHARED` on a file that it does not cache.
@@ -105,9 +106,9 @@ impl Guest {
         let (files, listings, contents, next, opening, locks) = Default::default();
         let (behind, abilities, learning) = Default::default();
         let mut names = Names::default();
-        names.also_served.extend(shared.files().iter().filter(|file| !file.stream && file.access != libc::O_RDONLY).map(|file| file.inode));
+        names.set_also_served(written_inodes(&shared));
         Self {
-            shared,
+            shared: Mutex::new(shared),
             folders,
             mount_points: MountPoints::default(),
             direct_devices: Mutex::default(),
@@ -133,6 +134,18 @@ impl Guest {
             before_write: OnceLock::new(),
             node_cache: OnceLock::new(),
         }
+    }
+
+    pub(super) fn shared(&self) -> Arc<Shared> {
+        lock(&self.shared).clone()
+    }
+
+    /// Serves the next job of the environment. Calls `then` when that sees all changes which were made before its start.
+    pub(crate) fn begin_job(self: &Arc<Self>, shared: Arc<Shared>, then: impl FnOnce() + Send + 'static) {
+        let inodes = written_inodes(&shared);
+        *lock(&self.shared) = shared;
+        self.invalidate(|names| names.set_also_served(inodes), Box::new(|| ()));
+        self.refresh_then(then);
     }
 
     /// The kernel forgets these attributes or contents, if any; then the other is done.
@@ -222,7 +235,7 @@ impl Guest {
                 }
             });
         };
-        if follows_outputs { self.shared.outputs.when_finished(make) } else { make() }
+        if follows_outputs { self.shared().outputs.when_finished(make) } else { make() }
     }
 
     fn ask(
@@ -321,7 +334,7 @@ impl Guest {
     /// To be called before the first request.
     pub(crate) fn accept_pushes(self: &Arc<Self>) {
         let guest = self.clone();
-        let _ = self.shared.home.on_push.set(Box::new(move |news| guest.apply(news, Box::new(|| ()))));
+        let _ = self.shared().home.on_push.set(Box::new(move |news| guest.apply(news, Box::new(|| ()))));
     }
 
     /// Takes in what home reports, as soon as it does.
@@ -417,6 +430,10 @@ impl Guest {
         lock(&self.locks).retain(|(_, other, _), _| *other != handle);
         lock(&self.files).remove(&handle)
     }
+}
+
+fn written_inodes(shared: &Shared) -> BTreeSet<u64> {
+    shared.files().iter().filter(|file| !file.stream && file.access != libc::O_RDONLY).map(|file| file.inode).collect()
 }
 
 impl FolderTrees for Guest {

@@ -25,7 +25,7 @@ impl Guest {
         then: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) {
         let (guest, call) = (self.clone(), LockCall::Set(Description::InTree(user, handle), asked));
-        self.shared.delegations.route(Key::InTree(node), call, move |route| match route {
+        self.shared().delegations.route(Key::InTree(node), call, move |route| match route {
             Route::Local => {
                 guest.note(node, handle, &asked);
                 then(Ok(()));
@@ -45,7 +45,7 @@ impl Guest {
     ) {
         let guest = self.clone();
         let ask = move || {
-            let shared = guest.shared.clone();
+            let shared = guest.shared();
             let call = if !is_release(&asked) && guest.home_can(CHECKS_LOCKS) {
                 Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).applied() }
             } else {
@@ -64,7 +64,7 @@ impl Guest {
                 if is_release(&asked) {
                     return then(Ok(()));
                 }
-                let shared = guest.shared.clone();
+                let shared = guest.shared();
                 let granted = move || shared.refresh_files_then(|| then(Ok(())));
                 match done {
                     Done::Tree(Outcome { result: Ok(Value::News(news)), .. }) => guest.apply(news, Box::new(granted)),
@@ -91,9 +91,9 @@ impl Guest {
         then: impl FnOnce(Result<Done, i32>) + Send + 'static,
     ) {
         let (guest, call) = (self.clone(), LockCall::Test(Description::InTree(user, handle), asked));
-        self.shared.delegations.route(Key::InTree(node), call, move |route| {
+        self.shared().delegations.route(Key::InTree(node), call, move |route| {
             let Route::Home(ticket) = route else { return then(Ok(Done::Holder(None))) };
-            let (home, what) = (guest.shared.home.clone(), What::Tree(user, Box::new(Call::TestLock { handle, lock: asked })));
+            let (home, what) = (guest.shared().home.clone(), What::Tree(user, Box::new(Call::TestLock { handle, lock: asked })));
             let answer = move |result| {
                 drop(ticket);
                 then(result);
@@ -105,13 +105,13 @@ impl Guest {
     /// The process of a thread has closed a file, and so loses its record locks on it.
     pub(super) fn unlock_then(self: &Arc<Self>, user: User, (node, handle): (u64, u64), tid: u32, then: impl FnOnce() + Send + 'static) {
         let guest = self.clone();
-        self.shared.delegations.route(Key::InTree(node), LockCall::Close, move |route| {
+        self.shared().delegations.route(Key::InTree(node), LockCall::Close, move |route| {
             // Home keeps a description for each process that has taken locks, until that releases all at once.
             let was_locked = lock(&guest.locks).keys().any(|(locked, ..)| *locked == node);
             let pid = was_locked.then(|| process_of(tid));
             let pid = pid.filter(|pid| lock(&guest.locks).contains_key(&(node, 0, Owner::Process(*pid))));
             // The file may have been locked when the process left. A node has its inode's number, unless two file systems use that.
-            let pid = pid.or_else(|| guest.shared.may_have_locked(node, || process_of(tid)).then(|| process_of(tid)));
+            let pid = pid.or_else(|| guest.shared().may_have_locked(node, || process_of(tid)).then(|| process_of(tid)));
             match (route, pid) {
                 (Route::Home(ticket), Some(pid)) => {
                     guest.lock_at_home(ticket, (user, pid), (node, handle), Lock::none_of(pid), None, |_| then());
@@ -145,14 +145,14 @@ struct TreeFile {
 
 impl Coherence for TreeFile {
     fn refresh(&self) {
-        wait_for(|done| self.guest.shared.refresh_then(done));
+        wait_for(|done| self.guest.shared().refresh_then(done));
     }
 
     fn flush(&self) {
         if maps::anybody(|pid| maps::shares(pid, self.node)) {
             wait_for(|done| self.guest.forget_contents_then(self.node, done));
         }
-        self.guest.shared.flush_writes();
+        self.guest.shared().flush_writes();
     }
 }
 

@@ -14,19 +14,19 @@ impl Guest {
     /// The served description through which this lock must be taken, if any. May wait for home.
     pub(super) fn served_for(&self, node: u64, asked: &Lock) -> Option<u16> {
         let Owner::Process(pid) = asked.owner else { return None };
-        if self.shared.files().is_empty() || !self.home_can(REOPENS) {
+        if self.shared().files().is_empty() || !self.home_can(REOPENS) {
             return None;
         }
         let inode = lock(&self.names).place(node)?.inode;
-        let served = self.shared.shown(INodeNo(inode.number)).filter(|served| !served.stream)?;
+        let served = self.shared().shown(INodeNo(inode.number)).filter(|served| !served.stream)?;
         let unfit = match i32::from(asked.kind) {
             libc::F_RDLCK => Some(libc::O_WRONLY),
             libc::F_WRLCK => Some(libc::O_RDONLY),
             _ => None,
         };
         let fits = |holder: &Holder| (holder.node, holder.pid) == (served.node, pid) && Some(holder.access) != unfit;
-        let file = self.shared.description_of(self.shared.holders().into_iter().find(fits)?).unwrap_or(served.node);
+        let file = self.shared().description_of(self.shared().holders().into_iter().find(fits)?).unwrap_or(served.node);
         // Two file systems may use one inode number.
-        self.shared.home.ask(file, &What::Tree(NOBODY, Box::new(Call::IsServed(inode)))).is_ok().then_some(file)
+        self.shared().home.ask(file, &What::Tree(NOBODY, Box::new(Call::IsServed(inode)))).is_ok().then_some(file)
     }
 }

@@ -159,7 +159,7 @@ impl Guest {
     /// Whether home must have written the guest's shared outputs before it makes this call.
     pub(super) fn follows_outputs(&self, call: &Call) -> bool {
         match call {
-            _ if !self.shared.outputs.is_behind() => false,
+            _ if !self.shared().outputs.is_behind() => false,
             // A name can tell others that an output is complete.
             Call::Make { .. } | Call::Create { .. } | Call::Remove { .. } | Call::Rename { .. } | Call::Link { .. } | Call::Copy { .. } => {
                 true
@@ -226,7 +226,7 @@ impl Guest {
     /// Lets nothing wait for long, and for nothing when the agent asks by `fence`. Returns when that closes.
     pub(crate) fn keep_up(self: &Arc<Self>, mut fence: UnixStream) {
         loop {
-            let is_behind = self.shared.outputs.is_behind() || lock(&self.behind).is_behind();
+            let is_behind = self.shared().outputs.is_behind() || lock(&self.behind).is_behind();
             let mut fds = [PollFd::new(fence.as_fd(), PollFlags::POLLIN), PollFd::new(self.is_behind.as_fd(), PollFlags::POLLIN)];
             let (fds, timeout) = if is_behind {
                 (&mut fds[..1], PollTimeout::try_from(LOOK).unwrap_or(PollTimeout::ZERO))
@@ -239,7 +239,7 @@ impl Guest {
                 if fence.read_exact(&mut byte).is_err() {
                     return;
                 }
-                self.shared.outputs.finish_all();
+                self.shared().outputs.finish_all();
                 let answer = if self.store_all() { ALL_DONE } else { SOME_LOST };
                 let _ = fence.write_all(&[answer]);
             }

@@ -36,8 +36,8 @@ pub(super) fn write(guest: &Arc<Guest>, request: &Request, node: u64, piece: Pie
     let answer = guest.write_behind((node, handle), flags, offset, bytes);
     // The file may be an array that the guest has mapped.
     let is_elsewhere = || guest.place(node, None).is_ok_and(|place| !Path::new(OsStr::from_bytes(&place.path)).starts_with("/dev/shm"));
-    if guest.shared.home.arrays.get().is_some() && !is_elsewhere() {
-        guest.shared.home.expire_arrays();
+    if guest.shared().home.arrays.get().is_some() && !is_elsewhere() {
+        guest.shared().home.expire_arrays();
     }
     match answer {
         Answer::Written { waits: true } => {

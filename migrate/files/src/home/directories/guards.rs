@@ -126,8 +126,8 @@ impl std::fmt::Debug for Guards {
 
 impl Guards {
     /// For a group with these processes at home.
-    pub(super) fn of(pids: &[i32]) -> Self {
-        Self(Arc::new(Mutex::new(State { own: Own { pids: pids.to_vec(), ..Own::default() }, ..State::default() })))
+    pub(super) fn set_own(&self, pids: &[i32]) {
+        lock(&self.0).own.pids = pids.to_vec();
     }
 
     pub(super) fn on_opener(&self, callback: OnOpener) {

@@ -194,6 +194,8 @@ impl Queue {
 #[derive(Debug, Default)]
 pub struct Held {
     files: Mutex<Vec<HeldFile>>,
+    /// Those that it had open when it left.
+    at_departure: Mutex<Vec<HeldFile>>,
     /// What CRIU has made last. It restores a deleted file anew, and opens it as the group had it: perhaps one that nobody may write.
     made: Mutex<VecDeque<Inode>>,
     pub(super) guards: Guards,
@@ -239,11 +241,19 @@ impl HeldFile {
 impl Held {
     /// What these processes, which are about to leave home, have open. May wait for a disk.
     pub fn by(pids: &[i32]) -> Self {
+        let held = Self::default();
+        held.pass_to(pids);
+        held
+    }
+
+    /// The same for the next group of an environment. The last one must have ended without locks and mappings.
+    pub fn pass_to(&self, pids: &[i32]) {
         let of = |pid: &i32| {
             let pid = *pid;
             procfs::fds(pid).unwrap_or_default().into_iter().filter_map(move |fd| HeldFile::at(pid, fd))
         };
-        Self { files: Mutex::new(pids.iter().flat_map(of).collect()), guards: Guards::of(pids), ..Self::default() }
+        *lock(&self.at_departure) = pids.iter().flat_map(of).collect();
+        self.guards.set_own(pids);
     }
 
     /// The guest has opened this file.
@@ -278,6 +288,7 @@ impl Held {
     pub(super) fn allows(&self, (device, inode): (u64, u64), access: i32) -> bool {
         let (reads, writes) = (access != libc::O_WRONLY, access != libc::O_RDONLY);
         let same = |held: &&HeldFile| (held.device, held.inode) == (device, inode);
-        lock(&self.files).iter().filter(same).any(|held| (held.reads || !reads) && (held.writes || !writes))
+        let allows = |files| lock::<Vec<_>>(files).iter().filter(same).any(|held| (held.reads || !reads) && (held.writes || !writes));
+        allows(&self.files) || allows(&self.at_departure)
     }
 }

@@ -101,7 +101,7 @@ impl Check for StillAsPlanned<'_> {
 }
 
 /// Descriptors of files that stay at home.
-fn placed(plan: &Plan) -> Vec<Placed> {
+pub(super) fn placed(plan: &Plan) -> Vec<Placed> {
     let served = plan.channels.iter().filter_map(|channel| match channel.kind {
         ChannelKind::Served { locks, .. } => Some((channel, locks)),
         _ => None,

@@ -96,6 +96,16 @@ impl Names {
         }
     }
 
+    /// Replaces the files that are [also served](Self::also_served), and drops what is cached of the new ones.
+    pub(in crate::holder::directories) fn set_also_served(&mut self, inodes: BTreeSet<u64>) -> BTreeSet<Task> {
+        let (before, mut tasks) = (std::mem::replace(&mut self.also_served, inodes), BTreeSet::new());
+        if !self.also_served.is_subset(&before) {
+            let served: Vec<u64> = self.nodes.keys().copied().filter(|node| self.is_also_served(*node)).collect();
+            served.into_iter().for_each(|node| self.changed(node, self.applied, true, &mut tasks));
+        }
+        tasks
+    }
+
     /// Others may look into a folder than before: all names in it have to be asked for again.
     pub(in crate::holder::directories) fn reopen_folder(&mut self, folder: u64) -> BTreeSet<Task> {
         let mut tasks = BTreeSet::new();

@@ -1,0 +1,35 @@
+//! What home adds to the offer of a placed job. It is the first message after [`SharedOffer`](crate::peer::Opening::SharedOffer) has been
+//! accepted, if both nodes have [`Capability::Placements`](mosix_wire::capabilities::Capability::Placements).
+
+use serde::{Deserialize, Serialize};
+
+use crate::agent::{Carried, Tree};
+
+/// How a job is to start at its destination.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Placement {
+    /// `None`: CRIU moves the job.
+    pub unstarted: Option<Unstarted>,
+    /// An idle environment there that the job may take, by the group number of its first job. Only for a job that is executed.
+    pub environment: Option<u64>,
+    /// The result of a recent comparison of directories. If it is set, the offer follows without another one.
+    pub trees: Option<Vec<Tree>>,
+}
+
+/// The body of a job that has run no instruction of its program. The destination executes it again, so no body stream follows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Unstarted {
+    /// The names and contents of the files in its image directory.
+    pub files: Vec<(String, serde_bytes::ByteBuf)>,
+    /// Its served descriptors.
+    pub carried: Carried,
+}
+
+impl Unstarted {
+    /// See the fields.
+    pub fn new(files: Vec<(String, Vec<u8>)>, carried: Carried) -> Self {
+        Self { files: files.into_iter().map(|(name, bytes)| (name, bytes.into())).collect(), carried }
+    }
+}

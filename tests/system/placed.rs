@@ -1,0 +1,129 @@
+//! Placed jobs that are executed at their destination: they start as they would at home, in environments that earlier jobs have warmed.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mosix_lab::Child;
+use nix::sys::signal::Signal;
+
+use crate::bed::{self, Bed, eventually};
+use crate::bursts::{await_executed, boot, executed};
+use crate::processes;
+
+/// `placed.py`, which checks each job.
+struct Launcher {
+    dir: PathBuf,
+    script: Child,
+}
+
+impl Launcher {
+    fn start(bed: &Bed, way: &str) -> Self {
+        let (dir, program) = (bed.file(way), bed.compile("placed", include_str!("placed.c"), &["-w"]));
+        fs::create_dir(&dir).unwrap();
+        let argv = ["/usr/bin/python3", "-c", include_str!("placed.py"), dir.to_str().unwrap(), program.to_str().unwrap(), way];
+        Self { script: bed.start(bed.program(way, argv.map(Into::into).into())), dir }
+    }
+
+    fn await_more(&mut self, bed: &Bed, count: usize) {
+        let before = executed(bed).len();
+        for wanted in before + 1..=before + count {
+            eventually("a job is executed", || {
+                assert_eq!(self.script.wait_for(Some(Default::default())).unwrap(), None, "a job has noticed its placement");
+                (executed(bed).len() >= wanted).then_some(()).ok_or_else(|| format!("only {}", wanted - 1))
+            });
+        }
+    }
+
+    /// The next six jobs do this.
+    fn order(&self, order: &str) {
+        fs::write(self.dir.join("next"), order).and_then(|()| fs::rename(self.dir.join("next"), self.dir.join("order"))).unwrap();
+        eventually("the order is taken", || if self.dir.join("order").exists() { Err(order.into()) } else { Ok(()) });
+    }
+
+    fn finish(mut self, bed: &Bed) {
+        fs::write(self.dir.join("stop"), "").unwrap();
+        assert!(bed::status(&mut self.script).success());
+        bed.assert_nothing_left();
+    }
+}
+
+fn starts_as_at_home(way: &str) {
+    let Some((bed, _)) = boot(way, 2, &[]) else { return };
+    let mut launcher = Launcher::start(&bed, way);
+    launcher.await_more(&bed, 15);
+    launcher.finish(&bed);
+}
+
+#[test]
+fn lab_an_executed_job_starts_as_at_home() {
+    starts_as_at_home("program");
+}
+
+#[test]
+fn lab_an_executed_script_starts_as_at_home() {
+    starts_as_at_home("script");
+}
+
+#[test]
+fn lab_an_executed_job_starts_as_at_home_on_its_terminal() {
+    starts_as_at_home("terminal");
+}
+
+/// The agents of the burst's shim on the second node.
+fn agents(bed: &Bed) -> BTreeSet<i32> {
+    let children =
+        |pid| mosix_sys::procfs::threads(pid).unwrap_or_default().into_iter().flat_map(move |tid| mosix_sys::procfs::children(pid, tid));
+    bed.guest_shims(1).into_iter().flat_map(children).flatten().collect()
+}
+
+#[test]
+fn lab_jobs_take_over_environments_and_a_lock_a_kill_or_a_recall_touches_no_other_job() {
+    let Some((bed, _)) = boot("reused", 2, &[]) else { return };
+    let mut launcher = Launcher::start(&bed, "reused");
+    eventually("a job is executed without a new agent", || {
+        let before = agents(&bed);
+        launcher.await_more(&bed, 2);
+        let after = agents(&bed);
+        (after.is_subset(&before) && !after.is_empty()).then_some(()).ok_or_else(|| format!("{before:?}, then {after:?}"))
+    });
+    for order in ["lock", "wait"] {
+        launcher.order(order);
+        launcher.await_more(&bed, 6);
+    }
+    launcher.order("recall");
+    launcher.order("");
+    launcher.finish(&bed);
+}
+
+#[test]
+fn lab_jobs_start_while_their_gate_hangs() {
+    let Some((bed, _)) = boot("gate", 2, &[]) else { return };
+    let mut launcher = Launcher::start(&bed, "gate");
+    launcher.await_more(&bed, 1);
+    let gate = eventually("a gate runs", || {
+        processes::descendants(bed.daemon(0)).into_iter().find(|(_, name)| name == "mosix-gate").ok_or_else(String::new)
+    });
+    processes::kill(gate.0, Signal::SIGSTOP);
+    launcher.await_more(&bed, 8);
+    assert!(!matches!(processes::state(gate.0), Some('T')));
+    launcher.finish(&bed);
+}
+
+/// Compiles a source of 400 functions until `stop` exists. Each object must equal the first one.
+const BUILD: &str = r#"set -e; cd "$1"; seq 400 | sed 's/.*/int f&(int x) { while (x % &) x = x * 3 + 1; return x; }/' >source.h
+    echo '#include "source.h"' >source.c; gcc -O2 -c source.c -o first
+    seq 9999 | xargs -P 6 -I@ sh -c '[ -e stop ] && exit 255; gcc -O2 -c source.c -o @.o || touch failed' 2>/dev/null || [ -e stop ]
+    [ ! -e failed ]; for object in *.o; do cmp first $object; done"#;
+
+#[test]
+fn lab_the_driver_of_a_compiler_is_placed() {
+    let Some((bed, _)) = boot("driver", 2, &[]) else { return };
+    let dir = bed.file("build");
+    fs::create_dir(&dir).unwrap();
+    let mut build = bed.start(bed.script("build", BUILD, &[Path::new(&dir)]));
+    await_executed(&bed, 3, "gcc");
+    fs::write(dir.join("stop"), "").unwrap();
+    assert!(bed::status(&mut build).success());
+    bed.assert_nothing_left();
+}
