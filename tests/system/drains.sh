@@ -101,7 +101,10 @@ pool() {
     detached setpriv --reuid 4246 --regid 4246 --clear-groups python3 ../jobs.py pool
     await test -e pool.up
     drain_jobs 1
-    find /dev/shm /tmp -ignore_readdir_race -maxdepth 1 -user 4246 -print -exec rm -r {} + | grep sem
+    # Even with -ignore_readdir_race, find fails if another test removes a directory meanwhile.
+    find /dev/shm /tmp -maxdepth 1 -user 4246 >temporary || true
+    grep sem temporary
+    xargs rm -r <temporary
 }
 
 pool_after() { finish pool; }

@@ -142,7 +142,7 @@ mod tests {
     fn run(round: u32, value: f64) -> Run {
         let step = Step { processes: 17, variant: "300 s, each".into(), system: "PVM".into(), round, seed: None, time_scale_s: 5.0 };
         let figures = Figures { value, unit: "s".into(), ideal: Some(450.0), moves: Some(3), ..Figures::default() };
-        let conditions = Conditions { cpu: "a CPU".into(), ..Conditions::here("16 \"workstations\"").now() };
+        let conditions = Conditions { cpu: "a CPU".into(), date: "1996-10-07 09:00".into(), ..Conditions::here("16 \"workstations\"") };
         Run { study: "t".into(), step, figures, conditions }
     }
 
