@@ -13,6 +13,7 @@
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
+#include <sys/wait.h>
 #include <termios.h>
 #include <time.h>
 #include <unistd.h>
@@ -57,6 +58,14 @@ static void attributes(void) {
     }
 }
 
+static void children(void) {
+    struct rusage usage;
+    int status = 0;
+    getrusage(RUSAGE_CHILDREN, &usage), wait(&status);
+    long microseconds = usage.ru_utime.tv_usec + usage.ru_stime.tv_usec;
+    fprintf(report, "\nchildren: have computed %d, status %x", microseconds >= 50000, status);
+}
+
 int main(int count, char **arguments, char **environment) {
     char *text, line[64] = "", path[4096];
     size_t length;
@@ -65,9 +74,11 @@ int main(int count, char **arguments, char **environment) {
     for (int index = 0; index < count - 1; index++) fprintf(report, "\n[%s]", arguments[index]);
     while (*environment) fprintf(report, "\n{%s}", *environment++);
     FILE *input = fopen(arguments[count - 1], "r");
-    fgets(line, sizeof line, input), fclose(report);
+    fgets(line, sizeof line, input);
     while (clock() < CLOCKS_PER_SEC * 0.15)
         for (volatile int i = 0; i < 1000000; i++) {}
+    children();
+    fclose(report);
     if (strstr(line, "lock")) flock(fileno(input), LOCK_EX);
     if (strstr(line, "recall")) fopen("/proc/sys/kernel/random/boot_id", "r");
     snprintf(path, sizeof path, "%s.out", arguments[count - 1]);

@@ -23,7 +23,12 @@ def attributes(): libc.prctl(29, 12345), libc.syscall(251, 1, 0, 2 << 13 | 7), l
 def timers(): signal.alarm(1000), libc.prctl(1, signal.SIGWINCH)
 def personality(): libc.personality(1 << 18)
 def pending(): signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]), signal.raise_signal(signal.SIGUSR1)
-VARIANTS = [plain, limits, signals, files, attributes] * 2 + [timers, plain, personality, files, pending]
+def zombie(): os.waitid(os.P_PID, os.fork() or os._exit(3), os.WEXITED | os.WNOWAIT)
+def reaped():
+    if os.fork(): return os.wait()
+    while time.process_time() < 0.08: pass
+    os._exit(0)
+VARIANTS = [plain, limits, signals, files, attributes] * 2 + [timers, zombie, plain, personality, reaped, files, pending]
 
 def start(slot, variant, line):
     # The same file is rewritten just before each job, so a stale cache shows.

@@ -60,12 +60,9 @@ impl Exec {
     /// The process has ended, or has state that only CRIU can restore. The error names it.
     pub fn capture(plan: &Plan) -> Result<Self> {
         let pid = plan.root.pid;
-        ensure!(plan.others.is_empty() && !plan.has_network, "it has children or sockets");
+        ensure!(plan.others.is_empty() && !plan.has_network, "it has relatives or sockets");
         ensure!(plan.root.ppid > 1 && plan.root.sid != pid, "it is an orphan, or leads a session");
-        let stat = Stat::read(pid)?;
-        let sum = |ticks: [Option<u64>; 2]| ticks.into_iter().flatten().sum::<u64>();
-        let (own, of_children) = ([stat.user_ticks(), stat.system_ticks()], [stat.child_user_ticks(), stat.child_system_ticks()]);
-        ensure!(sum(own) + sum(of_children) <= MAX_TICKS, "it has used CPU time");
+        ensure!(is_fresh(pid), "it has children, or has used CPU time");
         let label = |pid: &str| fs::read(format!("/proc/{pid}/attr/current")).ok();
         ensure!(label(&pid.to_string()) == label("self"), "it has a security label");
         let exec = Self::read(plan)?;
@@ -194,6 +191,16 @@ impl Exec {
         }
         self.descriptors.verify(pid)
     }
+}
+
+/// Whether a process with one thread has no child, not even a zombie, and it and its reaped children have used next to no CPU time.
+///
+/// No other process may be held before its first instruction: only a loaded C library can be patched to report the CPU time used at home.
+#[must_use]
+pub fn is_fresh(pid: i32) -> bool {
+    let ticks = |stat: Stat| [stat.user_ticks(), stat.system_ticks(), stat.child_user_ticks(), stat.child_system_ticks()];
+    Stat::read(pid).is_ok_and(|stat| ticks(stat).into_iter().flatten().sum::<u64>() <= MAX_TICKS)
+        && procfs::children(pid, pid).is_ok_and(|children| children.is_empty())
 }
 
 /// The NUL-terminated strings of `/proc/PID/cmdline` or `environ`.
