@@ -75,6 +75,7 @@ mod node_cache;
 mod orphans;
 mod others;
 mod outage;
+mod output_order;
 mod paging;
 mod pairs;
 mod parting;

@@ -1,5 +1,6 @@
-//! Delays a call until home has the guest's earlier output and new processes. After a post of a semaphore, another process may write to the same
-//! terminal, or poll the pipe; after a write to a [PID file](crate::files::pid_files), it may send a signal.
+//! Delays a call until home has the guest's earlier output and new processes. After a post of a semaphore or an
+//! [unlock](crate::files::unlocks), another process may write to the same terminal, or poll the pipe; after a write to a
+//! [PID file](crate::files::pid_files), it may send a signal.
 //!
 //! Output travels on the group stream, and these calls on the file stream. Init counts its messages with output and new processes, and home echoes that count behind them.
 //! Home may still be waiting for a slow reader then, which may itself be waiting for the post. So pipes with several writers are served instead.
@@ -7,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -19,6 +21,16 @@ const ANSWER_LIMIT_MS: u8 = 20;
 const PAUSE: Duration = Duration::from_micros(200);
 /// Maximum number of waiting threads. Beyond it, entries of threads that have ended are dropped with all others.
 const MAX_WAITING: usize = 4096;
+/// Maximum delay in [`wait`]. Init may itself be waiting for the file server.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What home must have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    Output,
+    /// Also a stub for each new process.
+    Stubs,
+}
 
 /// Init's end.
 pub(crate) struct Requests {
@@ -55,8 +67,8 @@ impl AsFd for Fence {
 
 impl Requests {
     /// The number of the next request. `None`: the other end is closed.
-    pub(crate) fn take(&self) -> Option<u64> {
-        receive(&self.socket).map(|[number]| number)
+    pub(crate) fn take(&self) -> Option<(u64, Need)> {
+        receive(&self.socket).map(|[number, need]| (number, if need == Need::Stubs as u64 { Need::Stubs } else { Need::Output }))
     }
 
     /// Answers a request when all output has been read, and `sent` messages of it are on their way. Returns whether home must echo that count.
@@ -69,7 +81,7 @@ impl Requests {
 impl Fence {
     /// See [`mosix_shm::guest::Surroundings::has_output_arrived`].
     pub(crate) fn has_output_arrived(&mut self, tid: i32) -> bool {
-        let Some([sent, arrived]) = self.ask() else { return false };
+        let Some([sent, arrived]) = self.ask(Need::Output) else { return false };
         let needed = self.waiting.remove(&tid).unwrap_or(sent);
         if arrived < needed {
             if self.waiting.len() >= MAX_WAITING {
@@ -81,9 +93,9 @@ impl Fence {
         arrived >= needed
     }
 
-    fn ask(&mut self) -> Option<[u64; 2]> {
+    fn ask(&mut self, need: Need) -> Option<[u64; 2]> {
         self.requests += 1;
-        transmit(&self.socket, [self.requests]);
+        transmit(&self.socket, [self.requests, need as u64]);
         while poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], ANSWER_LIMIT_MS) == Ok(1) {
             let [request, sent, arrived] = receive(&self.socket)?;
             if request == self.requests {
@@ -91,6 +103,18 @@ impl Fence {
             }
         }
         None
+    }
+}
+
+/// Blocks until home has what the guest had produced before this call, or until `may_wait` is false.
+pub(crate) fn wait(fence: &Mutex<Fence>, need: Need, may_wait: impl Fn() -> bool) {
+    let (begun, mut needed) = (Instant::now(), None);
+    while begun.elapsed() < TIMEOUT && may_wait() {
+        let answer = fence.lock().unwrap_or_else(PoisonError::into_inner).ask(need);
+        if answer.is_some_and(|[sent, arrived]| arrived >= *needed.get_or_insert(sent)) {
+            return;
+        }
+        std::thread::sleep(PAUSE);
     }
 }
 
@@ -124,5 +148,18 @@ mod tests {
         assert_eq!(passes(7, 0, 0), (false, true));
         assert_eq!([passes(7, 2, 0), passes(7, 2, 0)], [(true, false), (false, false)]);
         assert_eq!([passes(7, 5, 2), passes(7, 5, 2)], [(true, true), (false, false)]);
+    }
+
+    #[test]
+    fn a_wait_ends_when_the_output_before_it_has_arrived() {
+        let (mut requests, fence) = pair().unwrap();
+        for (request, (sent, arrived)) in (1..).zip([(2, 0), (4, 1), (6, 2), (8, 8)]) {
+            requests.arrived = arrived;
+            requests.answer(request, sent);
+        }
+        let fence = Mutex::new(fence);
+        wait(&fence, Need::Stubs, || false);
+        wait(&fence, Need::Stubs, || true);
+        assert_eq!((fence.lock().unwrap().requests, requests.take()), (3, Some((1, Need::Stubs))));
     }
 }

@@ -9,5 +9,6 @@ pub(crate) mod pid_files;
 pub(crate) mod refresh_queue;
 mod served;
 mod trees;
+pub(crate) mod unlocks;
 
 pub(crate) use served::{Files, Home, Replacements};

@@ -4,38 +4,35 @@
 
 use std::fs::File;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use mosix_files::Hooks;
 use mosix_protocol::agent::Numbers;
 
-use crate::fence::Fence;
+use crate::fence::{self, Fence, Need};
 use crate::processes::pid_range::{self, CURSOR};
 
 /// Maximum size of an examined write.
 const MAX_BYTES: usize = 512;
-/// Maximum delay. Init answers nothing during a dump, and may itself be waiting for the file server.
-const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes the file server examine each write. The new processes of the first job have their PIDs from `range`.
-pub(super) fn with_callbacks(hooks: Hooks, fence: Fence, range: Numbers) -> Hooks {
+pub(super) fn with_callbacks(hooks: Hooks, fence: Arc<Mutex<Fence>>, range: Numbers) -> Hooks {
     let range = Arc::new(Mutex::new(range));
     hooks.before_write(before_write(fence, range.clone())).on_job(move |next| *range.lock().unwrap_or_else(PoisonError::into_inner) = next)
 }
 
-fn before_write(fence: Fence, range: Arc<Mutex<Numbers>>) -> impl Fn(i32, &[u8]) + Send + Sync {
+fn before_write(fence: Arc<Mutex<Fence>>, range: Arc<Mutex<Numbers>>) -> impl Fn(i32, &[u8]) + Send + Sync {
     let cursor = File::open(CURSOR).ok();
-    // With the newest PID at the last wait.
-    let state = Mutex::new((fence, None));
-    move |tid, bytes| {
+    // The newest PID at the last wait.
+    let reported = Mutex::new(None);
+    move |_, bytes| {
         let range = *range.lock().unwrap_or_else(PoisonError::into_inner);
         if bytes.len() > MAX_BYTES || !numbers_in(bytes).any(|pid| range.contains(pid) && mosix_sys::sys::kill(pid, 0).is_ok()) {
             return;
         }
-        let (fence, reported) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
-        let (newest, begun) = (cursor.as_ref().and_then(pid_range::read), Instant::now());
-        if std::mem::replace(reported, newest) != newest {
-            while !fence.has_output_arrived(tid) && begun.elapsed() < TIMEOUT {}
+        let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = cursor.as_ref().and_then(pid_range::read);
+        if std::mem::replace(&mut *reported, newest) != newest {
+            fence::wait(&fence, Need::Stubs, || true);
         }
     }
 }

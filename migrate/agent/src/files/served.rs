@@ -8,6 +8,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -22,7 +23,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
 
 use super::trees::{self, SystemMounts};
-use super::{node_files, pid_files};
+use super::{node_files, pid_files, unlocks};
 use crate::control::Control;
 use crate::fence;
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
@@ -64,8 +65,8 @@ pub(crate) struct Files {
     timeout: Duration,
     /// Leads to the server, until the supervisor takes it.
     memory_link: Option<UnixStream>,
-    /// The server's requests for [`pid_files`].
-    pub(crate) pid_fence: Option<fence::Requests>,
+    /// The server's requests for [`pid_files`] and [`unlocks`].
+    pub(crate) server_fence: Option<fence::Requests>,
 }
 
 impl Files {
@@ -89,7 +90,7 @@ impl Files {
         let (shown, layout) = (shown(&served), trees::layout(&trees));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
-        let (pid_requests, pid_fence) = fence::pair()?;
+        let (requests, server_fence) = fence::pair()?;
         match sys::fork().context("cannot create the server for home's files")? {
             Fork::Child => {
                 drop((ours, mounts, tree_mount, fence));
@@ -103,7 +104,7 @@ impl Files {
                     shown,
                     own,
                     (Hooks::default().with_direct(trees::direct(&layout)).at_home(is_home), cache),
-                    (pid_fence, setup.numbers),
+                    (server_fence, setup.numbers),
                 ) {
                     Ok(()) => 0,
                     Err(error) => {
@@ -119,9 +120,9 @@ impl Files {
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = open_all(&mounts, &served, &shown)?;
         let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
-        let (memory_link, pid_fence) = (Some(memory_link), Some(pid_requests));
+        let (memory_link, server_fence) = (Some(memory_link), Some(requests));
         Ok((
-            Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout, memory_link, pid_fence },
+            Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout, memory_link, server_fence },
             guest_ends,
         ))
     }
@@ -393,7 +394,7 @@ fn serve(
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
     (hooks, cache): (Hooks, Option<Store>),
-    (pid_fence, new_pids): (fence::Fence, Numbers),
+    (server_fence, new_pids): (fence::Fence, Numbers),
 ) -> Result<()> {
     // Each FUSE thread has a buffer of 16 MiB, and uses little of it.
     mosix_sys::allocator::map_large_blocks();
@@ -401,7 +402,7 @@ fn serve(
     let systems = devices.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
     let files = files.chain(cache.iter().map(|cache| cache.as_fd().as_raw_fd()));
-    let sockets = [home.as_fd(), agent.as_fd(), shim.as_fd(), memory.as_fd(), pid_fence.as_fd()].map(|socket| socket.as_raw_fd());
+    let sockets = [home.as_fd(), agent.as_fd(), shim.as_fd(), memory.as_fd(), server_fence.as_fd()].map(|socket| socket.as_raw_fd());
     sys::close_all_but(&systems.chain(files).chain(sockets).collect::<Vec<_>>())?;
     // What the guest sends to its own group or session is not for us.
     setsid()?;
@@ -409,7 +410,8 @@ fn serve(
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
     let hooks = hooks.with_memory(memory).with_node_cache(cache);
     let hooks = crate::recall::special::with_callbacks(hooks);
-    let hooks = pid_files::with_callbacks(hooks, pid_fence, new_pids);
+    let fence = Arc::new(Mutex::new(server_fence));
+    let hooks = pid_files::with_callbacks(unlocks::with_callback(hooks, fence.clone()), fence, new_pids);
     Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)
 }
 

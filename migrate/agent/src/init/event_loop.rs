@@ -30,7 +30,7 @@ struct Ready {
     recalls: bool,
     kills: bool,
     fence: bool,
-    pid_fence: bool,
+    server_fence: bool,
     lookups: bool,
     /// Indices of channels.
     channels: Vec<usize>,
@@ -93,12 +93,8 @@ impl Agent {
         if ready.fence && self.migration.is_running() && !self.serve_fence(|agent| agent.recalls.memory.fence())? {
             self.recalls.memory.server_has_ended(&self.freezer)?;
         }
-        if ready.pid_fence && self.migration.is_running() {
-            self.report_forks(Look::Output)?;
-            // A server without directories closes its end. Its exit shows in `ready.files`.
-            if !self.serve_fence(|agent| agent.files.pid_fence.as_mut())? {
-                self.files.pid_fence = None;
-            }
+        if ready.server_fence && self.migration.is_running() {
+            self.serve_server_fence()?;
         }
         // Comes last: it reads from the control socket, and the signal follows the output that precedes it.
         if ready.kills && self.migration.is_running() {
@@ -118,7 +114,7 @@ impl Agent {
         }
         let is_running = self.migration.is_running();
         let mut fds = Vec::new();
-        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence, pid_fence, lookups] = [
+        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence, server_fence, lookups] = [
             Some(self.control.as_fd()),
             Some(self.sigchld.as_fd()),
             self.parent.interest(),
@@ -129,7 +125,7 @@ impl Agent {
             self.recalls.bell().filter(|_| is_running),
             self.recalls.kills().map(Requests::as_fd).filter(|_| is_running),
             self.recalls.memory.interest().filter(|_| is_running),
-            self.files.pid_fence.as_ref().map(AsFd::as_fd).filter(|_| is_running),
+            self.files.server_fence.as_ref().map(AsFd::as_fd).filter(|_| is_running),
             self.lookups.interest().filter(|_| is_running),
         ]
         .map(|fd| Some(add(&mut fds, fd?, PollFlags::POLLIN)));
@@ -156,7 +152,7 @@ impl Agent {
             recalls: is_ready(recalls),
             kills: is_ready(kills),
             fence: is_ready(fence),
-            pid_fence: is_ready(pid_fence),
+            server_fence: is_ready(server_fence),
             lookups: is_ready(lookups),
             channels: channels.into_iter().filter_map(|(index, slot)| is_ready(Some(slot)).then_some(index)).collect(),
         })
@@ -170,6 +166,21 @@ impl Agent {
         };
         // Rounded up: a timeout of 0 just before the time would spin.
         PollTimeout::try_from(due.saturating_duration_since(Instant::now()) + Duration::from_micros(999)).unwrap_or(PollTimeout::NONE)
+    }
+
+    /// For a dump that has begun while the guest still runs: the shim may be waiting to stop a thread whose call is held.
+    pub(crate) fn serve_calls_until_order(&mut self) -> Result<()> {
+        while !self.control.has_order_within(Duration::ZERO) {
+            let (kills, fence) = (self.recalls.kills().map(Requests::as_fd), self.files.server_fence.as_ref().map(AsFd::as_fd));
+            let mut fds: Vec<_> =
+                [fence, kills, Some(self.control.as_fd())].into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+            let _ = poll(&mut fds, PollTimeout::NONE);
+            if fence.is_some() && fds[0].any() == Some(true) {
+                self.serve_server_fence()?;
+            }
+            self.serve_kill()?;
+        }
+        Ok(())
     }
 
     fn receive_from_parent(&mut self) -> Result<()> {
@@ -189,9 +200,20 @@ impl Agent {
         self.restore(event)
     }
 
+    fn serve_server_fence(&mut self) -> Result<()> {
+        // The exit of the server is reported by its other socket.
+        if !self.serve_fence(|agent| agent.files.server_fence.as_mut())? {
+            self.files.server_fence = None;
+        }
+        Ok(())
+    }
+
     /// Answers the request at a [`crate::fence`]. Returns false if its other end is closed.
     fn serve_fence(&mut self, fence: fn(&mut Self) -> Option<&mut fence::Requests>) -> Result<bool> {
-        let Some(request) = fence(self).and_then(|fence| fence.take()) else { return Ok(false) };
+        let Some((request, need)) = fence(self).and_then(|fence| fence.take()) else { return Ok(false) };
+        if need == fence::Need::Stubs {
+            self.report_forks(Look::Output)?;
+        }
         self.relay().drain()?;
         let sent = self.control.outputs();
         if fence(self).is_some_and(|fence| fence.answer(request, sent)) {

@@ -3,14 +3,12 @@
 //! A signal to a process group that has members in the guest also runs here afterwards. So these get it at the same moment, from the true
 //! sender, and the caller gets its own before the call returns.
 
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 use anyhow::Result;
 use mosix_protocol::agent::kill::{Kill, KillResult, Sender, Target};
 use mosix_protocol::agent::{FromAgent, SentSignal, ToAgent};
 use mosix_sys::procfs;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{Pid, getpgid};
 
 use super::Agent;
@@ -29,15 +27,6 @@ impl Agent {
             None => KillResult::Unserved,
         };
         self.recalls.kills().into_iter().for_each(|kills| kills.answer(result));
-        Ok(())
-    }
-
-    /// For a dump that has begun while the guest still runs: the shim may be waiting to stop a thread whose call is held.
-    pub(crate) fn serve_kills_until_order(&mut self) -> Result<()> {
-        while let Some(kills) = self.recalls.kills().filter(|_| !self.control.has_order_within(Duration::ZERO)) {
-            let _ = poll(&mut [self.control.as_fd(), kills.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN)), PollTimeout::NONE);
-            self.serve_kill()?;
-        }
         Ok(())
     }
 

@@ -160,7 +160,7 @@ impl Agent {
                 self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
             }
             ToAgent::Echo(count) => {
-                self.recalls.memory.fence().into_iter().chain(&mut self.files.pid_fence).for_each(|fence| fence.arrived = count)
+                self.recalls.memory.fence().into_iter().chain(&mut self.files.server_fence).for_each(|fence| fence.arrived = count)
             }
             ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,
             ToAgent::ServesKill => self.recalls.is_kill_served = true,

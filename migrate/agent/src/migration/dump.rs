@@ -175,14 +175,14 @@ impl Agent {
                 self.recalls.accept_backlog(&self.freezer.members());
             }
             if guest_runs {
-                self.serve_kills_until_order()?;
+                self.serve_calls_until_order()?;
             }
             match self.control.hear() {
                 Err(_) if is_held => criu_dump::end_held(),
                 Err(error) => bail!("mosix-shim has disconnected: {error}"),
                 Ok(ToAgent::GoOn { veto }) => return veto.map_or(Ok(()), |why| Err(anyhow!(why))),
                 // These do not touch the guest.
-                Ok(order @ (ToAgent::Beat | ToAgent::Processes(_))) => self.execute(order)?,
+                Ok(order @ (ToAgent::Beat | ToAgent::Echo(_) | ToAgent::Processes(_))) => self.execute(order)?,
                 Ok(order @ (ToAgent::Kill | ToAgent::Abort)) => {
                     self.migration.postpone(order);
                     bail!("the guest is being terminated");

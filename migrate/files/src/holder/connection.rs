@@ -18,7 +18,7 @@ use super::arrays::{Arrays, may_reveal_store};
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
 use crate::protocol::{Answer, Done, NEXT_JOB, NO_FILE, What, receive, send};
-use crate::trees::protocol::{Call, News, Outcome, PUSHED, User, Value};
+use crate::trees::protocol::{Call, ECHOES, News, Outcome, PUSHED, User, Value};
 
 /// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
 const LOOK: Duration = Duration::from_millis(10);
@@ -30,6 +30,8 @@ type Result<T> = std::result::Result<T, i32>;
 /// What is done with an answer, on the thread that takes them all: it must not ask and wait itself.
 type Then = Box<dyn FnOnce(Result<Done>) + Send>;
 type OnPush = Box<dyn Fn(News) + Send + Sync>;
+/// See [`Hooks::before_unlock`](crate::Hooks::before_unlock).
+pub(super) type BeforeUnlock = Arc<dyn Fn(Option<i32>) + Send + Sync>;
 type Pending = Receiver<Result<Done>>;
 type Open = Arc<Mutex<HashMap<u64, Then>>>;
 
@@ -58,6 +60,7 @@ pub(crate) struct Home {
     pub(super) arrays: Arc<OnceLock<Arrays>>,
     /// Gets the changes that home has [pushed](PUSHED).
     pub(super) on_push: Arc<OnceLock<OnPush>>,
+    pub(super) before_unlock: Option<BeforeUnlock>,
 }
 
 /// A file of home's that is at hand.
@@ -95,6 +98,7 @@ impl Home {
             interrupted: Mutex::default(),
             arrays: Arc::default(),
             on_push,
+            before_unlock: None,
         })
     }
 
@@ -111,6 +115,7 @@ impl Home {
             interrupted: Mutex::default(),
             arrays: Arc::default(),
             on_push: self.on_push.clone(),
+            before_unlock: self.before_unlock.clone(),
         };
         next.ask_then(NEXT_JOB, &What::Poll, drop);
         next
@@ -190,6 +195,13 @@ impl Home {
             _ => 0,
         };
         *self.abilities.get_or_init(ask) >= ability
+    }
+
+    /// Blocks until home has what the guest has written to its pipes and its terminal. `caller` is the thread that is about to release a lock.
+    pub(crate) fn await_output(&self, caller: Option<u32>) {
+        if let Some(callback) = self.before_unlock.as_ref().filter(|_| self.can(ECHOES)) {
+            callback(caller.map(u32::cast_signed));
+        }
     }
 
     /// Asks without waiting.

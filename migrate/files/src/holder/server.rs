@@ -16,8 +16,7 @@ use rustix::fs::fsync;
 use rustix::process::{Pid, getppid};
 use serde::{Deserialize, Serialize};
 
-use super::connection::Home;
-use super::connection::Own;
+use super::connection::{BeforeUnlock, Home, Own};
 use super::directories::guest::BeforeWrite;
 use super::directories::invalidator::Invalidator;
 use super::fence::Fenced;
@@ -234,6 +233,7 @@ pub struct Hooks {
     on_special_file: Option<OnSpecialFile>,
     on_privileged_program: Option<OnPrivilegedProgram>,
     before_write: Option<BeforeWrite>,
+    before_unlock: Option<BeforeUnlock>,
     on_job: Option<Arc<dyn Fn(Numbers) + Send + Sync>>,
     direct: Vec<String>,
     memory: Option<Arc<UnixStream>>,
@@ -282,6 +282,14 @@ impl Hooks {
     #[must_use]
     pub fn before_write(mut self, callback: impl Fn(i32, &[u8]) + Send + Sync + 'static) -> Self {
         self.before_write = Some(Arc::new(callback));
+        self
+    }
+
+    /// Calls `callback` before home learns that a lock is released, if home [echoes](crate::trees::protocol::ECHOES). It gets the thread that
+    /// unlocks or closes the file, or `None` if home has recalled a delegation. The release waits for it.
+    #[must_use]
+    pub fn before_unlock(mut self, callback: impl Fn(Option<i32>) + Send + Sync + 'static) -> Self {
+        self.before_unlock = Some(Arc::new(callback));
         self
     }
 
@@ -361,7 +369,9 @@ impl Server {
         files.iter_mut().for_each(|file| file.write_behind &= !own.contains_key(&file.file));
         let take = |shown: &Shown| Some((shown.file, Own { file: Arc::new(own.remove(&shown.file)?), is_description: !shown.cached }));
         let own = files.iter().filter_map(take).collect();
-        let mut shared = Arc::new(Shared::new(files, Home::new(home, own)?, is_at_home));
+        let mut home = Home::new(home, own)?;
+        home.before_unlock = hooks.before_unlock.clone();
+        let mut shared = Arc::new(Shared::new(files, home, is_at_home));
         let parent = getppid().map_or(0, Pid::as_raw_pid);
         serve_files(
             device.into_iter().map(Ok).chain(hooks.more_devices.iter().map(OwnedFd::try_clone)).collect::<Result<_, _>>()?,

@@ -204,6 +204,13 @@ impl Shared {
         }
     }
 
+    /// Thread `tid` is about to release a lock on a file. The output that it has written under the lock must precede that of the next owner.
+    pub(crate) fn before_unlock(&self, key: Key, tid: u32) {
+        if self.is_running() && !self.delegations.is_held(key) {
+            self.home.await_output(Some(tid));
+        }
+    }
+
     /// Like [`Self::refresh_then`], but only for the cached files.
     pub(crate) fn refresh_files_then(self: &Arc<Self>, then: impl FnOnce() + Send + 'static) {
         if self.cache.is_empty() {
@@ -506,6 +513,10 @@ impl Shared {
         lock(&self.locked).insert(node);
     }
 
+    pub(crate) fn has_been_locked(&self, node: u16) -> bool {
+        lock(&self.locked).contains(&node)
+    }
+
     pub(crate) fn may_lock(&self, node: u16, pid: i32) -> bool {
         lock(&self.lockers).contains(&(node, pid))
     }
@@ -584,7 +595,7 @@ impl Shared {
             let _ = self.home.ask(file, &What::Lock(Lock::none_of(process)));
         }
         let stream = self.files.iter().find(|shown| shown.file == file && shown.stream);
-        if stream.is_none() && !lock(&self.locked).contains(&handle.node) {
+        if stream.is_none() && !self.has_been_locked(handle.node) {
             return;
         }
         // The two ends of a pipe are one file, and end one by one.

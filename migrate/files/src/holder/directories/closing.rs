@@ -38,7 +38,7 @@ impl Closing {
         self.files.entry(handle).and_modify(|state| *state = State::Asked);
     }
 
-    /// Home has closed the file. Returns who has waited for that.
+    /// Home has closed the file, or the guest has turned out to keep it open. Returns who has waited for that.
     pub(super) fn closed(&mut self, handle: u64) -> Vec<Then> {
         self.files.remove(&handle);
         self.released()

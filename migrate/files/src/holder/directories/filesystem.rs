@@ -27,7 +27,7 @@ use super::opens;
 use super::writes::{self, RangeCopy};
 use crate::holder::long_writes::Piece;
 use crate::holder::shared::Patience;
-use crate::holder::shared_descriptors::delegation::wait_for;
+use crate::holder::shared_descriptors::delegation::{Key, wait_for};
 use crate::holder::shared_descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
@@ -416,8 +416,13 @@ impl Filesystem for TreeSystem {
     fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
         let (guest, user, tid) = (self.0.clone(), self.0.user(request), request.pid());
         // Its locks may end with this, and may guard any file.
+        let shared = self.0.shared();
         if self.0.has_lock(node.0) {
-            self.0.shared().outputs.finish_all();
+            shared.outputs.finish_all();
+        }
+        if shared.is_running() && (self.0.has_lock(node.0) || shared.may_have_locked(node.0, || process_of(tid))) {
+            self.0.keeps_open(handle.0);
+            shared.home.await_output(Some(tid));
         }
         let last = lock(&self.0.behind).last_of(|other| other == node.0);
         self.0.store_then(last, move || {
@@ -535,6 +540,10 @@ impl Filesystem for TreeSystem {
         let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
         self.0.revoke_deferral(node.0);
         self.0.shared().outputs.finish_all();
+        if kind == libc::F_UNLCK {
+            self.0.keeps_open(handle.0);
+            self.0.shared().before_unlock(Key::InTree(node.0), request.pid());
+        }
         if let Some(file) = self.0.served_for(node.0, &lock) {
             let shared = &self.0.shared();
             shared.flush_writes();

@@ -143,6 +143,11 @@ impl Guest {
         }
     }
 
+    /// The guest uses a handle, so its output need not wait for an earlier close to be the last one.
+    pub(super) fn keeps_open(&self, handle: u64) {
+        self.with_behind(|behind| behind.closing.closed(handle)).into_iter().for_each(|then| then());
+    }
+
     /// The guest has closed a file: home does so when it has done all that came before.
     pub(super) fn close(self: &Arc<Self>, user: User, handle: u64, call: Call) {
         let last = lock(&self.behind).close(handle);

@@ -152,6 +152,11 @@ impl Delegations {
         waiting.push(Box::new(move || delegations.route(key, call, then)));
     }
 
+    /// Whether home will learn of an unlock of this file only when its delegation is returned.
+    pub(crate) fn is_held(&self, key: Key) -> bool {
+        lock(&self.files).get(&key).is_some_and(|file| matches!(file.state, State::Held(_)))
+    }
+
     /// Returns all delegations of a frozen guest, and waits for that.
     pub(crate) fn return_all(self: &Arc<Self>) {
         let delegated: Vec<Key> = lock(&self.files).iter().filter(|(_, file)| file.is_delegated()).map(|(key, _)| *key).collect();
@@ -171,8 +176,8 @@ impl Delegations {
         let Some(Ok(Done::Delegated(cover))) = taken else { return self.enter(key, State::AtHome) };
         coherence.refresh();
         let (recall, recalled) = channel();
-        let by_home = recall.clone();
-        self.ask_then(description, Delegation::AwaitRecall, move || by_home.send(()).unwrap_or(()));
+        let (by_home, (tell, has_rival)) = (recall.clone(), channel());
+        self.ask_then(description, Delegation::AwaitRecall, move || tell.send(()).and(by_home.send(())).unwrap_or(()));
         self.enter(key, State::Held(Held { description, cover, ranges: Ranges::default(), calls: 0, recall, waiting: Vec::new() }));
         let calls = self.report_until_recall(key, description, &recalled);
         let ranges = self.with(key, |file| {
@@ -184,6 +189,9 @@ impl Delegations {
             held.ranges
         });
         coherence.flush();
+        if has_rival.try_recv().is_ok() {
+            self.home.await_output(None);
+        }
         // It fails only if home has closed the file.
         let _ = self.ask(description, Delegation::Return(ranges.reductions_of(&cover)));
         self.enter(key, State::AtHome);

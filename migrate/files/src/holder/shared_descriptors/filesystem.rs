@@ -250,6 +250,9 @@ impl Filesystem for FileSystem {
         if lock(&handle.bound).as_ref().is_some_and(|bound| bound.updater == Some(request.pid())) {
             return reply.ok();
         }
+        if self.0.has_been_locked(handle.node) {
+            self.0.home.await_output(Some(request.pid()));
+        }
         let (shared, process) = (self.0.clone(), process_of(request.pid()));
         self.0.delegations.route(Key::Served(handle.node), LockCall::Close, move |ticket| {
             shared.closed(&handle, process);
@@ -347,6 +350,9 @@ impl Filesystem for FileSystem {
             Ok(file) => file,
             Err(error) => return reply.error(error),
         };
+        if kind == libc::F_UNLCK {
+            self.0.before_unlock(Key::Served(self.0.node_of(file)), request.pid());
+        }
         self.0.flush_writes();
         self.0.locks(file, process);
         let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
