@@ -145,6 +145,12 @@ unsafe_programs() {
     filed static.out ./static </dev/null
     await explained static 'is linked statically'
     kill $!
+    cp /bin/dash loop
+    filed loop.out ./loop -c 'until [ -e loop.end ]; do seq 99999 | sort -n | md5sum; done'
+    local loop=$!
+    await eval "mosixctl --json explain $loop | grep 'done by short commands'"
+    touch loop.end
+    wait $loop
     cp /usr/bin/time stopwatch
     filed time.out ./stopwatch setsid sh -c 'sleep 1000; exit' </dev/null
     await explained sleep 'stopwatch .* measures the CPU time'

@@ -329,7 +329,7 @@ pub(crate) fn why_not_candidate(scheduler: &Scheduler, pid: i32) -> Option<&'sta
     let trees = scheduler.measured.trees.borrow();
     match trees.get(&Top::Process(pid as u32)) {
         _ if scheduler.migrator.processes().get(&pid).is_some_and(|process| process.moving) => Some("it is being moved"),
-        None if moves_with(scheduler, pid) == pid => Some("it needs less than half a CPU"),
+        None if moves_with(scheduler, pid) == pid => Some(holds::IS_IDLE),
         Some(tree) if tree.has_subtrees => Some(holds::IS_PARENT),
         Some(tree) if is_too_large(scheduler, tree) => Some(holds::IS_TOO_LARGE),
         _ => None,

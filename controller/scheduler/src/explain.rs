@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use mosix_eligibility::eligible::automatic;
-use mosix_eligibility::judging::leave_out_stubs;
+use mosix_eligibility::judging::{ignore_tracers_of_moves, leave_out_stubs};
 use mosix_eligibility::site;
 use mosix_policy::{Balancing, Candidate, Conclusion, Features, Ineligible, NodeId, Outcome, Stance};
 use mosix_wire::control::{DecisionRow, Explained};
@@ -120,7 +120,7 @@ fn verdict(scheduler: &Scheduler, candidate: &Candidate, Outcome { action, expla
         }
         (_, Conclusion::Alone, _) if let Some(avoided) = scheduler.avoided_nodes() => avoided,
         (_, Conclusion::Rest, _) if i32::try_from(candidate.key).is_ok_and(|pid| results::stays(scheduler, pid).is_some()) => {
-            "for the reason above, no other node would be faster".to_owned()
+            "the reason above still holds".to_owned()
         }
         (_, Conclusion::Rest, _) if let Some(avoided) = scheduler.avoided_nodes() => {
             format!("{avoided}; no other move would make it finish sooner")
@@ -208,6 +208,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         }
         let mut group = facts::collect_group(pid).with_context(|| format!("cannot inspect process {pid}"))?;
         leave_out_stubs(&mut group, &stubs);
+        ignore_tracers_of_moves(&mut group);
         // The pager removes the twin of a borrowing process before a move.
         let is_twin = |pid| mosix_sys::procfs::text(pid, "comm").is_ok_and(|comm| comm.trim_end() == "mosix-twin");
         group.members_mut().for_each(|member| member.shared_with.retain(|other| !is_twin(other.pid)));
@@ -231,7 +232,10 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
     let is_safe = hazards.is_empty() && !mosix_eligibility::hazards::is_filtered(&facts);
     not_automatic.extend(hazards);
-    not_automatic.extend(why_not_candidate(scheduler, pid).map(str::to_owned));
+    let as_parent = |why| {
+        if [holds::IS_PARENT, holds::IS_IDLE].contains(&why) && holds::runs_short_commands(pid) { holds::RUNS_SHORT_COMMANDS } else { why }
+    };
+    not_automatic.extend(why_not_candidate(scheduler, pid).map(as_parent).map(str::to_owned));
     let applies = |pin: &&Pinned| pin.until > Instant::now() && pin.program.is_none_or(|program| *program == *facts.comm);
     // A further attempt changes nothing while another reason lasts.
     if let Some(pin) = scheduler.backoff.pinned.borrow().get(&(pid as u64)).filter(applies).filter(|_| refusals.is_empty() && is_safe) {

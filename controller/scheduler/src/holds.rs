@@ -3,6 +3,7 @@
 use mosix_eligibility::batch;
 use mosix_policy::Stance;
 use mosix_probe::ProcessSample;
+use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
 
 use super::backoff::is_pinned;
 use super::process_tree::{Family, Top, Tree};
@@ -12,6 +13,9 @@ use super::{Scheduler, measure, pools};
 const IPC_WAIT_PERIODS: f64 = 3.0;
 
 pub(crate) const IS_PARENT: &str = "its children are judged separately, and it stays here as their parent: ask about them";
+pub(crate) const IS_IDLE: &str = "it needs less than half a CPU";
+pub(crate) const RUNS_SHORT_COMMANDS: &str = "its work is done by short commands, which end before balancing has measured them. While that lasts, they \
+    leave only as a burst: many at once, with 0.1 s of CPU time each. Give each command more work, or move it with `mosixctl migrate`";
 pub(crate) const IS_TOO_LARGE: &str = "copying its memory would take longer than `timing.copy_ms` allows";
 
 /// Only the cheap rules are checked here; `may_leave` checks the rest for the chosen process.
@@ -43,6 +47,17 @@ pub(crate) fn of_key(scheduler: &Scheduler, key: u64) -> Option<&'static str> {
     let (trees, sample) = (scheduler.trees(), scheduler.measured.sample.borrow());
     let process = sample.processes.iter().find(|process| u64::from(process.pid) == key)?;
     of(scheduler, &Family::new(&sample.processes), process, trees.get(&Top::Process(process.pid))?)
+}
+
+/// Whether the reaped children of a process have computed for half a second in all, and none of its children is older than two seconds.
+pub(crate) fn runs_short_commands(pid: i32) -> bool {
+    let reaped_ticks = Stat::read(pid).ok().and_then(|stat| Some(stat.child_user_ticks()? + stat.child_system_ticks()?));
+    let children = procfs::children(pid, pid).unwrap_or_default();
+    // One that has ended meanwhile has no start time.
+    let start_ns = |child: &i32| Some(Stat::read(*child).ok()?.start_ticks()? * (1_000_000_000 / TICKS_PER_S));
+    reaped_ticks >= Some(TICKS_PER_S / 2)
+        && !children.is_empty()
+        && children.iter().filter_map(start_ns).all(|ns| measure::seconds_since(ns) < 2.0)
 }
 
 /// Whether a new process must wait until its communication has been measured. It waits for at most [`IPC_WAIT_PERIODS`].

@@ -314,7 +314,7 @@ pub fn age_s(process: &ProcessSample) -> f64 {
 }
 
 /// Seconds since a `CLOCK_BOOTTIME` timestamp.
-fn seconds_since(boottime_ns: u64) -> f64 {
+pub(crate) fn seconds_since(boottime_ns: u64) -> f64 {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from);
     now.saturating_sub(Duration::from_nanos(boottime_ns)).as_secs_f64()
 }

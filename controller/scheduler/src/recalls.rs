@@ -13,11 +13,21 @@ use super::programs::{LIFETIME, Program, Programs, Slowdown};
 const KAPPA: f64 = 1000.0;
 
 /// Advice for common recalls, by the beginning of the call's description.
-const REMEDIES: [(&str, &str); 4] = [
+const REMEDIES: [(&str, &str); 5] = [
     ("socket(2)", "with `moving.home_network = true`, a process can create TCP and UDP sockets away"),
-    ("a direct ", "Go and static programs make this call without glibc; they stay away if they read their input from a pipe"),
+    (
+        "a direct ",
+        "Go and static programs make this call without glibc; after that time, they can leave if they read their input from a pipe",
+    ),
     ("execve(2)", "musl, static and privileged programs, debuggers and code for home's CPU start only at home; try a plain glibc build"),
-    ("mmap(2) of /dev/shm/", "shared memory that is written cannot span nodes; send the data through a pipe or a queue"),
+    (
+        "mmap(2) of /dev/shm/torch_",
+        "the workers of a DataLoader pass batches through shared memory, which cannot span nodes; try `num_workers=0`",
+    ),
+    (
+        "mmap(2) of /dev/shm/",
+        "shared memory that is written cannot span nodes; if the file is your own, send its data through a pipe or a queue",
+    ),
 ];
 
 #[derive(Debug, Default)]

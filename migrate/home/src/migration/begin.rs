@@ -1,6 +1,7 @@
 //! Checks an order, and prepares home for the move before anything is frozen.
 
 use mosix_commit::{Event as On, Input, MigrationId};
+use mosix_eligibility::eligible::{Channel, ChannelKind};
 use mosix_eligibility::facts::{Sockets, has_arrays, has_semaphores};
 use mosix_protocol::local::MoveError;
 use mosix_runtime::sys;
@@ -76,13 +77,20 @@ impl DeputyTask {
 
     /// Why a checkpoint could not be restored: the group has connections that cannot be recreated. `None` if it has none.
     fn is_connected(&self) -> Option<String> {
+        let is_locked = |channel: &&Channel| matches!(channel.kind, ChannelKind::Served { locks: true, .. });
+        if let Some(end) = self.plan.channels.iter().find(is_locked).and_then(|channel| channel.fds.first()) {
+            return Some(format!(
+                "process {} has locked the file of descriptor {}, and a checkpoint cannot restore locks. `mosixctl park` can save it",
+                end.pid, end.fd
+            ));
+        }
         let what = if self.plan.tty.is_some() {
             "a terminal".to_owned()
         } else if self.plan.has_network {
             "network sockets".to_owned()
         } else {
             let end = self.plan.channels.first()?.fds.first().map(|end| format!(" (descriptor {} of process {})", end.fd, end.pid));
-            format!("a pipe, a socket, or a shared or locked file{}", end.unwrap_or_default())
+            format!("a pipe, a socket or a shared file{}", end.unwrap_or_default())
         };
         Some(format!(
             "the process has {what}, which could not be recreated. Redirect its input and output to files of its own, e.g. with nohup"
