@@ -16,7 +16,7 @@ use crate::processes;
 use crate::resets::PORT;
 use crate::steps::{self, FailPoint, Route};
 
-/// Computes for 0.3 s or until the file `stop` exists. Then it prints whether it has kept its identity, and appends a line to a file of its own.
+/// Computes for 0.3 s or until the file `stop` exists. Then it prints its number if it has kept its identity, and appends a line to a file of its own.
 const JOB: &str = r#"
 #include <stdio.h>
 #include <time.h>
@@ -25,7 +25,7 @@ int main(int argc, char **argv) {
     int pid = getpid(), parent = getppid();
     while (clock() < CLOCKS_PER_SEC * 0.3 && access("stop", F_OK))
         for (volatile int i = 0; i < 5000000; i++) {}
-    printf("%s\n", pid == getpid() && parent == getppid() ? "same" : "changed");
+    printf("%s\n", pid == getpid() && parent == getppid() ? argv[1] : "changed");
     fputs("ran\n", fopen(argv[1], "a"));
     return 7;
 }"#;
@@ -79,10 +79,10 @@ impl Burst {
             statuses.lines().map(|line| line.split_once(' ').unwrap()).partition(|(_, status)| *status == "7");
         assert!(!good.is_empty() && good.iter().all(|(job, _)| self.read(job) == "ran\n"), "{statuses}");
         assert!(killed.iter().all(|(job, status)| *status == "137" && self.read(job).lines().count() <= 1), "{statuses}");
-        assert!(
-            output.lines().all(|line| line == "same") && (good.len()..=good.len() + killed.len()).contains(&output.lines().count()),
-            "{output}"
-        );
+        let printed = |job: &str| output.lines().filter(|line| *line == job).count();
+        let is_right = good.iter().all(|(job, _)| printed(job) == 1) && killed.iter().all(|(job, _)| printed(job) <= 1);
+        let is_known = |line: &str| good.iter().chain(&killed).any(|(job, _)| *job == line);
+        assert!(is_right && output.lines().all(is_known), "the output {output:?} does not match the statuses {statuses:?}");
         killed.len()
     }
 }

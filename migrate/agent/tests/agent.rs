@@ -172,6 +172,19 @@ impl Agent {
         self.tell(ToAgent::Data { id: 0, bytes: line.as_bytes().to_vec() });
     }
 
+    /// Waits until the guest sleeps in read(2).
+    fn await_read(&self) {
+        let deadline = std::time::Instant::now() + DEADLINE;
+        let reads = |pid: &i32| {
+            let is_asleep = mosix_sys::procfs::Stat::read(*pid).is_ok_and(|stat| stat.state() == 'S');
+            is_asleep && mosix_sys::procfs::text(*pid, "syscall").is_ok_and(|call| call.starts_with("0 "))
+        };
+        while !self.freezer.members().iter().any(reads) {
+            assert!(std::time::Instant::now() < deadline, "the guest does not read");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
     fn hear_text(&mut self, length: usize) -> String {
         let mut text = String::new();
         while text.len() < length {
@@ -213,7 +226,8 @@ fn lab_a_guest_reads_writes_takes_signals_and_ends_exactly() {
     assert_eq!(agent.hear(), FromAgent::Stopped { signal: libc::SIGSTOP });
     agent.tell(ToAgent::Signal { pid: home.child.id() as i32, signo: libc::SIGCONT, value: None, reach: Reach::Alone });
     assert_eq!(agent.hear(), FromAgent::Continued);
-    // dash gives up its read when a trap runs, and with it the loop.
+    // dash gives up its read when a trap runs, and with it the loop. A signal just before the read would wait for the next line.
+    agent.await_read();
     agent.tell(ToAgent::Signal { pid: home.child.id() as i32, signo: libc::SIGUSR1, value: None, reach: Reach::Alone });
     assert_eq!(agent.hear_text(9), "usr1\nend\n");
     loop {
