@@ -34,6 +34,7 @@ pub mod partial;
 pub mod path_text;
 pub mod pause;
 pub mod procfs;
+mod signal_frame;
 pub mod sock_diag;
 mod stop_signal;
 pub mod sys;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use libc::user_regs_struct;
 
+use crate::signal_frame::Exit;
 use crate::sys::{self, End, SigInfo, Stop};
 
 /// The `syscall` instruction.
@@ -91,6 +92,8 @@ pub struct Injector {
     pub kept: Vec<SigInfo>,
     /// A call ran out of time: it may still run, with our registers.
     is_late: bool,
+    /// The way out for the tracee if this process is killed. Calls are then made there instead of [`Self::at`].
+    pub(crate) exit: Option<Exit>,
 }
 
 impl Injector {
@@ -100,7 +103,7 @@ impl Injector {
     /// [`Failure::Os`] if they cannot be read.
     pub fn new(pid: i32, at: u64, others: Vec<i32>, deadline: Instant) -> Result<Injector, Failure> {
         let base = sys::registers(pid).map_err(os("reading registers"))?;
-        Ok(Injector { pid, at, base, deadline, others, kept: Vec::new(), is_late: false })
+        Ok(Injector { pid, at, base, deadline, others, kept: Vec::new(), is_late: false, exit: None })
     }
 
     /// Makes one call. The inner result is the call's own.
@@ -130,8 +133,7 @@ impl Injector {
         at_entry: impl FnOnce() -> T,
         meanwhile: impl FnOnce(T),
     ) -> Result<io::Result<u64>, Failure> {
-        self.set_up(number, args)?;
-        self.next_stop()?;
+        self.enter(number, args)?;
         let entered = at_entry();
         self.resume()?;
         meanwhile(entered);
@@ -168,8 +170,7 @@ impl Injector {
     /// As [`Self::call`].
     #[deprecated = "a stub is created without execve"]
     pub fn exec(&mut self, args: &[u64]) -> Result<io::Result<()>, Failure> {
-        self.set_up(libc::SYS_execveat, args)?;
-        self.next_stop()?;
+        self.enter(libc::SYS_execveat, args)?;
         // A successful call reports an event before its exit.
         if self.next_stop()? == Stop::Syscall {
             return Ok(self.result()?.map(drop));
@@ -179,21 +180,34 @@ impl Injector {
         Ok(Ok(()))
     }
 
-    fn set_up(&self, number: libc::c_long, args: &[u64]) -> Result<(), Failure> {
+    /// The registers of the tracee between two calls.
+    pub(crate) fn idle_registers(&self) -> user_regs_struct {
+        let Exit { rip, rsp } = self.exit.unwrap_or(Exit { rip: self.at, rsp: self.base.rsp });
+        // No call to restart: the kernel would step back over two bytes.
+        user_regs_struct { rip, rsp, orig_rax: u64::MAX, ..self.base }
+    }
+
+    /// Brings the tracee to the entry of a call.
+    fn enter(&mut self, number: libc::c_long, args: &[u64]) -> Result<(), Failure> {
         let arg = |i: usize| args.get(i).copied().unwrap_or(0);
         let regs = user_regs_struct {
-            rip: self.at,
             rax: number as u64,
-            orig_rax: u64::MAX, // no call to restart: without it the kernel would step back over two bytes
             rdi: arg(0),
             rsi: arg(1),
             rdx: arg(2),
             r10: arg(3),
             r8: arg(4),
             r9: arg(5),
-            ..self.base
+            ..self.idle_registers()
         };
-        sys::set_registers(self.pid, regs).map_err(os("setting registers"))
+        sys::set_registers(self.pid, regs).map_err(os("setting registers"))?;
+        self.next_stop()?;
+        if self.exit.is_some() {
+            // It has entered rt_sigreturn(2).
+            let substituted = user_regs_struct { orig_rax: number as u64, ..regs };
+            sys::set_registers(self.pid, substituted).or_else(ignore_gone).map_err(os("setting registers"))?;
+        }
+        Ok(())
     }
 
     fn result(&self) -> Result<io::Result<u64>, Failure> {
@@ -243,6 +257,10 @@ impl Injector {
                 Stop::Ended(end) => return Err(Failure::Died(end)),
                 Stop::Event { event: libc::PTRACE_EVENT_STOP, .. } => return Ok(()),
                 Stop::Signal(_) => self.keep_signal()?,
+                // It may have entered rt_sigreturn(2), which this skips.
+                Stop::Syscall if self.exit.is_some() => {
+                    sys::set_registers(self.pid, self.idle_registers()).or_else(ignore_gone).map_err(os("setting registers"))?;
+                }
                 _ => {}
             }
             sys::resume(self.pid, 0).or_else(ignore_gone).map_err(os("resuming"))?;

@@ -12,10 +12,13 @@
 //!
 //! The tracer is a thread of its own that ends with the visit. So a thread that cannot be stopped (it waits in the kernel
 //! without reacting to signals) is let go by the kernel itself, and nobody else's `wait()` is confused.
+//!
+//! If the tracer is killed, the thread restores itself from a signal frame (`signal_frame`). It crashes if it could not get one.
 
 use std::io;
 use std::time::{Duration, Instant};
 
+use crate::signal_frame::SignalFrame;
 use crate::sys::{self, End, Stop, SyscallDispatch};
 use crate::tracee::{self, Failure, Injector, ignore_gone};
 use crate::{partial, procfs, waits};
@@ -94,6 +97,7 @@ pub struct Stopped {
     rseq: Option<(u64, u64)>,
     /// It dispatches its system calls, but not ours.
     dispatch: Option<SyscallDispatch>,
+    frame: Option<SignalFrame>,
 }
 
 impl Stopped {
@@ -155,8 +159,9 @@ impl Stopped {
     /// As [`Self::call`].
     pub fn call_at(&mut self, address: u64, number: libc::c_long, args: &[u64]) -> Result<io::Result<u64>, VisitError> {
         let usual = std::mem::replace(&mut self.injector.at, address);
+        let exit = self.injector.exit.take();
         let result = self.call(number, args);
-        self.injector.at = usual;
+        (self.injector.at, self.injector.exit) = (usual, exit);
         result
     }
 }
@@ -232,38 +237,47 @@ fn stop(pid: i32, at: u64, which: Threads, deadline: Instant, unblock: impl FnOn
         }
         stopped = threads.len();
     }
-    take_over(pid, first, at, threads, deadline)
+    take_over(pid, first, at, threads, seccomp, deadline)
 }
 
-/// Visits a process with one thread, which the calling thread has stopped. `before_detach` runs when its state is restored.
+/// Visits a process with one thread and no seccomp filter, which the calling thread has stopped. `before_detach` runs when its state is restored.
 pub(crate) fn visit_tracee(
     pid: i32,
     deadline: Instant,
     work: impl FnOnce(&mut Stopped) -> Result<(), VisitError>,
     before_detach: impl FnOnce(),
 ) -> Result<(), VisitError> {
-    let mut stopped = take_over(pid, pid, find_syscall(pid)?, vec![pid], deadline)?;
+    let mut stopped = take_over(pid, pid, find_syscall(pid)?, vec![pid], false, deadline)?;
     work(&mut stopped).and(leave_after(stopped, before_detach))
 }
 
-fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, deadline: Instant) -> Result<Stopped, VisitError> {
+fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, has_filter: bool, deadline: Instant) -> Result<Stopped, VisitError> {
     // The process may have called execve(2) since the search.
     let mut code = [0; 2];
     let at = if sys::read_memory(first, at, &mut code).is_ok() && code == tracee::SYSCALL { at } else { find_syscall(pid)? };
-    let injector =
+    let mut injector =
         Injector::new(first, at, threads.iter().copied().filter(|tid| *tid != first).collect(), deadline).map_err(|f| failed(pid, f))?;
     if injector.base.cs != CS_64 {
         return Err(VisitError::Unsuitable { pid, why: "runs 32-bit code" });
     }
     let rseq = interrupted_sequence(first);
     let mask = sys::blocked(first).map_err(os(pid, "reading the signal mask"))?;
-    sys::set_blocked(first, u64::MAX).map_err(os(pid, "blocking signals"))?;
     // Kernels before 6.4 do not tell.
     let dispatch = sys::syscall_dispatch(first).ok().flatten();
+    // A frame restores neither `rseq` nor `dispatch`, and a running thread could use its place. Guests have a filter, and the server of their code
+    // may be waiting for this visit.
+    let is_alone = || procfs::threads(pid).is_ok_and(|all| all.len() == threads.len());
+    let is_suitable = !has_filter && rseq.is_none() && dispatch.is_none() && is_alone();
+    let frame = is_suitable.then(|| SignalFrame::push(first, injector.base, mask)).flatten();
+    if let Some(frame) = &frame {
+        injector.exit = Some(frame.exit);
+        sys::set_registers(first, injector.idle_registers()).map_err(os(pid, "setting registers"))?;
+    }
+    sys::set_blocked(first, u64::MAX).map_err(os(pid, "blocking signals"))?;
     if dispatch.is_some() {
         sys::set_syscall_dispatch(first, SyscallDispatch::default()).map_err(os(pid, "suspending its dispatch of system calls"))?;
     }
-    Ok(Stopped { pid, threads, injector, mask, rseq, dispatch })
+    Ok(Stopped { pid, threads, injector, mask, rseq, dispatch, frame })
 }
 
 /// `PTRACE_SEIZE`. Waits for a guest's agent, which traces a thread during each access to a semaphore at home.
@@ -357,10 +371,13 @@ fn leave_after(mut stopped: Stopped, meanwhile: impl FnOnce()) -> Result<(), Vis
         if let Some(dispatch) = stopped.dispatch {
             sys::set_syscall_dispatch(first, dispatch)?;
         }
-        sys::set_registers(first, partial::continued(first, waits::repeated(stopped.injector.base)))?;
-        sys::set_blocked(first, stopped.mask)
+        sys::set_blocked(first, stopped.mask)?;
+        sys::set_registers(first, partial::continued(first, waits::repeated(stopped.injector.base)))
     };
     let done = put_back().or_else(ignore_gone).map_err(os(pid, "restoring its state"));
+    if let Some(frame) = stopped.frame.take().filter(|_| done.is_ok()) {
+        frame.pop();
+    }
     for info in stopped.injector.kept.drain(..) {
         // the kernel holds it until the thread runs again; if that is gone, so is the need
         let _ = sys::kill(pid, info.signo);

@@ -18,6 +18,7 @@ const EINTR: u64 = -(libc::EINTR as i64) as u64;
 pub(crate) const ERESTARTNOHAND: u64 = -514_i64 as u64;
 /// The same, but also after a handler with `SA_RESTART`.
 pub(crate) const ERESTARTSYS: u64 = -512_i64 as u64;
+const ERESTARTNOINTR: u64 = -513_i64 as u64;
 const ERESTART_RESTARTBLOCK: u64 = -516_i64 as u64;
 
 /// Calls that have done nothing when they fail with EINTR, and that the kernel makes again after a signal whose function was set up with `SA_RESTART` (signal(7)).
@@ -168,4 +169,15 @@ pub(crate) fn repeated(now: user_regs_struct) -> user_regs_struct {
     // The kernel would have it go on by restart_syscall(2), which a dump breaks. Without a time limit it can as well begin again.
     let is_endless = now.rax == ERESTART_RESTARTBLOCK && now.orig_rax == libc::SYS_poll as u64 && (now.rdx as i32) < 0;
     if now.cs == CS_64 && (was_ended || is_endless) { user_regs_struct { rax: ERESTARTNOHAND, ..now } } else { now }
+}
+
+/// As [`repeated`], for a thread that gets its registers from `rt_sigreturn`, after which the kernel restarts nothing. A timeout begins anew.
+pub(crate) fn rewound(now: user_regs_struct) -> user_regs_struct {
+    let now = repeated(now);
+    let is_restarted = [ERESTARTSYS, ERESTARTNOINTR, ERESTARTNOHAND, ERESTART_RESTARTBLOCK].contains(&now.rax);
+    if is_restarted && now.orig_rax as i64 >= 0 {
+        user_regs_struct { rax: now.orig_rax, rip: now.rip - crate::tracee::SYSCALL.len() as u64, ..now }
+    } else {
+        now
+    }
 }
