@@ -20,6 +20,8 @@ pub(crate) mod mount_points;
 mod name_leases;
 pub(crate) mod names;
 mod opens;
+#[cfg(test)]
+mod order_model;
 pub(crate) mod programs;
 mod read_ahead;
 pub(crate) mod renamed;

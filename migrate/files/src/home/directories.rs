@@ -2,7 +2,7 @@
 
 mod automounts;
 pub(crate) mod calls;
-mod change_log;
+pub(crate) mod change_log;
 pub(crate) mod claims;
 pub(crate) mod deleted;
 mod event_queues;

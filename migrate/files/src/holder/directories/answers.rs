@@ -17,7 +17,7 @@ use super::names::{Known, Moment, Names, Shown};
 use super::special::answer_lookup;
 use crate::holder::shared_descriptors::filesystem::FOREVER;
 use crate::lock;
-use crate::trees::protocol::{Attributes, Call, Time, User, Value};
+use crate::trees::protocol::{Attributes, Call, Entry, Time, User, Value};
 
 /// Does something with a result, or answers its error.
 macro_rules! some {
@@ -60,7 +60,24 @@ pub(super) fn found(guest: &Arc<Guest>, tid: u32, (folder, name): (u64, &[u8]), 
 
 pub(super) fn look(guest: &Arc<Guest>, (user, tid): (User, u32), folder: u64, name: Vec<u8>, reply: ReplyEntry) {
     let entry = some!(guest.entry(folder, &name), reply);
-    guest.call(user, Call::Look(entry), move |guest, moment, result| entry_is(guest, tid, (folder, &name), moment, result, reply));
+    look_then(guest, user, folder, entry, None, move |guest, moment, result| entry_is(guest, tid, (folder, &name), moment, result, reply));
+}
+
+/// Asks where a name leads. The answer includes the guest's earlier writes to that file. `found` is the node of an earlier try.
+pub(super) fn look_then(
+    guest: &Arc<Guest>,
+    user: User,
+    folder: u64,
+    entry: Entry,
+    found: Option<u64>,
+    then: impl FnOnce(&Arc<Guest>, Moment, Result<Value, Errno>) + Send + 'static,
+) {
+    let awaited = found.or_else(|| lock(&guest.names).named(folder, &entry.name));
+    guest.call(user, Call::Look(entry.clone()), move |guest, moment, result| {
+        let Ok(Value::Attributes(attributes)) = result else { return then(guest, moment, result) };
+        let missed = lock(&guest.names).missed_writes((folder, &entry.name), awaited, moment, attributes, &lock(&guest.behind));
+        if missed.is_some() { look_then(guest, user, folder, entry, missed, then) } else { then(guest, moment, result) }
+    });
 }
 
 /// Answers where a name leads.

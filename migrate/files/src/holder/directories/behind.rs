@@ -133,7 +133,12 @@ impl Behind {
         self.files.values().filter(|file| !self.queue.is_done(file.last) && is_meant(file.node)).map(|file| file.last).max().unwrap_or(0)
     }
 
-    /// The same for an open file.
+    /// The nodes with steps that home has not done.
+    pub(super) fn unfinished(&self) -> impl Iterator<Item = u64> {
+        self.files.values().filter(|file| !self.queue.is_done(file.last)).map(|file| file.node)
+    }
+
+    /// The last step of an open file.
     pub(super) fn last_by(&self, handle: u64) -> u64 {
         self.files.get(&handle).map_or(0, |file| file.last)
     }

@@ -277,15 +277,8 @@ impl Guest {
         let touch = if changes_names { Names::touch_names } else { Names::touch };
         touch(&mut lock(&self.names), &nodes);
         self.close_due();
-        self.call(user, call, move |guest, mut moment, result| {
-            let mut names = lock(&guest.names);
-            // The kernel locks the files and directories whose names change. Otherwise the guest may have written meanwhile.
-            let is_newest = changes_names || names.is_last_change(&nodes, moment);
-            touch(&mut names, &nodes);
-            if is_newest {
-                moment.asked = names.now();
-            }
-            drop(names);
+        self.call(user, call, move |guest, moment, result| {
+            let moment = lock(&guest.names).end_change(&nodes, changes_names, moment);
             then(guest, moment, result);
         });
     }

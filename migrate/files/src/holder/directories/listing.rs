@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use fuser::{Errno, Generation, ReplyDirectoryPlus};
 
-use super::answers::{attr, common_ttl, find, learn, some};
+use super::answers::{attr, common_ttl, find, learn, look_then, some};
 use super::guest::Guest;
 use super::names::{Known, Moment, Shown};
 use crate::lock;
@@ -66,6 +66,7 @@ pub(super) fn learn_then(guest: &Arc<Guest>, user: User, folder: u64, then: Lear
         if let Ok(Value::Listing(Listing { folder: attributes, names, has_more })) = result {
             let mut known = lock(&guest.names);
             known.list(folder, moment, attributes, &names);
+            known.doubt_written(folder, &lock(&guest.behind));
             if !has_more {
                 let names = Arc::new(names);
                 known.complete(folder, moment, &names);
@@ -141,7 +142,10 @@ fn all_then(guest: &Arc<Guest>, user: User, (folder, start): (u64, u64), (mut na
             result => return then(guest, Err(result.err().unwrap_or(Errno::EIO))),
         };
         let first = first.unwrap_or(moment);
-        lock(&guest.names).list(folder, moment, listing.folder, &listing.names);
+        let mut known = lock(&guest.names);
+        known.list(folder, moment, listing.folder, &listing.names);
+        known.doubt_written(folder, &lock(&guest.behind));
+        drop(known);
         names.extend(listing.names);
         if names.len() > MAX_NAMES {
             return then(guest, Err(Errno::EOVERFLOW));
@@ -239,7 +243,7 @@ fn ask_for_one(
     mut reply: ReplyDirectoryPlus,
 ) {
     let entry = some!(guest.entry(folder, &named.name), reply);
-    guest.call(user, Call::Look(entry), move |guest, moment, result| {
+    look_then(guest, user, folder, entry, None, move |guest, moment, result| {
         let attributes = match result {
             Ok(Value::Attributes(attributes)) => attributes,
             Err(error) if error.code() == libc::ENOENT => return add_all(guest, user, (folder, handle), items, false, reply),

@@ -8,6 +8,7 @@
 
 mod changes;
 mod open_files;
+mod own_writes;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -97,7 +98,7 @@ pub(super) struct Names {
     /// replaced file reachable only after a lookup.
     doubted: VecDeque<(u64, Vec<u8>)>,
     spare: u64,
-    /// Counts the beginnings and ends of the guest's own changes.
+    /// Counts the beginnings and ends of the guest's own changes, and new watches.
     now: u64,
     /// Counts the closed files whose contents home has made the guest drop.
     dropped: u64,
@@ -113,6 +114,9 @@ struct Node {
     /// The guest has changed names in the folder since: only its times, size and links may be others.
     is_old: bool,
     watch: u32,
+    /// [`Names::now`] when the watch of a directory became known, or the name by which home reports the changes of a file. The answer to an earlier
+    /// call can lack a change that is never reported.
+    watched_since: u64,
     /// Known once it has had a watch.
     is_folder: bool,
     /// The last change of it or of a name in it: by others, and by the guest.
@@ -139,6 +143,8 @@ struct Node {
     names: HashMap<Vec<u8>, Link>,
     is_complete: bool,
     listing: Option<Arc<Vec<Named>>>,
+    /// So many names are asked for one by one, because its last listing was outdated when it arrived.
+    single_lookups: usize,
     /// Home has ended its watch.
     is_left: bool,
     /// How many folders in it had to be asked for, and the place in the listing up to which that was done ahead.
@@ -175,6 +181,7 @@ impl Names {
             Some(Link::Absent) => Known::Absent,
             Some(Link::Changed(_)) => Known::AskName,
             None if known.is_complete => Known::Absent,
+            None if known.single_lookups > 0 => Known::AskName,
             None if known.names.is_empty() && known.is_left => Known::AskFolder,
             // Most directories are only passed through, so the listing waits for a second name.
             None if known.names.len() == 1 && known.watch != 0 => Known::AskFolder,
@@ -267,12 +274,21 @@ impl Names {
 
     /// A name leads to what has these attributes.
     pub(super) fn learn(&mut self, folder: u64, name: &[u8], moment: Moment, attributes: Attributes) -> Shown {
+        self.learn_at(folder, name, [moment; 2], attributes)
+    }
+
+    /// With one moment for the attributes, and one for the name.
+    fn learn_at(&mut self, folder: u64, name: &[u8], [moment, link_moment]: [Moment; 2], attributes: Attributes) -> Shown {
         let node = self.number(attributes.inode);
+        let is_new_name = !attributes.is_folder() && !self.is_linked(node);
         let known = self.nodes.entry(node).or_default();
+        // What is known of it may have changed without a report.
+        known.is_old |= is_new_name;
         (known.inode, known.parent, known.name) = (attributes.inode, folder, name.to_vec());
         self.refresh(node, moment, attributes);
-        if name != NO_NAME {
-            self.link(folder, name, moment, Link::Node(node));
+        if name != NO_NAME && self.link(folder, name, link_moment, Link::Node(node)) && is_new_name {
+            self.now += 1;
+            self.nodes.entry(node).and_modify(|known| known.watched_since = self.now);
         }
         self.show(node, attributes)
     }
@@ -285,8 +301,12 @@ impl Names {
     /// Returns whether that is known until home reports a change.
     fn link(&mut self, folder: u64, name: &[u8], moment: Moment, link: Link) -> bool {
         let unknown = self.unknown;
-        let Some(known) = self.nodes.get_mut(&folder).filter(|known| known.watch != 0) else { return false };
-        let is_current = known.is_as_of(moment, unknown);
+        let Some(known) = self.nodes.get_mut(&folder) else { return false };
+        known.single_lookups = known.single_lookups.saturating_sub(1);
+        if known.watch == 0 {
+            return false;
+        }
+        let is_current = known.is_as_of(moment, unknown) && moment.asked >= known.watched_since;
         let before = known.names.get(name).copied();
         if is_current {
             known.names.insert(name.to_vec(), link);
@@ -306,11 +326,14 @@ impl Names {
     pub(super) fn refresh(&mut self, number: u64, moment: Moment, attributes: Attributes) -> Option<Shown> {
         let unknown = self.unknown;
         let node = self.nodes.get_mut(&number)?;
-        let is_current = node.is_as_of(moment, unknown);
+        let is_current = node.is_as_of(moment, unknown) && (attributes.is_folder() || moment.asked >= node.watched_since);
         // That of a folder may have ended since.
         if ![0, UNWATCHED, node.watch].contains(&attributes.watch) && (is_current || !attributes.is_folder()) {
             // The end of a folder's former watch is still to come, and stands for changes that home has not reported.
-            if !attributes.is_folder() {
+            if attributes.is_folder() {
+                self.now += 1;
+                node.watched_since = self.now;
+            } else {
                 self.watched.remove(&node.watch);
             }
             (node.watch, node.is_left, node.is_folder) = (attributes.watch, false, attributes.is_folder());
@@ -318,6 +341,9 @@ impl Names {
         }
         if is_current {
             (node.attributes, node.is_old) = (Some(attributes), false);
+        } else if node.is_as_of(moment, 0) {
+            // The known ones are no newer, and home may not have watched them.
+            node.is_old = true;
         }
         Some(self.show(number, attributes))
     }
@@ -328,13 +354,19 @@ impl Names {
             self.shrink();
         }
         self.refresh(folder, moment, attributes);
+        // Home watches a directory before it lists it.
+        let watched_since = self.nodes.get(&folder).filter(|_| self.is_as_of(folder, moment)).map_or(0, |known| known.watched_since);
+        let link_moment = Moment { asked: moment.asked.max(watched_since), ..moment };
         for named in names.iter().filter(|named| named.attributes.links > 0) {
             if !self.doubted.iter().any(|(other, name)| *other == folder && *name == named.name) {
-                self.learn(folder, &named.name, moment, named.attributes);
+                self.learn_at(folder, &named.name, [moment, link_moment], named.attributes);
             } else if let Some(known) = self.nodes.get_mut(&folder) {
                 known.names.entry(named.name.clone()).or_insert(Link::Changed(None));
             }
         }
+        // In a directory that others keep changing, each lookup would otherwise cost a listing.
+        let wasted = if self.is_as_of(folder, moment) { 0 } else { names.len() };
+        self.nodes.entry(folder).and_modify(|known| known.single_lookups = wasted);
         // What may not be looked at has to be asked for.
         let unseen = names.iter().filter(|named| named.attributes.links == 0);
         if let Some(known) = self.nodes.get_mut(&folder).filter(|known| known.watch != 0) {
@@ -392,8 +424,21 @@ impl Names {
         }
     }
 
+    /// Home has answered a call that changes these nodes, or names in them. Returns the moment of that answer.
+    pub(super) fn end_change(&mut self, nodes: &[u64], changes_names: bool, moment: Moment) -> Moment {
+        // The kernel locks the files and directories whose names change. Otherwise the guest may have written meanwhile.
+        let was_watched = nodes.iter().filter_map(|node| self.nodes.get(node)).all(|node| node.watched_since <= moment.asked);
+        let is_newest = was_watched && (changes_names || self.is_last_change(nodes, moment));
+        if changes_names {
+            self.touch_names(nodes)
+        } else {
+            self.touch(nodes)
+        }
+        if is_newest { Moment { asked: self.now, ..moment } } else { moment }
+    }
+
     /// Whether a call that changes these nodes is the last one that has touched them. False if it changes none.
-    pub(super) fn is_last_change(&self, nodes: &[u64], moment: Moment) -> bool {
+    fn is_last_change(&self, nodes: &[u64], moment: Moment) -> bool {
         nodes.iter().filter_map(|node| self.nodes.get(node)).map(|node| node.touched).max().is_some_and(|last| last <= moment.asked)
     }
 
@@ -428,7 +473,8 @@ impl Names {
 
     /// The guest has renamed something.
     pub(super) fn rename(&mut self, (from, name): (u64, &[u8]), (to, new_name): (u64, &[u8]), moment: Moment, exchanges: bool) {
-        let (moved, replaced) = (self.named(from, name), self.named(to, new_name));
+        let known = |folder, name| self.nodes.get(&folder)?.names.get(name).copied();
+        let (moved, replaced) = (known(from, name), known(to, new_name));
         self.remove(from, name, moment);
         self.remove(to, new_name, moment);
         self.place_at(moved, to, new_name, moment);
@@ -437,12 +483,13 @@ impl Names {
         }
     }
 
-    fn place_at(&mut self, node: Option<u64>, folder: u64, name: &[u8], moment: Moment) {
-        if let Some(number) = node
+    /// A name that others have changed stays in doubt: home may have renamed another file than the kernel has.
+    fn place_at(&mut self, link: Option<Link>, folder: u64, name: &[u8], moment: Moment) {
+        if let Some(link @ (Link::Node(number) | Link::Changed(Some(number)))) = link
             && let Some(node) = self.nodes.get_mut(&number)
         {
             (node.parent, node.name, node.attributes) = (folder, name.to_vec(), None);
-            self.link(folder, name, moment, Link::Node(number));
+            self.link(folder, name, moment, link);
         } else if let Some(folder) = self.nodes.get_mut(&folder) {
             // It exists, and that is all that is known.
             folder.names.insert(name.to_vec(), Link::Changed(None));

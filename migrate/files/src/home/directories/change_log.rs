@@ -1,62 +1,66 @@
 //! The numbered changes that home reports to one guest. Without I/O.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use crate::trees::protocol::{Change, MAX_LISTING_BYTES, News};
 
-/// Changes that are kept for a guest that has not asked. If there are more, anything may have changed.
+/// Maximum number of kept changes. A guest that is further behind is told that anything may have changed.
 const MAX_CHANGES: usize = 4096;
 
 /// The last change of each name.
 #[derive(Debug, Default)]
-pub(super) struct Log {
-    pub(super) newest: u64,
+pub(crate) struct Log {
+    pub(crate) newest: u64,
     /// Of changes up to this one not all are known.
     lost: u64,
     pushed: u64,
-    /// Each with the number of the last one that [renamed](Change::is_renamed) it.
-    changes: HashMap<(u32, Vec<u8>), (Change, u64)>,
+    /// By their numbers. Each has the number of the last one that [renamed](Change::is_renamed) it.
+    changes: BTreeMap<u64, (Change, u64)>,
+    /// The keys of `changes`, by watch and name.
+    numbers: HashMap<(u32, Vec<u8>), u64>,
 }
 
 impl Log {
-    pub(super) fn add(&mut self, watch: u32, name: &[u8], is_renamed: bool, is_written: bool) {
-        if self.changes.len() >= MAX_CHANGES {
-            self.lose();
-        }
+    pub(crate) fn add(&mut self, watch: u32, name: &[u8], is_renamed: bool, is_written: bool) {
         self.newest += 1;
-        let new = || (Change { number: 0, watch, name: name.to_vec(), is_renamed: false, is_written: false }, 0);
-        let (change, renamed) = self.changes.entry((watch, name.to_vec())).or_insert_with(new);
-        change.number = self.newest;
-        if is_renamed {
-            *renamed = self.newest;
+        let earlier = self.numbers.insert((watch, name.to_vec()), self.newest).and_then(|number| self.changes.remove(&number));
+        let (was_written, renamed) = earlier.map_or((false, 0), |(change, renamed)| (change.is_written, renamed));
+        let change = Change { number: self.newest, watch, name: name.to_vec(), is_renamed, is_written: is_written || was_written };
+        self.changes.insert(self.newest, (change, if is_renamed { self.newest } else { renamed }));
+        if self.changes.len() > MAX_CHANGES
+            && let Some((number, (oldest, _))) = self.changes.pop_first()
+        {
+            self.numbers.remove(&(oldest.watch, oldest.name));
+            self.lost = number;
         }
-        change.is_written |= is_written;
     }
 
     /// Nothing more is reported of this folder.
-    pub(super) fn end(&mut self, watch: u32) {
-        self.changes.retain(|(other, _), _| *other != watch);
+    pub(crate) fn end(&mut self, watch: u32) {
+        for (_, number) in self.numbers.extract_if(|(other, _), _| *other == watch) {
+            self.changes.remove(&number);
+        }
         self.add(watch, b"", true, false);
     }
 
-    pub(super) fn lose(&mut self) {
+    pub(crate) fn lose(&mut self) {
         self.newest += 1;
         self.lost = self.newest;
         self.changes.clear();
+        self.numbers.clear();
     }
 
-    pub(super) fn take_unpushed(&mut self) -> Option<News> {
+    pub(crate) fn take_unpushed(&mut self) -> Option<News> {
         let pushed = std::mem::replace(&mut self.pushed, self.newest);
         (pushed < self.newest).then(|| self.since(pushed))
     }
 
-    pub(super) fn since(&self, after: u64) -> News {
+    pub(crate) fn since(&self, after: u64) -> News {
         if after >= self.newest {
             return News { newest: self.newest, changes: Some(Vec::new()) };
         }
-        let newer = self.changes.values().filter(|(change, _)| change.number > after);
-        let mut changes: Vec<Change> = newer.map(|(change, renamed)| Change { is_renamed: *renamed > after, ..change.clone() }).collect();
-        changes.sort_by_key(|change| change.number);
+        let newer = self.changes.range(after + 1..);
+        let changes: Vec<Change> = newer.map(|(_, (change, renamed))| Change { is_renamed: *renamed > after, ..change.clone() }).collect();
         /// Numbers and flags.
         const REST_BYTES: usize = 24;
         let bytes: usize = changes.iter().map(|change| change.name.len() + REST_BYTES).sum();
@@ -86,5 +90,6 @@ mod tests {
         assert_eq!(told(&log, 4), Some(vec![(5, vec![])]));
         (0..=MAX_CHANGES).for_each(|name| log.add(1, name.to_string().as_bytes(), false, true));
         assert_eq!(told(&log, 5), None);
+        assert_eq!(told(&log, 6).map(|all| all.len()), Some(MAX_CHANGES), "a guest that keeps up loses nothing");
     }
 }

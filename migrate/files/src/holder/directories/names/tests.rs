@@ -189,6 +189,8 @@ fn nothing_is_known_of_a_folder_that_home_has_left() {
         names.complete(HOME, as_of(as_of_change), &all);
     };
     list(&mut names, 6, 1);
+    assert_eq!(names.find(HOME, b"a"), Known::AskName, "a wasted listing is followed by a lookup for each of its names");
+    assert!(!names.miss(HOME, b"c", as_of(7)));
     assert_eq!(names.find(HOME, b"a"), Known::AskFolder);
     list(&mut names, 7, 2);
     assert_eq!((node(&names.find(HOME, b"a")), names.find(HOME, b"b")), (Some((20, true)), Known::Absent));
@@ -250,4 +252,34 @@ fn after_lost_changes_a_folder_is_cached_only_when_home_has_confirmed_its_watch(
     assert!(!names.miss(HOME, b"done", as_of(1)));
     names.refresh(HOME, as_of(1), attributes(HOME, libc::S_IFDIR, 1));
     assert!(names.miss(HOME, b"done", as_of(1)));
+}
+
+#[test]
+fn an_own_rename_of_a_replaced_name_is_looked_up() {
+    let mut names = names();
+    names.apply(change(1, 1, "a", true));
+    names.rename((HOME, b"a"), (HOME, b"c"), as_of(1), false);
+    names.refresh(20, as_of(1), file(20));
+    assert_eq!(names.find(HOME, b"c"), Known::AskName);
+}
+
+#[test]
+fn a_late_answer_does_not_bring_back_old_attributes() {
+    let mut names = names();
+    names.apply(change(1, 1, "c", true));
+    names.apply(change(2, 1, "c", false));
+    let [first, second] = [1, 2].map(|as_of| Moment { as_of, asked: names.now() });
+    assert!(names.learn(HOME, b"c", second, Attributes { size: 7, ..file(22) }).keeps_attributes);
+    assert!(!names.learn(HOME, b"c", first, file(22)).keeps_attributes);
+}
+
+#[test]
+fn an_answer_from_before_the_watch_is_used_once() {
+    let mut names = names();
+    names.apply(change(1, 1, "", true));
+    let before = Moment { as_of: 1, asked: names.now() };
+    names.refresh(HOME, before, attributes(HOME, libc::S_IFDIR, 2));
+    assert!(!names.miss(HOME, b"done", before));
+    let renamed = names.end_change(&[HOME], true, before);
+    assert!(!names.miss(HOME, b"done", renamed));
 }
