@@ -286,10 +286,11 @@ impl Guest {
     /// Home pushes its changes before an answer. An older one is asked for them if the answer shows that there are some: by its `moment`, or because
     /// a change of names `is_refused`.
     fn deliver(self: &Arc<Self>, moment: Moment, is_refused: bool, read: Option<u64>, then: Then) {
-        let after = lock(&self.names).applied();
-        if moment.as_of <= after && (!is_refused || self.home_can(PUSHES)) {
+        let applied = lock(&self.names).applied();
+        if moment.as_of <= applied && (!is_refused || self.home_can(PUSHES)) {
             return self.invalidator.wait(read, then);
         }
+        let after = lock(&self.names).acknowledged();
         self.call(NOBODY, Call::Check(after), move |guest, _, result| {
             if let Ok(Value::News(news)) = result {
                 guest.apply(news, Box::new(|| ()));
@@ -332,7 +333,7 @@ impl Guest {
 
     /// Takes in what home reports, as soon as it does.
     pub(crate) fn follow(self: &Arc<Self>) {
-        let after = lock(&self.names).applied();
+        let after = lock(&self.names).acknowledged();
         self.call(NOBODY, Call::Await(after), |guest, _, result| {
             // An error means that home has closed the trees.
             if let Ok(Value::News(news)) = result {
@@ -344,7 +345,7 @@ impl Guest {
 
     /// Calls `then` when the guest sees all changes that others have made until now. Whatever tells it of them must wait for this.
     pub(crate) fn refresh_then(self: &Arc<Self>, then: impl FnOnce() + Send + 'static) {
-        let after = lock(&self.names).applied();
+        let after = lock(&self.names).acknowledged();
         self.call(NOBODY, Call::Check(after), move |guest, _, result| match result {
             Ok(Value::News(news)) => guest.apply(news, Box::new(then)),
             _ => then(),

@@ -47,7 +47,7 @@ impl Guest {
         let ask = move || {
             let shared = guest.shared();
             let call = if !is_release(&asked) && guest.home_can(CHECKS_LOCKS) {
-                Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).applied() }
+                Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).acknowledged() }
             } else {
                 Call::Lock { handle, lock: asked }
             };

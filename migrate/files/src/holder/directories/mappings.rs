@@ -115,7 +115,7 @@ impl Guest {
         }
         let guest = self.clone();
         self.when_open(handle, move || {
-            let after = lock(&guest.names).applied();
+            let after = lock(&guest.names).acknowledged();
             guest.call(NOBODY, Call::Claim { handle, is_writable, after }, |guest, _, result| match result {
                 Ok(Value::News(news)) => guest.apply(news, Box::new(|| then(Ok(())))),
                 result => then(Err(refusal(result))),

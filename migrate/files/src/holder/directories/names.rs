@@ -97,6 +97,8 @@ pub(super) struct Names {
     /// The names that were last [doubted](Self::doubt), with their folders. A listing must not stand for their lookups, because home keeps a
     /// replaced file reachable only after a lookup.
     doubted: VecDeque<(u64, Vec<u8>)>,
+    /// The opens that were granted before home's answer, by handle. Each has the value that `applied` had then.
+    granted: HashMap<u64, u64>,
     spare: u64,
     /// Counts the beginnings and ends of the guest's own changes, and new watches.
     now: u64,

@@ -63,7 +63,7 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32,
     let changed = if flags & libc::O_TRUNC != 0 { vec![node] } else { Vec::new() };
     let executes = flags & EXECUTES != 0;
     let mut names = lock(&guest.names);
-    let is_known = only_reads(flags) && guest.trusts(user) && names.reopens(node, user.uid);
+    let is_known = only_reads(flags) && guest.trusts(user) && names.grant_open(node, user.uid, handle);
     let defers = may_defer(guest, user, flags) && names.request_deferral(node, user, handle, false);
     let call = Call::Open { file, flags: if defers { flags | DEFER_CLOSE } else { flags }, handle, is_new: names.is_new(node) };
     drop(names);
@@ -73,6 +73,7 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32,
         // Reads that have locked pages wait for this answer.
         return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, mut result| {
             let mut names = lock(&guest.names);
+            names.confirm_open(handle);
             settle(&mut names, (node, handle), moment, &mut result);
             if let Ok(Value::Opened { attributes, .. }) = result {
                 // The attributes of a file that has changed meanwhile must reach the guest in order.

@@ -352,6 +352,14 @@ impl Calls {
         Ok(Found::Path(opened))
     }
 
+    /// A file that has lost its name, and whose close this call has overtaken. The guest may have granted the open already.
+    fn find_closing(&self, wanted: &Inode) -> Option<Found> {
+        // No file server is asked under the lock.
+        let cached = |file: &File| statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::BTIME);
+        let open = lock(&self.handles).values().find(|file| cached(file).is_ok_and(|found| inode(&found) == *wanted)).cloned();
+        open.map(Found::Open).or_else(|| self.watch.retained(wanted).map(Found::Path))
+    }
+
     fn by_path(&self, place: &Place) -> Result<OwnedFd> {
         let path = Path::new(OsStr::from_bytes(&place.path));
         let below = |(folder, root)| Some((root, path.strip_prefix::<&PathBuf>(folder).ok()?));
@@ -531,7 +539,7 @@ impl Calls {
     }
 
     fn open(&self, user: User, place: &Place, flags: i32, handle: (u64, bool)) -> Result<Value> {
-        let found = self.find(place)?;
+        let found = self.find(place).or_else(|error| self.find_closing(&place.inode).ok_or(error))?;
         if flags & EXECUTES != 0 {
             rustix::fs::accessat(CWD, link(&found), Access::EXEC_OK, AtFlags::EACCESS)?;
         }
@@ -605,9 +613,10 @@ impl Calls {
     }
 
     fn close_one(&self, handle: u64, release: fn(&Watch, BorrowedFd<'_>)) {
+        // The watch retains the file before its handle goes, so that it can always be found.
+        self.handle(handle).into_iter().for_each(|file| release(&self.watch, file.as_fd()));
         let file = lock(&self.handles).remove(&handle);
         if let Some(file) = file {
-            release(&self.watch, file.as_fd());
             self.held.remove(&file);
             if let Ok(id) = id_of(&*file)
                 && self.held.guards.contains(id)

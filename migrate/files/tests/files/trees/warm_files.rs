@@ -2,6 +2,8 @@
 
 use std::sync::mpsc::{Receiver, channel};
 
+use mosix_files::trees::protocol::{Entry, Place, Value};
+
 use super::faults::{read_write, refresh, write_mapped};
 use super::*;
 
@@ -79,4 +81,31 @@ fn changes_of_warm_files_by_another_link_are_seen() {
         shell(&served.guest, change);
         assert_eq!(shell(&served.guest, SHOW), shell(&served.home, SHOW), "after {change}");
     }
+}
+
+#[test]
+fn an_open_that_overtakes_a_close_finds_a_replaced_file() {
+    if !nix::unistd::geteuid().is_root() {
+        return println!("skipped: not root");
+    }
+    let home = tempfile::tempdir().unwrap();
+    fs::write(home.path().join("file"), "old").unwrap();
+    let trees = Trees::open(&[home.path().into()], Rights::of(&[std::process::id() as i32]).unwrap(), Arc::default()).unwrap();
+    let call = |call| {
+        let (tell, answer) = channel();
+        trees.call(User { uid: 0, gid: 0 }, call, move |result| tell.send(result).unwrap());
+        let Ok(Done::Tree(outcome)) = answer.recv().unwrap() else { panic!("no outcome") };
+        outcome.result.unwrap()
+    };
+    let place = |path: &Path, call_for_it| {
+        let Value::Attributes(attributes) = call(call_for_it) else { panic!("no attributes") };
+        Place { inode: attributes.inode, path: path.as_os_str().as_encoded_bytes().into(), handle: None }
+    };
+    let folder = place(home.path(), Call::Root(home.path().as_os_str().as_encoded_bytes().into()));
+    let file = place(&home.path().join("file"), Call::Look(Entry { folder, name: "file".into() }));
+    let open = |handle| call(Call::Open { file: file.clone(), flags: libc::O_RDONLY, handle, is_new: false });
+    open(1);
+    shell(home.path(), "printf new >next; mv next file");
+    open(2);
+    assert_eq!(call(Call::Read { handle: 2, offset: 0, bytes: 9 }), Value::Bytes("old".into()));
 }

@@ -41,9 +41,22 @@ impl Names {
         moment
     }
 
-    /// Nothing has happened to a file since this user read it, and the kernel still has its contents: home need not be waited for when it is opened again.
-    pub(in crate::holder::directories) fn reopens(&self, number: u64, user: u32) -> bool {
-        self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean) && self.keeps_attributes(number)
+    /// Grants an open before home has answered it, if nothing has happened to the file since this user read it and the kernel still has its
+    /// contents. [`Self::confirm_open`] must then follow.
+    pub(in crate::holder::directories) fn grant_open(&mut self, number: u64, user: u32, handle: u64) -> bool {
+        let is_known =
+            self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean) && self.keeps_attributes(number);
+        self.granted.extend(is_known.then_some((handle, self.applied)));
+        is_known
+    }
+
+    pub(in crate::holder::directories) fn confirm_open(&mut self, handle: u64) {
+        self.granted.remove(&handle);
+    }
+
+    /// The last change that home may take to be known here. It then gives up the replaced files, which a granted open may still need.
+    pub(in crate::holder::directories) fn acknowledged(&self) -> u64 {
+        self.granted.values().copied().min().unwrap_or(self.applied)
     }
 
     /// The kernel has nothing of what is in a file.

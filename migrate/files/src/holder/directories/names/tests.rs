@@ -283,3 +283,16 @@ fn an_answer_from_before_the_watch_is_used_once() {
     let renamed = names.end_change(&[HOME], true, before);
     assert!(!names.miss(HOME, b"done", renamed));
 }
+
+#[test]
+fn no_change_is_acknowledged_while_home_must_still_find_the_old_file() {
+    let mut names = names();
+    names.open(20, 1, true);
+    names.read_by(20, 1000, as_of(0));
+    assert!(names.grant_open(20, 1000, 2));
+    names.apply(change(1, 1, "a", true));
+    assert!(!names.grant_open(20, 1000, 3));
+    assert_eq!(names.acknowledged(), 0);
+    names.confirm_open(2);
+    assert_eq!(names.acknowledged(), 1);
+}
