@@ -17,7 +17,12 @@ by_hop() {
 by_rebuild() {
     by_move
     move $pid home
-    grep '"rebuilt": true' "$here.said"
+    # Any fork at home can take the ID that a thread needs, and keep it for a while. No other refusal is repeated.
+    until grep '"rebuilt": true' "$here.said"; do
+        mosixctl explain $pid | cat - "$here.said" | grep 'cannot recreate its thread.*File exists'
+        sleep 1
+        move $pid home
+    done
 }
 
 by_park() {

@@ -56,6 +56,7 @@ large_guest() {
 }
 
 is_too_large() { mosixctl explain $pid | grep 'cannot move: .* more than 1024 open files'; }
+has_children() { [ "$(pgrep -cP $pid)" = "$1" ]; }
 finish() { kill -USR1 $pid; wait $pid; }
 
 # The test evicts the guests of node2.
@@ -68,6 +69,8 @@ children() {
     finish
 
     large_guest 64
+    # A child whose PID another fork has taken gets its stub later, and parking needs them all.
+    await has_children 64
     mosixctl park $pid
     exits 1 pgrep -u 4242 sleep
     mosixctl resume node1-1

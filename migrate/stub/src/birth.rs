@@ -168,6 +168,8 @@ impl Newborn {
             if procfs::family(number).is_some() {
                 taken += 1;
                 if taken == ATTEMPTS_WHILE_TAKEN {
+                    let owner = Stat::read(number).map(|stat| stat.name().to_owned()).unwrap_or_default();
+                    tracing::info!(pid = number, ?owner, "another process or thread has this PID at home");
                     break;
                 }
                 std::thread::sleep(PAUSE_WHILE_TAKEN);
