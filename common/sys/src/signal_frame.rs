@@ -1,16 +1,20 @@
 //! A signal frame by which a visited thread restores itself if its tracer is killed.
 //!
 //! The kernel resumes a tracee with whatever registers its dead tracer has left. So the thread's own registers and signal mask are stored on its
-//! stack, as for a signal handler, and between the calls of a visit it points at its C library's call of `rt_sigreturn`. At the entry of that call
+//! stack, as for a signal handler, and between the calls of a visit it points at a call of `rt_sigreturn`. At the entry of that call
 //! the [`Injector`](crate::tracee::Injector) substitutes its own, and makes it return to the same place.
+//!
+//! Two gaps remain after such a death. An injected call that would block is restarted at a wrong address, which crashes the thread. And a thread
+//! that was waiting in `restart_syscall` gets `EINTR`.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use libc::user_regs_struct;
 
 use crate::procfs::{self, MapEntry, maps};
-use crate::{sys, waits};
+use crate::{partial, sys, waits};
 
 /// `mov $15, %rax; syscall`, as glibc, musl and Go have it.
 const SIGRETURN: [u8; 9] = [0x48, 0xc7, 0xc0, 0x0f, 0, 0, 0, 0x0f, 0x05];
@@ -57,7 +61,7 @@ impl SignalFrame {
         let rip = find_sigreturn(&memory, &text)?;
         memory.read_exact_at(&mut replaced, rsp).ok()?;
         let frame = Self { exit: Exit { rip, rsp }, memory, replaced };
-        let bytes = [context(waits::rewound(registers), mask, rsp + CONTEXT_BYTES as u64), xsave].concat();
+        let bytes = [context(waits::rewound(partial::continued(tid, registers)), mask, rsp + CONTEXT_BYTES as u64), xsave].concat();
         if frame.memory.write_all_at(&bytes, rsp).is_err() {
             frame.pop();
             return None;
@@ -72,11 +76,14 @@ impl SignalFrame {
     }
 }
 
-/// Searches the C library, or else the program.
+/// Searches the dynamic loader first: it is small, and a move patches the call in the C library. A static program has neither.
 fn find_sigreturn(memory: &File, text: &str) -> Option<u64> {
     let code = || maps(text).filter(MapEntry::is_executable).filter(|entry| entry.inode().is_some());
-    let is_libc = |entry: &MapEntry| ["/libc.so", "/libc-2.", "/ld-musl-"].iter().any(|name| entry.name.contains(name));
-    let range = code().rfind(is_libc).or_else(|| code().next())?.addresses()?;
+    let libraries = ["/ld-", "/libc.so", "/libc-2."].into_iter().filter_map(|name| code().rfind(|entry| entry.name.contains(name)));
+    libraries.chain(code().take(1)).find_map(|entry| search(memory, entry.addresses()?))
+}
+
+fn search(memory: &File, range: Range<u64>) -> Option<u64> {
     let mut chunk = vec![0; CHUNK_BYTES + SIGRETURN.len()];
     for start in (range.start..range.end.min(range.start + MAX_SEARCH_BYTES)).step_by(CHUNK_BYTES) {
         chunk.truncate((range.end - start) as usize);

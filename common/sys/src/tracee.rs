@@ -250,9 +250,9 @@ impl Injector {
         if !std::mem::take(&mut self.is_late) {
             return Ok(());
         }
+        let interrupt = |pid| sys::interrupt(pid).or_else(ignore_gone).map_err(os("PTRACE_INTERRUPT"));
+        interrupt(self.pid)?;
         loop {
-            // Anew each time: any other stop makes the kernel forget it.
-            sys::interrupt(self.pid).or_else(ignore_gone).map_err(os("PTRACE_INTERRUPT"))?;
             match self.wait_patiently()? {
                 Stop::Ended(end) => return Err(Failure::Died(end)),
                 Stop::Event { event: libc::PTRACE_EVENT_STOP, .. } => return Ok(()),
@@ -263,6 +263,8 @@ impl Injector {
                 }
                 _ => {}
             }
+            // Any other stop makes the kernel forget the interrupt. Without a new one the tracee would run instructions.
+            interrupt(self.pid)?;
             sys::resume(self.pid, 0).or_else(ignore_gone).map_err(os("resuming"))?;
         }
     }

@@ -162,6 +162,11 @@ impl Stopped {
         let exit = self.injector.exit.take();
         let result = self.call(number, args);
         (self.injector.at, self.injector.exit) = (usual, exit);
+        if exit.is_some() && result.is_ok() {
+            sys::set_registers(self.injector.pid, self.injector.idle_registers())
+                .or_else(ignore_gone)
+                .map_err(os(self.pid, "setting registers"))?;
+        }
         result
     }
 }
