@@ -333,7 +333,14 @@ impl Guest {
 
     /// Takes in what home reports, as soon as it does.
     pub(crate) fn follow(self: &Arc<Self>) {
-        let after = lock(&self.names).acknowledged();
+        let names = lock(&self.names);
+        let (after, overtaken) = (names.acknowledged(), names.overtaken_open());
+        drop(names);
+        // Until it is answered, home would keep repeating the changes that cannot be acknowledged.
+        if let Some(handle) = overtaken {
+            let guest = self.clone();
+            return self.when_open(handle, move || guest.follow());
+        }
         self.call(NOBODY, Call::Await(after), |guest, _, result| {
             // An error means that home has closed the trees.
             if let Ok(Value::News(news)) = result {

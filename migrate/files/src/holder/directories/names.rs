@@ -7,6 +7,7 @@
 //! may be older than that, and is used only once.
 
 mod changes;
+mod listings;
 mod open_files;
 mod own_writes;
 
@@ -26,12 +27,8 @@ pub(super) const NO_NAME: &[u8] = b"/";
 /// Numbers for inodes whose own number another one has.
 const FIRST_SPARE: u64 = 1 << 63;
 const NAME_MAX: usize = 255;
-/// Names of a folder whose order is remembered.
-const MAX_LISTED: usize = 20_000;
 /// Names that are known of a folder, if nothing is there.
 const MAX_NAMES: usize = 100_000;
-/// Folders whose names are asked for ahead, at a time.
-const MAX_AHEAD: usize = 32;
 /// Files and folders that are known. With more, those that the kernel does not know are forgotten.
 const MAX_NODES: usize = 300_000;
 
@@ -145,8 +142,8 @@ struct Node {
     names: HashMap<Vec<u8>, Link>,
     is_complete: bool,
     listing: Option<Arc<Vec<Named>>>,
-    /// So many names are asked for one by one, because its last listing was outdated when it arrived.
-    single_lookups: usize,
+    /// Its last listing was outdated when it arrived. So many names are asked for one by one before the next.
+    single_lookups: Option<usize>,
     /// Home has ended its watch.
     is_left: bool,
     /// How many folders in it had to be asked for, and the place in the listing up to which that was done ahead.
@@ -183,7 +180,8 @@ impl Names {
             Some(Link::Absent) => Known::Absent,
             Some(Link::Changed(_)) => Known::AskName,
             None if known.is_complete => Known::Absent,
-            None if known.single_lookups > 0 => Known::AskName,
+            None if known.single_lookups == Some(0) => Known::AskFolder,
+            None if known.single_lookups.is_some() => Known::AskName,
             None if known.names.is_empty() && known.is_left => Known::AskFolder,
             // Most directories are only passed through, so the listing waits for a second name.
             None if known.names.len() == 1 && known.watch != 0 => Known::AskFolder,
@@ -304,7 +302,7 @@ impl Names {
     fn link(&mut self, folder: u64, name: &[u8], moment: Moment, link: Link) -> bool {
         let unknown = self.unknown;
         let Some(known) = self.nodes.get_mut(&folder) else { return false };
-        known.single_lookups = known.single_lookups.saturating_sub(1);
+        known.single_lookups = known.single_lookups.map(|count| count.saturating_sub(1));
         if known.watch == 0 {
             return false;
         }
@@ -348,64 +346,6 @@ impl Names {
             node.is_old = true;
         }
         Some(self.show(number, attributes))
-    }
-
-    /// Some names of a folder.
-    pub(super) fn list(&mut self, folder: u64, moment: Moment, attributes: Attributes, names: &[Named]) {
-        if self.nodes.len() > MAX_NODES {
-            self.shrink();
-        }
-        self.refresh(folder, moment, attributes);
-        // Home watches a directory before it lists it.
-        let watched_since = self.nodes.get(&folder).filter(|_| self.is_as_of(folder, moment)).map_or(0, |known| known.watched_since);
-        let link_moment = Moment { asked: moment.asked.max(watched_since), ..moment };
-        for named in names.iter().filter(|named| named.attributes.links > 0) {
-            if !self.doubted.iter().any(|(other, name)| *other == folder && *name == named.name) {
-                self.learn_at(folder, &named.name, [moment, link_moment], named.attributes);
-            } else if let Some(known) = self.nodes.get_mut(&folder) {
-                known.names.entry(named.name.clone()).or_insert(Link::Changed(None));
-            }
-        }
-        // In a directory that others keep changing, each lookup would otherwise cost a listing.
-        let wasted = if self.is_as_of(folder, moment) { 0 } else { names.len() };
-        self.nodes.entry(folder).and_modify(|known| known.single_lookups = wasted);
-        // What may not be looked at has to be asked for.
-        let unseen = names.iter().filter(|named| named.attributes.links == 0);
-        if let Some(known) = self.nodes.get_mut(&folder).filter(|known| known.watch != 0) {
-            known.names.extend(unseen.map(|named| (named.name.clone(), Link::Changed(None))));
-        }
-    }
-
-    /// These are all names of a folder, as of the first answer.
-    pub(super) fn complete(&mut self, folder: u64, first: Moment, listing: &Arc<Vec<Named>>) {
-        let unknown = self.unknown;
-        if let Some(known) = self.nodes.get_mut(&folder) {
-            known.is_complete = known.watch != 0 && known.is_as_of(first, unknown);
-            known.listing = (known.is_complete && listing.len() <= MAX_LISTED).then(|| listing.clone());
-        }
-    }
-
-    /// All names of a folder in order, if they are known.
-    pub(super) fn listing(&self, folder: u64) -> Option<Arc<Vec<Named>>> {
-        self.nodes.get(&folder)?.listing.clone()
-    }
-
-    /// The guest reads a folder that is not known. Returns others beside it that it will probably read next: more each time, as long as it goes on.
-    pub(super) fn ahead(&mut self, folder: u64) -> Vec<u64> {
-        let parent = self.parent(folder);
-        let Some(known) = self.nodes.get(&parent) else { return Vec::new() };
-        let (Some(listing), (looks, start)) = (known.listing.clone(), known.walk) else { return Vec::new() };
-        let wanted = if looks == 0 { 0 } else { MAX_AHEAD.min(1 << looks.min(8)) };
-        let (mut ahead, mut place) = (Vec::new(), start);
-        while ahead.len() < wanted
-            && let Some(named) = listing.get(place)
-        {
-            place += 1;
-            let child = self.named(parent, &named.name).filter(|child| named.attributes.is_folder() && *child != folder);
-            ahead.extend(child.filter(|child| self.nodes.get(child).is_some_and(|child| child.names.is_empty() && !child.is_complete)));
-        }
-        self.nodes.entry(parent).and_modify(|parent| parent.walk = (looks + 1, place));
-        ahead
     }
 
     /// The folder in which it was found last.

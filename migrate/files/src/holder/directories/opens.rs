@@ -66,9 +66,10 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32,
     let is_known = only_reads(flags) && guest.trusts(user) && names.grant_open(node, user.uid, handle);
     let defers = may_defer(guest, user, flags) && names.request_deferral(node, user, handle, false);
     let call = Call::Open { file, flags: if defers { flags | DEFER_CLOSE } else { flags }, handle, is_new: names.is_new(node) };
-    drop(names);
     if is_known {
+        // Under the lock: whoever finds the granted open must be able to wait for it.
         guest.open_later(handle);
+        drop(names);
         reply.opened(FileHandle(handle), opened(guest, node, handle, true, flags));
         // Reads that have locked pages wait for this answer.
         return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, mut result| {
@@ -84,6 +85,7 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32,
             guest.has_opened(handle);
         });
     }
+    drop(names);
     guest.change(user, changed, call, move |guest, moment, mut result| {
         let contents = record(&mut lock(&guest.names), (node, handle), (user, flags), moment, &mut result);
         match result {

@@ -54,6 +54,11 @@ impl Names {
         self.granted.remove(&handle);
     }
 
+    /// The handle of a granted open that holds back [`Self::acknowledged`].
+    pub(in crate::holder::directories) fn overtaken_open(&self) -> Option<u64> {
+        self.granted.iter().find(|(_, applied)| **applied < self.applied).map(|(handle, _)| *handle)
+    }
+
     /// The last change that home may take to be known here. It then gives up the replaced files, which a granted open may still need.
     pub(in crate::holder::directories) fn acknowledged(&self) -> u64 {
         self.granted.values().copied().min().unwrap_or(self.applied)

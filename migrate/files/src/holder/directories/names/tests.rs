@@ -292,7 +292,20 @@ fn no_change_is_acknowledged_while_home_must_still_find_the_old_file() {
     assert!(names.grant_open(20, 1000, 2));
     names.apply(change(1, 1, "a", true));
     assert!(!names.grant_open(20, 1000, 3));
-    assert_eq!(names.acknowledged(), 0);
+    assert_eq!((names.acknowledged(), names.overtaken_open()), (0, Some(2)));
     names.confirm_open(2);
     assert_eq!(names.acknowledged(), 1);
+}
+
+#[test]
+fn a_wasted_listing_is_repeated_after_as_many_lookups() {
+    let mut names = Names::default();
+    names.learn(ROOT, b"/home", as_of(0), attributes(HOME, libc::S_IFDIR, 1));
+    names.apply(change(1, 1, "a", true));
+    names.list(HOME, as_of(0), attributes(HOME, libc::S_IFDIR, 1), &[named("a", file(20)), named("b", file(21))]);
+    for name in [b"c", b"d"] {
+        assert_eq!(names.find(HOME, name), Known::AskName);
+        names.miss(HOME, name, as_of(1));
+    }
+    assert_eq!(names.find(HOME, b"e"), Known::AskFolder);
 }
