@@ -162,7 +162,7 @@ fn lab_placed_jobs_share_one_connection_which_outlives_resets() {
 fn lab_short_sleeping_and_excluded_jobs_are_not_placed() {
     let Some((bed, program)) = boot("unplaced", 2, &[r#"automatic.exclude_more=["job"]"#]) else { return };
     let script = r#"set -e; seq 100 | xargs -P 12 -I@ awk 'BEGIN { while (i++ < 50000); }'; seq 24 | xargs -P 12 -I@ sleep 0.3
-        seq 6 | xargs -P 6 -I@ "$1" /dev/null | grep -c same | grep -qx 6"#;
+        seq 6 | xargs -P 6 -I@ "$1" /dev/null | grep -cx /dev/null | grep -qx 6"#;
     assert!(bed::status(&mut bed.start(bed.script("unplaced", script, &[&program]))).success());
     assert_eq!(bed.counters(0).placed, 0);
 }
