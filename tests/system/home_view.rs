@@ -3,13 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::bed::Bed;
+use crate::bed::{Bed, PATIENCE};
 use crate::scenario::Scenario;
 
 fn run(arguments: &[&str]) {
+    run_until(Scenario::finish, arguments);
+}
+
+fn run_until(finish: fn(Scenario), arguments: &[&str]) {
     static LABS: AtomicUsize = AtomicUsize::new(0);
     let Some(bed) = Bed::borrow(&format!("view{}", LABS.fetch_add(1, Ordering::Relaxed))) else { return };
-    Scenario::start(&bed, "view", include_str!("home_view.sh"), arguments).finish();
+    finish(Scenario::start(&bed, "view", include_str!("home_view.sh"), arguments));
     bed.assert_nothing_left();
 }
 
@@ -203,10 +207,11 @@ fn lab_a_process_with_locks_on_too_many_file_systems_stays() {
     run(&["many_file_systems"]);
 }
 
-/// Each way is a scenario of its own, because together they can outlast the timeout of one.
+/// A way makes thousands of round trips, and on a busy machine each waits for a CPU several times. So each way has a long timeout of its own.
 fn file_order(writer: &str) {
     for way in ["open", "reopen", "rename", "create", "append", "names"] {
-        run(&["file_order", concat!(env!("CARGO_MANIFEST_DIR"), "/system/file_order.py"), way, writer]);
+        let arguments = ["file_order", concat!(env!("CARGO_MANIFEST_DIR"), "/system/file_order.py"), way, writer];
+        run_until(|scenario| scenario.finish_within(PATIENCE * 8), &arguments);
     }
 }
 

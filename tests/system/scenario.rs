@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use mosix_lab::Child;
 
@@ -34,8 +35,12 @@ impl Scenario {
         eventually(name, || fs::metadata(self.dir.join(name)).map_err(|error| error.to_string()));
     }
 
-    pub(crate) fn finish(mut self) {
-        let status = self.shell.wait_for(Some(PATIENCE * 2)).unwrap();
+    pub(crate) fn finish(self) {
+        self.finish_within(PATIENCE * 2);
+    }
+
+    pub(crate) fn finish_within(mut self, timeout: Duration) {
+        let status = self.shell.wait_for(Some(timeout)).unwrap();
         let end = status.map_or("did not end".into(), |status| format!("ended with {status}"));
         assert!(status.is_some_and(|status| status.success()), "{} {end}:\n{}", self.dir.display(), self.last_lines(5));
     }
