@@ -66,8 +66,8 @@ impl AsFd for Fence {
 }
 
 impl Requests {
-    /// The number of the next request. `None`: the other end is closed.
-    pub(crate) fn take(&self) -> Option<(u64, Need)> {
+    /// The number of the next request. Fails with `EAGAIN` if there is none, and otherwise if the other end is closed.
+    pub(crate) fn take(&self) -> Result<(u64, Need), Errno> {
         receive(&self.socket).map(|[number, need]| (number, if need == Need::Stubs as u64 { Need::Stubs } else { Need::Output }))
     }
 
@@ -97,7 +97,7 @@ impl Fence {
         self.requests += 1;
         transmit(&self.socket, [self.requests, need as u64]);
         while poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], ANSWER_LIMIT_MS) == Ok(1) {
-            let [request, sent, arrived] = receive(&self.socket)?;
+            let [request, sent, arrived] = receive(&self.socket).ok()?;
             if request == self.requests {
                 return Some([sent, arrived]);
             }
@@ -123,14 +123,10 @@ fn transmit<const N: usize>(socket: &OwnedFd, numbers: [u64; N]) {
     let _ = send(socket, numbers.map(u64::to_ne_bytes).as_flattened(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }
 
-fn receive<const N: usize>(socket: &OwnedFd) -> Option<[u64; N]> {
+fn receive<const N: usize>(socket: &OwnedFd) -> Result<[u64; N], Errno> {
     let mut numbers = [[0; 8]; N];
-    loop {
-        match recv(socket, numbers.as_flattened_mut(), RecvFlags::empty()) {
-            Err(Errno::INTR) => {}
-            result => return result.is_ok_and(|(length, _)| length == 8 * N).then(|| numbers.map(u64::from_ne_bytes)),
-        }
-    }
+    let (length, _) = recv(socket, numbers.as_flattened_mut(), RecvFlags::DONTWAIT)?;
+    if length == 8 * N { Ok(numbers.map(u64::from_ne_bytes)) } else { Err(Errno::PIPE) }
 }
 
 #[cfg(test)]
@@ -160,6 +156,15 @@ mod tests {
         let fence = Mutex::new(fence);
         wait(&fence, Need::Stubs, || false);
         wait(&fence, Need::Stubs, || true);
-        assert_eq!((fence.lock().unwrap().requests, requests.take()), (3, Some((1, Need::Stubs))));
+        assert_eq!((fence.lock().unwrap().requests, requests.take()), (3, Ok((1, Need::Stubs))));
+    }
+
+    #[test]
+    fn init_does_not_wait_for_a_request() {
+        let (requests, fence) = pair().unwrap();
+        assert_eq!(requests.take(), Err(Errno::AGAIN));
+        // Another test's child may have a copy of the descriptor.
+        rustix::net::shutdown(&fence, rustix::net::Shutdown::Write).unwrap();
+        assert_eq!(requests.take(), Err(Errno::PIPE));
     }
 }

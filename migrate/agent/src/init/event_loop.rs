@@ -210,7 +210,12 @@ impl Agent {
 
     /// Answers the request at a [`crate::fence`]. Returns false if its other end is closed.
     fn serve_fence(&mut self, fence: fn(&mut Self) -> Option<&mut fence::Requests>) -> Result<bool> {
-        let Some((request, need)) = fence(self).and_then(|fence| fence.take()) else { return Ok(false) };
+        let (request, need) = match fence(self).map(|fence| fence.take()) {
+            Some(Ok(request)) => request,
+            // A dump that has failed since the poll may have served it.
+            Some(Err(rustix::io::Errno::AGAIN)) => return Ok(true),
+            _ => return Ok(false),
+        };
         if need == fence::Need::Stubs {
             self.report_forks(Look::Output)?;
         }
