@@ -1,6 +1,6 @@
 //! Output that a guest prints under a lock precedes that of the lock's next owner.
 
-use crate::bed::Bed;
+use crate::bed::{Bed, PATIENCE};
 use crate::scenario::Scenario;
 
 const SCRIPT: &str = r#"
@@ -10,7 +10,7 @@ terminal() { "${user[@]}" script -qec "$1" /dev/null < <(await test -e end) | tr
 
 turns() {
     cp "$1" order.py
-    for way in flock lockf flock-close lockf-close served shell; do
+    for way in flock lockf flock-close lockf-close served shell downgrade; do
         install -d -o 4242 $way
         cd $way
         "${user[@]}" sh -c 'echo 0 >counter; touch lock'
@@ -31,7 +31,8 @@ turns() {
 
 fn turns(output: &str) {
     let Some(bed) = Bed::borrow(&format!("order-{output}")) else { return };
-    Scenario::start(&bed, "turns", SCRIPT, &["turns", concat!(env!("CARGO_MANIFEST_DIR"), "/system/output_order.py"), output]).finish();
+    Scenario::start(&bed, "turns", SCRIPT, &["turns", concat!(env!("CARGO_MANIFEST_DIR"), "/system/output_order.py"), output])
+        .finish_within(PATIENCE * 6);
     bed.assert_nothing_left();
 }
 

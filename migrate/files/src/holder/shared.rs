@@ -204,7 +204,8 @@ impl Shared {
         }
     }
 
-    /// Thread `tid` is about to release a lock on a file. The output that it has written under the lock must precede that of the next owner.
+    /// Thread `tid` is about to release a lock on a file, or to take a shared one that may replace an exclusive one. The output that it has
+    /// written under the lock must precede that of the next owner.
     pub(crate) fn before_unlock(&self, key: Key, tid: u32) {
         if self.is_running() && !self.delegations.is_held(key) {
             self.home.await_output(Some(tid));

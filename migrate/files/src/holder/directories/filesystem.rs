@@ -420,7 +420,10 @@ impl Filesystem for TreeSystem {
         if self.0.has_lock(node.0) {
             shared.outputs.finish_all();
         }
-        if shared.is_running() && (self.0.has_lock(node.0) || shared.may_have_locked(node.0, || process_of(tid))) {
+        let may_unlock = || {
+            self.0.has_lock(node.0) || shared.delegations.is_held(Key::InTree(node.0)) || shared.may_have_locked(node.0, || process_of(tid))
+        };
+        if shared.is_running() && may_unlock() {
             self.0.keeps_open(handle.0);
             shared.home.await_output(Some(tid));
         }
@@ -540,7 +543,7 @@ impl Filesystem for TreeSystem {
         let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
         self.0.revoke_deferral(node.0);
         self.0.shared().outputs.finish_all();
-        if kind == libc::F_UNLCK {
+        if kind != libc::F_WRLCK {
             self.0.keeps_open(handle.0);
             self.0.shared().before_unlock(Key::InTree(node.0), request.pid());
         }

@@ -350,7 +350,7 @@ impl Filesystem for FileSystem {
             Ok(file) => file,
             Err(error) => return reply.error(error),
         };
-        if kind == libc::F_UNLCK {
+        if kind != libc::F_WRLCK {
             self.0.before_unlock(Key::Served(self.0.node_of(file)), request.pid());
         }
         self.0.flush_writes();
