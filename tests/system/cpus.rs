@@ -2,7 +2,8 @@
 
 use mosix_wire::control::{Reply, Request};
 
-use crate::bed::{Bed, eventually};
+use crate::bed::{self, Bed, eventually};
+use crate::bursts;
 use crate::scenario::Scenario;
 
 /// Nearly every CPU has it, but not each that a hypervisor plays.
@@ -68,6 +69,26 @@ fn lab_a_program_started_on_a_better_cpu_stays_with_such() {
     assert!(bed.migrate(child.pid(), "home").unwrap_err().contains(FLAG));
     bed.must_move(child.pid(), "node3");
     assert!(bed.migrate(child.pid(), "home").unwrap_err().contains(FLAG), "it does not forget on its way");
+}
+
+#[test]
+fn lab_a_job_that_is_executed_on_a_better_cpu_stays_with_such() {
+    let Some((bed, _)) = bursts::boot("placedcpu", 2, &[&format!("node1:node.cpu_without=[\"{FLAG}\"]")]) else { return };
+    let source = "#include <time.h>\nint main(void) { while (__builtin_cpu_supports(\"sse2\") && clock() < CLOCKS_PER_SEC / 2); }";
+    let (asker, stop) = (bed.compile("asker", source, &[]), bed.file("stop"));
+    let script =
+        r#"seq 9999 | xargs -P 6 -I@ sh -c '[ -e "$1" ] && exit 255; "$0" || echo failed' "$1" "$2" 2>/dev/null | grep -c . | grep -qx 0"#;
+    let mut burst = bed.start(bed.script("placedcpu", script, &[&asker, &stop]));
+    bursts::await_executed(&bed, 3, "asker");
+    // A job may end before its move.
+    eventually("a job may not come home", || {
+        let Ok(Reply::Ps { processes }) = bed.ask(0, &Request::Ps { all: true }) else { return Err("no list".into()) };
+        let job = processes.iter().filter(|row| row.node == "node2").map(|row| row.pid).max().ok_or("none is away")?;
+        let why = bed.migrate(job, "home").err().ok_or("it has come home")?;
+        if why.contains(FLAG) || why.contains("CPU features") { Ok(()) } else { Err(why) }
+    });
+    std::fs::write(stop, "").unwrap();
+    assert!(bed::status(&mut burst).success());
 }
 
 /// Runs a function of `cpus.sh`.

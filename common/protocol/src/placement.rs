@@ -11,6 +11,8 @@ use crate::agent::{Carried, Tree};
 pub struct Placement {
     /// `None`: CRIU moves the job.
     pub unstarted: Option<Unstarted>,
+    /// The job is held before its first instruction, so its program will query the destination's CPU. CRIU may move it all the same.
+    pub precedes_program: bool,
     /// An idle environment there that the job may take, by the group number of its first job. Only for a job that is executed.
     pub environment: Option<u64>,
     /// The result of a recent comparison of directories. If it is set, the offer follows without another one.

@@ -115,6 +115,12 @@ impl Hold {
         self.memory.read_exact_at(&mut flag, self.address + UNSTARTED as u64).is_ok_and(|()| flag != [0])
     }
 
+    /// Whether nobody has released the hold. It may have expired.
+    #[must_use]
+    pub fn is_unreleased(&self) -> bool {
+        self.lease().is_some()
+    }
+
     /// Whether the process, which must be frozen, has not left the hold.
     #[must_use]
     pub fn is_in_effect(&self) -> bool {

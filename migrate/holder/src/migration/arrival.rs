@@ -72,6 +72,8 @@ pub(crate) struct Arrival {
     trees: Vec<Tree>,
     /// It is a job of a burst, whose environment is kept.
     is_placed: bool,
+    /// Its program starts here, and chooses its code by this CPU.
+    precedes_program: bool,
     /// The idle environment that home suggests.
     environment: Option<u64>,
     /// Set while a process returns home.
@@ -86,9 +88,10 @@ pub(crate) struct Arrival {
 impl Arrival {
     pub(crate) fn new(stamp: MigrationId, body: Body, trees: Vec<Tree>, placement: Option<Placement>) -> Self {
         let is_placed = placement.is_some();
-        let Placement { unstarted, environment, .. } = placement.unwrap_or_default();
+        let Placement { unstarted, precedes_program, environment, .. } = placement.unwrap_or_default();
         Self {
             is_placed,
+            precedes_program,
             environment: environment.filter(|_| unstarted.is_some()),
             machine: Destination::new(stamp.group, stamp.epoch.saturating_sub(1)),
             admission: Admission::default(),
@@ -350,7 +353,9 @@ impl GuestTask {
     async fn prepare(&mut self) {
         FailPoint::Restored.reach();
         let (group, arrival) = (&self.group, &mut self.arrival);
-        group.info.borrow_mut().needs.record_programs();
+        if !arrival.precedes_program {
+            group.info.borrow_mut().needs.record_programs();
+        }
         arrival.own_attributes = match OwnAttributes::restore_others(group, arrival.body.images_dir().to_owned()).await {
             Ok(own) => own,
             Err(error) => return self.restore_failed(classify(&error)).await,

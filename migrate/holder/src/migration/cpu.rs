@@ -39,7 +39,7 @@ impl Needs {
         Self { before, own: Features::of_bits(own.instructions), group, state: Arc::default() }
     }
 
-    /// Call this when the guest is complete and has not run yet.
+    /// Records the code that has made its choice before the move. Call this when the guest is complete and has not run here yet.
     pub(crate) fn record_programs(&mut self) {
         if !self.before.covers(self.own) {
             self.lock().on_arrival = self.mapped().into_keys().collect();

@@ -10,7 +10,7 @@ use mosix_files::trees::Rights;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_protocol::peer::ToHolder;
-use mosix_protocol::placement::{Placement, Unstarted};
+use mosix_protocol::placement::Placement;
 use mosix_protocol::subject;
 use mosix_runtime::same_files::{expect, files_of_plan, files_of_unstarted};
 use mosix_sys::fail_point::FailPoint;
@@ -84,7 +84,7 @@ impl DeputyTask {
         };
         let mut placement = Placement::default();
         if matches!(subject, subject::Subject::Burst(_)) {
-            placement.unstarted = self.describe_unstarted().await;
+            self.describe_unstarted(&mut placement).await;
             let job = placement.unstarted.as_ref().and(self.files.served()).zip(Rights::of(&[self.plan.root.pid]).ok());
             placement.environment = job.and_then(|(served, rights)| self.home.environments.reserve(&destination, &rights, served));
         }
@@ -96,14 +96,15 @@ impl DeputyTask {
         None
     }
 
-    /// `None`: CRIU must move the job.
-    async fn describe_unstarted(&mut self) -> Option<Unstarted> {
-        let (body, id) = (self.body.clone()?, self.machine.migration_id());
+    /// Fills in what the destination must know of a job that is held before its first instruction.
+    async fn describe_unstarted(&mut self, placement: &mut Placement) {
+        let (Some(body), id) = (self.body.clone(), self.machine.migration_id()) else { return };
         let dir = self.node.images_dir("home", id.group, id.epoch);
-        let described = tokio::task::spawn_blocking(move || body.describe(&dir)).await.ok()?;
-        let (exec, unstarted) = described.inspect_err(|why| tracing::debug!("a placed job is moved by CRIU: {why:#}")).ok()?;
-        self.migration.as_mut()?.exec = Some(exec);
-        Some(unstarted)
+        let describe = move || body.precedes_program().then(|| body.describe(&dir));
+        let (Ok(Some(described)), Some(migration)) = (tokio::task::spawn_blocking(describe).await, &mut self.migration) else { return };
+        placement.precedes_program = true;
+        (migration.exec, placement.unstarted) =
+            described.inspect_err(|why| tracing::debug!("a placed job is moved by CRIU: {why:#}")).ok().unzip();
     }
 
     async fn start_copy(&mut self) -> Option<Input> {

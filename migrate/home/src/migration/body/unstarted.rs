@@ -25,12 +25,16 @@ use super::Body;
 use super::plan_check::{StillAsPlanned, placed};
 
 impl Body {
-    /// Describes the process for its destination. `dir` is used meanwhile. Blocks for some milliseconds.
+    /// Whether the process is held before its first instruction.
+    pub(crate) fn precedes_program(&self) -> bool {
+        Hold::find(self.pid).is_some_and(|hold| hold.precedes_program() && hold.is_unreleased())
+    }
+
+    /// Describes such a process for its destination. `dir` is used meanwhile. Blocks for some milliseconds.
     ///
     /// # Errors
     /// CRIU must move the process.
     pub(crate) fn describe(&self, dir: &Path) -> Result<(Exec, Unstarted)> {
-        ensure!(Hold::find(self.pid).is_some_and(|hold| hold.precedes_program()), "its program has started");
         let (pid, exec) = (self.pid, Exec::capture(&self.plan)?);
         ensure!(self.attributes.ask(&[pid]).get(&pid) == Some(&Inside::default()), "it has keys, or has restricted itself");
         remote_flush::flush(&[pid])?;
