@@ -69,7 +69,8 @@ run() {
     touch go
     wait $pid || fail "exited with $? after $1: $(tail -n 3 "$here/$1")"
     cd "$here"
-    rm -r work
+    # A sibling that resumes meanwhile would put back what is missing in their common directory.
+    [ "$1" != nothing ] || rm -r work
 }
 
 build() {
