@@ -9,6 +9,7 @@
 
 mod bed;
 mod counter;
+mod effect_order;
 mod job;
 mod job_files;
 mod lending;

@@ -38,6 +38,8 @@ pub enum Capability {
     Stamps = 12,
     /// On a shared connection, a `Placement` precedes each offer.
     Placements = 13,
+    /// As a holder, it delivers the answers of the file stream after the signals and input that a mark names.
+    Marks = 14,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -46,7 +48,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::Placements);
+    pub const OWN: Self = Self::up_to(Capability::Marks);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

@@ -20,13 +20,13 @@
 
 mod channels;
 mod control;
-mod fence;
 mod files;
 mod home_memory;
 mod init;
 mod launch;
 mod migration;
 mod network;
+mod order;
 mod processes;
 mod recall;
 mod sys;

@@ -23,6 +23,12 @@ pub(crate) fn clone_into_namespaces(is_home: bool) -> io::Result<Fork> {
     clone(flags as u64, None)
 }
 
+/// Removes a descriptor from an epoll instance, unless it has been closed.
+pub(crate) fn remove_from_epoll(epoll: BorrowedFd<'_>, fd: RawFd) {
+    // SAFETY: this operation ignores the event, and only looks the number up in the instance.
+    unsafe { libc::epoll_ctl(epoll.as_raw_fd(), libc::EPOLL_CTL_DEL, fd, std::ptr::null_mut()) };
+}
+
 /// `CLONE_NEWTIME` of `linux/sched.h`, which libc lacks.
 const CLONE_NEWTIME: libc::c_int = 0x80;
 

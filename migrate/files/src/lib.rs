@@ -5,8 +5,8 @@
 //! at home, on the very same description: offset, append mode, locks and the tokens of a pipe stay the kernel's own.
 //!
 //! The price is a round trip for each call. A regular file that only the guest's descriptions lead to is therefore *cached*: its pages and its positions are
-//! kept by the guest's kernel. Whatever may tell the guest of a change first has the cache checked: a lock that is granted, input, a signal. Home knows the
-//! changes from its kernel (`home/shared_descriptors/originals.rs`, `holder/shared_descriptors/cache.rs`). All others are served *directly*, call by call.
+//! kept by the guest's kernel. Home finds its changes, and the holder drops its pages, as for a file in a tree (`home/directories/watch.rs`,
+//! `holder/order.rs`). All others are served *directly*, call by call.
 //!
 //! Each lock is a round trip, too, unless it is *delegated* to the guest's node while nobody else has the file open (`delegation.rs`).
 //!
@@ -44,9 +44,9 @@ mod sys;
 pub mod trees;
 
 pub use fragments::Fragments;
-pub use holder::fence::{Fence, Fenced};
 pub use holder::mapped_locks::check_mapped_locks;
 pub use holder::mount::{Mount, TREES};
+pub use holder::order::fence::{Fence, Fenced};
 pub use holder::server::{Hooks, Orders, ServedTrees, Server, Shown};
 pub use holder::shared_descriptors::handles::is_served_file;
 pub use holder::shared_descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, pipe_size, unread_bytes};

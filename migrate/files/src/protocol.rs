@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::memory::MemoryCall;
 use crate::node_cache::{Contents, Offer};
-use crate::trees::protocol::{Call, Outcome, Space, User};
+use crate::trees::protocol::{Call, Outcome, PUSHED, Space, User};
 
 /// Most bytes that are read or written at a time.
 pub const CHUNK_BYTES: u32 = 256 << 10;
@@ -175,6 +175,19 @@ pub enum UserCall {
 }
 
 impl What {
+    /// Whether the guest must have all earlier effects before it gets the answer.
+    #[must_use]
+    pub fn may_reveal_change(&self) -> bool {
+        match self {
+            Self::Tree(_, call) | Self::Cached(_, _, call) => {
+                call.may_reveal_change() || matches!(**call, Call::LockAndCheck { .. } | Call::TestLock { .. })
+            }
+            Self::Lock(lock) => i32::from(lock.kind) != libc::F_UNLCK,
+            Self::Read { .. } | Self::Stat | Self::TestLock(_) | Self::LockAndCheck(_) | Self::Poll => true,
+            _ => false,
+        }
+    }
+
     /// Whether it must be sent as [`What::Fragment`]s.
     pub(crate) fn exceeds_frame(&self) -> bool {
         match self {
@@ -263,6 +276,14 @@ pub struct Answer {
     pub id: u64,
     /// See [`Done`].
     pub result: Result<Done, i32>,
+}
+
+impl Answer {
+    /// Makes later answers wait until the guest has got the signals and input up to a [mark](agent::extension::Extension::Mark).
+    #[must_use]
+    pub fn mark(mark: u64) -> Self {
+        Self { id: PUSHED, result: Ok(Done::Offset(mark)) }
+    }
 }
 
 /// What came of a question.

@@ -112,11 +112,6 @@ pub(crate) fn open_by_handle(place: BorrowedFd<'_>, handle: &[u8]) -> io::Result
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
-/// A group whose events name the file by its handle, and the thread.
-pub(crate) fn fanotify() -> io::Result<OwnedFd> {
-    fanotify_group(libc::FAN_CLASS_NOTIF | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_REPORT_FID | libc::FAN_REPORT_TID)
-}
-
 fn fanotify_group(flags: libc::c_uint) -> io::Result<OwnedFd> {
     // SAFETY: it takes two integers.
     let fd = crate::home::fanotify_groups::create(|| nix::errno::Errno::result(unsafe { libc::fanotify_init(flags, 0) }))?;

@@ -8,6 +8,7 @@ mod deputy;
 mod files;
 mod migration;
 mod network;
+mod order;
 mod processes;
 
 use std::cell::RefCell;

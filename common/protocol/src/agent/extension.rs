@@ -43,6 +43,8 @@ pub enum Extension {
     KeepsEnvironment,
     /// Precedes the [`FromAgent::Empty`] of an agent that does so. It then ignores all orders up to the next [`ToAgent::Site`].
     Idle,
+    /// To the agent: a position among its signals and input, for which answers on the file stream wait.
+    Mark(u64),
 }
 
 /// A position in home's log of changes. No file that a guest caches has changed between two equal stamps.
@@ -70,6 +72,7 @@ impl Extension {
             Self::Runs(_) | Self::Stopped(_) => Capability::ChildStops,
             Self::Stamp(..) => Capability::Stamps,
             Self::KeepsEnvironment | Self::Idle => Capability::Placements,
+            Self::Mark(_) => Capability::Marks,
         }
     }
 

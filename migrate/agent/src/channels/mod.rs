@@ -38,6 +38,9 @@ use pending_output::PendingOutput;
 
 /// The shim, as the channels see it.
 pub(crate) trait OutputSink: Sink {
+    /// Precedes each read of output, and each new source of it.
+    fn expect_output(&mut self);
+
     /// Sends output of the guest. Output may contain PIDs, so new processes are reported first.
     fn send_output(&mut self, message: FromAgent) -> Result<()>;
 }
@@ -108,6 +111,13 @@ impl Channels {
         self.all.iter().enumerate().filter_map(|(index, channel)| Some((index, channel.interest()?)))
     }
 
+    /// The ends from which output can be read now, each with its channel's ID.
+    pub(crate) fn outputs(&self) -> impl Iterator<Item = (u16, BorrowedFd<'_>)> {
+        self.all
+            .iter()
+            .filter_map(|channel| Some((channel.id(), channel.interest().filter(|(_, events)| events.contains(PollFlags::POLLIN))?.0)))
+    }
+
     /// The time at which a paused input resumes, or an exit stops waiting for a reader.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.all.iter().filter_map(Channel::pause_end).chain(self.exits.due()).min()
@@ -171,6 +181,7 @@ impl Channels {
     fn forward_output(&mut self, index: usize, shim: &mut impl OutputSink) -> Result<Option<usize>> {
         let Some(channel) = self.all.get_mut(index) else { return Ok(None) };
         let id = channel.id();
+        shim.expect_output();
         match channel.take_output(self.init) {
             Output::Bytes(bytes) => {
                 let length = bytes.len();

@@ -99,6 +99,7 @@ impl<S: OutputSink> Relay<'_, S> {
 
     /// A process at home has connected to one of the guest's listeners.
     pub(crate) fn connect(&mut self, listener: u16, id: u16, socket: Socket) -> Result<()> {
+        self.shim.expect_output();
         if self.channels.connect(self.listeners, listener, id, socket, &mut self.shim)? { self.request_more(id) } else { Ok(()) }
     }
 
@@ -123,6 +124,7 @@ impl<S: OutputSink> Relay<'_, S> {
 
     /// Process `pid` was split off with `members`. The `ends` that it shared with the guest now lead to home.
     pub(crate) fn split_off(&mut self, pid: i32, members: &[i32], ends: Vec<ChannelSpec>, outputs: &[u16]) -> Result<()> {
+        self.shim.expect_output();
         for spec in ends {
             let id = spec.id;
             if self.channels.adopt(spec, members) { self.request_more(id) } else { self.shim.send(FromAgent::Eof { id }) }?;
@@ -147,6 +149,9 @@ impl<S: OutputSink> Relay<'_, S> {
     }
 
     fn drain_datagrams(&mut self) -> Result<()> {
+        if self.datagrams.interest().next().is_some() {
+            self.shim.expect_output();
+        }
         while let Some(datagram) = self.datagrams.take_output() {
             self.shim.send_output(datagram)?;
         }

@@ -107,6 +107,7 @@ impl TerminalChannel {
         /// A carriage return at the end may bring its newline with it.
         const SLACK_BYTES: usize = 2;
         let Some(pty) = &mut self.pty else { return Ok(()) };
+        shim.expect_output();
         while self.credit.left() > 0 {
             match pty.hear(self.credit.left().min(CHUNK_BYTES - SLACK_BYTES))? {
                 Heard::Output(bytes) => {

@@ -29,6 +29,8 @@ impl Sink for FakeShim {
 }
 
 impl OutputSink for FakeShim {
+    fn expect_output(&mut self) {}
+
     fn send_output(&mut self, message: FromAgent) -> Result<()> {
         self.received.send(message)
     }

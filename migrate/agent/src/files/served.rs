@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -22,10 +22,11 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
 
+use super::node_files;
 use super::trees::{self, SystemMounts};
-use super::{node_files, pid_files, unlocks};
 use crate::control::Control;
-use crate::fence;
+use crate::order::pending_output::{Absence, PendingOutput, Probe};
+use crate::order::{changes, outbound, pid_files};
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
@@ -65,8 +66,9 @@ pub(crate) struct Files {
     timeout: Duration,
     /// Leads to the server, until the supervisor takes it.
     memory_link: Option<UnixStream>,
-    /// The server's requests for [`pid_files`] and [`unlocks`].
-    pub(crate) server_fence: Option<fence::Requests>,
+    /// The server's requests for [`pid_files`] and [`changes`].
+    pub(crate) server_fence: Option<outbound::Requests>,
+    pub(crate) pending_output: Option<PendingOutput>,
 }
 
 impl Files {
@@ -90,7 +92,7 @@ impl Files {
         let (shown, layout) = (shown(&served), trees::layout(&trees));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
-        let (requests, server_fence) = fence::pair()?;
+        let ((requests, server_fence), (pending_output, probe)) = (outbound::pair()?, PendingOutput::new()?);
         match sys::fork().context("cannot create the server for home's files")? {
             Fork::Child => {
                 drop((ours, mounts, tree_mount, fence));
@@ -104,7 +106,7 @@ impl Files {
                     shown,
                     own,
                     (Hooks::default().with_direct(trees::direct(&layout)).at_home(is_home), cache),
-                    (server_fence, setup.numbers),
+                    (server_fence, probe, setup.numbers),
                 ) {
                     Ok(()) => 0,
                     Err(error) => {
@@ -120,15 +122,18 @@ impl Files {
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = open_all(&mounts, &served, &shown)?;
         let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
-        let (memory_link, server_fence) = (Some(memory_link), Some(requests));
-        Ok((
-            Self { unnamed: Vec::new(), served, fence, trees_device, server, system_mounts, keys, timeout, memory_link, server_fence },
-            guest_ends,
-        ))
+        let (memory_link, server_fence, pending_output) = (Some(memory_link), Some(requests), Some(pending_output));
+        let unnamed = Vec::new();
+        let files =
+            Self { unnamed, served, fence, trees_device, server, system_mounts, keys, timeout, memory_link, server_fence, pending_output };
+        Ok((files, guest_ends))
     }
 
-    /// The job has ended, and the environment is kept.
-    pub(crate) fn end_job(&mut self) {
+    /// The job has ended after so many messages with output, and the environment is kept.
+    pub(crate) fn end_job(&mut self, outputs: u64) {
+        // Home has all output, and the answer to an echo may have been dropped.
+        self.server_fence.iter_mut().for_each(|fence| fence.reach(outputs));
+        self.pending_output.iter_mut().for_each(|pending| pending.update(&[], true));
         self.server.iter_mut().for_each(Orders::end_job);
     }
 
@@ -270,6 +275,11 @@ impl Files {
         self.server.as_mut().map_or(Ok(()), Orders::refresh).context("home's files")
     }
 
+    /// See [`Orders::reach_mark`].
+    pub(crate) fn reach_mark(&mut self, mark: u64) -> Result<()> {
+        self.server.as_mut().map_or(Ok(()), |server| server.reach_mark(mark)).context("home's files")
+    }
+
     /// See [`Orders::is_refreshed`].
     pub(crate) fn await_refresh(&mut self, control: &mut Control) -> Result<()> {
         let Some(server) = self.server.as_mut().filter(|server| server.is_refreshing()) else { return Ok(()) };
@@ -287,9 +297,14 @@ impl Files {
         if !self.are_cached() {
             return Ok(());
         }
+        let _absence = self.begin_absence();
         self.await_refresh(control)?;
         self.begin_refresh()?;
         self.await_refresh(control)
+    }
+
+    pub(crate) fn begin_absence(&self) -> Option<Absence> {
+        self.pending_output.as_ref()?.begin_absence()
     }
 
     /// What the frozen guest has open.
@@ -394,7 +409,7 @@ fn serve(
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
     (hooks, cache): (Hooks, Option<Store>),
-    (server_fence, new_pids): (fence::Fence, Numbers),
+    (server_fence, probe, new_pids): (outbound::Fence, Arc<Probe>, Numbers),
 ) -> Result<()> {
     // Each FUSE thread has a buffer of 16 MiB, and uses little of it.
     mosix_sys::allocator::map_large_blocks();
@@ -403,15 +418,15 @@ fn serve(
     let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
     let files = files.chain(cache.iter().map(|cache| cache.as_fd().as_raw_fd()));
     let sockets = [home.as_fd(), agent.as_fd(), shim.as_fd(), memory.as_fd(), server_fence.as_fd()].map(|socket| socket.as_raw_fd());
-    sys::close_all_but(&systems.chain(files).chain(sockets).collect::<Vec<_>>())?;
+    sys::close_all_but(&systems.chain(files).chain(sockets).chain(probe.descriptors()).collect::<Vec<_>>())?;
     // What the guest sends to its own group or session is not for us.
     setsid()?;
     ignore_terminal_signals()?;
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
     let hooks = hooks.with_memory(memory).with_node_cache(cache);
     let hooks = crate::recall::special::with_callbacks(hooks);
-    let fence = Arc::new(Mutex::new(server_fence));
-    let hooks = pid_files::with_callbacks(unlocks::with_callback(hooks, fence.clone()), fence, new_pids);
+    let fence = Arc::new(server_fence);
+    let hooks = pid_files::with_callbacks(changes::with_callback(hooks, fence.clone(), probe), fence, new_pids);
     Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)
 }
 

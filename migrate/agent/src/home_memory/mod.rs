@@ -2,7 +2,7 @@
 //!
 //! [`HomeMemory`] is init's part: it gives the restored processes stand-ins, or at home the originals. The supervisor emulates the accesses
 //! ([`server`]), keeps threads waiting on semaphores ([`waits`]), maps further [`arrays`], and recalls system calls on shared data ([`buffers`]).
-//! A post follows the guest's earlier output ([`fence`]).
+//! A post follows the guest's earlier output ([`outbound`]).
 
 mod arrays;
 pub(crate) mod buffers;
@@ -30,8 +30,8 @@ use mosix_sys::{Threads, visit};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use self::layout::Layout;
-use crate::fence;
 use crate::files::Files;
+use crate::order::outbound;
 
 /// Time limit for making one restored process create a userfaultfd.
 const VISIT_LIMIT: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ const VISIT_LIMIT: Duration = Duration::from_secs(30);
 pub(crate) struct HomeMemory {
     /// Takes userfaultfds to the supervisor. `None`: the guest is at home, or cannot be recalled.
     to_server: Option<OwnedFd>,
-    fence: Option<fence::Requests>,
+    fence: Option<outbound::Requests>,
     /// The mappings of stand-ins in the images.
     mappings: Vec<Redirected>,
     /// The originals until CRIU has mapped them; away, the userfaultfds. If the last descriptor of one is closed, the stand-ins become plain memory.
@@ -52,7 +52,7 @@ impl HomeMemory {
     /// For a guest that is away. `link` leads to the file server.
     pub(crate) fn with_server(link: UnixStream) -> Result<(Self, server::Ends)> {
         let (to_server, from_init) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        let (requests, fence) = fence::pair()?;
+        let (requests, fence) = outbound::pair()?;
         Ok((Self { to_server: Some(to_server), fence: Some(requests), ..Self::default() }, server::Ends::new(from_init, link, fence)?))
     }
 
@@ -136,7 +136,7 @@ impl HomeMemory {
     }
 
     /// The supervisor's requests, if it can have any.
-    pub(crate) fn fence(&mut self) -> Option<&mut fence::Requests> {
+    pub(crate) fn fence(&mut self) -> Option<&mut outbound::Requests> {
         self.fence.as_mut()
     }
 

@@ -17,7 +17,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::arrays::{self, Arrays};
 use super::waits::{Waits, semaphore_of};
-use crate::fence::Fence;
+use crate::order::outbound::Fence;
 use crate::recall::notifier::{Held, Notifier};
 use crate::recall::register;
 

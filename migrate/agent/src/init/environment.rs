@@ -60,9 +60,7 @@ impl Environment {
 
     /// Removes the helpers and files of the job that has ended.
     pub(super) fn clear(&mut self) -> Result<()> {
-        self.files.end_job();
-        // Home has all output, and the answer to an echo may have been dropped.
-        self.files.server_fence.iter_mut().for_each(|fence| fence.arrived = self.control.outputs());
+        self.files.end_job(self.control.outputs());
         let deadline = Instant::now() + EXIT_LIMIT;
         loop {
             while let Ok(Some(_)) = self.sigchld.read_signal() {}

@@ -12,9 +12,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::Agent;
 use super::uplink::Sender;
-use crate::fence;
 use crate::migration::Phase;
 use crate::migration::restore::RestoreEvent;
+use crate::order::outbound::{self, Need};
+use crate::order::pending_output::Source;
 use crate::processes::{Look, ParentNews};
 use crate::recall::kills::Requests;
 
@@ -47,6 +48,7 @@ impl Agent {
     }
 
     fn step(&mut self) -> Result<()> {
+        self.publish_pending_output();
         let ready = self.wait()?;
         if ready.files {
             self.finish_refresh()?;
@@ -105,6 +107,15 @@ impl Agent {
             }
         }
         Ok(())
+    }
+
+    /// See [`crate::order::pending_output`].
+    fn publish_pending_output(&mut self) {
+        let (Some(pending), Some(fence)) = (&mut self.files.pending_output, &self.files.server_fence) else { return };
+        let terminal = self.terminal.interest().map(|fd| Source { channel: u16::MAX, fd, is_terminal: true });
+        let others = self.channels.outputs().chain(self.datagrams.interest().map(|fd| (u16::MAX, fd)));
+        let sources: Vec<_> = others.map(|(channel, fd)| Source { channel, fd, is_terminal: false }).chain(terminal).collect();
+        pending.update(&sources, fence.has_reached(self.control.outputs()));
     }
 
     fn wait(&self) -> Result<Ready> {
@@ -171,6 +182,7 @@ impl Agent {
     /// For a dump that has begun while the guest still runs: the shim may be waiting to stop a thread whose call is held.
     pub(crate) fn serve_calls_until_order(&mut self) -> Result<()> {
         while !self.control.has_order_within(Duration::ZERO) {
+            self.publish_pending_output();
             let (kills, fence) = (self.recalls.kills().map(Requests::as_fd), self.files.server_fence.as_ref().map(AsFd::as_fd));
             let mut fds: Vec<_> =
                 [fence, kills, Some(self.control.as_fd())].into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
@@ -208,21 +220,21 @@ impl Agent {
         Ok(())
     }
 
-    /// Answers the request at a [`crate::fence`]. Returns false if its other end is closed.
-    fn serve_fence(&mut self, fence: fn(&mut Self) -> Option<&mut fence::Requests>) -> Result<bool> {
+    /// Answers the request at a [fence](crate::order::outbound). Returns false if its other end is closed.
+    fn serve_fence(&mut self, fence: fn(&mut Self) -> Option<&mut outbound::Requests>) -> Result<bool> {
         let (request, need) = match fence(self).map(|fence| fence.take()) {
             Some(Ok(request)) => request,
             // A dump that has failed since the poll may have served it.
             Some(Err(rustix::io::Errno::AGAIN)) => return Ok(true),
             _ => return Ok(false),
         };
-        if need == fence::Need::Stubs {
+        if need == Need::Stubs {
             self.report_forks(Look::Output)?;
         }
         self.relay().drain()?;
         let sent = self.control.outputs();
-        if fence(self).is_some_and(|fence| fence.answer(request, sent)) {
-            self.send(FromAgent::Echo(sent))?;
+        if let Some(count) = fence(self).and_then(|fence| fence.hold(request, sent)) {
+            self.send(FromAgent::Echo(count))?;
         }
         Ok(true)
     }

@@ -19,11 +19,11 @@ use crate::channels::Channels;
 use crate::channels::terminal::TerminalChannel;
 use crate::control::Control;
 use crate::files::Files;
-use crate::files::refresh_queue::RefreshQueue;
 use crate::migration::Migration;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
 use crate::network::lookups::Lookups;
+use crate::order::inbound::Inbound;
 use crate::processes::Processes;
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
@@ -42,7 +42,7 @@ pub(crate) struct Agent {
     pub(crate) terminal: TerminalChannel,
     pub(crate) channels: Channels,
     pub(crate) files: Files,
-    refresh_queue: RefreshQueue,
+    inbound: Inbound,
     pub(crate) listeners: Listeners,
     pub(crate) lookups: Lookups,
     pub(crate) datagrams: Datagrams,

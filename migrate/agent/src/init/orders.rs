@@ -11,9 +11,9 @@ use mosix_sys::cgroup::Cgroup;
 use super::Agent;
 use crate::channels::relay::Relay;
 use crate::files::node_files::{relocated, relocated_skeleton};
-use crate::files::refresh_queue::Admission;
 use crate::migration::Phase;
 use crate::migration::restore::RestoreEvent;
+use crate::order::inbound::{Admission, may_reveal_change};
 use crate::processes::ParentOrder;
 
 impl Agent {
@@ -35,16 +35,16 @@ impl Agent {
         let is_cached = self.migration.is_running() && self.files.are_cached();
         // Only a refresh makes the copies of arrays expire.
         let is_signal_for_arrays = is_cached && matches!(order, ToAgent::Signal { .. }) && self.recalls.memory.has_arrays();
-        let is_current = self.refresh_queue.check_stamp(&order);
-        let admission = self.refresh_queue.admission(&order, is_cached && !is_current);
-        match if is_signal_for_arrays && admission == Admission::Now { Admission::Queue } else { admission } {
+        let is_current = self.inbound.check_stamp(&order);
+        let needs_refresh = is_cached && !is_current && may_reveal_change(&order) || is_signal_for_arrays;
+        match self.inbound.admission(&order, needs_refresh) {
             Admission::Now => self.execute(order),
             Admission::Queue => {
-                self.refresh_queue.push(order);
+                self.inbound.push(order, needs_refresh);
                 self.refresh_for_queue()
             }
             Admission::Flush => {
-                self.refresh_queue.cover_all();
+                self.inbound.begin_refresh();
                 self.files.refresh(&mut self.control)?;
                 self.execute_covered()?;
                 self.execute(order)
@@ -53,7 +53,7 @@ impl Agent {
     }
 
     fn refresh_for_queue(&mut self) -> Result<()> {
-        if !self.files.is_refreshing() && self.refresh_queue.cover_all() { self.files.begin_refresh() } else { Ok(()) }
+        if !self.files.is_refreshing() && self.inbound.begin_refresh() { self.files.begin_refresh() } else { Ok(()) }
     }
 
     /// The file server's socket is readable: a refresh is complete, or the server has exited.
@@ -72,8 +72,9 @@ impl Agent {
     }
 
     fn execute_covered(&mut self) -> Result<()> {
+        self.inbound.finish_refresh();
         while self.migration.phase() != Phase::Over
-            && let Some(order) = self.refresh_queue.pop_covered()
+            && let Some(order) = self.inbound.release()
         {
             self.execute(order)?;
         }
@@ -115,6 +116,7 @@ impl Agent {
                     let has_stand_in = self.proxies.has(pid) || is_ancestor && !self.freezer.members().contains(&pid);
                     self.processes.senders.expect(pid, uid, has_stand_in);
                 }
+                Some(Extension::Mark(mark)) => self.files.reach_mark(mark)?,
                 Some(Extension::KeepsEnvironment) => self.reuse = super::Reuse::Wanted,
                 Some(Extension::WantsUsage) => self.processes.reports_usage = true,
                 Some(Extension::Freeze(true)) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).freeze()?,
@@ -160,7 +162,7 @@ impl Agent {
                 self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
             }
             ToAgent::Echo(count) => {
-                self.recalls.memory.fence().into_iter().chain(&mut self.files.server_fence).for_each(|fence| fence.arrived = count)
+                self.recalls.memory.fence().into_iter().chain(&mut self.files.server_fence).for_each(|fence| fence.reach(count))
             }
             ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,
             ToAgent::ServesKill => self.recalls.is_kill_served = true,

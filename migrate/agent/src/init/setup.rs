@@ -13,11 +13,11 @@ use super::environment::Environment;
 use super::{Agent, Reuse};
 use crate::channels::Channels;
 use crate::channels::terminal::TerminalChannel;
-use crate::files::refresh_queue::RefreshQueue;
 use crate::files::{Home, Replacements};
 use crate::migration::Migration;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
+use crate::order::inbound::Inbound;
 use crate::processes::leaders::Leaders;
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
@@ -72,7 +72,7 @@ fn start(
         terminal,
         channels,
         files,
-        refresh_queue: RefreshQueue::default(),
+        inbound: Inbound::default(),
         listeners,
         lookups: Default::default(),
         datagrams,

@@ -11,6 +11,7 @@ use crate::channels::OutputSink;
 use crate::channels::relay::Relay;
 use crate::control::{Control, Sink};
 use crate::files::Files;
+use crate::order::pending_output::PendingOutput;
 use crate::processes::{Look, Processes};
 
 /// Sends after the guest's writes to files.
@@ -40,6 +41,10 @@ impl Sink for Uplink<'_> {
 }
 
 impl OutputSink for Uplink<'_> {
+    fn expect_output(&mut self) {
+        self.sender.files.pending_output.iter_mut().for_each(PendingOutput::set);
+    }
+
     fn send_output(&mut self, message: FromAgent) -> Result<()> {
         self.processes.report_forks(Look::Output, self.is_running, &mut self.sender)?;
         self.send(message)

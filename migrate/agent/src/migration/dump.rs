@@ -14,8 +14,8 @@ use mosix_sys::procfs::highest_thread;
 use mosix_transfer::failure::classify;
 
 use super::criu_dump;
-use crate::files::refresh_queue::may_reveal_change;
 use crate::init::Agent;
+use crate::order::inbound::may_reveal_change;
 use crate::processes::Look;
 use crate::recall::{self, anchors};
 
@@ -45,6 +45,7 @@ impl Agent {
         if let Some(error) = self.migration.dump_obstacle(self.has_root()) {
             return self.send(FromAgent::DumpFailed { why: error.encode() });
         }
+        let mut absence = self.files.begin_absence();
         let external = match self
             .check_sockets()
             .and_then(|()| criu_dump::drop_io_workers(&self.freezer, images_dir))
@@ -57,7 +58,10 @@ impl Agent {
         let result = criu_dump::dump(&setup, &freezer, &external.keys, images_dir, skeleton, &mut |moment| {
             match moment {
                 // 2. Announce
-                Moment::Before => self.confirm(DumpStep::Before),
+                Moment::Before => {
+                    drop(absence.take());
+                    self.confirm(DumpStep::Before).inspect(|()| absence = self.files.begin_absence())
+                }
                 // 3. Stop
                 Moment::Stopped => self.store_stopped_state(Path::new(images_dir)),
                 // 4. Collect

@@ -3,7 +3,7 @@
 //! Nothing stands in the way of a fork, setpgid(2) or execve(2): they are found by a look at /proc. A look is taken before any output goes to home, so that nobody
 //! there can learn a number that does not exist there; and from time to time, for those who look at all processes. A process that only such a look has found is
 //! told when the next one finds it, too: most are gone by then. The time between two looks doubles from [`LEAST_PAUSE`] to [`MOST_PAUSE`] while nothing happens.
-//! A write to a [served PID file](crate::files::pid_files) causes a look, too. Other files and sockets may name a process before home has its number.
+//! A write to a [served PID file](crate::order::pid_files) causes a look, too. Other files and sockets may name a process before home has its number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

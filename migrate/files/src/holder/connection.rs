@@ -18,7 +18,7 @@ use super::arrays::{Arrays, may_reveal_store};
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
 use crate::protocol::{Answer, Done, NEXT_JOB, NO_FILE, What, receive, send};
-use crate::trees::protocol::{Call, ECHOES, News, Outcome, PUSHED, User, Value};
+use crate::trees::protocol::{Call, ECHOES, Outcome, PUSHED, User, Value};
 
 /// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
 const LOOK: Duration = Duration::from_millis(10);
@@ -29,9 +29,9 @@ const ANSWERS_BYTES: usize = 64 << 10;
 type Result<T> = std::result::Result<T, i32>;
 /// What is done with an answer, on the thread that takes them all: it must not ask and wait itself.
 type Then = Box<dyn FnOnce(Result<Done>) + Send>;
-type OnPush = Box<dyn Fn(News) + Send + Sync>;
-/// See [`Hooks::before_unlock`](crate::Hooks::before_unlock).
-pub(super) type BeforeUnlock = Arc<dyn Fn(Option<i32>) + Send + Sync>;
+type OnPush = Box<dyn Fn(Done) + Send + Sync>;
+/// See [`Hooks::before_change`](crate::Hooks::before_change).
+pub(super) type BeforeChange = Arc<dyn Fn(Option<i32>) + Send + Sync>;
 type Pending = Receiver<Result<Done>>;
 type Open = Arc<Mutex<HashMap<u64, Then>>>;
 
@@ -58,9 +58,9 @@ pub(crate) struct Home {
     interrupted: Mutex<BTreeMap<(u16, i16), Vec<Pending>>>,
     /// Set when the guest first reads a shared array.
     pub(super) arrays: Arc<OnceLock<Arrays>>,
-    /// Gets the changes that home has [pushed](PUSHED).
+    /// Gets what home has [pushed](PUSHED).
     pub(super) on_push: Arc<OnceLock<OnPush>>,
-    pub(super) before_unlock: Option<BeforeUnlock>,
+    pub(super) before_change: Option<BeforeChange>,
 }
 
 /// A file of home's that is at hand.
@@ -81,10 +81,8 @@ impl Home {
                 let then = lock(&waiting).remove(&id);
                 if let Some(then) = then {
                     then(result);
-                } else if let (PUSHED, Some(apply), Ok(Done::Tree(Outcome { result: Ok(Value::News(news)), .. }))) =
-                    (id, pushes.get(), result)
-                {
-                    apply(news);
+                } else if let (PUSHED, Some(apply), Ok(push)) = (id, pushes.get(), result) {
+                    apply(push);
                 }
             }
         })?;
@@ -98,7 +96,7 @@ impl Home {
             interrupted: Mutex::default(),
             arrays: Arc::default(),
             on_push,
-            before_unlock: None,
+            before_change: None,
         })
     }
 
@@ -115,7 +113,7 @@ impl Home {
             interrupted: Mutex::default(),
             arrays: Arc::default(),
             on_push: self.on_push.clone(),
-            before_unlock: self.before_unlock.clone(),
+            before_change: self.before_change.clone(),
         };
         next.ask_then(NEXT_JOB, &What::Poll, drop);
         next
@@ -197,9 +195,9 @@ impl Home {
         *self.abilities.get_or_init(ask) >= ability
     }
 
-    /// Blocks until home has what the guest has written to its pipes and its terminal. `caller` is the thread that is about to release a lock.
+    /// Blocks until home has what the guest has written to its pipes and its terminal. `caller` is the thread that is about to change a file or a lock.
     pub(crate) fn await_output(&self, caller: Option<u32>) {
-        if let Some(callback) = self.before_unlock.as_ref().filter(|_| self.can(ECHOES)) {
+        if let Some(callback) = self.before_change.as_ref().filter(|_| self.can(ECHOES)) {
             callback(caller.map(u32::cast_signed));
         }
     }

@@ -2,7 +2,6 @@
 
 pub(crate) mod answers;
 pub(crate) mod attributes;
-mod barrier;
 pub(crate) mod behind;
 mod cached_calls;
 pub(crate) mod closing;
@@ -11,7 +10,6 @@ pub(crate) mod filesystem;
 pub(crate) mod groups;
 pub(crate) mod guest;
 pub mod identity;
-pub(crate) mod invalidator;
 pub(crate) mod leaving;
 pub(crate) mod listing;
 pub(crate) mod locks;

@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use mosix_sys::procfs::{self, Stat};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::shared_descriptors::handles::Copy;
@@ -69,14 +70,24 @@ impl Kernel {
         self.tid
     }
 
-    /// Drops all that is cached of a file; what was written there through a mapping goes home first. Waits for the pages that are just being read.
-    pub(crate) fn drop_contents(&self, inode: u64) {
-        self.wait_for(Task::Notify(invalidation(inode, 0)));
+    /// A wait for a locked page is uninterruptible, but so can be one for an answer of this server.
+    pub(crate) fn may_wait_for_page(&self) -> bool {
+        let tid = self.tid.cast_signed();
+        let place = || procfs::text(tid, "wchan").unwrap_or_default();
+        let before = place();
+        let is_blocked = Stat::of_thread(tid, tid).is_ok_and(|stat| stat.state() == 'D');
+        is_blocked && before != "request_wait_answer" && before == place()
+    }
+
+    /// Drops all that is cached of a file; what was written there through a mapping goes home first. That waits for the pages that are just
+    /// being read, and the result tells of its end.
+    pub(crate) fn drop_contents(&self, inode: u64) -> Receiver<()> {
+        self.begin(Task::Notify(invalidation(inode, 0)))
     }
 
     /// Drops the attributes of a file.
     pub(crate) fn drop_attributes(&self, inode: u64) {
-        self.wait_for(Task::Notify(invalidation(inode, -1)));
+        let _ = self.begin(Task::Notify(invalidation(inode, -1))).recv();
     }
 
     /// Drops names, each of a directory, and continues in the background after `timeout`. If the kernel can just ask again, an open file keeps its
@@ -89,17 +100,13 @@ impl Kernel {
 
     /// Has the kernel ask for the size of a file, and take the answer: it ignores one if anything else happens to the file meanwhile, and would then read only as
     /// far as the file reached before.
-    pub(crate) fn settle_size(&self, copy: Copy) {
-        self.wait_for(Task::SettleSize(copy));
+    pub(crate) fn settle_size(&self, copy: Copy) -> Receiver<()> {
+        self.begin(Task::SettleSize(copy))
     }
 
     /// The same by the kernel's number of the file.
-    pub(crate) fn settle_size_of(&self, inode: u64) {
-        self.wait_for(Task::SettleSizeOf(inode));
-    }
-
-    fn wait_for(&self, task: Task) {
-        let _ = self.begin(task).recv();
+    pub(crate) fn settle_size_of(&self, inode: u64) -> Receiver<()> {
+        self.begin(Task::SettleSizeOf(inode))
     }
 
     fn begin(&self, task: Task) -> Receiver<()> {

@@ -16,11 +16,10 @@ use rustix::fs::fsync;
 use rustix::process::{Pid, getppid};
 use serde::{Deserialize, Serialize};
 
-use super::connection::{BeforeUnlock, Home, Own};
+use super::connection::{BeforeChange, Home, Own};
 use super::directories::guest::BeforeWrite;
-use super::directories::invalidator::Invalidator;
-use super::fence::Fenced;
-use super::kernel::Kernel;
+use super::order::fence::Fenced;
+use super::order::invalidator::Invalidator;
 use super::shared::Shared;
 use super::shared_descriptors::delegation::wait_for;
 use super::shared_descriptors::filesystem::{FileSystem, MET};
@@ -72,6 +71,8 @@ enum Order {
     Attach(Vec<Nameless>),
     /// The next job of the environment has these files, on the agent's FUSE `devices`.
     BeginJob { files: Vec<Shown>, devices: Vec<i32>, numbers: Numbers },
+    /// The guest has got the signals and input up to this mark. There is no report.
+    Mark(u64),
 }
 
 /// To the agent.
@@ -185,6 +186,14 @@ impl Orders {
         send(&mut self.socket, &Order::Refresh)
     }
 
+    /// Tells that the guest has got the signals and input up to a [mark](mosix_protocol::agent::extension::Extension::Mark). Does not wait.
+    ///
+    /// # Errors
+    /// The server has ended.
+    pub fn reach_mark(&mut self, mark: u64) -> io::Result<()> {
+        send(&mut self.socket, &Order::Mark(mark))
+    }
+
     /// Waits so long for the answer to [`Self::refresh`], if there is one to come.
     ///
     /// # Errors
@@ -233,7 +242,7 @@ pub struct Hooks {
     on_special_file: Option<OnSpecialFile>,
     on_privileged_program: Option<OnPrivilegedProgram>,
     before_write: Option<BeforeWrite>,
-    before_unlock: Option<BeforeUnlock>,
+    before_change: Option<BeforeChange>,
     on_job: Option<Arc<dyn Fn(Numbers) + Send + Sync>>,
     direct: Vec<String>,
     memory: Option<Arc<UnixStream>>,
@@ -285,12 +294,19 @@ impl Hooks {
         self
     }
 
-    /// Calls `callback` before home learns that a lock is released, if home [echoes](crate::trees::protocol::ECHOES). It gets the thread that
-    /// unlocks or closes the file, or `None` if home has recalled a delegation. The release waits for it.
+    /// Calls `callback` before each change of a file or a lock, if home [echoes](crate::trees::protocol::ECHOES). It gets the calling thread, or
+    /// `None` if home has recalled a delegation. The change waits for it.
     #[must_use]
-    pub fn before_unlock(mut self, callback: impl Fn(Option<i32>) + Send + Sync + 'static) -> Self {
-        self.before_unlock = Some(Arc::new(callback));
+    pub fn before_change(mut self, callback: impl Fn(Option<i32>) + Send + Sync + 'static) -> Self {
+        self.before_change = Some(Arc::new(callback));
         self
+    }
+
+    /// The same as [`Self::before_change`], which includes the release of a lock.
+    #[must_use]
+    #[deprecated = "use `before_change`"]
+    pub fn before_unlock(self, callback: impl Fn(Option<i32>) + Send + Sync + 'static) -> Self {
+        self.before_change(callback)
     }
 
     /// Passes the PID range of each [further job](Orders::begin_job) to `callback`.
@@ -370,13 +386,14 @@ impl Server {
         let take = |shown: &Shown| Some((shown.file, Own { file: Arc::new(own.remove(&shown.file)?), is_description: !shown.cached }));
         let own = files.iter().filter_map(take).collect();
         let mut home = Home::new(home, own)?;
-        home.before_unlock = hooks.before_unlock.clone();
-        let mut shared = Arc::new(Shared::new(files, home, is_at_home));
+        home.before_change = hooks.before_change.clone();
+        let devices: Vec<OwnedFd> =
+            device.into_iter().map(Ok).chain(hooks.more_devices.iter().map(OwnedFd::try_clone)).collect::<Result<_, _>>()?;
+        let invalidator = start_invalidator(trees.as_ref(), if files.iter().any(|file| file.cached) { &devices } else { &[] })?;
+        let mut shared = Arc::new(Shared::new(files, home, invalidator, is_at_home));
         let parent = getppid().map_or(0, Pid::as_raw_pid);
-        serve_files(
-            device.into_iter().map(Ok).chain(hooks.more_devices.iter().map(OwnedFd::try_clone)).collect::<Result<_, _>>()?,
-            &shared,
-        )?;
+        shared.accept_pushes();
+        serve_files(devices, &shared)?;
         let (memory, node_cache, on_job) = (hooks.memory.clone(), hooks.node_cache.clone(), hooks.on_job.clone());
         let trees = trees.map(|trees| serve_trees(trees, hooks, &shared)).transpose()?;
         while let Ok(order) = receive(&mut agent) {
@@ -391,6 +408,10 @@ impl Server {
                 Order::Run => {
                     shared.run(true);
                     Report::Done
+                }
+                Order::Mark(mark) => {
+                    shared.invalidator.reach_mark(Some(mark));
+                    continue;
                 }
                 Order::Refresh => {
                     shared.home.expire_arrays();
@@ -415,6 +436,7 @@ impl Server {
                     join(&shared, trees)?;
                     serve_files(devices.into_iter().map(|fd| mosix_sys::sys::fd_of(parent, fd)).collect::<Result<_, _>>()?, &shared)?;
                     wait_for(|done| trees.begin_job(shared.clone(), done));
+                    shared.invalidator.reset_marks();
                     Report::Done
                 }
                 Order::List => {
@@ -431,12 +453,13 @@ impl Server {
     }
 }
 
+/// `cached` are the devices of the file systems with cached descriptors. Later jobs of an environment have none.
+fn start_invalidator(trees: Option<&ServedTrees>, cached: &[OwnedFd]) -> io::Result<Arc<Invalidator>> {
+    let trees = trees.map(|trees| io::Result::Ok((trees.device.try_clone()?, trees.system.try_clone()?))).transpose()?;
+    Invalidator::start(trees, cached.iter().map(OwnedFd::try_clone).collect::<Result<_, _>>()?)
+}
+
 fn serve_files(devices: Vec<OwnedFd>, shared: &Arc<Shared>) -> io::Result<()> {
-    if !shared.cache.is_empty() {
-        let kernels: Vec<Kernel> = devices.iter().map(|device| Kernel::open(device.as_fd(), None)).collect::<Result<_, _>>()?;
-        let (orders, shared) = (shared.cache.open(), shared.clone());
-        std::thread::Builder::new().name("cache".into()).spawn(move || shared.cache.work(orders, &kernels))?;
-    }
     for device in devices {
         let session = Session::from_fd(FileSystem(shared.clone()), device, SessionACL::All, config())?;
         std::thread::Builder::new().name("files".into()).spawn(move || session.run())?;
@@ -445,14 +468,12 @@ fn serve_files(devices: Vec<OwnedFd>, shared: &Arc<Shared>) -> io::Result<()> {
 }
 
 fn serve_trees(
-    ServedTrees { device, system, folders, is_root, fence }: ServedTrees,
+    ServedTrees { device, folders, is_root, fence, .. }: ServedTrees,
     hooks: Hooks,
     shared: &Arc<Shared>,
 ) -> io::Result<Arc<Guest>> {
-    let invalidator = Invalidator::start(device.try_clone()?, system)?;
-    let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind, invalidator));
+    let trees = Arc::new(Guest::new(shared.clone(), folders, is_root, fence.behind));
     join(shared, &trees)?;
-    trees.accept_pushes();
     if let Some(store) = hooks.node_cache {
         let _ = trees.node_cache.set(store);
     }

@@ -14,9 +14,10 @@ use super::call::Call;
 use super::connection::Home;
 use super::long_writes::LongWrites;
 use super::maps;
+use super::order::invalidator::Invalidator;
 use super::restart;
 use super::server::Shown;
-use super::shared_descriptors::cache::Cache;
+use super::shared_descriptors::cache::{Cache, Moment};
 use super::shared_descriptors::delegation::{Coherence, Delegations, Description, Key, LockCall, Route, wait_for};
 use super::shared_descriptors::filesystem::attributes;
 use super::shared_descriptors::handles::{Bound, Copy, Handle, Handles, Holder, Unsettled, holders};
@@ -26,8 +27,8 @@ use super::shared_descriptors::reopen::{Unlocks, reopen};
 use super::shared_descriptors::write_behind::WriteBehind;
 use super::waiters::Waiters;
 use crate::lock;
-use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, UserCall, What};
-use crate::trees::protocol::{APPENDS, USER_CALLS, User};
+use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, UserCall, Versions, What};
+use crate::trees::protocol::{APPENDS, News, USER_CALLS, User};
 
 /// Threads of the guest that wait for a pipe or a lock at a time.
 const MAX_WAITING: usize = 256;
@@ -39,6 +40,8 @@ const PAUSE: Duration = Duration::from_micros(200);
 pub(crate) trait FolderTrees: Send + Sync {
     /// Calls `then` when the guest sees all changes that others have made until now.
     fn refresh(self: Arc<Self>, then: Box<dyn FnOnce() + Send>);
+    /// Takes in changes that home has pushed.
+    fn accept(self: Arc<Self>, news: News);
     /// Calls `then` when home has all that the guest has written until now.
     fn flush(self: Arc<Self>, then: Box<dyn FnOnce() + Send>);
 }
@@ -67,6 +70,7 @@ pub(crate) struct Shared {
     with_record_locks: Mutex<BTreeSet<u16>>,
     polls: Polls,
     pub(crate) cache: Cache,
+    pub(crate) invalidator: Arc<Invalidator>,
     pub(crate) outputs: WriteBehind,
     pub(crate) long_writes: LongWrites,
     /// The agent has told which description is which: from now on it matters what a cached file looks like.
@@ -81,10 +85,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(files: Vec<Shown>, home: Home, is_at_home: bool) -> Self {
+    pub(crate) fn new(files: Vec<Shown>, home: Home, invalidator: Arc<Invalidator>, is_at_home: bool) -> Self {
         let home = Arc::new(home);
         Self {
             cache: Cache::new(&files),
+            invalidator,
             outputs: WriteBehind::new(&files, home.clone()),
             delegations: Delegations::new(home.clone()),
             trees: OnceLock::new(),
@@ -112,7 +117,7 @@ impl Shared {
 
     /// The same for the next job of this environment. The threads of the waiters never end, so it takes them over.
     pub(crate) fn for_next_job(&self, files: Vec<Shown>) -> Self {
-        Self { waiters: self.waiters.clone(), ..Self::new(files, self.home.for_next_job(), self.is_at_home) }
+        Self { waiters: self.waiters.clone(), ..Self::new(files, self.home.for_next_job(), self.invalidator.clone(), self.is_at_home) }
     }
 
     /// What the kernel is to use itself for a file: home's own, if that is at hand. The first handle decides. A file that is not cached needs it
@@ -177,7 +182,7 @@ impl Shared {
             // An error means that home has closed the files.
             if let Ok(Done::Versions(versions)) = result {
                 let newest = newest.max(versions.newest());
-                shared.cache.refresh_then(versions, None, || ());
+                shared.apply(&versions, None, || ());
                 shared.follow(newest);
             }
         });
@@ -204,12 +209,19 @@ impl Shared {
         }
     }
 
-    /// Thread `tid` is about to release a lock on a file, or to take a shared one that may replace an exclusive one. The output that it has
-    /// written under the lock must precede that of the next owner.
-    pub(crate) fn before_unlock(&self, key: Key, tid: u32) {
-        if self.is_running() && !self.delegations.is_held(key) {
-            self.home.await_output(Some(tid));
-        }
+    /// Calls `then` when nothing older than these versions is cached. `asked` is the moment of the question that they answer, if that was about a
+    /// cached file.
+    pub(super) fn apply(&self, versions: &Versions, asked: Option<Moment>, then: impl FnOnce() + Send + 'static) {
+        self.invalidator.add(self.cache.apply(versions), None);
+        // Only now: an answer with these attributes must find the tasks.
+        self.cache.learn_with(versions, asked);
+        self.invalidator.wait(Box::new(then));
+    }
+
+    /// Calls `then` when home has what was written to a cached file through mappings.
+    fn write_back_then(&self, node: u16, then: impl FnOnce() + Send + 'static) {
+        self.invalidator.add(self.cache.write_back(node), None);
+        self.invalidator.wait(Box::new(then));
     }
 
     /// Like [`Self::refresh_then`], but only for the cached files.
@@ -219,7 +231,7 @@ impl Shared {
         }
         let shared = self.clone();
         self.home.ask_then(NO_FILE, &What::Check, move |result| match result {
-            Ok(Done::Versions(versions)) => shared.cache.refresh_then(versions, None, then),
+            Ok(Done::Versions(versions)) => shared.apply(&versions, None, then),
             _ => then(),
         });
     }
@@ -242,7 +254,7 @@ impl Shared {
     pub(crate) fn write_back(&self) {
         for node in self.files.iter().filter(|file| self.cache.has(file.node) && file.file == file.node).map(|file| file.node) {
             if maps::anybody(|pid| maps::writes_to(pid, node)) {
-                wait_for(|done| self.cache.write_back_then(node, done));
+                wait_for(|done| self.write_back_then(node, done));
             }
         }
     }
@@ -297,7 +309,7 @@ impl Shared {
                 }
                 let granted = move || all.refresh_trees_then(|| then(Ok(Done::Nothing)));
                 match result {
-                    Ok(Done::Versions(versions)) => shared.cache.refresh_then(versions, asked, granted),
+                    Ok(Done::Versions(versions)) => shared.apply(&versions, asked, granted),
                     _ => granted(),
                 }
             });
@@ -306,7 +318,7 @@ impl Shared {
         let ask = move || delegations.route(Key::Served(node), LockCall::Set(Description::Served(file), lock), answer);
         // Others may read what it wrote as soon as its write lock has ended.
         if self.may_have_written(node, process, &lock) && maps::writes_to(process, node) {
-            self.cache.write_back_then(node, ask);
+            self.write_back_then(node, ask);
         } else {
             ask();
         }

@@ -2,7 +2,9 @@
 //!
 //! Steps are numbered from 1. Home gets them in that order, one batch at a time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+
+use mosix_order::Gate;
 
 /// Called when home has done a step, or the step was dropped.
 pub(crate) type Then = Box<dyn FnOnce() + Send>;
@@ -23,14 +25,13 @@ pub(crate) struct WriteQueue<S> {
     /// First number and size of the batch that home is doing.
     batch: Option<(u64, usize)>,
     last: u64,
-    /// Home has done all steps up to this one.
-    done: u64,
-    waiting: BTreeMap<u64, Vec<Then>>,
+    /// It has reached the steps that home has done.
+    waiting: Gate<Then>,
 }
 
 impl<S> Default for WriteQueue<S> {
     fn default() -> Self {
-        Self { steps: VecDeque::new(), queued_bytes: 0, batch: None, last: 0, done: 0, waiting: BTreeMap::new() }
+        Self { steps: VecDeque::new(), queued_bytes: 0, batch: None, last: 0, waiting: Gate::default() }
     }
 }
 
@@ -66,9 +67,8 @@ impl<S: Queued> WriteQueue<S> {
         rest.into_iter().for_each(|rest| self.steps.push_front((first, rest)));
         self.steps.retain(|(_, step)| !lost(step));
         self.queued_bytes = self.steps.iter().map(|(_, step)| step.bytes()).sum();
-        self.done = self.first_queued().map_or(self.last, |next| next - 1);
-        let later = self.waiting.split_off(&(self.done + 1));
-        std::mem::replace(&mut self.waiting, later).into_values().flatten().collect()
+        self.waiting.reach(self.first_queued().map_or(self.last, |next| next - 1));
+        std::iter::from_fn(|| self.waiting.release()).collect()
     }
 
     /// Keeps `then` until home has done all steps up to `number`. Returns it if that is so already.
@@ -76,12 +76,12 @@ impl<S: Queued> WriteQueue<S> {
         if self.is_done(number) {
             return Some(then);
         }
-        self.waiting.entry(number).or_default().push(then);
+        self.waiting.hold(number, then);
         None
     }
 
     pub(crate) fn is_done(&self, number: u64) -> bool {
-        number <= self.done
+        self.waiting.has_reached(number)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -5,6 +5,7 @@ pub(crate) mod calls;
 pub(crate) mod change_log;
 pub(crate) mod claims;
 pub(crate) mod deleted;
+pub(crate) mod descriptions;
 mod event_queues;
 pub(crate) mod events;
 pub(crate) mod guards;

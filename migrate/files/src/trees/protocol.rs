@@ -183,7 +183,8 @@ pub(crate) const PUSHES: u64 = 14;
 /// The answer of this version.
 pub const ABILITIES: u64 = PUSHES;
 
-/// The ID of an answer without a question: the [`News`] that the next answer may reveal. Older holders ignore it.
+/// The ID of an answer without a question, which precedes the answers that may reveal its effects: [`News`], the
+/// [`Versions`](crate::protocol::Versions) of cached descriptors, or a [mark](crate::Answer::mark). Older holders ignore it.
 pub(crate) const PUSHED: u64 = u64::MAX;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.

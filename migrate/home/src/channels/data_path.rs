@@ -2,46 +2,34 @@
 //! to the link, and the task that reads the link writes to the pipe.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{FromAgent, ToAgent};
 use mosix_protocol::peer::{FromHolder, ToHolder};
-use mosix_protocol::sender::Sender;
 use mosix_runtime::shortcut::Shortcut;
-use mosix_runtime::signal_queue::SignalQueue;
-use mosix_runtime::stubs;
 
 use super::flow_control::FlowControl;
 use super::output::Outputs;
 use crate::Event;
 use crate::files::served::Served;
+use crate::order::{Downlink, Stubs};
 
 /// Open while the deputy is idle and the group at rest with its holder.
 pub(crate) type DataPath = Shortcut<Event, Direct>;
 
 /// Handles for forwarding data in both directions.
 pub(crate) struct Direct {
-    pub(super) holder: Sender<ToHolder>,
+    pub(super) holder: Rc<Downlink>,
     pub(super) outputs: Rc<Outputs>,
     pub(super) flow_control: Rc<FlowControl>,
-    pub(super) root: RootStub,
+    pub(crate) stubs: Stubs,
     /// The source of stamps, if the holder understands them.
     pub(super) files: Option<Rc<Served>>,
 }
 
-/// PID and event queue of the root's stub.
-pub(crate) type RootStub = (i32, Arc<SignalQueue>);
-
 impl Direct {
     pub(crate) fn with_stamps(self, files: Option<Rc<Served>>) -> Self {
         Self { files, ..self }
-    }
-
-    /// Whether input could overtake a signal to the root. Checking all stubs would cost too much for each message.
-    pub(super) fn may_overtake_signal(&self) -> bool {
-        let (pid, signal_queue) = &self.root;
-        stubs::is_awake(*pid) || !signal_queue.is_empty()
     }
 
     /// Sends input to the guest.
@@ -55,7 +43,7 @@ impl Direct {
         if self.flow_control.take_has_output() {
             files.calls().note(id);
         }
-        self.holder.send_pair(&ToHolder::Agent(Extension::Stamp(id, stamp).into()), &input);
+        self.holder.send_stamped(Extension::Stamp(id, stamp), &input);
     }
 
     /// Writes output of the guest. Returns what the deputy has to handle: any other message, or the rest of the data.

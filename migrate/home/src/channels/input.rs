@@ -46,7 +46,7 @@ pub(super) async fn forward_input(id: u16, source: &Source, shortcut: &DataPath)
         }
         // The guest requests datagrams one by one.
         let is_for_datagrams = matches!(source, Source::Socket(socket) if socket.is_for_datagrams());
-        let Some(direct) = shortcut.get().filter(|direct| !is_for_datagrams && !direct.may_overtake_signal()) else {
+        let Some(direct) = shortcut.get().filter(|direct| !is_for_datagrams && !direct.stubs.may_have_signals()) else {
             return Some(Event::Channel(ChannelEvent::InputReady(id)));
         };
         let room = direct.flow_control.room(id);

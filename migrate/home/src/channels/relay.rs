@@ -7,12 +7,15 @@ use super::descriptors::Flow;
 use super::input::Input;
 use super::stdio::{Stdio, TERMINAL};
 use crate::deputy::DeputyTask;
+use crate::order::Stubs;
 
 impl DeputyTask {
     pub(crate) async fn channel_event(&mut self, event: ChannelEvent) {
         // After `terminate(); communicate()` a child must not read end-of-file, and finish its work.
         match event {
-            ChannelEvent::InputReady(_) => self.flush_signals(vec![self.plan.root.pid]).await,
+            ChannelEvent::InputReady(_) | ChannelEvent::Collect(_) => {
+                self.flush_signals(Stubs::new(self.plan.root.pid, &self.members).pids).await;
+            }
             ChannelEvent::Broken(_) => self.flush_all_signals().await,
             _ => {}
         }
@@ -34,6 +37,7 @@ impl DeputyTask {
             ChannelEvent::ClientWaiting(listener) => self.accept_client(listener),
             ChannelEvent::Peer(message) => self.peer_message(message),
             ChannelEvent::Resumed(id, flow, is_usable) => self.resume(id, flow, is_usable).await,
+            ChannelEvent::Collect(done) => drop(done),
         }
     }
 

@@ -7,18 +7,17 @@ use std::rc::Rc;
 use anyhow::{Context, Result};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_protocol::agent::{ChannelSpec, Direction, ToAgent};
-use mosix_protocol::peer::ToHolder;
-use mosix_protocol::sender::Sender;
 use mosix_runtime::shortcut::Shortcut;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
-use super::data_path::{DataPath, Direct, RootStub};
+use super::data_path::{DataPath, Direct};
 use super::descriptors::Flow;
 use super::input::Input;
 use super::peer_channel::{PeerChannels, PeerMessage};
 use super::split_channels::SplitChannel;
 use super::stdio::{FIRST_PLACE, Stdio, TERMINAL};
 use crate::Event;
+use crate::order::{Downlink, Stubs};
 
 /// Maximum number of channels of a group. Further clients wait.
 const MAX_CHANNELS: usize = 1024;
@@ -39,6 +38,8 @@ pub enum ChannelEvent {
     Peer(PeerMessage),
     /// A pause for file descriptors has ended. False: they are lost, so the connection must end.
     Resumed(u16, Flow, bool),
+    /// Asks to forward all signals so far. The sender is dropped then.
+    Collect(oneshot::Sender<()>),
 }
 
 pub(crate) struct Channels {
@@ -92,8 +93,8 @@ impl Channels {
     }
 
     /// The data path to `holder`. `None` while a peer channel opens, which must happen between two messages.
-    pub(crate) fn direct(&self, holder: Sender<ToHolder>, root: RootStub) -> Option<Direct> {
-        self.stdio.as_ref().filter(|_| !self.peers.are_opening()).map(|stdio| stdio.data_path(holder, root))
+    pub(crate) fn direct(&self, holder: Rc<Downlink>, stubs: Stubs) -> Option<Direct> {
+        self.stdio.as_ref().filter(|_| !self.peers.are_opening()).map(|stdio| stdio.data_path(holder, stubs))
     }
 
     /// CRIU's name of a channel at the present holder.

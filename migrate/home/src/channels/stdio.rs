@@ -15,15 +15,13 @@ use anyhow::{Context, Result, anyhow};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{CHUNK_BYTES, ChannelSpec, DatagramSpec, Direction, Modes, Window};
-use mosix_protocol::peer::ToHolder;
-use mosix_protocol::sender::Sender;
 use mosix_runtime::sys;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::ChannelEvent;
-use super::data_path::{DataPath, Direct, RootStub};
+use super::data_path::{DataPath, Direct};
 use super::descriptors::{Flow, Pauses};
 use super::flow_control::FlowControl;
 use super::input::{Input, Source, forward_input, read_pipe, read_socket};
@@ -34,6 +32,7 @@ use super::terminal::Terminal;
 use super::unix_datagrams::others;
 use super::writers::Writers;
 use crate::Event;
+use crate::order::{Downlink, Stubs};
 
 /// Channel number of the terminal; pipes are numbered from 0.
 pub const TERMINAL: u16 = u16::MAX;
@@ -145,8 +144,8 @@ impl Stdio {
     }
 
     /// Returns the handles with which data to and from `holder` bypasses the deputy.
-    pub(crate) fn data_path(&self, holder: Sender<ToHolder>, root: RootStub) -> Direct {
-        Direct { holder, root, files: None, outputs: self.writers.outputs.clone(), flow_control: self.flow_control.clone() }
+    pub(crate) fn data_path(&self, holder: Rc<Downlink>, stubs: Stubs) -> Direct {
+        Direct { holder, stubs, files: None, outputs: self.writers.outputs.clone(), flow_control: self.flow_control.clone() }
     }
 
     /// Starts to forward or report input ([`ChannelEvent::InputReady`]), and to report clients ([`ChannelEvent::ClientWaiting`]).

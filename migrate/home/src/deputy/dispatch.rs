@@ -175,7 +175,10 @@ impl DeputyTask {
             FromAgent::Emptied { pid, id } => {
                 self.splits.output_received(pid, id, self.channels.stdio().map_or(0, |stdio| stdio.writers.unwritten(id)));
             }
-            FromAgent::Echo(count) => self.holder.send(ToHolder::Agent(ToAgent::Echo(count))),
+            FromAgent::Echo(count) => {
+                self.files.calls().note(mosix_files::protocol::NO_FILE);
+                self.holder.send(ToHolder::Agent(ToAgent::Echo(count)));
+            }
             FromAgent::Empty => {
                 self.members.set_empty();
                 self.splits.kill_all();

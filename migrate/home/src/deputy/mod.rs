@@ -28,6 +28,7 @@ use crate::migration::body::Body;
 use crate::migration::link::Link;
 use crate::migration::{Holder, Migration};
 use crate::network::Network;
+use crate::order::{Collector, Stubs};
 use crate::processes::split::Start;
 use crate::processes::{MemberEvent, Members, Splits};
 use crate::{Home, Info, MoveOrder, unregister};
@@ -51,6 +52,7 @@ pub(crate) struct DeputyTask {
     /// Set if the group has sockets.
     pub(crate) network: Option<Network>,
     pub(crate) files: Files,
+    pub(crate) collector: Rc<Collector>,
     pub(crate) members: Members,
     pub(crate) splits: Splits,
     pub(crate) over: bool,
@@ -72,6 +74,9 @@ pub(crate) async fn run(
     let _needed = task.node.needed.clone();
     while !task.over {
         shortcut.open(task.direct().filter(|_| !inbox.has_read_ahead()));
+        let marked =
+            task.holder.link().filter(|link| task.machine.at_rest() && task.body.is_none() && link.capabilities().has(Capability::Marks));
+        task.collector.follow(marked.map(|link| (&link.messages, link.epoch)));
         let is_behind = task.holder.link().is_some_and(Link::is_behind);
         tokio::select! {
             event = inbox.recv((!task.members.root_ended()).then_some(task.plan.root.pid)) => {
@@ -98,6 +103,7 @@ pub(crate) async fn run(
         shortcut.close();
         task.finish_if_ended().await;
     }
+    task.collector.follow(None);
     task.end().await;
 }
 
@@ -118,12 +124,14 @@ impl DeputyTask {
                 (Some(Body::new(&home, &plan, group, info.borrow().placed.clone())), None, keys, None)
             }
         };
+        let channels = Channels::new(keys, events.clone());
         Self {
             machine: Sequencer::new(Coordinator::new(group, 0)),
             body,
             holder: Holder::new(link),
             migration: None,
-            channels: Channels::new(keys, events.clone()),
+            collector: Collector::new(events.clone(), channels.shortcut()),
+            channels,
             network: None,
             files: Files::default(),
             members: Members::new(plan.members().map(|member| member.pid)),
@@ -157,7 +165,7 @@ impl DeputyTask {
     fn direct(&self) -> Option<Direct> {
         let is_steady = self.machine.has_settled() && self.body.is_none() && !self.members.has_deferred_reports();
         let link = self.holder.link().filter(|_| is_steady)?;
-        let direct = self.channels.direct(link.sender(), (self.plan.root.pid, self.members.signal_queue().clone()))?;
+        let direct = self.channels.direct(link.messages.clone(), Stubs::new(self.plan.root.pid, &self.members))?;
         Some(direct.with_stamps(self.files.served().filter(|_| link.capabilities().has(Capability::Stamps)).cloned()))
     }
 

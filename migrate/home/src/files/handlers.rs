@@ -72,7 +72,7 @@ impl DeputyTask {
             return tracing::warn!(group = stamp.group, "{peer} asks for files of a process that it was not offered");
         }
         if let Some(served) = self.files.served().cloned() {
-            tokio::task::spawn_local(served.serve(self.home.clone(), (peer.to_owned(), stamp.group), stream));
+            tokio::task::spawn_local(served.serve(self.home.clone(), (peer.to_owned(), stamp), stream));
         }
     }
 

@@ -4,15 +4,18 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::{Descriptor, Plan};
 use mosix_files::protocol::{Done, UserCall};
 use mosix_files::trees::protocol::{Call, Changes, EXECUTES, Outcome, User};
 use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news};
+use mosix_files::{Answer, Originals};
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::agent::extension::Stamp;
 use mosix_protocol::agent::paths::{Class, class_of};
@@ -26,12 +29,13 @@ use super::served::Served;
 use super::used_files::Activity;
 use crate::Event;
 use crate::migration::recall::recall;
+use crate::order::Collector;
 
 /// Long-poll timeout: the holder is then told that nothing has changed, and asks again.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Delay between a change and its report, to batch changes. It doubles while the changes turn out to be the guest's own.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
-const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
+pub(super) const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
 /// Poll interval while deleted files wait to be closed, or files can change without an event.
 const LINGER_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval without change notifications from the kernel: then nothing is cached, and there is nothing to report.
@@ -54,6 +58,7 @@ struct Group {
     /// Read once: by a later connection these processes may have exited, and others may have their PIDs.
     rights: OnceCell<Rights>,
     deputy: mpsc::Sender<Event>,
+    collector: Rc<Collector>,
     held: OnceCell<Arc<Held>>,
     /// See [`Activity::opens`].
     opens: Arc<Notify>,
@@ -85,6 +90,8 @@ pub(super) struct Connected {
     /// The holder, and the group number of the first job that this connection has served.
     node: String,
     pub(super) environment: u64,
+    /// That of the present or next job.
+    pub(super) epoch: Cell<u32>,
     group: RefCell<Rc<Group>>,
     /// The job to which the idle environment has been offered.
     pub(super) next_job: Cell<Weak<Served>>,
@@ -96,15 +103,20 @@ pub(super) struct Connected {
     polls: Notify,
     /// [`Trees::logged`] after the last call.
     logged: Cell<u64>,
+    /// The cached served descriptors, from the first request until the group has ended.
+    originals: RefCell<Option<Shared<Originals>>>,
+    /// As `polls` and `logged`, for these.
+    changed_originals: Notify,
+    newest_version: Cell<u64>,
     pub(super) turns: Turns,
 }
 
 impl HomeTrees {
-    pub(super) fn new(plan: &Plan, deputy: mpsc::Sender<Event>, folders: Vec<PathBuf>) -> Self {
+    pub(super) fn new(plan: &Plan, deputy: mpsc::Sender<Event>, collector: Rc<Collector>, folders: Vec<PathBuf>) -> Self {
         let pids = plan.members().map(|member| member.pid).collect();
         Self {
             folders,
-            group: Rc::new(Group { pids, rights: OnceCell::new(), deputy, held: OnceCell::new(), opens: Arc::default() }),
+            group: Rc::new(Group { pids, rights: OnceCell::new(), deputy, collector, held: OnceCell::new(), opens: Arc::default() }),
             connected: RefCell::default(),
         }
     }
@@ -135,10 +147,23 @@ impl HomeTrees {
     }
 
     /// Creates the state for a new connection from `node`.
-    pub(super) fn connected(&self, node: String, environment: u64) -> Rc<Connected> {
-        let (folders, group) = (self.folders.clone(), RefCell::new(self.group.clone()));
-        let (next_job, is_entangled, trees, polls, logged, turns) = Default::default();
-        let new = Rc::new(Connected { folders, node, environment, group, next_job, is_entangled, trees, polls, logged, turns });
+    pub(super) fn connected(&self, node: String, MigrationId { group, epoch }: MigrationId) -> Rc<Connected> {
+        let new = Rc::new(Connected {
+            folders: self.folders.clone(),
+            node,
+            environment: group,
+            epoch: Cell::new(epoch),
+            group: RefCell::new(self.group.clone()),
+            next_job: Cell::default(),
+            is_entangled: Cell::default(),
+            trees: OnceCell::new(),
+            polls: Notify::new(),
+            logged: Cell::default(),
+            originals: RefCell::default(),
+            changed_originals: Notify::new(),
+            newest_version: Cell::default(),
+            turns: Turns::default(),
+        });
         self.add(&new);
         new
     }
@@ -179,6 +204,7 @@ impl HomeTrees {
     /// Closes the files of all connections when the group has ended: its locks must not outlive it, whatever its holder does.
     pub(super) fn close(&self) {
         for connected in self.connected.borrow().iter().filter_map(Weak::upgrade) {
+            connected.originals.take();
             if let Some(trees) = connected.trees.get().cloned() {
                 tokio::task::spawn_blocking(move || trees.close());
             }
@@ -209,8 +235,8 @@ impl Connected {
             if is_shown {
                 self.group.borrow().opens.notify_one();
             }
-            let logged = trees.logged();
-            if self.logged.replace(logged) != logged || opens && trees.polls() {
+            self.wake_followers();
+            if opens && trees.polls() {
                 self.polls.notify_one();
             }
             return answer;
@@ -222,6 +248,7 @@ impl Connected {
                 tokio::time::sleep(LINGER_INTERVAL).await;
             }
             let answer = run_call(trees, user, Call::Check(after)).await;
+            self.wake_for_originals();
             if has_news(&answer) || Instant::now() >= until {
                 return answer;
             }
@@ -255,9 +282,61 @@ impl Connected {
         told.await.unwrap_or(Err(libc::EIO))
     }
 
-    /// See [`Trees::push`].
-    pub(super) fn push(&self) -> Option<mosix_files::Answer> {
-        self.trees.get()?.push()
+    /// Adds the cached served descriptors to the watch. The holder must not have read them yet.
+    pub(super) async fn watch(&self, cached: Vec<(u16, Shared<File>)>) -> Result<(), i32> {
+        if !cached.is_empty() {
+            let trees = self.trees.get_or_try_init(|| self.open()).await?.clone();
+            let watch = move || trees.originals(&cached.iter().map(|(id, file)| (*id, file.as_fd())).collect::<Vec<_>>());
+            self.originals.replace(Some(Shared::new(blocking(watch).await?)));
+        }
+        Ok(())
+    }
+
+    pub(super) fn originals(&self) -> Option<Shared<Originals>> {
+        self.originals.borrow().clone()
+    }
+
+    /// Resolves when a cached served descriptor may have changed.
+    pub(super) async fn await_originals(&self) {
+        let events = self.originals().and_then(|originals| sys::watch(originals.events()?.try_clone_to_owned().ok()?.into()).ok());
+        match events {
+            Some(events) => tokio::select! {
+                _ = events.readable() => {}
+                () = self.changed_originals.notified() => {}
+            },
+            None => tokio::time::sleep(LINGER_INTERVAL).await,
+        }
+    }
+
+    /// Any call may have read the events for which the holder's long polls wait.
+    pub(super) fn wake_followers(&self) {
+        if self.trees.get().map(|trees| trees.logged()).is_some_and(|logged| self.logged.replace(logged) != logged) {
+            self.polls.notify_one();
+        }
+        self.wake_for_originals();
+    }
+
+    fn wake_for_originals(&self) {
+        if self.originals().map(|originals| originals.newest()).is_some_and(|newest| self.newest_version.replace(newest) != newest) {
+            self.changed_originals.notify_one();
+        }
+    }
+
+    /// See [`Trees::collect`].
+    pub(super) async fn collect_changes(&self) {
+        let Some(trees) = self.trees.get() else { return };
+        let (done, collected) = oneshot::channel::<()>();
+        trees.collect(move || drop(done));
+        let _ = collected.await;
+        self.wake_followers();
+    }
+
+    /// What must precede the next answers. If these may `reveal` a change, that includes the signals and input before it.
+    pub(super) async fn pushes(&self, reveals: bool) -> impl Iterator<Item = Answer> {
+        let collector = self.group.borrow().collector.clone();
+        let mark = if reveals { collector.collect(self.epoch.get()).await } else { None };
+        let news = self.trees.get().and_then(|trees| trees.push());
+        [news, self.originals().and_then(|originals| originals.push()), mark.map(Answer::mark)].into_iter().flatten()
     }
 
     /// The holder has gone.

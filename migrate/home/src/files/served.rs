@@ -4,7 +4,7 @@
 //! answered as they arrive. A frozen guest has no outstanding request, so at a hop none is lost or executed twice. Requests that wait for readers,
 //! locks or the disk run concurrently with the others.
 //!
-//! The guest's kernel caches regular files whose description is not shared. [`Originals`] detects changes by other processes, and is checked at each lock.
+//! The guest's kernel caches regular files whose description is not shared. Each holder's connection watches them for changes by other processes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,11 +16,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_files::memory::MemoryCall;
 use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NEXT_JOB, NO_FILE, Owner, UserCall, Versions};
 use mosix_files::trees::protocol::Call;
-use mosix_files::{Answer, Ask, Fragments, Originals, What, execute, is_same_file};
+use mosix_files::{Answer, Ask, Fragments, What, execute, is_same_file};
 use mosix_protocol::agent::extension::Stamp;
 use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::deferred_drop::{CLOSING, Shared};
@@ -37,11 +38,12 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::FileEvent;
 use super::calls::Calls;
 use super::environments::Environments;
-use super::home_trees::{Connected, HomeTrees};
+use super::home_trees::{Connected, HomeTrees, MAX_BATCH_DELAY};
 use super::lock_delegations::Delegations;
 use super::lock_turns::{LockedFile, Turns};
 use crate::channels::planned::checked;
 use crate::channels::stdio::{any_of, reopen};
+use crate::order::Collector;
 use crate::processes::MemberEvent;
 use crate::{Event, Home};
 
@@ -61,8 +63,6 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// All served descriptions of a group.
 pub(crate) struct Served {
     files: RefCell<BTreeMap<u16, Rc<Description>>>,
-    /// Change detection for the cached files.
-    originals: RefCell<Option<Shared<Originals>>>,
     watcher: Arc<Watcher>,
     events: mpsc::Sender<Event>,
     calls: Rc<Calls>,
@@ -98,17 +98,11 @@ enum Io {
 
 impl Served {
     /// Opens all served descriptions, while the descriptors of the process are still available.
-    pub(crate) fn open(plan: &Plan, node: &Node, events: mpsc::Sender<Event>, calls: Rc<Calls>) -> Result<Self> {
+    pub(crate) fn open(plan: &Plan, node: &Node, events: mpsc::Sender<Event>, calls: Rc<Calls>, collector: Rc<Collector>) -> Result<Self> {
         let mut files = BTreeMap::new();
-        let mut watched = Vec::new();
         for channel in &plan.channels {
             if let ChannelKind::Served { stream, access, cached, write_behind, .. } = channel.kind {
                 let io = if stream { open_stream(channel, access)? } else { take(channel)? };
-                if let Io::File(file) = &io
-                    && cached
-                {
-                    watched.push((channel.id, file.clone()));
-                }
                 let ends = RefCell::new(channel.fds.clone());
                 let own = |end: Descriptor| sys::take_descriptor(end.pid, end.fd).context("cannot share a pipe with the process");
                 let hung_up = if stream { any_of(&channel.fds, own).ok().map(File::from).filter(has_hung_up) } else { None };
@@ -117,15 +111,10 @@ impl Served {
                 files.insert(channel.id, Rc::new(description));
             }
         }
-        // Watching must start before the guest reads anything.
-        let watched: Vec<_> = watched.iter().map(|(id, file)| (*id, file.as_fd())).collect();
-        let originals = if watched.is_empty() { None } else { Some(Originals::watch(&watched).context("cannot watch its files")?) };
-        let trees = HomeTrees::new(plan, events.clone(), node.config.files.served_roots());
-        let originals = RefCell::new(originals.map(Shared::new));
+        let trees = HomeTrees::new(plan, events.clone(), collector, node.config.files.served_roots());
         let (turns, user) = (Turns::default(), (plan.root.uid, plan.root.gid));
         Ok(Self {
             files: RefCell::new(files),
-            originals,
             watcher: node.watcher.clone(),
             events,
             calls,
@@ -180,7 +169,16 @@ impl Served {
 
     /// See [`HomeTrees::stamp`]. The changes of cached descriptions and of shared memory are not in that log.
     pub(crate) fn stamp(&self) -> Option<Stamp> {
-        if self.originals.borrow().is_some() || self.uses_memory.get() { None } else { self.trees.stamp() }
+        let has_cached = self.files.borrow().values().any(|description| description.cached);
+        if has_cached || self.uses_memory.get() { None } else { self.trees.stamp() }
+    }
+
+    fn cached_files(&self) -> Vec<(u16, Shared<File>)> {
+        let cached = |(id, description): (&u16, &Rc<Description>)| match &description.io {
+            Io::File(file) if description.cached => Some((*id, file.clone())),
+            _ => None,
+        };
+        self.files.borrow().iter().filter_map(cached).collect()
     }
 
     pub(crate) fn calls(&self) -> &Calls {
@@ -232,7 +230,6 @@ impl Served {
     /// Closes all files, so that processes at home that wait for end-of-file on a pipe, or for a lock, are not blocked by this shim.
     pub(crate) fn close(&self) {
         self.files.borrow_mut().clear();
-        self.originals.borrow_mut().take();
         self.trees.close();
     }
 
@@ -241,12 +238,15 @@ impl Served {
         self.trees.park(environments);
     }
 
-    /// Answers the requests of `group` from the node `peer`, and of later jobs in its environment, until that closes the stream.
-    pub(crate) async fn serve(mut self: Rc<Self>, home: Rc<Home>, (peer, group): (String, u64), stream: Box<dyn Connection>) {
+    /// Answers the requests of the group from the node `peer`, and of later jobs in its environment, until that closes the stream.
+    pub(crate) async fn serve(mut self: Rc<Self>, home: Rc<Home>, (peer, arrival): (String, MigrationId), stream: Box<dyn Connection>) {
         let (mut reader, writer) = tokio::io::split(stream);
         let (answers, queue) = mpsc::channel(MAX_OPEN);
         let open = Arc::new(Semaphore::new(MAX_OPEN));
-        let (trees, delegations) = (self.trees.connected(peer, group), Rc::new(Delegations::default()));
+        let (trees, delegations) = (self.trees.connected(peer, arrival), Rc::new(Delegations::default()));
+        if trees.watch(self.cached_files()).await.is_err() {
+            return;
+        }
         let writing = tokio::task::spawn_local(write_answers(writer, queue, trees.clone()));
         let mut system_files = super::system_files::SystemFiles::default();
         let (mut objects, mut fragments) = (Objects::new(self.user), Fragments::default());
@@ -254,7 +254,8 @@ impl Served {
             let Some(Ask { id, file, what }) = ask else { continue };
             if file == NEXT_JOB {
                 let Some(next) = trees.next_job.take().upgrade() else { break };
-                if next.trees.adopt(&trees).await.is_err() || answers.send(Answer { id, result: Ok(Done::Nothing) }).await.is_err() {
+                if next.trees.adopt(&trees).await.is_err() || answers.send((Answer { id, result: Ok(Done::Nothing) }, false)).await.is_err()
+                {
                     break;
                 }
                 self = next;
@@ -284,12 +285,14 @@ impl Served {
                 let ((tell, told), answers) = (oneshot::channel(), answers.clone());
                 objects.call(*call, move |result| drop(tell.send(result)));
                 tokio::task::spawn_local(async move {
-                    let _ = answers.send(Answer { id, result: told.await.unwrap_or(Err(libc::EAGAIN)) }).await;
+                    let _ = answers.send((Answer { id, result: told.await.unwrap_or(Err(libc::EAGAIN)) }, false)).await;
                     drop(permit);
                 });
                 continue;
             }
             let (served, answers, trees, delegations) = (self.clone(), answers.clone(), trees.clone(), delegations.clone());
+            let reveals = what.may_reveal_change();
+            let is_collected = matches!(&what, What::Tree(_, call) if !matches!(**call, Call::LockAndCheck { .. } | Call::TestLock { .. }));
             tokio::task::spawn_local(async move {
                 let result = match (served.answer(&trees, &delegations, file, what).await, offer) {
                     (Ok(answer), Some((offer, home))) if is_of_system => {
@@ -299,7 +302,10 @@ impl Served {
                     (Ok(answer), Some((offer, home))) => Ok(home.sent.borrow_mut().shorten(offer, answer)),
                     (result, _) => result,
                 };
-                let _ = answers.send(Answer { id, result }).await;
+                if reveals && !is_collected {
+                    trees.collect_changes().await;
+                }
+                let _ = answers.send((Answer { id, result }, reveals)).await;
                 drop(permit);
             });
         }
@@ -357,14 +363,15 @@ impl Served {
                 }
                 Ok(Done::Nothing)
             }
-            What::Check => self.versions(None).await,
-            What::AwaitChange { newest } => self.change_after(newest).await,
+            What::Check => self.versions(trees, None).await,
+            What::AwaitChange { newest } => self.change_after(trees, newest).await,
             What::Lock(lock) => self.turns.lock(&LockedFile::Served(self.clone(), file), lock).await,
             What::LockAndCheck(lock) => {
                 let result = self.turns.lock(&LockedFile::Served(self.clone(), file), lock).await?;
                 // Check only after locking: by then the previous lock holder has written everything.
-                if result == Done::Nothing { self.versions(Some(file)).await } else { Ok(result) }
+                if result == Done::Nothing { self.versions(trees, Some(file)).await } else { Ok(result) }
             }
+            What::Write { .. } | What::Truncate { .. } | What::Allocate { .. } => self.change(trees, file, what).await,
             what => self.answer_about(file, what).await,
         }
     }
@@ -379,12 +386,12 @@ impl Served {
     }
 
     /// The versions of all cached files, with the `stat` of file `of`.
-    async fn versions(&self, of: Option<u16>) -> Result<Done, i32> {
+    async fn versions(&self, trees: &Connected, of: Option<u16>) -> Result<Done, i32> {
         let file = of.and_then(|id| match &self.files.borrow().get(&id)?.io {
             Io::File(file) => Some(file.clone()),
             Io::Stream(_) => None,
         });
-        let originals = self.originals.borrow().clone();
+        let originals = trees.originals();
         let look = move || {
             let versions = originals.map(|originals| originals.versions()).unwrap_or_default();
             let stat = file.and_then(|file| match execute(&file, &What::Stat) {
@@ -393,28 +400,23 @@ impl Served {
             });
             Done::Versions(Versions { stat, ..versions })
         };
-        tokio::task::spawn_blocking(look).await.map_err(|_| libc::EIO)
+        tokio::task::spawn_blocking(look).await.map_err(|_| libc::EIO).inspect(|_| trees.wake_followers())
     }
 
     /// Returns the versions once one is newer than `newest`, or after [`LONGEST_WAIT`].
-    async fn change_after(&self, newest: u64) -> Result<Done, i32> {
-        let until = Instant::now() + LONGEST_WAIT;
+    async fn change_after(&self, trees: &Connected, newest: u64) -> Result<Done, i32> {
+        let (until, mut batch_delay) = (Instant::now() + LONGEST_WAIT, BATCH_DELAY);
         loop {
-            let now = self.versions(None).await?;
+            let now = self.versions(trees, None).await?;
             let is_new = matches!(&now, Done::Versions(versions) if versions.newest() > newest);
             if is_new || Instant::now() >= until {
                 return Ok(now);
             }
-            let events = self.originals.borrow().as_ref().ok_or(libc::EBADF)?.events().map(|events| events.try_clone_to_owned());
-            let events = events.and_then(|events| sys::watch(File::from(events.ok()?)).ok());
-            let told = async {
-                match &events {
-                    Some(events) => drop(events.readable().await),
-                    None => std::future::pending().await,
-                }
-            };
-            let _ = tokio::time::timeout_at(until.into(), told).await;
-            tokio::time::sleep(BATCH_DELAY).await;
+            trees.originals().ok_or(libc::EBADF)?;
+            let _ = tokio::time::timeout_at(until.into(), trees.await_originals()).await;
+            // The watch also reports the events of the served directories.
+            tokio::time::sleep(batch_delay).await;
+            batch_delay = (batch_delay * 2).min(MAX_BATCH_DELAY);
         }
     }
 
@@ -441,22 +443,25 @@ impl Served {
                     crate::channels::pipe_turns::note_full(stream, Instant::now());
                 }
             }),
-            (what @ (What::Write { .. } | What::Truncate { .. } | What::Allocate { .. }), Io::File(io)) => {
-                let (io, originals) = (io.clone(), self.originals.borrow().clone());
-                // The guest waits for an allocation, and learns of its failure.
-                let may_be_lost = !matches!(what, What::Allocate { .. });
-                let write = move || match originals {
-                    Some(originals) => originals.write(file, io, what),
-                    None => execute(&io, &what),
-                };
-                let result = tokio::task::spawn_blocking(write).await.unwrap_or(Err(libc::EIO));
-                if may_be_lost && let (Err(error), false) = (&result, description.is_lost.replace(result.is_err())) {
-                    self.tell_loss(&description, file, *error).await;
-                }
-                result
-            }
             (what, Io::File(file)) => execute_blocking(file.clone(), what).await,
         }
+    }
+
+    async fn change(&self, trees: &Connected, file: u16, what: What) -> Result<Done, i32> {
+        let description = self.files.borrow().get(&file).cloned().ok_or(libc::EBADF)?;
+        let Io::File(io) = &description.io else { return self.answer_about(file, what).await };
+        let (io, originals) = (io.clone(), trees.originals());
+        // The guest waits for an allocation, and learns of its failure.
+        let may_be_lost = !matches!(what, What::Allocate { .. });
+        let write = move || match originals {
+            Some(originals) => originals.write(file, io, what),
+            None => execute(&io, &what),
+        };
+        let result = tokio::task::spawn_blocking(write).await.unwrap_or(Err(libc::EIO));
+        if may_be_lost && let (Err(error), false) = (&result, description.is_lost.replace(result.is_err())) {
+            self.tell_loss(&description, file, *error).await;
+        }
+        result
     }
 
     async fn tell_loss(&self, description: &Description, file: u16, error: i32) {
@@ -607,11 +612,16 @@ async fn wait(stream: &File, events: i16) -> i16 {
     tokio::time::timeout(LONGEST_WAIT, come).await.unwrap_or(0)
 }
 
-/// Answers that are ready together are sent together.
-async fn write_answers(writer: WriteHalf<Box<dyn Connection>>, mut queue: mpsc::Receiver<Answer>, trees: Rc<Connected>) -> Result<()> {
+/// Answers that are ready together are sent together. Each comes with whether it [may reveal a change](What::may_reveal_change).
+async fn write_answers(
+    writer: WriteHalf<Box<dyn Connection>>,
+    mut queue: mpsc::Receiver<(Answer, bool)>,
+    trees: Rc<Connected>,
+) -> Result<()> {
     let (mut writer, mut answers) = (BufWriter::with_capacity(BATCH_BYTES, writer), Vec::new());
     while queue.recv_many(&mut answers, MAX_BATCH).await > 0 {
-        for message in trees.push().into_iter().chain(answers.drain(..)) {
+        let pushes = trees.pushes(answers.iter().any(|(_, reveals)| *reveals)).await;
+        for message in pushes.chain(answers.drain(..).map(|(answer, _)| answer)) {
             writer.write_all(&frame::encode(&message)?).await?;
         }
         writer.flush().await?;

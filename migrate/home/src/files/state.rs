@@ -16,6 +16,7 @@ use super::calls::Calls;
 use super::served::{Connection, Served};
 use super::used_files::Activity;
 use crate::Event;
+use crate::order::Collector;
 
 /// Events of the file service.
 pub enum FileEvent {
@@ -53,8 +54,8 @@ pub(crate) struct Files {
 
 impl Files {
     /// See [`Served::open`].
-    pub(crate) fn open(&mut self, plan: &Plan, node: &Node, events: mpsc::Sender<Event>) -> Result<()> {
-        self.served = Some(Rc::new(Served::open(plan, node, events, self.calls.clone())?));
+    pub(crate) fn open(&mut self, plan: &Plan, node: &Node, events: mpsc::Sender<Event>, collector: Rc<Collector>) -> Result<()> {
+        self.served = Some(Rc::new(Served::open(plan, node, events, self.calls.clone(), collector)?));
         Ok(())
     }
 

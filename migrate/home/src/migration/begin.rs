@@ -134,7 +134,7 @@ impl DeputyTask {
                 if is_closed(&error) { changed() } else { classify(&error).context("cannot open the file descriptors of the process") }
             };
             self.channels.open(&self.plan, &self.node.config.moving.sockets, self.events.clone()).map_err(failed)?;
-            self.files.open(&self.plan, &self.node, self.events.clone()).map_err(failed)?;
+            self.files.open(&self.plan, &self.node, self.events.clone(), self.collector.clone()).map_err(failed)?;
             self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
         }
         if self.network.is_none() && (self.plan.has_network || is_configured && !filter.drops_outgoing) {

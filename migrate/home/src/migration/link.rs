@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 use crate::Event;
 use crate::Home;
 use crate::channels::data_path::DataPath;
+use crate::order::Downlink;
 
 /// A node that has accepted the connection gets this many times `timing.connect_ms` to start a shim.
 const SHIM_START_FACTOR: u32 = 3;
@@ -45,7 +46,7 @@ pub enum LinkNews {
 /// the guest's requests, credit by the guest's output. Callers withhold signals while [`Link::is_behind`].
 pub(crate) struct Link {
     pub(crate) epoch: u32,
-    messages: Sender<ToHolder>,
+    pub(crate) messages: Rc<Downlink>,
     /// Empty until the link is open.
     holder: Rc<Cell<Negotiated>>,
 }
@@ -82,7 +83,7 @@ impl Link {
             };
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
-        Self { epoch: stamp.epoch, messages, holder }
+        Self { epoch: stamp.epoch, messages: Downlink::new(messages), holder }
     }
 
     /// Creates a link over an existing stream to a node that already holds the group.
@@ -94,12 +95,12 @@ impl Link {
             let why = relay(Box::new(stream), stamp, lease, queue, &events, &shortcut).await;
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
-        Self { epoch: stamp.epoch, messages, holder: Rc::default() }
+        Self { epoch: stamp.epoch, messages: Downlink::new(messages), holder: Rc::default() }
     }
 
     /// Returns a sender for tasks that outlive the borrow of the link.
     pub(crate) fn sender(&self) -> Sender<ToHolder> {
-        self.messages.clone()
+        self.messages.sender().clone()
     }
 
     pub(crate) fn send(&self, message: ToHolder) {
@@ -118,7 +119,7 @@ impl Link {
 
     /// Whether the backlog of unsent messages is long.
     pub(crate) fn is_behind(&self) -> bool {
-        self.messages.is_behind()
+        self.messages.sender().is_behind()
     }
 }
 

@@ -48,7 +48,7 @@ impl PendingMessages {
     pub(super) fn take_back(&mut self, order: ToAgent, channels: usize) -> bool {
         let bytes = match &order {
             // It means nothing to the next holder, and has taken no credit.
-            _ if matches!(Extension::of(&order), Some(Extension::Stamp(..))) => return true,
+            _ if matches!(Extension::of(&order), Some(Extension::Stamp(..) | Extension::Mark(_))) => return true,
             ToAgent::Data { bytes, .. } => message_cost(bytes.len()),
             _ => message_cost(0),
         };

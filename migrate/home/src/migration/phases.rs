@@ -86,7 +86,8 @@ impl DeputyTask {
         if matches!(subject, subject::Subject::Burst(_)) {
             self.describe_unstarted(&mut placement).await;
             let job = placement.unstarted.as_ref().and(self.files.served()).zip(Rights::of(&[self.plan.root.pid]).ok());
-            placement.environment = job.and_then(|(served, rights)| self.home.environments.reserve(&destination, &rights, served));
+            let epoch = self.machine.migration_id().epoch;
+            placement.environment = job.and_then(|(served, rights)| self.home.environments.reserve(&destination, &rights, served, epoch));
         }
         let (Some(offer), Some(migration)) = (self.offer(), &mut self.migration) else {
             return Some(On::Cancel { why: "the move was cancelled".into() }.into());

@@ -26,6 +26,7 @@ use super::names::{Known, Moment, NO_NAME, ROOT, Shown};
 use super::opens;
 use super::writes::{self, RangeCopy};
 use crate::holder::long_writes::Piece;
+use crate::holder::order::Target;
 use crate::holder::shared::Patience;
 use crate::holder::shared_descriptors::delegation::{Key, wait_for};
 use crate::holder::shared_descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
@@ -54,6 +55,11 @@ const WANTED: [InitFlags; 10] = [
 pub(crate) struct TreeSystem(pub(crate) Arc<Guest>);
 
 impl TreeSystem {
+    /// Each request that changes something begins with this.
+    fn before_change(&self, request: &Request) {
+        self.0.shared().before_change(request.pid(), Target::Trees);
+    }
+
     /// Makes a call whose success has no result.
     fn just(&self, request: &Request, call: Call, reply: ReplyEmpty) {
         self.0.call(self.0.user(request), call, |_, _, result| answer(reply, result));
@@ -75,6 +81,7 @@ impl TreeSystem {
 
     /// Makes something with a new name.
     fn make(&self, request: &Request, parent: INodeNo, name: &OsStr, new: New, umask: u32, reply: ReplyEntry) {
+        self.before_change(request);
         let entry = some!(self.0.entry(parent.0, name.as_bytes()), reply);
         let name = entry.name.clone();
         self.0.change(self.0.user(request), vec![parent.0], Call::Make { entry, new, umask }, move |guest, moment, result| {
@@ -156,6 +163,7 @@ impl Filesystem for TreeSystem {
     }
 
     fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.before_change(request);
         let file = some!(self.0.place(node.0, None), reply);
         let entry = some!(self.0.entry(parent.0, name.as_bytes()), reply);
         let name = entry.name.clone();
@@ -165,10 +173,12 @@ impl Filesystem for TreeSystem {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.before_change(request);
         remove(&self.0, request, parent, name, false, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.before_change(request);
         remove(&self.0, request, parent, name, true, reply);
     }
 
@@ -183,6 +193,7 @@ impl Filesystem for TreeSystem {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        self.before_change(request);
         let from = some!(self.0.entry(parent.0, name.as_bytes()), reply);
         let to = some!(self.0.entry(new_parent.0, new_name.as_bytes()), reply);
         let (old, new) = (from.name.clone(), to.name.clone());
@@ -255,6 +266,7 @@ impl Filesystem for TreeSystem {
         if changes == Changes::default() && crate::holder::call::Call::of(request.pid()).is_some_and(|call| call.is_chown()) {
             changes.uid = Some(Changes::SAME_OWNER);
         }
+        self.before_change(request);
         let (guest, user) = (self.0.clone(), self.0.user(request));
         let set = move |allowed: Result<Value, Errno>| {
             some!(allowed, reply);
@@ -304,10 +316,12 @@ impl Filesystem for TreeSystem {
             *lock(&self.0.next_tmpfile) = Some(reference);
             return reply.ok();
         }
+        self.before_change(request);
         attributes::set(&self.0, self.0.user(request), node.0, name, Some((value, flags)), reply);
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.before_change(request);
         attributes::set(&self.0, self.0.user(request), node.0, name, None, reply);
     }
 
@@ -322,6 +336,9 @@ impl Filesystem for TreeSystem {
     // --- open files ------------------------------------------------------------------------------------------------------
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+        if flags.0 & libc::O_TRUNC != 0 {
+            self.before_change(request);
+        }
         opens::open(&self.0, (self.0.user(request), request.pid()), node.0, flags.0, reply);
     }
 
@@ -337,6 +354,7 @@ impl Filesystem for TreeSystem {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
+        self.before_change(request);
         let (entry, handle) = (some!(self.0.entry(parent.0, name.as_bytes()), reply), self.0.new_handle());
         let name = entry.name.clone();
         // It may be there already.
@@ -409,6 +427,7 @@ impl Filesystem for TreeSystem {
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             writes::write_through(&self.0, self.0.user(request), node.0, piece, (Some(offset), bytes.to_vec()), true, reply);
         } else {
+            self.before_change(request);
             writes::write(&self.0, request, node.0, piece, flags.0, reply);
         }
     }
@@ -482,6 +501,7 @@ impl Filesystem for TreeSystem {
     }
 
     fn fallocate(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
+        self.before_change(request);
         let call = Call::Allocate { handle: handle.0, mode: mode.cast_unsigned(), offset, bytes: length };
         self.0.change(self.0.user(request), vec![node.0], call, |_, _, result| answer(reply, result));
     }
@@ -499,6 +519,7 @@ impl Filesystem for TreeSystem {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
+        self.before_change(request);
         let (guest, user) = (self.0.clone(), self.0.user(request));
         let copy = RangeCopy { user, node: to.0, from: (from_handle.0, from_offset), to: (to_handle.0, to_offset), bytes: length };
         self.0.when_open(from_handle.0, move || copy.resume(&guest, 0, reply));
@@ -518,7 +539,8 @@ impl Filesystem for TreeSystem {
     ) {
         let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
         self.0.revoke_deferral(node.0);
-        let tell = move |result| tell_holder(reply, (start, end), result);
+        let shared = self.0.shared();
+        let tell = move |result| shared.reveal(move || tell_holder(reply, (start, end), result));
         match self.0.served_for(node.0, &Lock { kind: libc::F_UNLCK as i16, ..lock }) {
             Some(file) => self.0.shared().test_lock_then(file, lock, tell),
             None => self.0.test_lock_then(self.0.user(request), (node.0, handle.0), lock, tell),
@@ -543,25 +565,21 @@ impl Filesystem for TreeSystem {
         let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
         self.0.revoke_deferral(node.0);
         self.0.shared().outputs.finish_all();
-        if kind != libc::F_WRLCK {
-            self.0.keeps_open(handle.0);
-            self.0.shared().before_unlock(Key::InTree(node.0), request.pid());
-        }
+        self.0.keeps_open(handle.0);
+        let shared = self.0.shared();
+        shared.before_lock(Key::InTree(node.0), request.pid());
+        let tell = move |result: Result<(), Errno>| shared.reveal(move || answer(reply, result.map(|()| Value::Nothing)));
         if let Some(file) = self.0.served_for(node.0, &lock) {
             let shared = &self.0.shared();
             shared.flush_writes();
             shared.locks(file, process);
             if kind != libc::F_UNLCK {
-                let tell = |result: Result<_, i32>| answer(reply, result.map(|_| Value::Nothing).map_err(Errno::from_i32));
-                return shared.lock_then(file, process, lock, patience, tell);
+                return shared.lock_then(file, process, lock, patience, |result| tell(result.map(drop).map_err(Errno::from_i32)));
             }
             // Locks that the served description does not permit are in the tree.
             wait_for(|done| shared.lock_then(file, process, lock, None, move |_| done()));
         }
-        self.0.lock_then((self.0.user(request), process), (node.0, handle.0), lock, patience, |result| match result {
-            Ok(()) => reply.ok(),
-            Err(error) => reply.error(error),
-        });
+        self.0.lock_then((self.0.user(request), process), (node.0, handle.0), lock, patience, tell);
     }
 
     fn ioctl(

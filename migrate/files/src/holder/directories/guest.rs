@@ -13,13 +13,14 @@ use nix::sys::eventfd::EventFd;
 
 use super::behind::Behind;
 use super::deferred_closes::Contents;
-use super::invalidator::Invalidator;
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
 use super::programs::OnPrivilegedProgram;
 use super::special::OnSpecialFile;
 use crate::holder::long_writes::LongWrites;
+use crate::holder::order::barrier::Lane;
+use crate::holder::order::invalidator::Invalidator;
 use crate::holder::shared::{FolderTrees, Shared};
 use crate::lock;
 use crate::lock_ranges::Ranges;
@@ -102,7 +103,8 @@ pub(super) enum Delivery {
 }
 
 impl Guest {
-    pub(crate) fn new(shared: Arc<Shared>, folders: Vec<String>, is_root: bool, is_behind: EventFd, invalidator: Arc<Invalidator>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, folders: Vec<String>, is_root: bool, is_behind: EventFd) -> Self {
+        let invalidator = shared.invalidator.clone();
         let (files, listings, contents, next, opening, locks) = Default::default();
         let (behind, abilities, learning) = Default::default();
         let mut names = Names::default();
@@ -154,7 +156,7 @@ impl Guest {
             return then();
         }
         self.invalidator.add(tasks, None);
-        self.invalidator.wait(None, Box::new(then));
+        self.invalidator.wait(Box::new(then));
     }
 
     /// The kernel forgets the attributes of a node at once. It waits for nothing to do so.
@@ -177,11 +179,12 @@ impl Guest {
                 self.share([*node]);
                 true
             }
+            Task::Description(..) => true,
         });
         // Under the lock: an answer that finds the change applied must find its tasks, too.
         self.invalidator.add(tasks, leases_end);
         drop(names);
-        self.invalidator.wait(None, then);
+        self.invalidator.wait(then);
     }
 
     /// Whether the kernel may keep a name that `is_known`. The caller has not unlocked `names` since it found that out.
@@ -288,14 +291,14 @@ impl Guest {
     fn deliver(self: &Arc<Self>, moment: Moment, is_refused: bool, read: Option<u64>, then: Then) {
         let applied = lock(&self.names).applied();
         if moment.as_of <= applied && (!is_refused || self.home_can(PUSHES)) {
-            return self.invalidator.wait(read, then);
+            return self.invalidator.reveal(read.map(Lane::File), then);
         }
         let after = lock(&self.names).acknowledged();
         self.call(NOBODY, Call::Check(after), move |guest, _, result| {
             if let Ok(Value::News(news)) = result {
                 guest.apply(news, Box::new(|| ()));
             }
-            guest.invalidator.wait(read, then);
+            guest.invalidator.reveal(read.map(Lane::File), then);
         });
     }
 
@@ -324,12 +327,6 @@ impl Guest {
     }
 
     // --- changes by others -----------------------------------------------------------------------------------------------
-
-    /// To be called before the first request.
-    pub(crate) fn accept_pushes(self: &Arc<Self>) {
-        let guest = self.clone();
-        let _ = self.shared().home.on_push.set(Box::new(move |news| guest.apply(news, Box::new(|| ()))));
-    }
 
     /// Takes in what home reports, as soon as it does.
     pub(crate) fn follow(self: &Arc<Self>) {
@@ -440,6 +437,10 @@ fn written_inodes(shared: &Shared) -> BTreeSet<u64> {
 impl FolderTrees for Guest {
     fn refresh(self: Arc<Self>, then: Then) {
         self.refresh_then(then);
+    }
+
+    fn accept(self: Arc<Self>, news: News) {
+        self.apply(news, Box::new(|| ()));
     }
 
     fn flush(self: Arc<Self>, then: Then) {

@@ -18,6 +18,7 @@ use super::deferred_closes::DeferredCloses;
 use super::name_leases::NameLeases;
 use super::read_ahead::ReadAhead;
 use super::special::SpecialKind;
+pub(super) use crate::holder::order::barrier::Task;
 use crate::trees::protocol::{Attributes, Inode, Named, Place, UNWATCHED};
 
 /// The folder with all trees.
@@ -39,19 +40,6 @@ pub(super) struct Moment {
     pub(super) as_of: u64,
     /// [`Names::now`] when it was asked.
     pub(super) asked: u64,
-}
-
-/// What the kernel must forget.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Task {
-    /// What a name of this folder leads to.
-    Name(u64, Vec<u8>),
-    /// Attributes.
-    Attributes(u64),
-    /// Attributes and contents.
-    Contents(u64),
-    /// Its old size: the kernel takes none that was asked for before it forgot something else of the file.
-    Size(u64),
 }
 
 /// What is known of a name.

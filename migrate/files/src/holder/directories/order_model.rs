@@ -1,7 +1,7 @@
 //! A model test of the order of changes: whoever has seen a change, or a message sent after it, also sees all that were complete before it.
 //!
 //! Home and two guests write and rename the files of one directory. The guests use the real [`Names`](super::names::Names),
-//! [`Barrier`](super::barrier::Barrier) and [`Behind`](super::behind::Behind), and home the real change log. The kernels, home's threads and the
+//! [`Barrier`](crate::holder::order::barrier::Barrier) and [`Behind`](super::behind::Behind), and home the real change log. The kernels, home's threads and the
 //! streams are modelled, and their steps are interleaved at random. Leases and the contents of files are left out: a file's size is its version.
 
 mod guest;

@@ -13,7 +13,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::behind::{Answer, Behind};
 use super::guest::{Guest, NOBODY};
-use crate::holder::fence::{ALL_DONE, SOME_LOST};
+use crate::holder::order::fence::{ALL_DONE, SOME_LOST};
 use crate::lock;
 use crate::trees::protocol::{Attributes, Call, Changes, Entry, MAY_LEAVE, Place, STORES_ALL, User, Value};
 
@@ -165,10 +165,6 @@ impl Guest {
     pub(super) fn follows_outputs(&self, call: &Call) -> bool {
         match call {
             _ if !self.shared().outputs.is_behind() => false,
-            // A name can tell others that an output is complete.
-            Call::Make { .. } | Call::Create { .. } | Call::Remove { .. } | Call::Rename { .. } | Call::Link { .. } | Call::Copy { .. } => {
-                true
-            }
             // The file may be that output.
             Call::Read { handle, .. } | Call::Write { handle, .. } | Call::Find { handle, .. } => {
                 let node = lock(&self.files).get(handle).map(|file| file.node);

@@ -1,24 +1,17 @@
-//! What the guest's kernel has cached of files that stay at home, and when it must drop that.
+//! What is known of the served descriptors whose pages the guest's kernel caches. Without I/O.
 //!
-//! Home counts the changes that others make to a file ([`Versions`]) and tells them with each lock that it grants. Whoever has waited for that may go on when
-//! nothing is cached that is older ([`Cache::refresh_then`]).
-//!
-//! To drop the pages of a file waits for those that are just being read, which need home's answers. So a thread of its own does it, never the one that takes
-//! the answers.
+//! Home counts the changes that others make to a file ([`Versions`]), and pushes them ahead of its answers. Each becomes a [`Task`] of the barrier.
 //!
 //! A locked file is cached if only the group has its open file descriptions, none has `O_APPEND`, and no other process has mapped it writable.
 
-use std::collections::BTreeMap;
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
 
 use super::handles::Copy;
-use crate::holder::kernel::Kernel;
+use crate::holder::order::barrier::Task;
 use crate::holder::server::Shown;
 use crate::lock;
 use crate::protocol::{Stat, Versions};
-
-type Then = Box<dyn FnOnce() + Send>;
 
 /// All cached files of the guest.
 #[derive(Default)]
@@ -26,8 +19,6 @@ pub(crate) struct Cache {
     nodes: BTreeMap<u16, Mutex<Node>>,
     /// The node of each description.
     node_of: BTreeMap<u16, u16>,
-    /// One order at most for each call of the guest that waits.
-    orders: OnceLock<Sender<Order>>,
 }
 
 #[derive(Default)]
@@ -35,10 +26,8 @@ struct Node {
     inode: u64,
     /// The kernel uses home's own file: nothing is cached.
     is_own: bool,
-    /// No page is older than this change.
+    /// The last known change.
     version: u64,
-    /// And the kernel knows the size that the file had then.
-    settled: u64,
     /// Counts the beginnings and ends of the guest's own writes.
     writes: u64,
     /// What fstat(2) says, until somebody may have changed it.
@@ -55,18 +44,12 @@ pub(crate) struct Moment {
     writes: u64,
 }
 
-enum Order {
-    Refresh(Versions, Option<Moment>, Then),
-    WriteBack(u16, Then),
-}
-
 impl Cache {
     pub(crate) fn new(files: &[Shown]) -> Self {
         let cached = || files.iter().filter(|file| file.cached);
         Self {
             nodes: cached().map(|file| (file.node, Mutex::new(Node { inode: file.inode, ..Node::default() }))).collect(),
             node_of: cached().map(|file| (file.file, file.node)).collect(),
-            orders: OnceLock::new(),
         }
     }
 
@@ -87,13 +70,6 @@ impl Cache {
         if let Some(node) = self.nodes.get(&node) {
             lock(node).is_own = true;
         }
-    }
-
-    /// Takes the orders that [`Self::work`] is to obey.
-    pub(crate) fn open(&self) -> Orders {
-        let (orders, queue) = channel();
-        let _ = self.orders.set(orders);
-        Orders(queue)
     }
 
     /// A descriptor of the agent that leads to the file.
@@ -133,64 +109,23 @@ impl Cache {
         }
     }
 
-    /// Calls `then` when nothing older than these versions is cached any more. `asked` is the moment of the question that they answer, if that was about a
-    /// cached file.
-    pub(crate) fn refresh_then(&self, versions: Versions, asked: Option<Moment>, then: impl FnOnce() + Send + 'static) {
-        let is_settled = |(node, version): (u16, u64)| self.nodes.get(&node).is_none_or(|node| lock(node).settled >= version);
-        if self.newest(&versions).into_iter().all(is_settled) {
-            self.learn_with(&versions, asked);
-            return then();
-        }
-        self.order(Order::Refresh(versions, asked, Box::new(then)));
+    /// Takes in changes by others, and returns what the kernel must drop.
+    pub(crate) fn apply(&self, versions: &Versions) -> BTreeSet<Task> {
+        let outdate = |(node, version)| {
+            let mut known = self.get(node).filter(|known| known.version < version)?;
+            (known.version, known.stat) = (version, None);
+            Some(Task::Description(known.inode, known.copy))
+        };
+        self.newest(versions).into_iter().filter_map(outdate).collect()
     }
 
-    /// Calls `then` when home has what was written through a mapping.
-    pub(crate) fn write_back_then(&self, node: u16, then: impl FnOnce() + Send + 'static) {
-        self.order(Order::WriteBack(node, Box::new(then)));
+    /// The task that makes the kernel write back what was stored through mappings of a file.
+    pub(crate) fn write_back(&self, node: u16) -> BTreeSet<Task> {
+        self.get(node).map(|known| Task::Description(known.inode, None)).into_iter().collect()
     }
 
-    fn order(&self, order: Order) {
-        // Without the thread nothing is served any more.
-        if let Some(orders) = self.orders.get() {
-            let _ = orders.send(order);
-        }
-    }
-
-    /// Obeys all orders.
-    pub(crate) fn work(&self, Orders(orders): Orders, kernels: &[Kernel]) {
-        for order in orders {
-            match order {
-                Order::Refresh(versions, asked, then) => {
-                    self.refresh(&versions, asked, kernels);
-                    then();
-                }
-                Order::WriteBack(node, then) => {
-                    self.nodes.get(&node).map(|known| lock(known).inode).into_iter().for_each(|inode| drop_contents(kernels, inode));
-                    then();
-                }
-            }
-        }
-    }
-
-    fn refresh(&self, versions: &Versions, asked: Option<Moment>, kernels: &[Kernel]) {
-        let newest = self.newest(versions);
-        let stale = || newest.iter().filter_map(|(node, version)| Some((*version, self.nodes.get(node)?)));
-        for (version, known) in stale().filter(|(version, known)| lock(known).version < *version) {
-            let inode = lock(known).inode;
-            drop_contents(kernels, inode);
-            let mut known = lock(known);
-            known.version = version;
-            known.stat = None;
-        }
-        self.learn_with(versions, asked);
-        for (version, known) in stale().filter(|(version, known)| lock(known).settled < *version) {
-            let copy = lock(known).copy;
-            copy.zip(kernels.first()).into_iter().for_each(|(copy, kernel)| kernel.settle_size(copy));
-            lock(known).settled = version;
-        }
-    }
-
-    fn learn_with(&self, versions: &Versions, asked: Option<Moment>) {
+    /// Like [`Self::learn`], for the attributes that have come with applied `versions`.
+    pub(crate) fn learn_with(&self, versions: &Versions, asked: Option<Moment>) {
         if let (Some(asked), Some(stat)) = (asked, versions.stat) {
             let version = self.newest(versions).get(&asked.node).copied().unwrap_or(asked.version);
             self.learn(Moment { version, ..asked }, stat);
@@ -208,14 +143,6 @@ impl Cache {
         }
         newest
     }
-}
-
-/// For [`Cache::work`].
-pub(crate) struct Orders(Receiver<Order>);
-
-/// The file is on one of the mounts; the others do not know its number.
-fn drop_contents(kernels: &[Kernel], inode: u64) {
-    kernels.iter().for_each(|kernel| kernel.drop_contents(inode));
 }
 
 #[cfg(test)]
@@ -242,7 +169,7 @@ mod tests {
         cache.wrote(1);
         cache.learn(asked, Stat::default());
         assert_eq!(size(), None);
-        cache.refresh_then(versions(&[(1, 0)], Some(7)), Some(moment()), || ());
+        cache.learn_with(&versions(&[(1, 0)], Some(7)), Some(moment()));
         assert_eq!(size(), Some(7));
         cache.wrote(1);
         assert_eq!(size(), None);
@@ -252,19 +179,11 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_goes_on_at_once_only_if_nothing_is_older() {
+    fn each_change_of_a_cached_file_is_dropped_once() {
         let cache = cache();
-        let Orders(orders) = cache.open();
-        let goes_on = |files: &[(u16, u64)]| {
-            let (tell, told) = channel();
-            cache.refresh_then(versions(files, None), None, move || tell.send(()).unwrap());
-            told.try_recv().is_ok()
-        };
-        assert!(goes_on(&[(1, 0), (2, 0), (3, 9)]), "the third is not cached");
-        assert!(!goes_on(&[(1, 0), (2, 4)]), "the same file by another description");
-        assert!(matches!(orders.try_recv(), Ok(Order::Refresh(..))));
-        lock(&cache.nodes[&1]).settled = 4;
-        assert!(goes_on(&[(1, 4), (2, 4), (4, 0)]));
-        assert!(!goes_on(&[(4, 5)]));
+        let drops = |files: &[(u16, u64)]| cache.apply(&versions(files, None)).len();
+        assert_eq!(drops(&[(1, 0), (2, 0), (3, 9)]), 0, "the third is not cached");
+        assert_eq!(drops(&[(1, 0), (2, 4)]), 1, "the same file by another description");
+        assert_eq!([drops(&[(1, 4), (2, 4), (4, 0)]), drops(&[(4, 5)])], [0, 1]);
     }
 }

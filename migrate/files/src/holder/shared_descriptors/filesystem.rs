@@ -20,6 +20,8 @@ use super::handles::{Bound, node_of};
 use super::{attributes, seek, writes};
 use crate::holder::call::Call;
 use crate::holder::long_writes::Piece;
+use crate::holder::order::Target;
+use crate::holder::order::barrier::Lane;
 use crate::holder::server::Shown;
 use crate::holder::shared::{Patience, Shared};
 use crate::lock;
@@ -69,10 +71,11 @@ impl Filesystem for FileSystem {
         }
     }
 
-    fn getattr(&self, _request: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        let shared = self.0.clone();
+    fn getattr(&self, request: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        let (shared, is_for_task) = (self.0.clone(), self.0.invalidator.has_thread(request.pid()));
         let answer = move || match shared.attributes(node) {
-            Ok(attributes) => reply.attr(&Duration::ZERO, &attributes),
+            Ok(attributes) if is_for_task => reply.attr(&Duration::ZERO, &attributes),
+            Ok(attributes) => shared.reveal(move || reply.attr(&Duration::ZERO, &attributes)),
             Err(error) => reply.error(error),
         };
         // A guest at home learns of changes by locks and files that this server does not see. So each read or seek, which names its handle, checks the cache.
@@ -104,6 +107,7 @@ impl Filesystem for FileSystem {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        self.before_change(request, node);
         let result = match (size, handle) {
             (Some(bytes), Some(handle)) => self.0.with(handle, |bound| bound.file).and_then(|file| {
                 if self.0.is_input(file) {
@@ -158,7 +162,7 @@ impl Filesystem for FileSystem {
     fn read(
         &self,
         request: &Request,
-        _node: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         offset: u64,
         size: u32,
@@ -204,9 +208,9 @@ impl Filesystem for FileSystem {
                 }
                 if shared.is_stream(file) {
                     // Whoever wrote it may have changed a file before.
-                    return all.refresh_then(move || reply.data(&bytes));
+                    return all.clone().refresh_then(move || all.reveal(move || reply.data(&bytes)));
                 }
-                reply.data(&bytes);
+                shared.invalidator.reveal(owner.is_none().then_some(Lane::Description(node.0)), Box::new(move || reply.data(&bytes)));
             }
             Ok(_) => reply.error(Errno::EIO),
             Err(error) => reply.error(Errno::from_i32(error)),
@@ -237,10 +241,12 @@ impl Filesystem for FileSystem {
     }
 
     fn setxattr(&self, request: &Request, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
+        self.before_change(request, node);
         answer(reply, attributes::set(&self.0, user_of(request), node, name.as_bytes(), Some(value), flags));
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.before_change(request, node);
         answer(reply, attributes::set(&self.0, user_of(request), node, name.as_bytes(), None, 0));
     }
 
@@ -294,10 +300,11 @@ impl Filesystem for FileSystem {
         answer(reply, result);
     }
 
-    fn fallocate(&self, _request: &Request, _node: INodeNo, handle: FileHandle, offset: u64, bytes: u64, mode: i32, reply: ReplyEmpty) {
+    fn fallocate(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, bytes: u64, mode: i32, reply: ReplyEmpty) {
         if !self.0.home.can(APPENDS) {
             return reply.error(Errno::EOPNOTSUPP);
         }
+        self.before_change(request, node);
         let allocate = What::Allocate { mode: mode.cast_unsigned(), offset, bytes };
         answer(reply, self.0.with(handle, |bound| bound.file).and_then(|file| self.change(file, &allocate)));
     }
@@ -328,7 +335,8 @@ impl Filesystem for FileSystem {
             Ok(file) => file,
             Err(error) => return reply.error(error),
         };
-        self.0.test_lock_then(file, lock, move |result| tell_holder(reply, (start, end), result));
+        let shared = self.0.clone();
+        self.0.test_lock_then(file, lock, move |result| shared.reveal(move || tell_holder(reply, (start, end), result)));
     }
 
     fn setlk(
@@ -350,16 +358,14 @@ impl Filesystem for FileSystem {
             Ok(file) => file,
             Err(error) => return reply.error(error),
         };
-        if kind != libc::F_WRLCK {
-            self.0.before_unlock(Key::Served(self.0.node_of(file)), request.pid());
-        }
+        self.0.before_lock(Key::Served(self.0.node_of(file)), request.pid());
         self.0.flush_writes();
         self.0.locks(file, process);
         let patience = sleep.then(|| Patience { tid: request.pid(), events: None });
         let shared = self.0.clone();
         self.0.lock_then(file, process, lock, patience, move |result| match result {
             Ok(_) if lock.releases_all() => shared.unlocked(file, process, || reply.ok()),
-            result => answer(reply, result.map_err(Errno::from_i32)),
+            result => shared.reveal(move || answer(reply, result.map_err(Errno::from_i32))),
         });
     }
 
@@ -407,7 +413,7 @@ impl Filesystem for FileSystem {
                 if notifies && !now.intersects(always) && !(missing.is_empty() && now.intersects(events)) {
                     self.0.notify_later(handle, file, (events - now).bits() as i16);
                 }
-                reply.poll(now);
+                self.0.reveal(move || reply.poll(now));
             }
             Ok(_) => reply.error(Errno::EIO),
             Err(error) => reply.error(Errno::from_i32(error)),
@@ -429,6 +435,11 @@ impl Filesystem for FileSystem {
 }
 
 impl FileSystem {
+    /// Each request that changes attributes or the size begins with this.
+    fn before_change(&self, request: &Request, node: INodeNo) {
+        self.0.shown(node).into_iter().for_each(|shown| self.0.before_change(request.pid(), Target::Description(shown.file)));
+    }
+
     /// Answers [`seek::seek_at_home`] of the thread `updater`.
     fn seek_at_home(&self, handle: FileHandle, updater: u32, (offset, whence): (i64, i32)) -> Result<Done, Errno> {
         let (file, anew) = self.0.with(handle, |bound| {

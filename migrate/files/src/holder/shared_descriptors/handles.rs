@@ -29,7 +29,7 @@ pub(crate) struct Bound {
 }
 
 /// A descriptor of the agent. This process must have none on its own files: at its end it would wait for itself to close them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Copy {
     pub(crate) pid: i32,
     pub(crate) fd: i32,

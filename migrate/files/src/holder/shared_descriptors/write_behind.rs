@@ -2,7 +2,7 @@
 //!
 //! Of each file one write is under way at a time. What comes meanwhile goes with the next one, in the order in which it was written. Whoever may see the file by
 //! another way waits until home has all of it ([`WriteBehind::finish`]): who asks for its size, closes it, or takes or releases any lock, and so also who waits for a process to end.
-//! So does each message of the guest to home ([`Fence`](crate::Fence)), and each change of a name in a served directory. In turn, an output waits for
+//! So does each message of the guest to home ([`Fence`](crate::Fence)), and each change of another served file. In turn, an output waits for
 //! earlier writes in such directories: its reader may open these files next.
 //! If home cannot write, the rest is dropped, and the next call on the file tells why.
 
@@ -153,7 +153,12 @@ impl WriteBehind {
 
     /// The same for all outputs.
     pub(crate) fn finish_all(&self) {
-        self.outputs.keys().for_each(|file| self.finish(*file));
+        self.finish_others(None);
+    }
+
+    /// The same for all but one.
+    pub(crate) fn finish_others(&self, own: Option<u16>) {
+        self.outputs.iter().filter(|(file, output)| Some(**file) != own && output.is_behind()).for_each(|(file, _)| self.finish(*file));
     }
 
     /// Calls `then` when home has written all outputs up to now. Does not wait.

@@ -7,6 +7,7 @@ use fuser::{Errno, FileHandle, OpenFlags, ReplyWrite, Request};
 use super::filesystem::{patience, process_of};
 use super::handles::Bound;
 use crate::holder::long_writes::{Action, Piece};
+use crate::holder::order::Target;
 use crate::holder::shared::Shared;
 use crate::protocol::{Done, Place, UserCall, What};
 use crate::trees::protocol::FRAGMENTS;
@@ -17,6 +18,7 @@ pub(super) fn write(shared: &Arc<Shared>, request: &Request, piece: Piece<'_>, f
         Ok(place) => place,
         Err(error) => return reply.error(error),
     };
+    shared.before_change(piece.tid, Target::Description(file));
     if shared.is_stream(file) {
         return to_pipe(shared, request, file, piece, flags, reply);
     }
@@ -77,7 +79,6 @@ fn to_shared_file(
 }
 
 fn to_pipe(shared: &Arc<Shared>, request: &Request, file: u16, piece: Piece<'_>, flags: OpenFlags, reply: ReplyWrite) {
-    shared.flush_writes();
     let (tid, handle, length, bytes) = (piece.tid, FileHandle(piece.handle), piece.bytes.len(), piece.bytes.to_vec());
     let then = move |shared: &Shared, result| {
         let result = count(result);

@@ -61,7 +61,7 @@ pub(super) struct Calls {
     held: Arc<Held>,
     /// Of this connection among the group's.
     number: u64,
-    watch: Watch,
+    pub(super) watch: Arc<Watch>,
     kept: Mutex<Kept>,
     handles: Mutex<HashMap<u64, Arc<File>>>,
     /// Descriptions that stand for processes with record locks, by process and inode.
@@ -95,11 +95,11 @@ impl Calls {
         let (kept, handles, lockers) = Default::default();
         let number = held.numbers.fetch_add(1, Ordering::Relaxed);
         held.guards.set_threads(number, Some(own.clone()));
-        Self { roots, rights, groups: Groups::default(), held, number, watch: Watch::new(own), kept, handles, lockers }
+        Self { roots, rights, groups: Groups::default(), held, number, watch: Arc::new(Watch::new(own)), kept, handles, lockers }
     }
 
     pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
-        self.watch.events()
+        self.watch.events().map(|events| events.try_clone_to_owned()).transpose()
     }
 
     pub(super) fn close(&self) {

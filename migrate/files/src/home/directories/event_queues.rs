@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
@@ -63,8 +63,8 @@ impl EventQueues {
     }
 
     /// A descriptor that is readable while there are events.
-    pub(super) fn pollable(&self) -> io::Result<OwnedFd> {
-        self.epoll.0.try_clone()
+    pub(super) fn pollable(&self) -> BorrowedFd<'_> {
+        self.epoll.0.as_fd()
     }
 }
 

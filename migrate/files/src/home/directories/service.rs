@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -19,6 +19,7 @@ use super::calls::Calls;
 use super::guards::Guards;
 use super::homecoming::Plan;
 use super::rights::Rights;
+use crate::home::shared_descriptors::originals::Originals;
 use crate::lock;
 use crate::protocol::{Answer, Done, UserCall};
 use crate::trees::protocol::{Call, Changes, Inode, News, Outcome, PUSHED, User, Value};
@@ -96,6 +97,26 @@ impl Trees {
     pub fn call_served(&self, user: User, file: File, call: UserCall, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
         let calls = self.calls.clone();
         self.queue.push(Box::new(move || then(calls.call_served(user, &file, call))));
+    }
+
+    /// Adds the guest's cached descriptors to the watch over the trees. It must not have read them yet. May wait for a disk.
+    ///
+    /// # Errors
+    /// As for [`Originals::watch`].
+    pub fn originals(&self, descriptions: &[(u16, BorrowedFd<'_>)]) -> io::Result<Originals> {
+        Originals::join(self.calls.watch.clone(), descriptions)
+    }
+
+    /// Calls `then` when [`Self::push`] has all changes so far. [`Self::call`] sees to that by itself, except for locks.
+    pub fn collect(&self, then: impl FnOnce() + Send + 'static) {
+        if !self.calls.watch.has_events() {
+            return then();
+        }
+        let watch = self.calls.watch.clone();
+        self.queue.push(Box::new(move || {
+            watch.newest();
+            then();
+        }));
     }
 
     /// Whether deleted files still take space because the guest may be about to open them. A [`Call::Check`] a moment later releases them.

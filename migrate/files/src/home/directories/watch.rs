@@ -1,4 +1,4 @@
-//! Notices what others than the guest change in folders that it knows, and in files that it has open.
+//! Notices what others than the guest change in folders that it knows, in files that it has open, and in its cached [`Descriptions`].
 //!
 //! The kernel queues a fanotify event before the system call that causes it returns. So whoever reads the queue after it has received a message, a signal or
 //! a lock knows all that its sender did before. The guest's own calls are made by threads whose events are left out.
@@ -17,12 +17,13 @@ use std::ffi::CStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 
 use super::change_log::Log;
+use super::descriptions::Descriptions;
 use super::event_queues::EventQueues;
 use super::events::{Event, reported};
 use super::mapped_stores::{Search, Stores};
@@ -55,7 +56,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 const SEARCH_PAUSE_FACTOR: u32 = 50;
 
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(crate) struct Watch {
     events: Option<EventQueues>,
     /// Threads that make the guest's calls.
     own: Vec<i32>,
@@ -77,6 +78,8 @@ struct Known {
     /// Names have gone since [`Watch::has_lost_names`].
     has_lost_names: bool,
     log: Log,
+    /// Their files keep their marks.
+    descriptions: Weak<Descriptions>,
     /// For events.
     buffer: Vec<u8>,
     /// The guest's end can be told that a folder is not watched any more.
@@ -121,7 +124,7 @@ struct Object {
 
 impl Watch {
     /// `own`: thread IDs.
-    pub(super) fn new(own: Vec<i32>) -> Self {
+    pub(crate) fn new(own: Vec<i32>) -> Self {
         Self {
             events: EventQueues::new().inspect_err(fanotify_groups::report_failure).ok(),
             own,
@@ -144,6 +147,17 @@ impl Watch {
             known.polled.extend(object.stores.must_poll().then_some(key));
         }
         number
+    }
+
+    /// The same for served descriptors, as long as the result lives. Thread `writer` makes the guest's writes to them.
+    pub(crate) fn descriptions(&self, all: &[(u16, BorrowedFd<'_>)], writer: i32) -> io::Result<Arc<Descriptions>> {
+        let mark = |file: BorrowedFd<'_>| {
+            sys::mark(self.events.as_ref()?.group(&self.system(file)?).as_fd(), file).ok()?;
+            key(file).ok()
+        };
+        let descriptions = Arc::new(Descriptions::new(all, writer, mark)?);
+        lock(&self.known).descriptions = Arc::downgrade(&descriptions);
+        Ok(descriptions)
     }
 
     /// Reports a change of a watched file when another process opens it for writing. Returns false if one may have done so already.
@@ -277,6 +291,9 @@ impl Watch {
     fn unmark(&self, known: &mut Known, key: &[u8], file: BorrowedFd<'_>) -> Option<u32> {
         let number = known.objects.get(key).filter(|object| object.opens == 0)?.number;
         known.objects.remove(key);
+        if known.descriptions.upgrade().is_some_and(|descriptions| descriptions.has(key)) {
+            return Some(number);
+        }
         // An error means that the mark has gone with the file.
         let group = self.events.as_ref()?.group(key.first_chunk()?);
         let events = group.as_fd();
@@ -349,7 +366,7 @@ impl Watch {
     }
 
     /// Number of the last change whose system call has returned.
-    pub(super) fn newest(&self) -> u64 {
+    pub(crate) fn newest(&self) -> u64 {
         let mut known = lock(&self.known);
         self.hear(&mut known);
         known.log.newest
@@ -399,8 +416,13 @@ impl Watch {
     }
 
     /// Readable when there may be one. `None`: this kernel does not tell.
-    pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
-        self.events.as_ref().map(EventQueues::pollable).transpose()
+    pub(crate) fn events(&self) -> Option<BorrowedFd<'_>> {
+        self.events.as_ref().map(EventQueues::pollable)
+    }
+
+    /// Whether [`Self::newest`] may have events to read. Never blocks.
+    pub(super) fn has_events(&self) -> bool {
+        self.events.as_ref().is_some_and(|events| !events.is_empty())
     }
 
     fn hear(&self, known: &mut Known) {
@@ -416,11 +438,12 @@ impl Watch {
         let Some(events) = &self.events else { return };
         let mut buffer = std::mem::take(&mut known.buffer);
         buffer.resize(BUFFER_BYTES, 0);
-        let mut reads = 0;
+        let (mut reads, descriptions) = (0, known.descriptions.upgrade());
         while reads < MAX_READS
             && let Some(count) = events.read(&mut buffer)
         {
             for event in reported(&buffer[..count]) {
+                descriptions.iter().for_each(|descriptions| descriptions.note(&event));
                 let is_own = self.own.contains(&event.thread);
                 known.note_links(&event, is_own);
                 if is_own {
@@ -439,6 +462,7 @@ impl Watch {
         known.buffer = buffer;
         if reads == MAX_READS {
             known.log.lose();
+            descriptions.iter().for_each(|descriptions| descriptions.lose());
         }
     }
 }

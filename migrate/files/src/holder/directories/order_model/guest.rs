@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use super::home::{Call, Home, Message, Outcome, State, directory};
 use super::{DIRECTORY, NAMES};
-use crate::holder::directories::barrier::{Barrier, Lane};
 use crate::holder::directories::behind::Behind;
 use crate::holder::directories::guest::NOBODY;
 use crate::holder::directories::names::{Known, Moment, Names, ROOT, Shown, Task};
+use crate::holder::order::barrier::{Barrier, Lane};
 use crate::trees::protocol::{self, Step};
 
 const MAX_THREADS: usize = 3;
@@ -232,7 +232,7 @@ impl Guest {
             Some(Message::Push(news)) => self.barrier.add(self.names.apply(news)),
             Some(Message::Told(seen)) => self.send(home, Request { seen, ..self.request(Call::Check) }),
             Some(Message::Answer(id, outcome)) if matches!(self.requests[&id].call, Call::Store(_)) => self.deliver(home, id, outcome),
-            Some(Message::Answer(id, outcome)) => self.barrier.wait(None, (id, outcome)),
+            Some(Message::Answer(id, outcome)) => self.barrier.reveal(None, (id, outcome)),
         }
         self.deliver_ready(home);
     }
@@ -244,6 +244,7 @@ impl Guest {
             match task {
                 Task::Name(_, changed) => self.entries.retain(|name, _| NAMES[*name] != changed),
                 Task::Attributes(node) | Task::Contents(node) | Task::Size(node) => self.drop_attributes(node),
+                Task::Description(..) => {}
             }
         }
         self.barrier.finish(lane);

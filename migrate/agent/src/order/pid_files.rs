@@ -8,19 +8,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mosix_files::Hooks;
 use mosix_protocol::agent::Numbers;
 
-use crate::fence::{self, Fence, Need};
+use super::outbound::{Fence, Need};
 use crate::processes::pid_range::{self, CURSOR};
 
 /// Maximum size of an examined write.
 const MAX_BYTES: usize = 512;
 
 /// Makes the file server examine each write. The new processes of the first job have their PIDs from `range`.
-pub(super) fn with_callbacks(hooks: Hooks, fence: Arc<Mutex<Fence>>, range: Numbers) -> Hooks {
+pub(crate) fn with_callbacks(hooks: Hooks, fence: Arc<Fence>, range: Numbers) -> Hooks {
     let range = Arc::new(Mutex::new(range));
     hooks.before_write(before_write(fence, range.clone())).on_job(move |next| *range.lock().unwrap_or_else(PoisonError::into_inner) = next)
 }
 
-fn before_write(fence: Arc<Mutex<Fence>>, range: Arc<Mutex<Numbers>>) -> impl Fn(i32, &[u8]) + Send + Sync {
+fn before_write(fence: Arc<Fence>, range: Arc<Mutex<Numbers>>) -> impl Fn(i32, &[u8]) + Send + Sync {
     let cursor = File::open(CURSOR).ok();
     // The newest PID at the last wait.
     let reported = Mutex::new(None);
@@ -32,7 +32,7 @@ fn before_write(fence: Arc<Mutex<Fence>>, range: Arc<Mutex<Numbers>>) -> impl Fn
         let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = cursor.as_ref().and_then(pid_range::read);
         if std::mem::replace(&mut *reported, newest) != newest {
-            fence::wait(&fence, Need::Stubs, || true);
+            fence.wait(Need::Stubs, || true);
         }
     }
 }

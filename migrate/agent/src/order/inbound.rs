@@ -5,8 +5,7 @@
 //!
 //! Input needs no refresh if its [`Stamp`] had arrived before an earlier one began.
 
-use std::collections::VecDeque;
-
+use mosix_order::Gate;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::agent::extension::{self, Extension, Stamp};
 
@@ -17,17 +16,18 @@ const MAX_QUEUED: usize = 1024;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     Now,
-    /// After a refresh in the background.
+    /// After the queued orders, and after a refresh in the background if it needs one.
     Queue,
     /// After a blocking refresh and all queued orders.
     Flush,
 }
 
 #[derive(Default)]
-pub(crate) struct RefreshQueue {
-    orders: VecDeque<ToAgent>,
-    /// Number of orders that arrived before the current refresh began.
-    covered: usize,
+pub(crate) struct Inbound {
+    /// Its positions are the numbers of refreshes.
+    orders: Gate<ToAgent>,
+    /// The last refresh that has begun.
+    refreshes: u64,
     /// The channel that the previous order has stamped.
     stamped: Option<u16>,
     /// The newest stamp: now, when the current refresh began, and when the last completed one began.
@@ -36,7 +36,7 @@ pub(crate) struct RefreshQueue {
     refreshed: Option<Stamp>,
 }
 
-impl RefreshQueue {
+impl Inbound {
     /// Must see each order before its admission. Returns whether a stamp shows that the cached files are current for it.
     pub(crate) fn check_stamp(&mut self, order: &ToAgent) -> bool {
         let stamped = self.stamped.take();
@@ -46,12 +46,11 @@ impl RefreshQueue {
         matches!(order, ToAgent::Data { id, .. } if stamped == Some(*id)) && self.newest == self.refreshed
     }
 
-    /// `is_cached`: the guest runs, and has cached files that may be stale.
-    pub(crate) fn admission(&self, order: &ToAgent, is_cached: bool) -> Admission {
+    pub(crate) fn admission(&self, order: &ToAgent, needs_refresh: bool) -> Admission {
         // A write that waits for an echo has locked its page, for which the refresh may be waiting.
         let is_urgent = matches!(order, ToAgent::Kill | ToAgent::Abort | ToAgent::Beat | ToAgent::Echo(_) | ToAgent::Processes(_));
         let is_stamp = matches!(Extension::of(order), Some(Extension::Stamp(..)));
-        if is_urgent || is_stamp || self.orders.is_empty() && !(is_cached && may_reveal_change(order)) {
+        if is_urgent || is_stamp || self.orders.is_empty() && !needs_refresh {
             Admission::Now
         } else if order.is_daily() && self.orders.len() < MAX_QUEUED {
             Admission::Queue
@@ -61,21 +60,24 @@ impl RefreshQueue {
         }
     }
 
-    pub(crate) fn push(&mut self, order: ToAgent) {
-        self.orders.push_back(order);
+    pub(crate) fn push(&mut self, order: ToAgent, needs_refresh: bool) {
+        self.orders.hold_last(if needs_refresh { self.refreshes + 1 } else { 0 }, order);
     }
 
-    /// Assigns all queued orders to a refresh that is about to begin. Returns false if there are none.
-    pub(crate) fn cover_all(&mut self) -> bool {
-        (self.covered, self.refreshing) = (self.orders.len(), self.newest);
-        self.covered > 0
+    /// Returns whether a queued order needs a further refresh, which must then begin.
+    pub(crate) fn begin_refresh(&mut self) -> bool {
+        self.orders.request().map(|refresh| (self.refreshes, self.refreshing) = (refresh, self.newest)).is_some()
     }
 
-    /// The next order that the completed refresh has covered.
-    pub(crate) fn pop_covered(&mut self) -> Option<ToAgent> {
-        self.covered = self.covered.checked_sub(1)?;
+    /// All refreshes that have begun are complete.
+    pub(crate) fn finish_refresh(&mut self) {
+        self.orders.reach(self.refreshes);
         self.refreshed = self.refreshing;
-        self.orders.pop_front()
+    }
+
+    /// The next order that may be executed.
+    pub(crate) fn release(&mut self) -> Option<ToAgent> {
+        self.orders.release()
     }
 }
 
@@ -126,6 +128,8 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
     use super::*;
 
     fn input(id: u16) -> ToAgent {
@@ -134,35 +138,37 @@ mod tests {
 
     #[test]
     fn only_urgent_orders_overtake_queued_input() {
-        let (mut queue, credit) = (RefreshQueue::default(), ToAgent::Credit { id: 1, bytes: 1 });
+        let (mut queue, credit) = (Inbound::default(), ToAgent::Credit { id: 1, bytes: 1 });
         assert_eq!(queue.admission(&input(1), false), Admission::Now);
-        assert_eq!(queue.admission(&credit, true), Admission::Now);
+        assert_eq!(queue.admission(&credit, false), Admission::Now);
         assert_eq!(queue.admission(&input(1), true), Admission::Queue);
-        queue.push(input(1));
-        assert_eq!(queue.admission(&credit, true), Admission::Queue);
+        queue.push(input(1), true);
+        assert_eq!(queue.admission(&credit, false), Admission::Queue);
         assert_eq!(queue.admission(&ToAgent::Kill, true), Admission::Now);
         assert_eq!(queue.admission(&ToAgent::Release, true), Admission::Flush);
-        (1..MAX_QUEUED).for_each(|_| queue.push(input(1)));
+        (1..MAX_QUEUED).for_each(|_| queue.push(input(1), true));
         assert_eq!(queue.admission(&input(1), true), Admission::Flush);
     }
 
     #[test]
     fn input_that_arrives_during_a_refresh_waits_for_the_next() {
-        let mut queue = RefreshQueue::default();
-        queue.push(input(1));
-        assert!(queue.cover_all());
-        queue.push(input(2));
-        assert_eq!([queue.pop_covered(), queue.pop_covered()], [Some(input(1)), None]);
-        assert!(queue.cover_all());
-        assert_eq!(queue.pop_covered(), Some(input(2)));
-        assert!(!queue.cover_all());
+        let mut queue = Inbound::default();
+        queue.push(input(1), true);
+        assert!(queue.begin_refresh());
+        queue.push(input(2), true);
+        queue.finish_refresh();
+        assert_eq!([queue.release(), queue.release()], [Some(input(1)), None]);
+        assert!(queue.begin_refresh());
+        queue.finish_refresh();
+        assert_eq!(queue.release(), Some(input(2)));
+        assert!(!queue.begin_refresh());
     }
 
     proptest::proptest! {
         /// Home's version of the files is `home`, and the guest has cached `cached`. Each input contains the version that it announces.
         #[test]
         fn no_input_overtakes_a_change(steps in proptest::collection::vec(0..8_u8, 0..200)) {
-            let (mut queue, mut link) = (RefreshQueue::default(), VecDeque::new());
+            let (mut queue, mut link) = (Inbound::default(), VecDeque::new());
             let (mut home, mut cached, mut refresh) = (0_u8, 0, None);
             for step in steps {
                 let (announcement, mut executed) = (ToAgent::Data { id: 1, bytes: vec![home] }, Vec::new());
@@ -172,15 +178,16 @@ mod tests {
                     2 => link.extend([Extension::Stamp(1, Stamp::new(0, home.into())).into(), announcement]),
                     3 if refresh.is_some() => {
                         cached = refresh.take().unwrap();
-                        executed.extend(std::iter::from_fn(|| queue.pop_covered()));
+                        queue.finish_refresh();
+                        executed.extend(std::iter::from_fn(|| queue.release()));
                     }
                     _ => {
                         let Some(order) = link.pop_front() else { continue };
                         let is_current = queue.check_stamp(&order);
-                        if queue.admission(&order, !is_current) == Admission::Now { executed.push(order) } else { queue.push(order) }
+                        if queue.admission(&order, !is_current) == Admission::Now { executed.push(order) } else { queue.push(order, !is_current) }
                     }
                 }
-                refresh = refresh.or_else(|| queue.cover_all().then_some(home));
+                refresh = refresh.or_else(|| queue.begin_refresh().then_some(home));
                 assert!(!executed.iter().any(|order| matches!(order, ToAgent::Data { id: 1, bytes } if bytes[0] > cached)));
             }
         }
@@ -188,11 +195,12 @@ mod tests {
 
     #[test]
     fn a_refreshed_stamp_counts_for_the_next_input_of_its_channel() {
-        let (mut queue, stamp) = (RefreshQueue::default(), || ToAgent::from(Extension::Stamp(1, Stamp::new(0, 7))));
+        let (mut queue, stamp) = (Inbound::default(), || ToAgent::from(Extension::Stamp(1, Stamp::new(0, 7))));
         queue.check_stamp(&stamp());
         assert!(!queue.check_stamp(&input(1)));
-        queue.push(input(1));
-        assert!(queue.cover_all() && queue.pop_covered().is_some());
+        queue.push(input(1), true);
+        assert!(queue.begin_refresh());
+        queue.finish_refresh();
         let found = [stamp(), input(1), input(1), stamp(), input(2)].map(|order| queue.check_stamp(&order));
         assert_eq!(found, [false, true, false, false, false]);
     }

@@ -1,0 +1,33 @@
+//! Delays a change of a file or a lock until home has the guest's earlier output. Whoever sees the change may look for that output, or write to the
+//! same pipe or terminal.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mosix_files::Hooks;
+use mosix_sys::procfs;
+
+use super::outbound::{Fence, Need};
+use super::pending_output::Probe;
+
+/// Maximum delay of a recalled delegation, for which init may be waiting in a dump. After 2 s home admits the rival, which would find the file locked.
+const RECALL_TIMEOUT: Duration = Duration::from_millis(750);
+/// Maximum delay during an [absence](super::pending_output::Absence) of init, which may be waiting for a lock or a thread that the change occupies.
+const ABSENCE_TIMEOUT: Duration = Duration::from_millis(10);
+
+pub(crate) fn with_callback(hooks: Hooks, fence: Arc<Fence>, output: Arc<Probe>) -> Hooks {
+    hooks.before_change(move |caller| {
+        if !output.is_clear() {
+            let begun = Instant::now();
+            let blocks_init = || begun.elapsed() >= ABSENCE_TIMEOUT && output.is_init_absent();
+            fence.wait(Need::Output, || caller.map_or_else(|| begun.elapsed() < RECALL_TIMEOUT, |tid| may_wait(tid) && !blocks_init()));
+        }
+    })
+}
+
+/// Init does not answer while it waits for CRIU. So neither CRIU may wait, which has no seccomp filter, nor a thread that it wants to stop.
+fn may_wait(tid: i32) -> bool {
+    tid != 1
+        && procfs::text(tid, "status")
+            .is_ok_and(|status| procfs::field(&status, "Seccomp") != Some("0") && procfs::field(&status, "TracerPid") == Some("0"))
+}
