@@ -36,6 +36,8 @@ const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Delay between a change and its report, to batch changes. It doubles while the changes turn out to be the guest's own.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 pub(super) const MAX_BATCH_DELAY: Duration = Duration::from_millis(16);
+/// Maximum delay of changes that are not [urgent](Trees::has_urgent_news).
+const REPEAT_DELAY: Duration = Duration::from_secs(1);
 /// Poll interval while deleted files wait to be closed, or files can change without an event.
 const LINGER_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval without change notifications from the kernel: then nothing is cached, and there is nothing to report.
@@ -241,7 +243,7 @@ impl Connected {
             }
             return answer;
         };
-        let (until, mut batch_delay) = (Instant::now() + LONGEST_WAIT, BATCH_DELAY);
+        let (mut until, mut batch_delay) = (Instant::now() + LONGEST_WAIT, BATCH_DELAY);
         loop {
             // A polled file may be reported as changed each time.
             if trees.polls() {
@@ -249,7 +251,11 @@ impl Connected {
             }
             let answer = run_call(trees, user, Call::Check(after)).await;
             self.wake_for_originals();
-            if has_news(&answer) || Instant::now() >= until {
+            if has_news(&answer) {
+                let can_wait = answer.is_ok() && !trees.has_urgent_news(after);
+                until = until.min(Instant::now() + if can_wait { REPEAT_DELAY } else { Duration::ZERO });
+            }
+            if Instant::now() >= until {
                 return answer;
             }
             if trees.polls() {

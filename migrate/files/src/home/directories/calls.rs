@@ -173,7 +173,7 @@ impl Calls {
                 Ok(Done::Tree(Outcome { as_of: news.newest, result: Ok(Value::News(news)) }))
             }
             call => {
-                let (as_of, may_reveal_change) = (self.watch.newest(), call.may_reveal_change());
+                let (as_of, may_reveal_change) = (self.watch.begin_call(&call), call.may_reveal_change());
                 let has_lost_names = self.watch.has_lost_names();
                 lock(&self.kept).expire(has_lost_names, Instant::now());
                 let result = self.dispatch(user, call).map_err(Errno::raw_os_error);

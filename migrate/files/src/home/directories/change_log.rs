@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use super::outdated::Outdated;
 use crate::trees::protocol::{Change, MAX_LISTING_BYTES, News};
 
 /// Maximum number of kept changes. A guest that is further behind is told that anything may have changed.
@@ -11,6 +12,9 @@ const MAX_CHANGES: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     pub(crate) newest: u64,
+    /// The last change that must be reported at once.
+    pub(super) urgent: u64,
+    pub(super) outdated: Outdated,
     /// Of changes up to this one not all are known.
     lost: u64,
     pushed: u64,
@@ -23,6 +27,9 @@ pub(crate) struct Log {
 impl Log {
     pub(crate) fn add(&mut self, watch: u32, name: &[u8], is_renamed: bool, is_written: bool) {
         self.newest += 1;
+        if is_renamed || !is_written || self.outdated.note_write(watch, name) {
+            self.urgent = self.newest;
+        }
         let earlier = self.numbers.insert((watch, name.to_vec()), self.newest).and_then(|number| self.changes.remove(&number));
         let (was_written, renamed) = earlier.map_or((false, 0), |(change, renamed)| (change.is_written, renamed));
         let change = Change { number: self.newest, watch, name: name.to_vec(), is_renamed, is_written: is_written || was_written };
@@ -45,7 +52,7 @@ impl Log {
 
     pub(crate) fn lose(&mut self) {
         self.newest += 1;
-        self.lost = self.newest;
+        (self.lost, self.urgent) = (self.newest, self.newest);
         self.changes.clear();
         self.numbers.clear();
     }

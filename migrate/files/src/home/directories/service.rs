@@ -134,6 +134,11 @@ impl Trees {
         self.calls.logged()
     }
 
+    /// Whether a known change after this one may outdate what the guest has cached. A further write to the same file does not.
+    pub fn has_urgent_news(&self, after: u64) -> bool {
+        self.calls.watch.urgent() > after
+    }
+
     /// The present state of all that the guest may cache. Never blocks. `None`: only a [`Call::Check`] can tell.
     pub fn stamp(&self) -> Option<Stamp> {
         self.calls.stamp()

@@ -35,7 +35,7 @@ use crate::home::shared_descriptors::originals::is_local;
 use crate::lock;
 use crate::sys;
 use crate::trees::openers::FileId;
-use crate::trees::protocol::{Inode, News, UNWATCHED};
+use crate::trees::protocol::{Call, Inode, News, UNWATCHED};
 
 /// Folders and open files of one guest that are watched. Others are not cached.
 const MAX_OBJECTS: usize = 32_768;
@@ -372,6 +372,14 @@ impl Watch {
         known.log.newest
     }
 
+    /// The same for a call that is about to be made. Its answer can be cached as of that change.
+    pub(super) fn begin_call(&self, call: &Call) -> u64 {
+        let mut known = lock(&self.known);
+        self.hear(&mut known);
+        known.log.outdated.note_call(call);
+        known.log.newest
+    }
+
     /// The same, if that is known without waiting for a lock or a disk, and anything is watched.
     pub(super) fn try_newest(&self) -> Option<u64> {
         let known = self.known.try_lock().ok()?;
@@ -381,6 +389,11 @@ impl Watch {
     /// The same, as far as the events have been read.
     pub(super) fn logged(&self) -> u64 {
         lock(&self.known).log.newest
+    }
+
+    /// The last logged change that is more than a further write to an [outdated](super::outdated) file.
+    pub(super) fn urgent(&self) -> u64 {
+        lock(&self.known).log.urgent
     }
 
     /// The changes that have been logged since the last call of this, if any.
