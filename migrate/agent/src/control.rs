@@ -38,6 +38,8 @@ pub(crate) struct Control {
     last_word: Instant,
     /// Number of messages with output, its end, or a new process.
     outputs: u64,
+    /// The last such number that home has echoed.
+    pub(crate) echoed: u64,
 }
 
 /// Readable when there is an order that has not been taken.
@@ -49,7 +51,7 @@ impl AsFd for Control {
 
 impl Control {
     pub(crate) fn new(socket: UnixStream) -> Self {
-        Self { socket, orders: VecDeque::new(), last_word: Instant::now(), outputs: 0 }
+        Self { socket, orders: VecDeque::new(), last_word: Instant::now(), outputs: 0, echoed: 0 }
     }
 
     /// Orders have been taken and not been heard.

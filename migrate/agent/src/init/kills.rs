@@ -3,7 +3,7 @@
 //! A signal to a process group that has members in the guest also runs here afterwards. So these get it at the same moment, from the true
 //! sender, and the caller gets its own before the call returns.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_protocol::agent::kill::{Kill, KillResult, Sender, Target};
@@ -12,6 +12,7 @@ use mosix_sys::procfs;
 use nix::unistd::{Pid, getpgid};
 
 use super::Agent;
+use crate::order::outbound;
 use crate::processes::Look;
 use crate::recall::kills::{Request, Requests, is_of_guest};
 
@@ -39,6 +40,9 @@ impl Agent {
         let runs_here = matches!(&kill.target, Target::Group { reached, .. } if !reached.is_empty());
         // The sender needs a stub.
         self.report_forks(Look::Output)?;
+        if kill.signo != 0 {
+            self.await_echo()?;
+        }
         self.send(FromAgent::Kill(kill))?;
         match self.control.wait_for(|order| matches!(order, ToAgent::Killed(_)), Duration::from_millis(self.setup.silence_ms))? {
             ToAgent::Killed(result) if !runs_here => {
@@ -50,6 +54,23 @@ impl Agent {
             }
             _ => Ok(KillResult::Unserved),
         }
+    }
+
+    /// Waits until home has the guest's output so far, because signals have a stream of their own. A home that serves them also echoes.
+    fn await_echo(&mut self) -> Result<()> {
+        self.relay().drain()?;
+        let (sent, begun) = (self.control.outputs(), Instant::now());
+        if self.control.echoed >= sent {
+            return Ok(());
+        }
+        self.send(FromAgent::Echo(sent))?;
+        let ends_wait = |order: &ToAgent| match order {
+            ToAgent::Echo(count) => *count >= sent,
+            ToAgent::Beat => begun.elapsed() >= outbound::TIMEOUT,
+            _ => false,
+        };
+        let order = self.control.wait_for(ends_wait, Duration::from_millis(self.setup.silence_ms))?;
+        self.execute(order)
     }
 
     /// `None`: the call is not about home's processes.

@@ -162,6 +162,7 @@ impl Agent {
                 self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
             }
             ToAgent::Echo(count) => {
+                self.control.echoed = self.control.echoed.max(count);
                 self.recalls.memory.fence().into_iter().chain(&mut self.files.server_fence).for_each(|fence| fence.reach(count))
             }
             ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,

@@ -20,7 +20,7 @@ const POLL_MS: u8 = 1;
 /// Maximum number of waiting threads. Beyond it, entries of threads that have ended are dropped with all others.
 const MAX_WAITING: usize = 4096;
 /// Maximum delay in [`Fence::wait`]. Init may itself be waiting for the file server.
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What home must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -73,6 +73,8 @@ impl Originals {
     pub fn versions(&self) -> Versions {
         self.watch.newest();
         self.descriptions.poll();
+        // The poll may have found a write whose event has come since. That must not outdate the guest's cache a second time.
+        self.watch.newest();
         self.descriptions.versions()
     }
 
