@@ -28,6 +28,7 @@ use super::shared_descriptors::write_behind::WriteBehind;
 use super::waiters::Waiters;
 use crate::lock;
 use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, UserCall, Versions, What};
+use crate::trees::openers::{all_pids, highest_pids_first};
 use crate::trees::protocol::{APPENDS, News, USER_CALLS, User};
 
 /// Threads of the guest that wait for a pipe or a lock at a time.
@@ -152,8 +153,12 @@ impl Shared {
 
     /// What the guest's processes have open.
     pub(crate) fn holders(&self) -> Vec<Holder> {
+        self.holders_among(all_pids()).collect()
+    }
+
+    fn holders_among(&self, pids: impl Iterator<Item = i32>) -> impl Iterator<Item = Holder> {
         let copies = lock(&self.copies).clone();
-        if copies.is_empty() { Vec::new() } else { holders(&copies, |inode| self.shown(INodeNo(inode)).map(|file| file.node)) }
+        holders(pids, copies, |inode| self.shown(INodeNo(inode)).map(|file| file.node))
     }
 
     /// The description of a descriptor. `None`: the guest has opened it anew.
@@ -613,7 +618,9 @@ impl Shared {
         }
         // The two ends of a pipe are one file, and end one by one.
         let has_it = |holder: &Holder| holder.node == handle.node && stream.is_none_or(|end| end.access == holder.access);
-        let search = || self.holders().into_iter().filter(has_it).collect::<Vec<_>>();
+        // Each child closes the pipes that it has inherited, such as the jobserver of make, and one other holder keeps a pipe open.
+        let wanted = if stream.is_some() { 1 } else { usize::MAX };
+        let search = || self.holders_among(highest_pids_first()).filter(has_it).take(wanted).collect::<Vec<_>>();
         // One search misses a descriptor that is duplicated and closed meanwhile. That close(2) waits for this server, so the next search finds it.
         let holders = Some(search()).filter(|found| !found.is_empty()).unwrap_or_else(search);
         if !holders.is_empty() {

@@ -34,9 +34,18 @@ pub(crate) struct Opener {
 
 /// All processes, followed by those that were forked while the caller examined these. A parent may have passed a file on, and closed it.
 pub(crate) fn all_pids() -> impl Iterator<Item = i32> {
+    rounds().flatten()
+}
+
+/// The same in an order that reaches a guest's processes before its helpers.
+pub(crate) fn highest_pids_first() -> impl Iterator<Item = i32> {
+    rounds().flat_map(|pids| pids.into_iter().rev())
+}
+
+fn rounds() -> impl Iterator<Item = Vec<i32>> {
     let mut seen = BTreeSet::new();
     let new = move |_| procfs::pids().unwrap_or_default().into_iter().filter(|pid| seen.insert(*pid)).collect::<Vec<_>>();
-    (0..MAX_ROUNDS).map(new).take_while(|new| !new.is_empty()).flatten()
+    (0..MAX_ROUNDS).map(new).take_while(|new| !new.is_empty())
 }
 
 /// All descriptors and mappings of a file, but for mere paths. Takes some ms for each hundred processes.

@@ -9,7 +9,6 @@ use mosix_sys::procfs::{self, fdinfo, number, open_flags};
 use crate::lock;
 use crate::protocol::{Jump, Place};
 use crate::sys;
-use crate::trees::openers::all_pids;
 
 /// Which description a handle is, once that is known.
 #[derive(Debug)]
@@ -175,21 +174,19 @@ impl Holder {
 ///
 /// Only by `fdinfo`: the kernel keeps who reads the links of a process waiting while that is in execve(2), and this may be just what that waits for (it
 /// closes files).
-pub(crate) fn holders(copies: &[Copy], node_of: impl Fn(u64) -> Option<u16>) -> Vec<Holder> {
-    let (mut found, mounts): (_, BTreeSet<i32>) = (Vec::new(), copies.iter().map(|copy| copy.mount()).collect());
-    for pid in all_pids() {
-        let fds = procfs::numbers(&format!("/proc/{pid}/fdinfo")).unwrap_or_default();
-        for fd in fds.into_iter().filter(|fd| !copies.contains(&Copy { pid, fd: *fd })) {
-            let info = fdinfo(pid, fd).unwrap_or_default();
-            if number(&info, "mnt_id").is_some_and(|mount| mounts.contains(&mount))
-                && let Some(node) = number(&info, "ino").and_then(&node_of)
-            {
-                let flags = open_flags(&info).unwrap_or(0);
-                found.push(Holder { node, pid, fd, access: flags & libc::O_ACCMODE });
-            }
-        }
-    }
-    found
+pub(crate) fn holders(
+    pids: impl Iterator<Item = i32>,
+    copies: Vec<Copy>,
+    node_of: impl Fn(u64) -> Option<u16>,
+) -> impl Iterator<Item = Holder> {
+    let mounts: BTreeSet<i32> = copies.iter().map(|copy| copy.mount()).collect();
+    let descriptors = |pid| procfs::numbers(&format!("/proc/{pid}/fdinfo")).unwrap_or_default().into_iter().map(move |fd| (pid, fd));
+    let pids = (!copies.is_empty()).then_some(pids).into_iter().flatten();
+    pids.flat_map(descriptors).filter(move |&(pid, fd)| !copies.contains(&Copy { pid, fd })).filter_map(move |(pid, fd)| {
+        let info = fdinfo(pid, fd).ok()?;
+        number(&info, "mnt_id").filter(|mount| mounts.contains(mount))?;
+        Some(Holder { node: node_of(number(&info, "ino")?)?, pid, fd, access: open_flags(&info).unwrap_or(0) & libc::O_ACCMODE })
+    })
 }
 
 const NAME: &str = "mosix-home-file-";
