@@ -20,7 +20,7 @@ use super::{Facts, FactsError, Fd, Holder, Proc, SharedWhat, SharedWith};
 use mosix_sys::path_text::bytes_of;
 
 /// From this number on it pays to ask whether a process is ignored. A shim has dozens for each of its guests.
-const MANY_DESCRIPTORS: usize = 12;
+const MANY_DESCRIPTORS: u64 = 12;
 /// Above this size, a group does not list all pairs of members that hold a pipe.
 const MANY_MEMBERS: usize = 64;
 
@@ -98,18 +98,19 @@ fn look_at(
     if wanted.is_empty() {
         return Ok(());
     }
-    // It may have ended; one that we may not look into was already denied to kcmp.
-    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    let tid = fd_table::owner(other);
-    let Ok(mut directory) = Dir::open(format!("/proc/{tid}/fd").as_str(), flags, Mode::empty()) else { return Ok(()) };
-    // Looked up from the directory itself, each name is one step of a path instead of four: this is most of the survey's time.
-    let mut entries =
-        directory.iter().flatten().filter_map(|entry| Some((entry.file_name().to_owned(), entry.file_name().to_str().ok()?.parse().ok()?)));
-    let mut numbers: Vec<(CString, i32)> = entries.by_ref().take(MANY_DESCRIPTORS).collect();
-    if numbers.len() == MANY_DESCRIPTORS && is_ignored(other) {
+    // The size is the number of descriptors. It is 0 before Linux 6.2, and if only a later thread has any, as in a session's shim.
+    let count = std::fs::metadata(format!("/proc/{other}/fd")).map_or(0, |directory| directory.len());
+    if !(1..MANY_DESCRIPTORS).contains(&count) && is_ignored(other) {
         return Ok(());
     }
-    numbers.extend(entries);
+    // It may have ended; one that we may not look into was already denied to kcmp.
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let tid = if count > 0 { other } else { fd_table::owner(other) };
+    let Ok(mut directory) = Dir::open(format!("/proc/{tid}/fd").as_str(), flags, Mode::empty()) else { return Ok(()) };
+    // Looked up from the directory itself, each name is one step of a path instead of four: this is most of the survey's time.
+    let entries =
+        directory.iter().flatten().filter_map(|entry| Some((entry.file_name().to_owned(), entry.file_name().to_str().ok()?.parse().ok()?)));
+    let numbers: Vec<(CString, i32)> = entries.collect();
     for (name, theirs) in numbers {
         let Ok(link) = readlinkat(&directory, name.as_c_str()) else { continue };
         let Some(places) = wanted.get(link.as_os_str().as_bytes()) else { continue };
