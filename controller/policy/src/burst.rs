@@ -18,10 +18,16 @@ const MAX_QUEUE_S: f64 = 8.0;
 const HOME_SHARE: f64 = 0.4;
 /// Jobs leave if that relieves home of this many times the work that it causes there.
 const MIN_GAIN: f64 = 1.5;
+/// The same once placed jobs have shown what they cost.
+const MIN_PROVEN_GAIN: f64 = 1.0;
+/// Jobs that would gain with this many times their work are a close call, which the next few of them may turn.
+const CLOSE_CALL: f64 = 3.0;
 /// Fewer surplus jobs gain too little if they turn out to be short.
 const MIN_SURPLUS: usize = 3;
 /// The mean follows about this many of the last jobs.
 const MEMORY: u32 = 16;
+/// The same for the calls of placed jobs, where a mistake must show sooner.
+const SERVED_MEMORY: u32 = 8;
 
 /// Whether so many busy siblings are a burst on a node with so many CPUs.
 pub fn is_burst(jobs: usize, cpus: u16) -> bool {
@@ -51,8 +57,8 @@ impl Usage {
     }
 
     /// A job that would mostly wait for home stays, even if home would be relieved.
-    fn gains(&self) -> bool {
-        self.work_s > self.remote_io_s && self.work_s >= MIN_GAIN * HOME_SHARE * self.overhead_s()
+    fn gains(&self, min_gain: f64) -> bool {
+        self.work_s > self.remote_io_s && self.work_s >= min_gain * HOME_SHARE * self.overhead_s()
     }
 
     /// Makes this the mean of `count` jobs, of which `other` is the last. For memory the peak counts, and fades.
@@ -70,12 +76,15 @@ pub struct Siblings {
     ended: u32,
     /// Mean cost of the calls that placed jobs have really made to home.
     served_s: f64,
+    ended_away: u32,
+    /// Jobs that have ended at home since the last one that was placed.
+    ended_in_a_row: u32,
 }
 
 /// What to expect of the next job.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Forecast {
-    /// Its siblings have only just started.
+    /// Its siblings have only just started, or have nearly gained.
     Unknown,
     /// It is too short to leave, or has too much input and output.
     Stays,
@@ -87,12 +96,15 @@ impl Siblings {
     /// A job has ended at home.
     pub fn ended_at_home(&mut self, usage: Usage) {
         self.ended = (self.ended + 1).min(MEMORY);
+        self.ended_in_a_row = self.ended_in_a_row.saturating_add(1);
         self.mean.add(usage, self.ended);
     }
 
     /// A placed job has ended, and its calls to home have cost this much.
     pub fn ended_away(&mut self, served_s: f64) {
-        self.served_s += (served_s - self.served_s) / 2.0;
+        self.ended_away = (self.ended_away + 1).min(SERVED_MEMORY);
+        self.ended_in_a_row = 0;
+        self.served_s += (served_s - self.served_s) / f64::from(self.ended_away + 1);
     }
 
     /// Whether several jobs have ended at home, on average before this much work.
@@ -101,6 +113,8 @@ impl Siblings {
     }
 
     /// `running` are the jobs at home. Their usage is a lower bound, so it counts only where it raises the mean.
+    ///
+    /// [`Forecast::Stays`] needs clear evidence: it starts all waiting jobs at home, where they end late and so correct a mistake late.
     pub fn forecast(&self, running: impl IntoIterator<Item = Usage>) -> Forecast {
         let (mut mean, mut count) = (self.mean, self.ended);
         for usage in running {
@@ -111,10 +125,14 @@ impl Siblings {
             mean.memory_bytes = mean.memory_bytes.max(usage.memory_bytes);
         }
         mean.remote_io_s = mean.remote_io_s.max(self.served_s);
-        match (mean.gains(), self.ended) {
-            (true, _) => Forecast::Gains(mean),
-            (false, 0) => Forecast::Unknown,
-            (false, _) => Forecast::Stays,
+        // Holding a job costs a few ms, so the doubt must end.
+        let is_close = self.ended_in_a_row < MEMORY && Usage { work_s: CLOSE_CALL * mean.work_s, ..mean }.gains(MIN_GAIN);
+        if mean.gains(if self.ended_away > 0 { MIN_PROVEN_GAIN } else { MIN_GAIN }) {
+            Forecast::Gains(mean)
+        } else if (self.ended as usize) < MIN_SURPLUS || is_close {
+            Forecast::Unknown
+        } else {
+            Forecast::Stays
         }
     }
 }
@@ -206,12 +224,36 @@ mod tests {
         assert_eq!(siblings.forecast([short; 32]), Forecast::Unknown, "many short runs are not one long run");
         assert_eq!(siblings.forecast([LONG, short]), Forecast::Gains(LONG));
         assert_eq!(siblings.forecast([Usage { remote_io_s: 2.0, ..LONG }]), Forecast::Unknown);
-        siblings.ended_at_home(short);
-        assert_eq!(siblings.forecast([short]), Forecast::Stays);
+        for expected in [Forecast::Unknown, Forecast::Unknown, Forecast::Stays] {
+            siblings.ended_at_home(short);
+            assert_eq!(siblings.forecast([short]), expected);
+        }
         siblings.ended_at_home(LONG);
         assert!(matches!(siblings.forecast([]), Forecast::Gains(_)));
-        siblings.ended_away(3.0);
+        siblings.ended_away(4.0);
         assert_eq!(siblings.forecast([]), Forecast::Stays, "placed jobs have made many calls to home");
+    }
+
+    #[test]
+    fn a_close_call_neither_starts_nor_ends_placement() {
+        let (mut siblings, usage) = (Siblings::default(), Usage { work_s: 0.12, remote_io_s: 0.1, ..LONG });
+        (1..MEMORY).for_each(|_| siblings.ended_at_home(usage));
+        assert_eq!(siblings.forecast([]), Forecast::Unknown);
+        (0..SERVED_MEMORY).for_each(|_| siblings.ended_away(0.02));
+        siblings.ended_away(0.4);
+        assert_eq!(siblings.forecast([]), Forecast::Gains(usage), "one job has found a cold cache");
+    }
+
+    #[test]
+    fn a_close_call_ends_when_many_jobs_have_stayed() {
+        let (mut siblings, usage) = (Siblings::default(), Usage { work_s: 0.05, ..LONG });
+        for _ in 0..2 {
+            (1..MEMORY).for_each(|_| siblings.ended_at_home(usage));
+            assert_eq!(siblings.forecast([]), Forecast::Unknown);
+            siblings.ended_at_home(usage);
+            assert_eq!(siblings.forecast([]), Forecast::Stays);
+            siblings.ended_away(0.0);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use mosix_policy::burst::{Forecast, Siblings, Usage, is_burst};
+use mosix_policy::burst::{Forecast, PLACEMENT_WORK_S, Siblings, Usage, is_burst};
 use mosix_policy::{Figures, NodeId};
 use mosix_probe::Comm;
 
@@ -20,6 +20,12 @@ const GATE_LINGER: Duration = Duration::from_secs(2);
 const ASLEEP_LOOKS: u8 = 3;
 /// So little work does not show how a job's time is divided between itself and the kernel.
 const START_WORK_S: f64 = 0.02;
+/// Placements keep a CPU of home for at most this long. A sibling must then run there, or changes in the jobs would go unnoticed.
+const MAX_PRECEDENCE: Duration = Duration::from_secs(2);
+/// The least share of its cost that a call keeps: the holder's file server answers those that do not go home.
+const MIN_MISS_RATE: f64 = 0.25;
+/// Until a placed job has ended. Reads of the destination's own `/usr` never go home.
+const FIRST_MISS_RATE: f64 = 0.5;
 
 /// What siblings have in common.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +65,8 @@ pub(super) struct Job {
     pub(super) total_s: f64,
     /// Its own memory during its start-up.
     pub(super) anonymous_kib: u64,
+    /// Its reads and writes while it is at home, or its calls to home while it is away.
+    pub(super) calls: f64,
     /// Cost of its calls to home.
     pub(super) served_s: f64,
     /// It will start the real job as its child, and has that one's kind.
@@ -98,6 +106,27 @@ pub(super) struct Burst {
     pub(super) unfit: BTreeMap<NodeId, Instant>,
     /// When a running sibling was last found able to leave.
     pub(super) examined: Option<Instant>,
+    /// Until this time, placing its jobs takes precedence over running one more at home.
+    precedes_until: Option<Instant>,
+    /// Moving averages of [`Job::calls`] for the jobs that have ended.
+    calls_at_home: Option<f64>,
+    calls_away: Option<f64>,
+}
+
+impl Burst {
+    fn was_large(&self, now: Instant) -> bool {
+        self.last_large.is_some_and(|at| now < at + GATE_LINGER)
+    }
+
+    /// The share of a job's reads and writes that becomes calls to home. The caches of its environment answer the others.
+    pub(super) fn miss_rate(&self) -> f64 {
+        let known = self.calls_away.zip(self.calls_at_home.filter(|calls| *calls > 0.0));
+        known.map_or(FIRST_MISS_RATE, |(away, at_home)| (away / at_home).clamp(MIN_MISS_RATE, 1.0))
+    }
+}
+
+fn average(mean: &mut Option<f64>, value: f64) {
+    *mean = Some(mean.map_or(value, |mean| mean + (value - mean) / 4.0));
 }
 
 #[derive(Debug, Default)]
@@ -130,6 +159,7 @@ impl Jobs {
                 usage,
                 total_s: 0.0,
                 anonymous_kib: 0,
+                calls: 0.0,
                 served_s: 0.0,
                 is_driver: false,
                 has_failed: false,
@@ -149,9 +179,13 @@ impl Jobs {
         for (_, burst) in self.bursts.iter_mut().filter(|(kind, _)| is_sibling(kind)) {
             if job.node().is_some() {
                 burst.siblings.ended_away(job.served_s);
+                average(&mut burst.calls_away, job.calls);
             } else if !job.is_driver {
                 let share = (job.usage.work_s + START_WORK_S) / (job.total_s + START_WORK_S);
-                burst.siblings.ended_at_home(Usage { work_s: share * total_s, ..job.usage });
+                let work_s = share * total_s;
+                burst.siblings.ended_at_home(Usage { work_s, ..job.usage });
+                average(&mut burst.calls_at_home, job.calls);
+                burst.precedes_until = (work_s >= PLACEMENT_WORK_S).then_some(now + MAX_PRECEDENCE);
             }
         }
     }
@@ -167,8 +201,11 @@ impl Jobs {
 
     /// Whether the new jobs of a burst should be held before their first instruction.
     pub(super) fn wants_gate(&self, kind: &Kind, now: Instant) -> bool {
-        let was_large = self.bursts.get(kind).and_then(|burst| burst.last_large).is_some_and(|at| now < at + GATE_LINGER);
-        was_large && matches!(self.forecast(kind, now), Forecast::Gains(_))
+        self.bursts.get(kind).filter(|burst| burst.was_large(now)).is_some_and(|burst| match self.forecast(kind, now) {
+            Forecast::Gains(_) => true,
+            Forecast::Unknown => burst.placed > 0,
+            Forecast::Stays => false,
+        })
     }
 
     pub(super) fn forget(&mut self, pid: i32, now: Instant) -> Option<Job> {
@@ -179,6 +216,8 @@ impl Jobs {
     /// Changes the state of a job, or only notes that it is leaving its node.
     pub(super) fn set(&mut self, pid: i32, state: Option<State>, now: Instant) {
         let Some(job) = self.all.get_mut(&pid).filter(|job| Some(job.state) != state) else { return };
+        let age_ms = now.saturating_duration_since(job.started).as_millis();
+        tracing::trace!(pid, comm = &*job.comm, age_ms, job.total_s, usage = ?job.usage, job.served_s, "{:?} -> {state:?}", job.state);
         if let State::Away(node) = job.state {
             self.gone.truncate(MAX_JOBS - 1);
             self.gone.push_front((node, now));
@@ -199,6 +238,10 @@ impl Jobs {
             if self.bursts.len() < MAX_BURSTS || self.bursts.contains_key(kind) {
                 let burst = self.bursts.entry(kind.clone()).or_default();
                 (burst.last_seen, burst.is_large) = (Some(now), burst.is_large && count > cpus.into() || is_burst(count, cpus));
+                // Single jobs before a burst, such as the tests of `configure`, do not show that its jobs are short.
+                if burst.is_large && burst.last_large.is_none() && burst.siblings.forecast([]) == Forecast::Stays {
+                    burst.siblings = Siblings::default();
+                }
                 burst.last_large = burst.is_large.then_some(now).or(burst.last_large);
             }
         }
@@ -230,8 +273,13 @@ impl Jobs {
     }
 
     /// Number of processes that want a CPU at home, without the undecided jobs.
-    pub(super) fn load_at_home(&self) -> u16 {
-        self.count(|job| job.state == State::Home && job.is_awake()).saturating_add(self.other_load.round() as u16)
+    ///
+    /// The shim counts as one while it places long jobs: each second of its work starts several seconds of work on other nodes.
+    pub(super) fn load_at_home(&self, now: Instant) -> u16 {
+        let precedes = |kind: &Kind| self.bursts.get(kind).and_then(|burst| burst.precedes_until).is_some_and(|until| now < until);
+        let is_placing = self.all.values().any(|job| matches!(job.state, State::Leaving(_)) && job.kind.as_ref().is_some_and(precedes));
+        let others = (self.other_load.round() as u16).saturating_add(is_placing.into());
+        self.count(|job| job.state == State::Home && job.is_awake()).saturating_add(others)
     }
 
     /// Brings the figures of another node up to date. Its record is `age` old, and shows ends and growth up to a `period` later than arrivals.
@@ -265,6 +313,13 @@ mod tests {
         (jobs, kind)
     }
 
+    fn end_short_jobs(jobs: &mut Jobs, now: Instant) {
+        for pid in 90..93 {
+            jobs.started(pid, 1000, "cc1".into(), now);
+            jobs.exited(pid, 0.001, now);
+        }
+    }
+
     #[test]
     fn an_old_record_is_corrected_by_placements_and_exits() {
         let now = Instant::now();
@@ -284,8 +339,21 @@ mod tests {
         let now = Instant::now();
         let (mut jobs, kind) = started(4, now);
         assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
-        jobs.started(9, 1000, "cc1".into(), now);
-        jobs.exited(9, 0.001, now);
+        end_short_jobs(&mut jobs, now);
+        assert_eq!(jobs.forecast(&kind, now), Forecast::Stays);
+    }
+
+    #[test]
+    fn short_jobs_before_a_burst_do_not_count() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(1, now);
+        end_short_jobs(&mut jobs, now);
+        (1..4).for_each(|pid| jobs.started(pid, 1000, "cc1".into(), now));
+        jobs.all.values_mut().for_each(|job| job.kind = Some(kind.clone()));
+        jobs.update(1, now);
+        assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
+        end_short_jobs(&mut jobs, now);
+        jobs.update(1, now);
         assert_eq!(jobs.forecast(&kind, now), Forecast::Stays);
     }
 
@@ -309,9 +377,38 @@ mod tests {
         assert_eq!(jobs.all[&1].state, State::New, "the driver has no CPU at home");
         jobs.set(0, Some(State::Home), now);
         jobs.succeed_driver(1, 0, now);
-        assert_eq!((jobs.all[&1].state, jobs.load_at_home()), (State::Home, 1));
+        assert_eq!((jobs.all[&1].state, jobs.load_at_home(now)), (State::Home, 1));
         jobs.exited(0, 0.001, now);
         assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
+    }
+
+    #[test]
+    fn placements_keep_a_cpu_for_a_while_after_a_long_job() {
+        let now = Instant::now();
+        let (mut jobs, _) = started(5, now);
+        jobs.set(0, Some(State::Leaving(THERE)), now);
+        assert_eq!(jobs.load_at_home(now), 0, "no job has ended");
+        jobs.exited(1, 1.0, now);
+        assert_eq!([now, now + MAX_PRECEDENCE].map(|at| jobs.load_at_home(at)), [1, 0]);
+        jobs.exited(2, 0.01, now);
+        assert_eq!(jobs.load_at_home(now), 0, "the jobs may have become short");
+        jobs.exited(3, 1.0, now);
+        jobs.set(0, Some(State::Away(THERE)), now);
+        assert_eq!(jobs.load_at_home(now), 0, "no job is leaving");
+    }
+
+    #[test]
+    fn placed_jobs_show_how_many_calls_go_home() {
+        for (away, miss_rate) in [(75.0, 0.75), (0.0, MIN_MISS_RATE), (900.0, 1.0)] {
+            let now = Instant::now();
+            let (mut jobs, kind) = started(4, now);
+            jobs.set(1, Some(State::Away(THERE)), now);
+            for (pid, calls, expected) in [(0, 100.0, FIRST_MISS_RATE), (1, away, miss_rate)] {
+                jobs.all.get_mut(&pid).unwrap().calls = calls;
+                jobs.exited(pid, 1.0, now);
+                assert_eq!(jobs.bursts[&kind].miss_rate(), expected);
+            }
+        }
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use mosix_policy::burst::{SERVED_CALL_WORK_S, Usage};
+use mosix_sys::hold::Hold;
 use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
 
 use super::gates::Gates;
-use super::jobs::{Job, Kind, State};
+use super::jobs::{Burst, Job, Jobs, Kind, State};
 use crate::Scheduler;
 use crate::programs::Program;
 
@@ -29,7 +30,8 @@ pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
     let mut jobs = scheduler.jobs.borrow_mut();
     let is_needed = jobs.all.values().any(|job| job.is_undecided() && now >= job.started + MIN_AGE);
     let mut new = Vec::new();
-    jobs.all.retain(|pid, job| {
+    let Jobs { all, bursts, .. } = &mut *jobs;
+    all.retain(|pid, job| {
         let is_due = match job.state {
             _ if job.is_driver => false,
             // Hundreds of jobs may be waiting for a CPU, and get on only slowly.
@@ -41,7 +43,8 @@ pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
             _ => false,
         };
         let is_first = job.kind.is_none();
-        !is_due || measure(scheduler, *pid, job, now).map(|parent| new.extend(is_first.then_some((*pid, parent)))).is_some()
+        let miss_rate = job.kind.as_ref().filter(|_| is_due).and_then(|kind| bursts.get(kind)).map_or(1.0, Burst::miss_rate);
+        !is_due || measure(scheduler, *pid, job, miss_rate, now).map(|parent| new.extend(is_first.then_some((*pid, parent)))).is_some()
     });
     new.into_iter().for_each(|(pid, parent)| jobs.succeed_driver(pid, parent, now));
 }
@@ -50,7 +53,7 @@ pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
 pub(super) fn at_caught(scheduler: &Scheduler, gates: &Gates, pid: i32, now: Instant) -> bool {
     let mut jobs = scheduler.jobs.borrow_mut();
     let Some(job) = jobs.all.get_mut(&pid).filter(|job| job.state == State::New) else { return false };
-    let Some(parent) = measure(scheduler, pid, job, now) else { return false };
+    let Some(parent) = measure(scheduler, pid, job, 1.0, now) else { return false };
     job.asleep_looks = 0;
     if let Some(kind) = job.kind.as_ref().and_then(|own| gates.driven_by(own)) {
         (job.kind, job.is_driver) = (Some(kind.clone()), true);
@@ -65,7 +68,8 @@ pub(crate) fn heard(scheduler: &Scheduler, pid: i32) {
     let Some(job) = jobs.all.get_mut(&pid) else { return };
     match (processes.get(&pid), job.state) {
         (Some(process), _) if process.node != scheduler.node.id() => {
-            job.served_s = process.calls as f64 * call_s(scheduler);
+            job.calls = process.calls as f64;
+            job.served_s = job.calls * call_s(scheduler);
             jobs.set(pid, Some(State::Away(process.node)), now);
         }
         (None, State::Away(_)) => jobs.exited(pid, 0.0, now),
@@ -90,10 +94,12 @@ fn call_s(scheduler: &Scheduler) -> f64 {
 }
 
 /// Returns the parent. `None`: the process has ended.
-fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, now: Instant) -> Option<i32> {
+fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, miss_rate: f64, now: Instant) -> Option<i32> {
     let stat = Stat::read(pid).ok()?;
     job.looked = now;
-    job.asleep_looks = if matches!(stat.state(), 'R' | 'D' | 't') { 0 } else { job.asleep_looks + 1 };
+    // Otherwise a second job would get the CPU of one whose hold is about to be released.
+    let is_waking = || job.state == State::Home && Hold::find(pid).is_some_and(|hold| hold.is_asleep());
+    job.asleep_looks = if matches!(stat.state(), 'R' | 'D' | 't') || is_waking() { 0 } else { job.asleep_looks + 1 };
     if job.kind.is_none() {
         job.kind = Some(Kind { uid: job.uid, session: stat.session()?, program: Program::of(pid.cast_unsigned(), job.comm) });
     }
@@ -106,9 +112,13 @@ fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, now: Instant) -> Opti
     }
     if job.state == State::Home {
         let io = procfs::text(pid, "io").unwrap_or_default();
-        let sum = |names: [&str; 2]| names.iter().filter_map(|name| procfs::number::<f64>(&io, name)).sum::<f64>();
+        let [reads, writes, read_bytes, written_bytes] =
+            ["syscr", "syscw", "rchar", "wchar"].map(|name| procfs::number::<f64>(&io, name).unwrap_or(0.0));
         let byte_s = scheduler.costs.borrow().byte_s() * scheduler.effective_speed();
-        let remote_io_s = sum(["syscr", "syscw"]) * call_s(scheduler) + sum(["rchar", "wchar"]) * byte_s;
+        // A write is acknowledged early, so it takes no round trip.
+        let calls_s = reads * call_s(scheduler) + writes * SERVED_CALL_WORK_S;
+        let remote_io_s = calls_s * miss_rate + (read_bytes + written_bytes) * byte_s;
+        job.calls = reads + writes;
         job.usage = Usage { remote_io_s, memory_bytes: job.usage.memory_bytes.max(procfs::resident_bytes(pid).unwrap_or(0)), ..job.usage };
     }
     stat.ppid()

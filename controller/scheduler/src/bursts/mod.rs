@@ -128,7 +128,7 @@ impl Placer {
         let is_wanted = |kind: &Kind| self.is_on() && jobs.wants_gate(kind, now) && !self.targets(&jobs, kind, now).is_empty();
         gates.beat(now, is_wanted);
         for kind in jobs.bursts.keys().filter(|kind| is_wanted(kind)) {
-            let Some((&sibling, _)) = jobs.at_home(kind).next().filter(|_| gates.claim(kind, now)) else { continue };
+            let Some((&sibling, _)) = jobs.at_home(kind).last().filter(|_| gates.claim(kind, now)) else { continue };
             let (placer, kind, could_leave) = (self.clone(), kind.clone(), leave::could_leave(&self.scheduler));
             spawn_local(async move {
                 let programs = spawn_blocking(move || Programs::of(sibling, could_leave)).await;
@@ -198,7 +198,7 @@ impl Placer {
         let is_old = job.state == State::New && (kind.is_none() && now >= job.started + MAX_NEW_AGE || job.total_s >= MAX_NEW_WORK_S);
         // A user, or a shortage of memory, has begun to move it.
         let is_taken = job.state == State::New && self.scheduler.migrator.processes().contains_key(&pid);
-        if is_old || is_left_over || is_taken || !self.is_on() || job.is_awake() && jobs.load_at_home() < self.scheduler.cpus() {
+        if is_old || is_left_over || is_taken || !self.is_on() || job.is_awake() && jobs.load_at_home(now) < self.scheduler.cpus() {
             jobs.set(pid, Some(State::Home), now);
             return None;
         }
@@ -219,7 +219,7 @@ impl Placer {
             queue: jobs.count(|job| job.is_undecided() && job.is_awake()),
             is_spread: jobs.count(|job| job.node().is_some() && job.kind.as_ref() == Some(kind)) > 0,
         };
-        let home = Figures { committed: jobs.load_at_home(), ..scheduler.figures() };
+        let home = Figures { committed: jobs.load_at_home(now), ..scheduler.figures() };
         (dispatch(&scheduler.params, &waiting, &home, &self.targets(&jobs, kind, now)), forecast)
     }
 
