@@ -100,6 +100,13 @@ impl Siblings {
         self.mean.add(usage, self.ended);
     }
 
+    /// A job that ran at home has moved. Its usage is a lower bound, so it counts only if it raises the mean.
+    pub fn left_home(&mut self, usage: Usage) {
+        if usage.work_s > self.mean.work_s {
+            self.ended_at_home(usage);
+        }
+    }
+
     /// A placed job has ended, and its calls to home have cost this much.
     pub fn ended_away(&mut self, served_s: f64) {
         self.ended_away = (self.ended_away + 1).min(SERVED_MEMORY);

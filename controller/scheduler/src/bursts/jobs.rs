@@ -222,6 +222,11 @@ impl Jobs {
             self.gone.truncate(MAX_JOBS - 1);
             self.gone.push_front((node, now));
         }
+        if let (State::Home, Some(State::Away(_)), Some(kind)) = (job.state, state, &job.kind)
+            && let Some(burst) = self.bursts.get_mut(kind)
+        {
+            burst.siblings.left_home(job.usage);
+        }
         let has_arrived = matches!((job.state, state), (State::Leaving(_), Some(State::Away(_))));
         (job.state, job.since) = (state.unwrap_or(job.state), if has_arrived { job.since } else { now });
     }
@@ -341,6 +346,18 @@ mod tests {
         assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
         end_short_jobs(&mut jobs, now);
         assert_eq!(jobs.forecast(&kind, now), Forecast::Stays);
+    }
+
+    #[test]
+    fn the_forecast_outlasts_a_move_of_the_only_running_sibling() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(4, now);
+        let usage = Usage { work_s: 1.0, ..Usage::default() };
+        jobs.all.get_mut(&0).unwrap().usage = usage;
+        for state in [State::Home, State::Away(THERE)] {
+            jobs.set(0, Some(state), now);
+            assert_eq!(jobs.forecast(&kind, now), Forecast::Gains(usage), "{state:?}");
+        }
     }
 
     #[test]
