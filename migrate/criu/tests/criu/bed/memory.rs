@@ -11,6 +11,8 @@ use nix::unistd::Pid;
 
 const PAGE_BYTES: u64 = 4096;
 const CHUNK_BYTES: u64 = 1 << 20;
+/// In an entry of `/proc/PID/pagemap`.
+const FILE_PAGE: u64 = 1 << 61;
 
 /// A mapping in smaps.
 #[derive(Debug, Clone)]
@@ -68,14 +70,15 @@ pub fn regions(pid: i32, smaps: &str) -> Vec<Region> {
     suits.map(|m| Region { pid, start: m.start, length_bytes: m.end - m.start, no_reserve: m.has("nr"), copy_only: false }).collect()
 }
 
-/// Existing pages of a range: from pagemap, present or swapped.
+/// Anonymous pages of a range that are present or swapped. Some kernels show the unreadable pages of `[vvar]` as present file pages.
 pub fn existing(pid: i32, start: u64, end: u64, place: Place) -> Vec<Run> {
     let file = File::open(format!("/proc/{pid}/pagemap")).unwrap();
     let mut entries = vec![0; ((end - start) / PAGE_BYTES * 8) as usize];
     file.read_exact_at(&mut entries, start / PAGE_BYTES * 8).unwrap();
     let mut runs: Vec<Run> = Vec::new();
     for (entry, at) in entries.chunks(8).zip((start..).step_by(PAGE_BYTES as usize)) {
-        if u64::from_le_bytes(entry.try_into().unwrap()) >> 62 == 0 {
+        let entry = u64::from_le_bytes(entry.try_into().unwrap());
+        if entry >> 62 == 0 || entry & FILE_PAGE != 0 {
             continue;
         }
         match runs.last_mut() {
