@@ -119,6 +119,31 @@ fn lab_served_descriptors_answer_as_the_real_ones() {
     program.succeeds();
 }
 
+/// execve(2) closes the only descriptor of one locked file, one of two of another, and a file that was locked away.
+const EXEC_LOCKS: &str = r#"
+fcntl.flock(opened("once"), fcntl.LOCK_EX), fcntl.flock(opened("twice"), fcntl.LOCK_EX)
+os.set_inheritable(second := opened("twice"), True)
+step("locked")
+for _ in range(10):
+    if os.fork() == 0:
+        fcntl.lockf(opened("record"), fcntl.LOCK_EX)
+        print("child", flush=True)
+        os.execv("/bin/true", ["true"])
+    assert os.wait()[1] == 0
+os.execv("/bin/sh", ["sh", "-c", f"flock once true && flock {second}"])
+"#;
+
+#[test]
+fn lab_execve_releases_the_locks_of_the_files_that_it_closes() {
+    let Some(bed) = Bed::borrow("execlocks") else { return };
+    let job = separate(&bed);
+    let program = Program::start(&bed, "execlocks", EXEC_LOCKS);
+    program.reaches("locked");
+    bed.must_move(program.child.pid(), "node2");
+    fs::write(job.join("locked"), "").unwrap();
+    program.succeeds();
+}
+
 /// The child writes long records while its parent writes short ones: by a shared output, a shared description, and descriptions of their own.
 const LONG_RECORDS: &str = r#"
 files = [os.open("output", os.O_CREAT | os.O_WRONLY), opened("shared")]

@@ -45,6 +45,7 @@ pub mod trees;
 
 pub use fragments::Fragments;
 pub use holder::mapped_locks::check_mapped_locks;
+pub use holder::maps::is_in_execve;
 pub use holder::mount::{Mount, TREES};
 pub use holder::order::fence::{Fence, Fenced};
 pub use holder::server::{Hooks, Orders, ServedTrees, Server, Shown};

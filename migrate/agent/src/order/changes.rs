@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mosix_files::Hooks;
+use mosix_files::{Hooks, is_in_execve};
 use mosix_sys::procfs;
 
 use super::outbound::{Fence, Need};
@@ -19,10 +19,15 @@ pub(crate) fn with_callback(hooks: Hooks, fence: Arc<Fence>, output: Arc<Probe>)
     hooks.before_change(move |caller| {
         if !output.is_clear() {
             let begun = Instant::now();
-            let blocks_init = || begun.elapsed() >= ABSENCE_TIMEOUT && output.is_init_absent();
-            fence.wait(Need::Output, || caller.map_or_else(|| begun.elapsed() < RECALL_TIMEOUT, |tid| may_wait(tid) && !blocks_init()));
+            let blocks_init = |tid| begun.elapsed() >= ABSENCE_TIMEOUT && (output.is_init_absent() || blocks_scan(tid));
+            fence.wait(Need::Output, || caller.map_or_else(|| begun.elapsed() < RECALL_TIMEOUT, |tid| may_wait(tid) && !blocks_init(tid)));
         }
     })
+}
+
+/// Init cannot read the `stat` of a process whose execve(2) is closing a file.
+fn blocks_scan(tid: i32) -> bool {
+    is_in_execve(tid) && procfs::status(1).is_ok_and(|init| init.state == 'D')
 }
 
 /// Init does not answer while it waits for CRIU. So neither CRIU may wait, which has no seccomp filter, nor a thread that it wants to stop.

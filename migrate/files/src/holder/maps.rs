@@ -26,7 +26,17 @@ pub(crate) fn anybody(is_so: impl Fn(i32) -> bool) -> bool {
 }
 
 fn has_mapping(pid: i32, is_wanted: impl Fn(MapEntry<'_>) -> bool) -> bool {
-    procfs::maps(&procfs::text(pid, "maps").unwrap_or_default()).any(is_wanted)
+    !is_in_execve(pid) && procfs::maps(&procfs::text(pid, "maps").unwrap_or_default()).any(is_wanted)
+}
+
+/// Whether execve(2) has dropped the old program of a process, and has not mapped the new one.
+///
+/// The process closes its `O_CLOEXEC` descriptors in this state, and so may be waiting for this server. Linux 6.18 holds a lock meanwhile that
+/// kcmp(2) and most of `/proc/PID` need, but not `status` and `fdinfo`.
+#[must_use]
+pub fn is_in_execve(pid: i32) -> bool {
+    let status = procfs::text(pid, "status").unwrap_or_default();
+    ["VmExe", "VmLib"].iter().all(|name| procfs::number::<u64>(&status, name) == Some(0))
 }
 
 /// The file system is in no folder, so its files are right below the root. A file of that name elsewhere costs time only.

@@ -163,8 +163,9 @@ impl Shared {
 
     /// The description of a descriptor. `None`: the guest has opened it anew.
     pub(crate) fn description_of(&self, holder: Holder) -> Option<u16> {
-        let is_it = |bound: &&Bound| bound.copy.is_some_and(|copy| holder.has(copy));
-        self.handles.all().iter().find_map(|handle| lock(&handle.bound).as_ref().filter(is_it).map(|bound| bound.file))
+        // The comparison can wait for an execve(2), whose closes need the handle.
+        let bound = |handle: &Arc<Handle>| lock(&handle.bound).as_ref().and_then(|bound| Some((bound.file, bound.copy?)));
+        self.handles.all().iter().filter_map(bound).find(|(_, copy)| holder.has(*copy)).map(|(file, _)| file)
     }
 
     /// While it does not run, whatever becomes of its files is no matter of home's: it may have gone on elsewhere, and its body here be killed.
@@ -577,17 +578,32 @@ impl Shared {
     }
 
     /// The locks of a description end with its last descriptor, although the `holders` still have the file open. They may be waiting for these locks.
-    fn close_if_unused(&self, handle: &Handle, file: u16, holders: &[Holder]) {
-        let is_used = holders.iter().any(|holder| self.description_of(*holder).is_none_or(|other| other == file));
-        if is_used || maps::anybody(|pid| maps::has_mapped(pid, handle.node)) {
+    fn close_if_unused(self: &Arc<Self>, node: u16, file: u16, holders: Vec<Holder>) {
+        let (in_execve, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|holder| maps::is_in_execve(holder.pid));
+        let is_used = others.iter().any(|holder| self.description_of(*holder).is_none_or(|other| other == file));
+        if is_used || maps::anybody(|pid| maps::has_mapped(pid, node)) {
             return;
+        }
+        if let Some(&Holder { pid, .. }) = in_execve.first() {
+            // Its descriptors cannot be compared before its closes have been answered.
+            let shared = self.clone();
+            return self.waiters.take(move || {
+                while shared.is_running() && maps::is_in_execve(pid) {
+                    std::thread::sleep(PAUSE);
+                }
+                let holders: Vec<_> = shared.holders().into_iter().filter(|holder| holder.node == node).collect();
+                // Without a holder, the last close has ended all descriptions.
+                if shared.is_running() && !holders.is_empty() {
+                    shared.close_if_unused(node, file, holders);
+                }
+            });
         }
         if self.is_cached(file) {
             // The cache reads through any description, and none of a cached file is shared at home.
             self.unlock_description(file);
-        } else if !lock(&self.with_record_locks).contains(&handle.node) {
+        } else if !lock(&self.with_record_locks).contains(&node) {
             // All stubs close it, which would end their POSIX locks on the file.
-            self.close_where(handle.node, |bound| bound.file == file);
+            self.close_where(node, |bound| bound.file == file);
         }
     }
 
@@ -603,7 +619,7 @@ impl Shared {
 
     /// A process has closed a descriptor of this handle. When this returns home has done whatever others can see of it: the position, and what ends with the
     /// last descriptor of a file, which are its locks, and what waits at the other end of a pipe. Whatever else is served on: it may be mapped.
-    pub(crate) fn closed(&self, handle: &Handle, process: i32) {
+    pub(crate) fn closed(self: &Arc<Self>, handle: &Handle, process: i32) {
         self.catch_up(handle);
         let Some(file) = lock(&handle.bound).as_ref().map(|bound| bound.file) else { return };
         // Whichever of a file's descriptors is closed, the process loses all its locks on that.
@@ -625,7 +641,7 @@ impl Shared {
         let holders = Some(search()).filter(|found| !found.is_empty()).unwrap_or_else(search);
         if !holders.is_empty() {
             if stream.is_none() {
-                self.close_if_unused(handle, file, &holders);
+                self.close_if_unused(handle.node, file, holders);
             }
             return;
         }
