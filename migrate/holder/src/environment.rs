@@ -23,7 +23,7 @@ use crate::files::relay;
 use crate::task::Event;
 
 /// An environment without a job ends after this time.
-const IDLE_LIMIT: Duration = Duration::from_secs(3);
+const IDLE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The task of an environment's present job.
 #[derive(Clone)]

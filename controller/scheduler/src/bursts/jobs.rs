@@ -14,8 +14,8 @@ const MAX_JOBS: usize = 4096;
 const MAX_BURSTS: usize = 256;
 /// A burst without jobs is forgotten after this time.
 const BURST_LIFETIME: Duration = Duration::from_secs(5);
-/// A gate stays open for this long after its burst was large.
-const GATE_LINGER: Duration = Duration::from_secs(2);
+/// A gate stays open for this long after its burst was large. A build has such pauses between its waves of jobs.
+const GATE_LINGER: Duration = Duration::from_secs(5);
 /// A job that is found asleep this many times in a row wants no CPU.
 const ASLEEP_LOOKS: u8 = 3;
 /// So little work does not show how a job's time is divided between itself and the kernel.
@@ -93,7 +93,7 @@ impl Job {
 pub(super) struct Burst {
     pub(super) siblings: Siblings,
     last_seen: Option<Instant>,
-    /// It has had enough jobs at once to be placed, and still has more than home has CPUs.
+    /// It has had enough jobs at once to be placed, and has more than home has CPUs: still, or again soon after some were placed.
     pub(super) is_large: bool,
     /// When it was last large.
     pub(super) last_large: Option<Instant>,
@@ -242,7 +242,8 @@ impl Jobs {
         for (kind, count) in counts {
             if self.bursts.len() < MAX_BURSTS || self.bursts.contains_key(kind) {
                 let burst = self.bursts.entry(kind.clone()).or_default();
-                (burst.last_seen, burst.is_large) = (Some(now), burst.is_large && count > cpus.into() || is_burst(count, cpus));
+                let goes_on = burst.is_large || burst.placed > 0 && burst.was_large(now);
+                (burst.last_seen, burst.is_large) = (Some(now), goes_on && count > cpus.into() || is_burst(count, cpus));
                 // Single jobs before a burst, such as the tests of `configure`, do not show that its jobs are short.
                 if burst.is_large && burst.last_large.is_none() && burst.siblings.forecast([]) == Forecast::Stays {
                     burst.siblings = Siblings::default();
@@ -382,6 +383,21 @@ mod tests {
             jobs.exited(pid, 1.0, now);
             jobs.update(1, now);
             assert_eq!(jobs.bursts[&kind].is_large, is_large);
+        }
+    }
+
+    #[test]
+    fn a_small_wave_continues_a_burst_that_has_just_been_placed() {
+        for (placed, pause, is_large) in [(1, SECOND, true), (0, SECOND, false), (1, GATE_LINGER, false)] {
+            let now = Instant::now();
+            let (mut jobs, kind) = started(4, now);
+            jobs.bursts.get_mut(&kind).unwrap().placed = placed;
+            (1..4).for_each(|pid| jobs.exited(pid, 1.0, now));
+            jobs.update(1, now);
+            jobs.started(9, 1000, "cc1".into(), now + pause);
+            jobs.all.get_mut(&9).unwrap().kind = Some(kind.clone());
+            jobs.update(1, now + pause);
+            assert_eq!(jobs.bursts[&kind].is_large, is_large, "{placed} placed, {pause:?}");
         }
     }
 
