@@ -3,14 +3,14 @@
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rustix::net::sockopt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixListener;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::line::{Line, Shared, State};
 use super::request::{self, SECRET_BYTES, Secret};
@@ -23,6 +23,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_PROBES: u32 = 127;
 /// Silence after which a connection is replaced.
 const STALL: Duration = Duration::from_millis(1300);
+/// All connections of a process are checked at multiples of this time, so that hundreds of idle ones wake it only a few times a second.
+const CHECK_STEP: Duration = Duration::from_millis(125);
 /// Time limits for a new connection, and for the messages on it.
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 const EXCHANGE_LIMIT: Duration = Duration::from_secs(2);
@@ -184,7 +186,7 @@ impl Keeper {
         if view.is_broken || has_stalled {
             return self.connect(view).await.map(Some);
         }
-        sleep(time_to_stall(sys::health(&view.socket)?)).await;
+        sleep_until(next_check(Instant::now() + time_to_stall(sys::health(&view.socket)?))).await;
         Ok(None)
     }
 
@@ -234,6 +236,13 @@ impl Keeper {
 
 fn slack(socket: &TcpStream) -> Duration {
     sys::health(socket).map_or(Duration::ZERO, |health| health.round_trip * ROUND_TRIPS)
+}
+
+/// Rounds a time up to a [`CHECK_STEP`].
+fn next_check(earliest: Instant) -> Instant {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let steps = earliest.saturating_duration_since(*ORIGIN).as_nanos().div_ceil(CHECK_STEP.as_nanos());
+    *ORIGIN + Duration::from_nanos_u128(steps * CHECK_STEP.as_nanos())
 }
 
 /// Zero if the connection has stalled; else a time within which it will not.

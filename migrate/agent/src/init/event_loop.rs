@@ -245,8 +245,11 @@ impl Agent {
 
     /// Finds the changes for which the kernel has no event.
     fn scan(&mut self) -> Result<()> {
-        self.listeners.take_listening().into_iter().try_for_each(|id| self.send(FromAgent::Listens { id }))?;
         self.recalls.close_backlog();
+        if self.processes.skip_scan() {
+            return Ok(());
+        }
+        self.listeners.take_listening().into_iter().try_for_each(|id| self.send(FromAgent::Listens { id }))?;
         self.recalls.check_fifos(|| self.freezer.members());
         self.datagrams.take_closed().into_iter().try_for_each(|id| self.send(FromAgent::Eof { id }))?;
         self.migration.sample_timeouts(|| self.freezer.members());

@@ -14,6 +14,7 @@ mod parent;
 pub(crate) mod parent_link;
 pub(crate) mod pid_range;
 pub(crate) mod proxies;
+mod rest;
 mod scan;
 mod senders;
 mod signals;
@@ -57,6 +58,7 @@ pub(crate) struct Processes {
     stops: stops::Stops,
     /// `None` until the guest is about to run.
     cursor: Option<Cursor>,
+    rest: rest::Rest,
     scan_due: Instant,
     scan_interval: Duration,
     /// Deadline for draining the output of exited processes.
@@ -66,6 +68,7 @@ pub(crate) struct Processes {
 impl Processes {
     pub(crate) fn new(freezer: Freezer) -> Self {
         Self {
+            rest: rest::Rest::new(freezer.dir()),
             freezer,
             root_exit: None,
             reports_usage: false,
@@ -103,6 +106,15 @@ impl Processes {
     /// The time of the next [`Self::scan`].
     pub(crate) fn scan_due(&self) -> Instant {
         self.scan_due
+    }
+
+    /// Postpones the scan that is due if the guest has been asleep. Returns whether it has done so.
+    pub(crate) fn skip_scan(&mut self) -> bool {
+        let is_skipped = self.scan_interval == MOST_PAUSE && !self.census.has_retries() && self.rest.skips_scan();
+        if is_skipped {
+            self.scan_due = Instant::now() + MOST_PAUSE;
+        }
+        is_skipped
     }
 
     /// The periodic scan of a running guest. Its interval doubles while nothing changes.

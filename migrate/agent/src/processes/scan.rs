@@ -84,6 +84,11 @@ impl Census {
         self.told.iter().filter(|(_, told)| told.seen.is_stopped).map(|(pid, _)| *pid)
     }
 
+    /// A process without a stub is to be reported again.
+    pub(crate) fn has_retries(&self) -> bool {
+        self.told.values().any(|told| told.retry_at.is_some())
+    }
+
     /// Some have been found, and home has not been told.
     pub(crate) fn has_noticed(&self) -> bool {
         !self.noticed.is_empty()

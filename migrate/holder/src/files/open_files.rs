@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
+use mosix_protocol::pace;
 use mosix_runtime::shared_connections::Connection;
 use mosix_sys::procfs::{innermost_pid, inode_of, numbers};
 use mosix_wire::frame;
@@ -36,7 +37,7 @@ pub async fn serve(host: &Host, mut stream: impl Connection, home: &str, group: 
             frame::write_frame(&mut stream, &closed).await?;
         }
         tokio::select! {
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = pace::sleep(INTERVAL) => {}
             () = events.closed() => return Ok(()),
             // Home sends no data, so the read returns only when the stream is closed.
             _ = stream.read_u8() => return Ok(()),

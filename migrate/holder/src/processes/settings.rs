@@ -8,6 +8,7 @@ use anyhow::Result;
 use mosix_attributes::Attribute;
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::Freezer;
+use mosix_protocol::pace;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Settings, SettingsNews};
 use mosix_runtime::shared_connections::Connection;
 use mosix_sys::procfs::innermost_pid;
@@ -66,7 +67,7 @@ pub async fn serve(host: &Host, mut stream: impl Connection + 'static, home: &st
                 Some(order) => Some(order),
                 None => return Ok(()),
             },
-            () = tokio::time::sleep(INTERVAL) => None,
+            () = pace::sleep(INTERVAL) => None,
             () = events.closed() => return Ok(()),
         };
     }
