@@ -125,7 +125,7 @@ fn release(bodies: &mut [Body], freezer: &Cgroup) {
 }
 
 /// A home body on its way.
-struct Body {
+pub(crate) struct Body {
     pid: i32,
     /// All threads seized so far, the leader first.
     threads: Vec<i32>,
@@ -141,14 +141,22 @@ struct Work {
 }
 
 impl Body {
-    fn new(pid: i32) -> Body {
+    pub(crate) fn new(pid: i32) -> Body {
         Body { pid, threads: Vec::new(), stopped_by: None, work: None }
     }
 
-    /// Seizes every thread and asks it to stop; until no new one is found, since one may have been about to be born.
+    pub(crate) fn threads(&self) -> impl Iterator<Item = i32> {
+        self.threads.iter().copied()
+    }
+
     fn seize(&mut self) -> Result<(), AdoptReason> {
         let suspend = mosix_sys::procfs::status(self.pid).map_err(AdoptReason::os("reading /proc/PID/status"))?.seccomp;
-        self.seize_thread(self.pid, suspend)?;
+        self.seize_with(sys::STUB_OPTIONS | if suspend { sys::SUSPEND_SECCOMP } else { 0 })
+    }
+
+    /// Seizes every thread and asks it to stop; until no new one is found, since one may have been about to be born.
+    pub(crate) fn seize_with(&mut self, options: i32) -> Result<(), AdoptReason> {
+        self.seize_thread(self.pid, options)?;
         loop {
             let found = mosix_sys::procfs::threads(self.pid).map_err(AdoptReason::os("reading /proc/PID/task"))?;
             let new: Vec<i32> = found.into_iter().filter(|tid| !self.threads.contains(tid)).collect();
@@ -156,25 +164,24 @@ impl Body {
                 return Ok(());
             }
             for tid in new {
-                self.seize_thread(tid, suspend)?;
+                self.seize_thread(tid, options)?;
             }
         }
     }
 
-    fn seize_thread(&mut self, tid: i32, suspend_seccomp: bool) -> Result<(), AdoptReason> {
-        let options = sys::STUB_OPTIONS | if suspend_seccomp { sys::SUSPEND_SECCOMP } else { 0 };
+    fn seize_thread(&mut self, tid: i32, options: i32) -> Result<(), AdoptReason> {
         match sys::seize(tid, options) {
             Ok(()) => self.threads.push(tid),
             // a thread that died while the group was being frozen
             Err(_) if tid != self.pid && !std::path::Path::new(&format!("/proc/{}/task/{tid}", self.pid)).exists() => return Ok(()),
-            Err(source) if suspend_seccomp => return Err(AdoptReason::Seccomp { source }),
+            Err(source) if options & sys::SUSPEND_SECCOMP != 0 => return Err(AdoptReason::Seccomp { source }),
             Err(source) => return Err(AdoptReason::os("PTRACE_SEIZE")(source)),
         }
         sys::interrupt(tid).or_else(tracee::ignore_gone).map_err(AdoptReason::os("PTRACE_INTERRUPT"))
     }
 
     /// Waits for all stops. The freezer still holds the threads: ptrace stops are taken within its trap.
-    fn wait_stops(&mut self, deadline: Instant) -> Result<(), AdoptReason> {
+    pub(crate) fn wait_stops(&mut self, deadline: Instant) -> Result<(), AdoptReason> {
         // the leader last: should the process die, its end shows only after those of the other threads
         let mut stopped = Vec::new();
         for tid in self.threads.clone().into_iter().rev() {
@@ -226,7 +233,7 @@ impl Body {
         }
     }
 
-    fn detach(&mut self) {
+    pub(crate) fn detach(&mut self) {
         for tid in self.threads.drain(..) {
             if let Err(error) = sys::detach(tid, 0).or_else(tracee::ignore_gone) {
                 tracing::warn!(tid, %error, "detaching failed");

@@ -3,6 +3,8 @@
 //!
 //! # How it works
 //!
+//! Before the guest runs, [`SignalMasks`] blocks all signals in the frozen home body.
+//!
 //! Once the guest runs elsewhere, the frozen home body is of no more use but for what the kernel ties to
 //! its pid: parent, process group, session, terminal, open file descriptions, locks, and the `wait()` of
 //! its parent. [`Watcher::adopt`] keeps exactly that:
@@ -49,6 +51,7 @@ mod keeper;
 mod killed;
 mod lender;
 mod locks;
+mod masks;
 mod memory;
 mod pid_cursor;
 mod procfs;
@@ -64,6 +67,7 @@ pub use error::{AdoptError, AdoptReason, StubError};
 pub use keeper::{Member, StubEvent};
 pub use lender::{Lender, clone_thread, with_user_namespace};
 pub use locks::RecordLock;
+pub use masks::SignalMasks;
 pub use memory::KeptMemory;
 pub use mosix_sys::sys::End;
 pub use shown_files::ShownFiles;

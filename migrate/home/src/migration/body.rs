@@ -25,7 +25,7 @@ use mosix_protocol::agent::Carried;
 use mosix_runtime::attributes;
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
-use mosix_stub::{KeptMemory, Watcher};
+use mosix_stub::{KeptMemory, SignalMasks, Watcher};
 use mosix_sys::procfs::highest_thread;
 use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::far::Far;
@@ -40,6 +40,9 @@ use self::plan_check::StillAsPlanned;
 use self::tree_stubs::TreeStubs;
 use crate::network::{PacketGate, silence};
 use crate::{Event, Home};
+
+/// Time limit for restoring the signal masks, during which the shim does nothing else.
+const UNBLOCK_LIMIT: Duration = Duration::from_secs(1);
 
 /// The body of a group that has not left yet.
 #[derive(Clone)]
@@ -56,6 +59,8 @@ pub(crate) struct Body {
     found: Arc<Mutex<Plan>>,
     /// Signal state from the images.
     signals: Arc<Mutex<BTreeMap<i32, Signals>>>,
+    /// The processes' own masks, from the commit on.
+    masks: Arc<Mutex<SignalMasks>>,
     attributes: Arc<Group>,
     /// Set if the group has sockets.
     gate: Option<PacketGate>,
@@ -80,6 +85,7 @@ impl Body {
             },
             freezer: Arc::new(BodyFreezer::new(node, plan.root.pid, group)),
             signals: Arc::default(),
+            masks: Arc::default(),
             found: Arc::new(Mutex::new(plan.clone())),
             attributes: attributes::of_home(node),
             gate: None,
@@ -140,11 +146,26 @@ impl Body {
 
     /// See [`BodyFreezer::record`].
     pub(crate) fn record(&self, record: Record) -> Result<()> {
+        if record == Record::Aborted {
+            self.unblock_signals()?;
+        }
         self.freezer.record(record)
+    }
+
+    /// Makes signals wait for the stubs, because the copy may change its handlers as soon as it runs. Blocks until CRIU has detached.
+    ///
+    /// The commit must have been recorded: recovery after a crash would thaw the processes with these masks.
+    pub(crate) fn block_signals(&self) -> Result<()> {
+        Ok(lock(&self.masks).block_all(&self.freezer.held_pids(), self.deadline)?)
+    }
+
+    fn unblock_signals(&self) -> Result<()> {
+        lock(&self.masks).restore(UNBLOCK_LIMIT).context("cannot restore the signal masks")
     }
 
     /// Thaws the frozen body, which continues as before.
     pub(crate) fn thaw(&self) -> Result<()> {
+        self.unblock_signals()?;
         self.freezer.thaw().inspect(|()| self.stubs.give_back())
     }
 
@@ -204,6 +225,7 @@ impl Body {
         };
         let stubs = watcher.stubs()?;
         watcher.adopt_with_memory(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer.dir, kept)?;
+        *lock(&self.masks) = SignalMasks::default();
         self.stubs.confirm(events);
         self.put_back();
         Ok(self.found().members().map(|member| member.pid).filter(|pid| !held.contains(pid)).collect())

@@ -45,8 +45,8 @@ impl DeputyTask {
             Step::Protocol(Action::SendOffer { target }) => return self.send_offer(target).await,
             // 2. Copy. The source copies the memory, freezes the group and dumps it; the destination restores it. Ends with `Dumped` and `Prepared`.
             Step::Protocol(Action::StartDump) => return self.start_copy().await,
-            // 3. Decide. After this record, the source stays frozen even if this shim crashes. Ends with `Logged`.
-            Step::Protocol(Action::WriteLog(record)) => return Some(self.write_log(record).into()),
+            // 3. Decide. After this record, the source stays frozen even if this shim crashes, and its signals wait. Ends with `Logged`.
+            Step::Protocol(Action::WriteLog(record)) => return Some(self.write_log(record).await.into()),
             // 4. Commit. The destination resumes the copy. Ends with `Done`.
             Step::Protocol(Action::SendCommit) => self.send_commit(),
             // 5. Switch. Packets and messages go to the new holder, and a former holder kills its body. A hop ends here, with `Released`.
@@ -272,16 +272,22 @@ impl DeputyTask {
         self.step(migration_id, Input::DumpEnded).await;
     }
 
-    fn write_log(&mut self, record: Record) -> On {
+    async fn write_log(&mut self, record: Record) -> On {
         if record == Record::Committed {
             self.migration.iter_mut().for_each(Migration::prepared);
         }
         tracing::debug!(target: "mosix_commit", "commit record: {record:?}");
         // At a hop nothing is frozen at home, and both copies end if this shim does.
-        match self.body.as_ref().map_or(Ok(()), |body| body.record(record)) {
-            Ok(()) => On::Logged(record),
-            Err(error) => On::LogFailed { why: format!("{error:#}") },
+        let Some(body) = self.body.clone() else { return On::Logged(record) };
+        if let Err(error) = body.record(record) {
+            return On::LogFailed { why: format!("{error:#}") };
         }
+        if record == Record::Committed
+            && let Err(error) = in_thread(move || body.block_signals()).await.unwrap_or_else(|error| Err(error.into()))
+        {
+            return On::Cancel { why: format!("{error:#}") };
+        }
+        On::Logged(record)
     }
 
     fn send_commit(&self) {
