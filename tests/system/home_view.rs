@@ -44,6 +44,16 @@ fn lab_a_parent_that_cannot_map_memory_stays() {
 }
 
 #[test]
+fn lab_a_program_that_starts_away_recognizes_a_shared_file() {
+    run(&["shared_file_identity"]);
+}
+
+#[test]
+fn lab_a_write_to_a_full_disk_fails_at_once() {
+    run(&["full_disk"]);
+}
+
+#[test]
 fn lab_an_open_during_a_write_keeps_no_old_size() {
     run(&["open_while_written"]);
 }

@@ -423,6 +423,31 @@ at_home = describe()"
     umount --lazy disk
 }
 
+# A program that is started away knows a file that is served as a descriptor by its name.
+shared_file_identity() {
+    install -o 4242 /dev/null data
+    echo contents >data
+    { guest "
+assert subprocess.call(['cp', '/dev/stdin', 'data'], stdin=7) == 1
+assert subprocess.check_output(['stat', '-Lc', '%d:%i', '/dev/stdin'], stdin=7, text=True) == '$(stat -c %d:%i data)\n'"; wait $pid; } 7<data
+    [ "$(cat data)" = contents ]
+}
+
+# Each write that home cannot do fails itself, to a new file as to a shared output. There is room for the first ones.
+full_disk() {
+    mount --mkdir -t tmpfs -o size=24m,mode=777 tmpfs disk
+    { guest "
+for name in 'disk/new', None:
+    fd, done = os.open(name, os.O_WRONLY | os.O_CREAT) if name else 7, 0
+    try:
+        while True: done += os.write(fd, bytes(100_000))
+    except OSError as error: assert error.errno == 28, error
+    assert done == os.fstat(fd).st_size == 24 << 20, done
+    assert os.system('echo new >disk/other') and os.system('echo new >&7')
+    os.ftruncate(fd, 0), os.close(fd)"; wait $pid; } 7>disk/shared
+    umount --lazy disk
+}
+
 stopped_states() {
     states() { [ "$(ps -o s= $pid)$(ps -o s= $child)" = "$1" ]; }
     guest "exit(child.wait() != -15)" "child = subprocess.Popen(['sleep', '1000'])"

@@ -32,6 +32,7 @@ use crate::owners::{Owner, Survey, Surveyed};
 use crate::patch::{Memory, unexpected};
 use crate::side_file::SideFile;
 use alias::Alias;
+pub use served::with_mounts_of;
 use thunk::table;
 pub(crate) use thunk::{Call, FUNCTIONS, Places, Sites};
 

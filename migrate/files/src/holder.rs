@@ -12,6 +12,7 @@ mod memory;
 pub(crate) mod mount;
 pub(crate) mod order;
 pub(crate) mod restart;
+pub(crate) mod room;
 pub(crate) mod server;
 pub(crate) mod shared;
 pub(crate) mod shared_descriptors;

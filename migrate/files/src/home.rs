@@ -2,5 +2,6 @@
 
 pub(crate) mod directories;
 pub(crate) mod fanotify_groups;
+pub(crate) mod free_space;
 pub mod lock_gate;
 pub(crate) mod shared_descriptors;

@@ -49,6 +49,7 @@ pub use holder::maps::is_in_execve;
 pub use holder::mount::{Mount, TREES};
 pub use holder::order::fence::{Fence, Fenced};
 pub use holder::server::{Hooks, Orders, ServedTrees, Server, Shown};
+pub use holder::shared_descriptors::device::device_at_home;
 pub use holder::shared_descriptors::handles::is_served_file;
 pub use holder::shared_descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, pipe_size, unread_bytes};
 pub use holder::shared_descriptors::seek::{seek_at_home, update_position};

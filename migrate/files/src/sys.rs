@@ -1,4 +1,4 @@
-//! System calls that no safe wrapper offers: `kcmp`, fanotify, leases, the kernel's name of a file, and a second way to a FUSE device.
+//! System calls that no safe wrapper offers: `kcmp`, fanotify, leases, quotas, the kernel's name of a file, and a second way to a FUSE device.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -31,6 +31,37 @@ fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> io::Result<()> {
     set(F_SETSIG, libc::SIGURG)?;
     set(libc::F_SETLEASE, kind)?;
     set(libc::F_SETLEASE, libc::F_UNLCK)
+}
+
+/// The kinds of quota in quotactl(2).
+pub(crate) const USER_QUOTA: libc::c_int = 0;
+pub(crate) const GROUP_QUOTA: libc::c_int = 1;
+
+pub(crate) struct Quota {
+    /// The soft or the hard limit, whichever is lower.
+    pub(crate) limit_bytes: u64,
+    pub(crate) used_bytes: u64,
+}
+
+/// The quota of a user or group on the file system of `file`. `None`: quotas are off, or set no limit for this ID.
+pub(crate) fn quota(file: BorrowedFd<'_>, kind: libc::c_int, id: u32) -> rustix::io::Result<Option<Quota>> {
+    /// `QIF_DQBLKSIZE`.
+    const BLOCK_BYTES: u64 = 1024;
+    // `struct if_dqblk` begins with the hard limit, the soft limit and the used bytes. `struct if_dqinfo` is smaller.
+    let mut words = [0_u64; 9];
+    let mut ask = |command| {
+        // SAFETY: both commands write one of these structures, for which `words` has room.
+        let result = unsafe { libc::syscall(libc::SYS_quotactl_fd, file.as_raw_fd(), libc::QCMD(command, kind), id, words.as_mut_ptr()) };
+        if result < 0 { Err(rustix::io::Errno::from_raw_os_error(nix::errno::Errno::last_raw())) } else { Ok(()) }
+    };
+    // This needs no permission, while the other command checks that before it finds quotas to be off.
+    if ask(libc::Q_GETINFO).is_err() {
+        return Ok(None);
+    }
+    ask(libc::Q_GETQUOTA)?;
+    let [hard, soft, used_bytes, ..] = words;
+    let limit = [hard, soft].into_iter().filter(|blocks| *blocks > 0).min();
+    Ok(limit.map(|blocks| Quota { limit_bytes: blocks.saturating_mul(BLOCK_BYTES), used_bytes }))
 }
 
 /// The number of dirty pages of a file, by cachestat(2). Needs Linux 6.5, and the right to write the file.

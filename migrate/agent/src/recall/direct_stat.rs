@@ -7,6 +7,7 @@
 use std::sync::OnceLock;
 
 use mosix_attributes::file_identity::direct::{self, Form};
+use mosix_attributes::file_identity::with_mounts_of;
 use mosix_eligibility::calls::{self, filter};
 use mosix_files::trees::identity::devices_of;
 use mosix_protocol::agent::{HeldCall, Stay};
@@ -36,7 +37,8 @@ pub(super) fn is_one(call: &Held) -> bool {
 /// The device numbers of this node, each with home's.
 pub(super) fn devices() -> &'static [(u64, u64)] {
     static DEVICES: OnceLock<Vec<(u64, u64)>> = OnceLock::new();
-    DEVICES.get_or_init(|| devices_of(std::process::id().cast_signed()))
+    // Init has a copy of each served descriptor.
+    DEVICES.get_or_init(|| with_mounts_of(1, devices_of(std::process::id().cast_signed())))
 }
 
 /// Answers the call, or returns it as a recall.

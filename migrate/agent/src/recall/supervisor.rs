@@ -73,7 +73,7 @@ impl PendingProgram {
         let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
         let program = filter::with_exemptions(&program, &own, has_network);
         let pipes = shared_descriptors(&self.files.pipes, placed);
-        let needs_thunk = !self.site.is_home && self.files.is_root_served || !pipes.is_empty();
+        let needs_thunk = !self.site.is_home && self.files.is_root_served || !placed.is_empty();
         let has_starts = needs_thunk && started::is_allowed(Path::new(&setup.images_dir));
         let program = filter::with_preparations(&program, has_starts, &shared_descriptors(&self.files.shared, placed));
         let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };

@@ -3,6 +3,7 @@
 mod attributes;
 pub(crate) mod cache;
 pub(crate) mod delegation;
+pub(crate) mod device;
 pub(crate) mod filesystem;
 pub(crate) mod handles;
 pub(crate) mod pipes;

@@ -168,7 +168,7 @@ pub(super) fn opened(guest: &Guest, node: u64, handle: u64, is_watched: bool, fl
     let is_written = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let appends = flags & libc::O_APPEND != 0 && is_written;
     let is_cached = is_watched && !appends && flags & libc::O_DIRECT == 0 && !lock(&guest.names).is_also_served(node);
-    guest.add(handle, OpenFile { node, is_cached, is_written });
+    guest.add(handle, OpenFile { node, is_cached, is_written, writer: None });
     match (is_cached, lock(&guest.names).open(node, handle, is_cached)) {
         (false, _) => FopenFlags::FOPEN_DIRECT_IO,
         (true, true) => FopenFlags::FOPEN_KEEP_CACHE,

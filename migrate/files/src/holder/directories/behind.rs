@@ -4,7 +4,7 @@
 //! hears of the guest ([`Fence`](crate::Fence)); and never for long. Then home does all that the guest did until then ([`Call::StoreAll`]). Changes of attributes
 //! wait as well if home has made or emptied the file for the guest, so that it is certain what comes of them.
 //!
-//! If home cannot do one, what follows for the same open file is dropped. The next write fails, and so does closing or synchronizing the file. Until that is told
+//! Only writes for which home has [room](crate::holder::room) come here. If home cannot do one all the same, what follows for the same open file is dropped. The next write fails, and so does closing or synchronizing the file. Until that is told
 //! the guest waits for home each time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -216,6 +216,11 @@ impl Behind {
     /// Something was not done, and the guest may not know that.
     pub(super) fn has_errors(&self) -> bool {
         self.files.values().any(|file| file.error.is_some())
+    }
+
+    /// The same for one open file.
+    pub(super) fn has_error(&self, handle: u64) -> bool {
+        self.files.get(&handle).is_some_and(|file| file.error.is_some())
     }
 
     /// Why something was not done. Until a write has reported it each close(2) does, because CRIU and child processes close their duplicates

@@ -12,8 +12,10 @@ use fuser::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::behind::{Answer, Behind};
-use super::guest::{Guest, NOBODY};
+use super::guest::{Delivery, Guest, NOBODY};
 use crate::holder::order::fence::{ALL_DONE, SOME_LOST};
+use crate::holder::room::SPARE_ATTRIBUTE;
+use crate::holder::shared_descriptors::delegation::wait_for;
 use crate::lock;
 use crate::trees::protocol::{Attributes, Call, Changes, Entry, MAY_LEAVE, Place, STORES_ALL, User, Value};
 
@@ -44,14 +46,24 @@ impl Guest {
         if writes && attributes.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID) == libc::S_IFREG && self.home_can(STORES_ALL) {
             let is_new = is_new && attributes.size == 0 && attributes.links <= 1;
             lock(&self.behind).add(file, user, is_new.then_some(attributes));
+            let account = (attributes.inode.device, attributes.uid, attributes.gid);
+            lock(&self.files).entry(file.1).and_modify(|file| file.writer = Some((user, account)));
         }
     }
 
     /// Takes a write, if it need not wait for home.
-    pub(super) fn write_behind(&self, (node, handle): (u64, u64), flags: i32, offset: u64, bytes: &[u8]) -> Answer {
+    pub(super) fn write_behind(self: &Arc<Self>, (node, handle): (u64, u64), flags: i32, offset: u64, bytes: &[u8]) -> Answer {
         let is_cached = lock(&self.files).get(&handle).is_some_and(|file| file.is_cached);
         if flags & EACH_WAITS != 0 || !is_cached && lock(&self.names).bypass(node) {
             return Answer::AskHome;
+        }
+        if !self.has_room((node, handle), bytes.len()) {
+            let last = lock(&self.behind).last_by(handle);
+            // An earlier write that has failed must be reported first.
+            wait_for(|done| self.store_then(last, done));
+            if !lock(&self.behind).has_error(handle) {
+                return Answer::AskHome;
+            }
         }
         // Others may have appended, too: only home knows the end.
         let offset = (flags & libc::O_APPEND == 0).then_some(offset);
@@ -62,7 +74,19 @@ impl Guest {
         answer
     }
 
-    /// The same for changes of attributes. Returns the new ones.
+    /// See [`crate::holder::room`]. May wait for home.
+    fn has_room(self: &Arc<Self>, (node, handle): (u64, u64), bytes: usize) -> bool {
+        let Some((user, account)) = lock(&self.files).get(&handle).and_then(|file| file.writer) else { return true };
+        self.rooms.take(account, bytes, || {
+            let call = Call::GetAttribute { file: self.place(node, Some(handle)).map_err(Errno::code)?, name: SPARE_ATTRIBUTE.into() };
+            let (tell, told) = sync_channel(1);
+            // The kernel has locked the pages of this write.
+            self.call_with(Delivery::AtOnce, user, call, move |_, _, result| drop(tell.send(result)));
+            if let Value::Bytes(value) = told.recv().unwrap_or(Err(Errno::EIO)).map_err(Errno::code)? { Ok(value) } else { Err(libc::EIO) }
+        })
+    }
+
+    /// Takes changes of attributes, if they need not wait for home. Returns the new ones.
     pub(super) fn set_behind(&self, node: u64, user: User, changes: &Changes) -> Option<Attributes> {
         let changed = self.with_behind(|behind| behind.set(node, user, changes))?;
         lock(&self.names).touch(&[node]);

@@ -4,7 +4,7 @@
 //! another way waits until home has all of it ([`WriteBehind::finish`]): who asks for its size, closes it, or takes or releases any lock, and so also who waits for a process to end.
 //! So does each message of the guest to home ([`Fence`](crate::Fence)), and each change of another served file. In turn, an output waits for
 //! earlier writes in such directories: its reader may open these files next.
-//! If home cannot write, the rest is dropped, and the next call on the file tells why.
+//! Only writes for which home has [room](crate::holder::room) are taken. If home cannot write all the same, the rest is dropped, and the next call on the file tells why.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -12,11 +12,13 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use crate::holder::connection::Home;
+use crate::holder::room::{Rooms, SPARE_ATTRIBUTE};
 use crate::holder::server::Shown;
 use crate::holder::shared::FolderTrees;
 use crate::holder::write_queue::{Queued, Then, WriteQueue};
 use crate::lock;
-use crate::protocol::{CHUNK_BYTES, Done, Jump, Place, What};
+use crate::protocol::{CHUNK_BYTES, Done, Jump, Place, UserCall, What};
+use crate::trees::protocol::{USER_CALLS, User};
 
 /// Most bytes of a file that home has not written yet. Whoever writes more waits.
 const MAX_UNWRITTEN_BYTES: usize = 4 * CHUNK_BYTES as usize;
@@ -25,6 +27,7 @@ const MAX_UNWRITTEN_BYTES: usize = 4 * CHUNK_BYTES as usize;
 pub(crate) struct WriteBehind {
     home: Arc<Home>,
     outputs: BTreeMap<u16, Arc<Output>>,
+    rooms: Rooms<u16>,
 }
 
 struct Output {
@@ -94,6 +97,7 @@ impl WriteBehind {
         let outputs = files.iter().filter(|file| file.write_behind).map(|file| file.file);
         Self {
             home,
+            rooms: Rooms::default(),
             outputs: outputs
                 .map(|file| (file, Arc::new(Output { file, state: Mutex::default(), counter: OnceLock::new(), trees: OnceLock::new() })))
                 .collect(),
@@ -118,6 +122,20 @@ impl WriteBehind {
     /// Whether home lacks a write.
     pub(crate) fn is_behind(&self) -> bool {
         self.outputs.values().any(|output| output.is_behind())
+    }
+
+    /// Whether a write of so many bytes by `user` belongs into [`Self::write`], which also reports the failure of an earlier one. May wait for home.
+    pub(crate) fn takes(&self, file: u16, user: User, bytes: usize) -> bool {
+        let Some(output) = self.outputs.get(&file) else { return false };
+        let ask = || {
+            let question = What::As(user, UserCall::GetAttribute(SPARE_ATTRIBUTE.into()));
+            let done = if self.home.can(USER_CALLS) { self.home.ask(file, &question) } else { Err(libc::EOPNOTSUPP) };
+            if let Done::Bytes(value) = done? { Ok(value) } else { Err(libc::EIO) }
+        };
+        self.rooms.take(file, bytes, ask) || {
+            self.finish(file);
+            lock(&output.state).error.is_some()
+        }
     }
 
     /// Takes what the guest writes; `then` learns when it may go on.

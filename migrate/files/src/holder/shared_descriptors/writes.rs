@@ -55,7 +55,7 @@ fn to_shared_file(
     let (handle, offset, requested) = (FileHandle(piece.handle), piece.offset, piece.bytes.len());
     let finish = move |shared: &Shared, result| answer(reply, shared.long_writes.finish(handle.0, requested, result));
     let moves_position = matches!(at, Place::Here(_));
-    if shared.outputs.has(file) {
+    if shared.outputs.takes(file, user_of(request), bytes.len()) {
         let (own, length) = (shared.clone(), bytes.len() as u32);
         if moves_position {
             // The next one may come before home has written this.
@@ -67,6 +67,10 @@ fn to_shared_file(
             }
             finish(&own, result.map(|()| length));
         });
+    }
+    // `before_change` has left that to the queue of an output.
+    if shared.outputs.has(file) {
+        shared.flush_writes();
     }
     let appends = flags.0 & libc::O_APPEND != 0;
     shared.ask_or_wait(file, What::Write { at, bytes }, patience(request, flags, libc::POLLOUT), move |shared, result| {

@@ -9,6 +9,9 @@ use nix::sys::stat::umask;
 use rustix::fs::{AtFlags, FileType, OFlags, Statx, StatxFlags, Timespec, statx};
 use rustix::io::{Errno, ReadWriteFlags, Result};
 
+use crate::holder::room::SPARE_ATTRIBUTE;
+use crate::holder::shared_descriptors::device::DEVICE_ATTRIBUTE;
+use crate::home::free_space::spare_bytes;
 use crate::home::shared_descriptors::calls;
 use crate::trees::identity::FILE_SYSTEM_ATTRIBUTE;
 use crate::trees::protocol::{Attributes, Entry, Inode, MAX_CONTENTS_BYTES, Space, Time};
@@ -150,8 +153,11 @@ pub(crate) fn space(fd: impl AsFd) -> Result<Space> {
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 
 pub(crate) fn get_attribute(file: &impl AsFd, name: &[u8]) -> Result<Vec<u8>> {
-    if name == FILE_SYSTEM_ATTRIBUTE.to_bytes() {
-        return crate::sys::statfs_bytes(file.as_fd());
+    match name {
+        SPARE_ATTRIBUTE => return Ok(spare_bytes(file.as_fd())?.to_le_bytes().into()),
+        DEVICE_ATTRIBUTE => return Ok(rustix::fs::fstat(file)?.st_dev.to_le_bytes().into()),
+        _ if name == FILE_SYSTEM_ATTRIBUTE.to_bytes() => return crate::sys::statfs_bytes(file.as_fd()),
+        _ => {}
     }
     let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
     let length = rustix::fs::getxattr(link(file), name, &mut value[..])?;
