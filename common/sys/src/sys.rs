@@ -146,7 +146,12 @@ pub fn resume(tid: pid_t, signal: c_int) -> io::Result<()> {
 
 /// `PTRACE_SYSCALL`: resumes to the next entry to or exit from a system call.
 pub fn resume_to_syscall(tid: pid_t) -> io::Result<()> {
-    ptrace(libc::PTRACE_SYSCALL, tid, 0, number(0))
+    deliver_and_resume_to_syscall(tid, 0)
+}
+
+/// The same, delivering a signal (0: none).
+pub(crate) fn deliver_and_resume_to_syscall(tid: pid_t, signal: c_int) -> io::Result<()> {
+    ptrace(libc::PTRACE_SYSCALL, tid, 0, number(signal))
 }
 
 /// `PTRACE_LISTEN`: a group-stopped thread stays stopped, but reports what happens.

@@ -2,7 +2,7 @@
 //!
 //! A call is made by pointing the registers at a `syscall` instruction and resuming with PTRACE_SYSCALL:
 //! the tracee stops at the call's entry and again at its exit, so it never gets to the instruction behind
-//! it. All signals are blocked meanwhile; what comes in spite of that (SIGSTOP) is kept for later.
+//! it. All signals are blocked meanwhile; what comes in spite of that (SIGSTOP) is kept for later, or delivered.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -90,6 +90,8 @@ pub struct Injector {
     pub others: Vec<i32>,
     /// Signals that arrived meanwhile and were not delivered.
     pub kept: Vec<SigInfo>,
+    /// SIGSTOP is delivered instead: sending it again would cancel a later SIGCONT. The tracee still runs our calls, and stops when it is detached.
+    pub(crate) delivers_stop: bool,
     /// A call ran out of time: it may still run, with our registers.
     is_late: bool,
     /// The way out for the tracee if this process is killed. Calls are then made there instead of [`Self::at`].
@@ -103,7 +105,7 @@ impl Injector {
     /// [`Failure::Os`] if they cannot be read.
     pub fn new(pid: i32, at: u64, others: Vec<i32>, deadline: Instant) -> Result<Injector, Failure> {
         let base = sys::registers(pid).map_err(os("reading registers"))?;
-        Ok(Injector { pid, at, base, deadline, others, kept: Vec::new(), is_late: false, exit: None })
+        Ok(Injector { pid, at, base, deadline, others, kept: Vec::new(), delivers_stop: false, is_late: false, exit: None })
     }
 
     /// Makes one call. The inner result is the call's own.
@@ -135,7 +137,7 @@ impl Injector {
     ) -> Result<io::Result<u64>, Failure> {
         self.enter(number, args)?;
         let entered = at_entry();
-        self.resume()?;
+        self.resume(0)?;
         meanwhile(entered);
         self.await_stop()?;
         self.result()
@@ -148,8 +150,9 @@ impl Injector {
     /// As [`Self::call`].
     pub fn run_to_breakpoint(&mut self, start: user_regs_struct) -> Result<user_regs_struct, Failure> {
         sys::set_registers(self.pid, user_regs_struct { orig_rax: u64::MAX, ..start }).map_err(os("setting registers"))?;
+        let mut delivered = 0;
         loop {
-            sys::resume(self.pid, 0).or_else(ignore_gone).map_err(os("resuming"))?;
+            sys::resume(self.pid, std::mem::take(&mut delivered)).or_else(ignore_gone).map_err(os("resuming"))?;
             let stop = wait_stop(self.pid, self.deadline, &mut self.others, "running injected code");
             self.is_late |= matches!(stop, Err(Failure::Timeout(_)));
             match stop? {
@@ -158,7 +161,7 @@ impl Injector {
                     return sys::registers(self.pid).map_err(os("reading registers"));
                 }
                 Stop::Signal(_) if Instant::now() > self.deadline => return Err(Failure::Timeout("running injected code")),
-                Stop::Signal(_) => self.keep_signal()?,
+                Stop::Signal(_) => delivered = self.take_signal()?,
                 _ => {}
             }
         }
@@ -217,13 +220,13 @@ impl Injector {
 
     /// Resumes to the next system call stop.
     fn next_stop(&mut self) -> Result<Stop, Failure> {
-        self.resume()?;
+        self.resume(0)?;
         self.await_stop()
     }
 
-    fn resume(&self) -> Result<(), Failure> {
+    fn resume(&self, signal: i32) -> Result<(), Failure> {
         // ESRCH: it was killed, and wait will say so
-        sys::resume_to_syscall(self.pid).or_else(ignore_gone).map_err(os("resuming"))
+        sys::deliver_and_resume_to_syscall(self.pid, signal).or_else(ignore_gone).map_err(os("resuming"))
     }
 
     fn await_stop(&mut self) -> Result<Stop, Failure> {
@@ -234,11 +237,10 @@ impl Injector {
                 Stop::Ended(end) => return Err(Failure::Died(end)),
                 // One that a fault causes comes again and again.
                 Stop::Signal(_) if Instant::now() > self.deadline => return Err(Failure::Timeout("making it run a system call")),
-                Stop::Signal(_) => self.keep_signal()?,
-                Stop::Event { event: libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_EXIT, .. } => {}
+                Stop::Signal(_) => self.take_signal().and_then(|delivered| self.resume(delivered))?,
+                Stop::Event { event: libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_EXIT, .. } => self.resume(0)?,
                 stop => return Ok(stop),
             }
-            self.resume()?;
         }
     }
 
@@ -253,10 +255,11 @@ impl Injector {
         let interrupt = |pid| sys::interrupt(pid).or_else(ignore_gone).map_err(os("PTRACE_INTERRUPT"));
         interrupt(self.pid)?;
         loop {
+            let mut delivered = 0;
             match self.wait_patiently()? {
                 Stop::Ended(end) => return Err(Failure::Died(end)),
                 Stop::Event { event: libc::PTRACE_EVENT_STOP, .. } => return Ok(()),
-                Stop::Signal(_) => self.keep_signal()?,
+                Stop::Signal(_) => delivered = self.take_signal()?,
                 // It may have entered rt_sigreturn(2), which this skips.
                 Stop::Syscall if self.exit.is_some() => {
                     sys::set_registers(self.pid, self.idle_registers()).or_else(ignore_gone).map_err(os("setting registers"))?;
@@ -265,7 +268,7 @@ impl Injector {
             }
             // Any other stop makes the kernel forget the interrupt. Without a new one the tracee would run instructions.
             interrupt(self.pid)?;
-            sys::resume(self.pid, 0).or_else(ignore_gone).map_err(os("resuming"))?;
+            sys::resume(self.pid, delivered).or_else(ignore_gone).map_err(os("resuming"))?;
         }
     }
 
@@ -280,13 +283,15 @@ impl Injector {
         }
     }
 
-    fn keep_signal(&mut self) -> Result<(), Failure> {
+    /// Keeps the signal at which the tracee has stopped. Returns the one to resume it with, or 0.
+    fn take_signal(&mut self) -> Result<i32, Failure> {
         match sys::signal_info(self.pid) {
+            Ok(info) if self.delivers_stop && info.signo == libc::SIGSTOP => return Ok(info.signo),
             Ok(info) if self.kept.len() < MAX_KEPT => self.kept.push(info),
             Ok(_) => {}
             Err(source) => ignore_gone(source).map_err(os("reading a signal"))?,
         }
-        Ok(())
+        Ok(0)
     }
 }
 

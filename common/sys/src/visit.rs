@@ -262,6 +262,7 @@ fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, has_filter: bool,
     let at = if sys::read_memory(first, at, &mut code).is_ok() && code == tracee::SYSCALL { at } else { find_syscall(pid)? };
     let mut injector =
         Injector::new(first, at, threads.iter().copied().filter(|tid| *tid != first).collect(), deadline).map_err(|f| failed(pid, f))?;
+    injector.delivers_stop = true;
     if injector.base.cs != CS_64 {
         return Err(VisitError::Unsuitable { pid, why: "runs 32-bit code" });
     }

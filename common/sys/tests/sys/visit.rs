@@ -77,6 +77,30 @@ fn waits_that_the_kernel_would_end_go_on() {
 }
 
 #[test]
+fn the_later_of_sigstop_and_sigcont_holds_after_a_visit() {
+    for signals in [&[libc::SIGSTOP][..], &[libc::SIGSTOP, libc::SIGCONT], &[libc::SIGSTOP, libc::SIGCONT, libc::SIGSTOP]] {
+        let mut child = sleeper("1");
+        let pid = child.id() as i32;
+        let send = |signal| mosix_sys::sys::kill(pid, signal).unwrap();
+        visit(pid, Threads::All, LIMIT, |stopped| {
+            signals.iter().try_for_each(|signal| {
+                send(*signal);
+                stopped.call(libc::SYS_getpid, &[]).map(|own| assert_eq!(own.unwrap(), pid as u64))
+            })
+        })
+        .unwrap();
+        let state = || mosix_sys::procfs::status(pid).unwrap().state;
+        while !matches!(state(), 'T' | 'Z') {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let is_stopped = state() == 'T';
+        send(libc::SIGCONT);
+        assert!(child.wait().unwrap().success());
+        assert_eq!(is_stopped, signals.ends_with(&[libc::SIGSTOP]), "{signals:?}");
+    }
+}
+
+#[test]
 fn an_error_of_the_work_is_passed_on_and_the_program_goes_on() {
     let mut child = sleeper("0.3");
     let pid = child.id() as i32;
