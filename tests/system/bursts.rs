@@ -87,7 +87,7 @@ impl Burst {
     }
 }
 
-fn await_placements(bed: &Bed, count: u64) {
+pub(crate) fn await_placements(bed: &Bed, count: u64) {
     eventually("jobs are placed", || if bed.counters(0).placed >= count { Ok(()) } else { Err("too few".into()) });
 }
 

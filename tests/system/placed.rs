@@ -8,7 +8,7 @@ use mosix_lab::Child;
 use nix::sys::signal::Signal;
 
 use crate::bed::{self, Bed, eventually};
-use crate::bursts::{await_executed, boot, executed};
+use crate::bursts::{await_executed, await_placements, boot, executed};
 use crate::processes;
 
 /// `placed.py`, which checks each job.
@@ -108,6 +108,37 @@ fn lab_jobs_start_while_their_gate_hangs() {
     launcher.await_more(&bed, 8);
     assert!(!matches!(processes::state(gate.0), Some('T')));
     launcher.finish(&bed);
+}
+
+/// Computes for 0.3 s. It fails if `mounted` exists, but not the file on the new mount.
+const MOUNT_JOB: &str = r#"
+#include <time.h>
+#include <unistd.h>
+int main(void) {
+    int is_stale = access("disk/above", F_OK) && !access("mounted", F_OK);
+    while (clock() < CLOCKS_PER_SEC * 0.3 && access("stop", F_OK))
+        for (volatile int i = 0; i < 5000000; i++) {}
+    return is_stale;
+}"#;
+/// Runs jobs until `stop` exists. Between two of their batches it mounts a file system, once `mount` exists.
+const MOUNT: &str = r#"set -e; cd "$1"; mkdir disk
+    jobs_until() { seq 9999 | xargs -P 6 -I@ sh -c '[ -e $1 ] && exit 255; "$0" || touch failed' "$1" $2 2>/dev/null || [ -e $2 ]; }
+    jobs_until "$2" mount; mount -t tmpfs tmpfs disk; touch disk/above mounted
+    jobs_until "$2" stop; umount --lazy disk; [ ! -e failed ]"#;
+
+#[test]
+fn lab_a_job_sees_a_mount_that_is_newer_than_the_idle_environments() {
+    let Some((bed, _)) = boot("mount", 2, &[]) else { return };
+    let (dir, program) = (bed.file("jobs"), bed.compile("looker", MOUNT_JOB, &[]));
+    fs::create_dir(&dir).unwrap();
+    let mut jobs = bed.start(bed.script("jobs", MOUNT, &[&dir, &program]));
+    await_placements(&bed, 8);
+    fs::write(dir.join("mount"), "").unwrap();
+    eventually("the mount", || dir.join("mounted").exists().then_some(()).ok_or_else(String::new));
+    await_placements(&bed, bed.counters(0).placed + 8);
+    fs::write(dir.join("stop"), "").unwrap();
+    assert!(bed::status(&mut jobs).success());
+    bed.assert_nothing_left();
 }
 
 /// Compiles a source of 400 functions until `stop` exists. Each object must equal the first one.

@@ -25,7 +25,7 @@ impl Environments {
     /// Reserves one on `node` for the job with these rights and files, and returns its number. The newest one has the warmest cache.
     pub(crate) fn reserve(&self, node: &str, rights: &Rights, job: &Rc<Served>, epoch: u32) -> Option<u64> {
         let mut idle = self.0.borrow_mut();
-        let place = idle.iter().rposition(|one| one.upgrade().is_some_and(|one| one.serves(node, rights)))?;
+        let place = idle.iter().rposition(|one| one.upgrade().is_some_and(|one| one.serves(node, rights, &job.trees)))?;
         let connected = idle.remove(place).upgrade()?;
         connected.epoch.set(epoch);
         connected.next_job.set(Rc::downgrade(job));

@@ -21,6 +21,7 @@ use mosix_protocol::agent::extension::Stamp;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_runtime::deferred_drop::Shared;
 use mosix_runtime::sys;
+use mosix_sys::procfs::{self, MountEntry};
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 
 use super::environments::Environments;
@@ -57,6 +58,8 @@ pub(crate) struct HomeTrees {
 struct Group {
     /// The group's processes, whose permissions apply.
     pids: Vec<i32>,
+    /// Home's mounts before the group's first move. A change raises no event that would reach a cache.
+    mounts: Option<String>,
     /// Read once: by a later connection these processes may have exited, and others may have their PIDs.
     rights: OnceCell<Rights>,
     deputy: mpsc::Sender<Event>,
@@ -116,9 +119,18 @@ pub(super) struct Connected {
 impl HomeTrees {
     pub(super) fn new(plan: &Plan, deputy: mpsc::Sender<Event>, collector: Rc<Collector>, folders: Vec<PathBuf>) -> Self {
         let pids = plan.members().map(|member| member.pid).collect();
+        let mounts = procfs::mountinfo("self").ok().map(|table| without_overlays(&table));
         Self {
             folders,
-            group: Rc::new(Group { pids, rights: OnceCell::new(), deputy, collector, held: OnceCell::new(), opens: Arc::default() }),
+            group: Rc::new(Group {
+                pids,
+                mounts,
+                rights: OnceCell::new(),
+                deputy,
+                collector,
+                held: OnceCell::new(),
+                opens: Arc::default(),
+            }),
             connected: RefCell::default(),
         }
     }
@@ -215,9 +227,10 @@ impl HomeTrees {
 }
 
 impl Connected {
-    /// Whether a job with these rights can use this connection on `node`.
-    pub(super) fn serves(&self, node: &str, rights: &Rights) -> bool {
-        self.node == node && self.group.borrow().rights.get() == Some(rights)
+    /// Whether a job with these rights and trees can use this connection on `node`.
+    pub(super) fn serves(&self, node: &str, rights: &Rights, job: &HomeTrees) -> bool {
+        let last = self.group.borrow();
+        self.node == node && last.rights.get() == Some(rights) && last.mounts.is_some() && last.mounts == job.group.mounts
     }
 
     /// The environment must end with its present job.
@@ -363,6 +376,14 @@ impl Connected {
         let rights = group.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await?.clone();
         blocking(move || Ok(Arc::new(Trees::open(&folders, rights, held)?))).await
     }
+}
+
+/// A mount table without the overlays in `/proc`, which come and go with stubs.
+fn without_overlays(table: &str) -> String {
+    table
+        .split_inclusive('\n')
+        .filter(|line| MountEntry::parse(line).is_none_or(|mount| !mount.mount_point().starts_with("/proc")))
+        .collect()
 }
 
 /// Whether a regular file at `path` is in one of the served `folders`.

@@ -66,7 +66,7 @@ pub(crate) struct Served {
     watcher: Arc<Watcher>,
     events: mpsc::Sender<Event>,
     calls: Rc<Calls>,
-    trees: HomeTrees,
+    pub(super) trees: HomeTrees,
     turns: Turns,
     /// User and group of the first process.
     user: (u32, u32),
