@@ -54,6 +54,16 @@ fn lab_a_write_to_a_full_disk_fails_at_once() {
 }
 
 #[test]
+fn lab_the_file_size_limit_holds_for_a_shared_descriptor() {
+    run(&["shared_size_limit"]);
+}
+
+#[test]
+fn lab_a_guest_follows_a_rename_of_its_working_directory() {
+    run(&["renamed_directory"]);
+}
+
+#[test]
 fn lab_an_open_during_a_write_keeps_no_old_size() {
     run(&["open_while_written"]);
 }

@@ -444,8 +444,40 @@ for name in 'disk/new', None:
     except OSError as error: assert error.errno == 28, error
     assert done == os.fstat(fd).st_size == 24 << 20, done
     assert os.system('echo new >disk/other') and os.system('echo new >&7')
-    os.ftruncate(fd, 0), os.close(fd)"; wait $pid; } 7>disk/shared
+    os.ftruncate(fd, 0), os.close(fd)
+small, large = (os.open(name, os.O_WRONLY | os.O_CREAT) for name in ['disk/small', 'disk/large'])
+os.write(small, b'1'), os.posix_fallocate(large, 0, (24 << 20) - 4096)
+assert os.write(small, bytes(100_000)) == 4095"; wait $pid; } 7>disk/shared
     umount --lazy disk
+}
+
+# The limit counts from home's end of the file, or from home's position.
+shared_size_limit() {
+    head -c 1000 /dev/zero >appended
+    { head -c 1000 /dev/zero >&8; guest "
+import resource
+resource.setrlimit(resource.RLIMIT_FSIZE, (1024, 1024))
+for fd in 7, 8:
+    assert os.write(fd, bytes(100)) == 24
+    assert subprocess.call(['echo'], stdout=fd) == -25"; wait $pid; } 7>>appended 8>continued
+    [ "$(cat appended continued | wc -c)" = 2048 ]
+}
+
+# Home moves the guest's working directory, and gives its name to another one.
+renamed_directory() {
+    mkdir -p old/work/below && mkdir -m 777 new
+    echo old >old/name
+    echo new >new/name
+    guest "
+import time
+os.chdir('old/work/below')
+open('$here/new/ready', 'w').close()
+while open('../../name').read() != 'new\n': time.sleep(0.01)
+assert os.getcwd() == '$here/new/work/below', os.getcwd()"
+    creates new/ready
+    mv old/work new
+    mkdir old/work
+    wait $pid
 }
 
 stopped_states() {

@@ -15,6 +15,7 @@ use mosix_sys::procfs;
 use serde::Serialize;
 
 use super::arrays::{Arrays, may_reveal_store};
+use super::room::Rooms;
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
 use crate::protocol::{Answer, Done, NEXT_JOB, NO_FILE, What, receive, send};
@@ -56,6 +57,7 @@ pub(crate) struct Home {
     /// Waits that a signal has interrupted, by file and events; at most as many as threads have waited at once. Home keeps only so many requests
     /// open, so the next wait continues one of these.
     interrupted: Mutex<BTreeMap<(u16, i16), Vec<Pending>>>,
+    pub(super) rooms: Rooms,
     /// Set when the guest first reads a shared array.
     pub(super) arrays: Arc<OnceLock<Arrays>>,
     /// Gets what home has [pushed](PUSHED).
@@ -94,6 +96,7 @@ impl Home {
             own: Mutex::new(own),
             abilities: OnceLock::new(),
             interrupted: Mutex::default(),
+            rooms: Rooms::default(),
             arrays: Arc::default(),
             on_push,
             before_change: None,
@@ -111,6 +114,7 @@ impl Home {
             own: Mutex::default(),
             abilities: self.abilities.clone(),
             interrupted: Mutex::default(),
+            rooms: Rooms::default(),
             arrays: Arc::default(),
             on_push: self.on_push.clone(),
             before_change: self.before_change.clone(),

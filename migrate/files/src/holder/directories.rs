@@ -23,6 +23,7 @@ mod order_model;
 pub(crate) mod programs;
 mod read_ahead;
 pub(crate) mod renamed;
+mod renamed_directories;
 pub(crate) mod served_locks;
 pub(crate) mod special;
 pub(crate) mod statx;

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread;
 use std::time::Duration;
@@ -35,10 +36,11 @@ enum Task {
     Notify(Vec<u8>),
     SettleSize(Copy),
     SettleSizeOf(u64),
+    LookUp(PathBuf),
 }
 
 impl Kernel {
-    /// For the file system that is served by this device. [`Self::settle_size_of`] needs a descriptor of it.
+    /// For the file system that is served by this device. [`Self::settle_size_of`] and [`Self::look_up`] need a descriptor of it.
     pub(crate) fn open(device: BorrowedFd<'_>, system: Option<OwnedFd>) -> io::Result<Self> {
         let device = sys::clone_device(device)?;
         let (tasks, queue) = channel::<(Task, SyncSender<()>)>();
@@ -52,6 +54,11 @@ impl Kernel {
                     // An error means that the kernel does not know the file, or serves it no more.
                     Task::Notify(message) => drop(rustix::io::write(&device, &message)),
                     Task::SettleSize(copy) => settle_size(CWD, &format!("/proc/{}/fd/{}", copy.pid, copy.fd), AtFlags::empty()),
+                    Task::LookUp(path) => {
+                        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
+                        // An error means that it has been renamed again.
+                        let _ = system.as_ref().map(|system| statx(system, &path, flags, StatxFlags::empty()));
+                    }
                     Task::SettleSizeOf(inode) => {
                         // An error means that the kernel does not know the file.
                         if let Some(Ok(file)) = system.as_ref().map(|system| sys::open_node(system, inode)) {
@@ -107,6 +114,11 @@ impl Kernel {
     /// The same by the kernel's number of the file.
     pub(crate) fn settle_size_of(&self, inode: u64) -> Receiver<()> {
         self.begin(Task::SettleSizeOf(inode))
+    }
+
+    /// Looks up a path from the root of the file system, in the background.
+    pub(crate) fn look_up(&self, path: PathBuf) {
+        self.begin(Task::LookUp(path));
     }
 
     fn begin(&self, task: Task) -> Receiver<()> {

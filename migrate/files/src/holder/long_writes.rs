@@ -122,7 +122,7 @@ fn whole_data(piece: Piece<'_>, is_supported: impl FnOnce() -> bool) -> Option<C
 }
 
 /// `RLIMIT_FSIZE`, at which the kernel shortens the call.
-fn file_size_limit(tid: u32) -> Option<u64> {
+pub(crate) fn file_size_limit(tid: u32) -> Option<u64> {
     let limits = procfs::text(tid, "limits").ok()?;
     let soft = limits.lines().find_map(|line| line.strip_prefix("Max file size"))?.split_ascii_whitespace().next()?;
     Some(soft.parse().unwrap_or(u64::MAX))

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use crate::lock;
@@ -14,42 +16,64 @@ pub(crate) const SPARE_ATTRIBUTE: &[u8] = b"trusted.mosix.spare";
 /// How long home's answer holds.
 const LIFETIME: Duration = Duration::from_secs(1);
 
-/// The recent answers for the files with each key `K`.
-#[derive(Default)]
-pub(crate) struct Rooms<K>(Mutex<BTreeMap<K, Room>>);
+/// Device, owner and group: the files that have these in common take their space from the same limits.
+pub(crate) type Account = (u64, u32, u32);
 
+/// What an answer is about.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    /// The space for files in home's directories.
+    Account(Account),
+    /// The space for a served description.
+    Description(u16),
+    /// The distance of a served description from the `RLIMIT_FSIZE` of a thread.
+    SizeLimit { file: u16, tid: u32 },
+}
+
+/// The recent answers. Different keys can share a disk, so all that a job writes counts against each of them.
+#[derive(Default)]
+pub(crate) struct Rooms {
+    answers: Mutex<BTreeMap<Key, Room>>,
+    spent_bytes: AtomicU64,
+}
+
+#[derive(Clone, Copy)]
 struct Room {
     expires: Instant,
-    spare_bytes: u64,
+    /// The value of `spent_bytes` at which it is used up.
+    end: u64,
 }
 
-impl Room {
-    fn take(&mut self, bytes: u64) -> bool {
-        let rest = self.spare_bytes.checked_sub(bytes);
-        self.spare_bytes = rest.unwrap_or(0);
-        rest.is_some()
+impl Rooms {
+    /// Whether so many bytes fit. Without a recent answer it calls `ask` for the spare bytes.
+    pub(crate) fn fit(&self, key: Key, bytes: usize, ask: impl FnOnce() -> u64) -> bool {
+        self.fit_at(Instant::now, key, bytes as u64, ask)
+    }
+
+    /// The job adds so many bytes to a file.
+    pub(crate) fn spend(&self, bytes: u64) {
+        let _ = self.spent_bytes.fetch_update(Relaxed, Relaxed, |spent| Some(spent.saturating_add(bytes)));
+    }
+
+    fn fit_at(&self, now: impl Fn() -> Instant, key: Key, bytes: u64, ask: impl FnOnce() -> u64) -> bool {
+        let recent = lock(&self.answers).get(&key).copied().filter(|room| now() < room.expires);
+        let room = recent.unwrap_or_else(|| {
+            let end = self.spent_bytes.load(Relaxed).saturating_add(ask());
+            let (mut answers, now) = (lock(&self.answers), now());
+            answers.retain(|_, room| now < room.expires);
+            *answers.entry(key).insert_entry(Room { expires: now + LIFETIME, end }).get()
+        });
+        room.end.saturating_sub(self.spent_bytes.load(Relaxed)) >= bytes
     }
 }
 
-impl<K: Ord> Rooms<K> {
-    /// Whether a write of so many bytes may be queued. Without a recent answer it calls `ask`, which gets [`SPARE_ATTRIBUTE`] from home.
-    pub(crate) fn take(&self, key: K, bytes: usize, ask: impl FnOnce() -> Result<Vec<u8>, i32>) -> bool {
-        self.take_at(Instant::now, key, bytes as u64, ask)
-    }
-
-    fn take_at(&self, now: impl Fn() -> Instant, key: K, bytes: u64, ask: impl FnOnce() -> Result<Vec<u8>, i32>) -> bool {
-        if let Some(room) = lock(&self.0).get_mut(&key).filter(|room| now() < room.expires) {
-            return room.take(bytes);
-        }
-        let spare_bytes = match ask() {
-            Ok(value) => value.try_into().map_or(0, u64::from_le_bytes),
-            // An older home does not know the attribute.
-            Err(libc::ENODATA | libc::EOPNOTSUPP) => u64::MAX,
-            Err(_) => 0,
-        };
-        let (mut rooms, now) = (lock(&self.0), now());
-        rooms.retain(|_, room| now < room.expires);
-        rooms.entry(key).insert_entry(Room { expires: now + LIFETIME, spare_bytes }).get_mut().take(bytes)
+/// The spare bytes, given home's answer for [`SPARE_ATTRIBUTE`].
+pub(crate) fn spare_bytes(answer: Result<Vec<u8>, i32>) -> u64 {
+    match answer {
+        Ok(value) => value.try_into().map_or(0, u64::from_le_bytes),
+        // An older home does not know the attribute.
+        Err(libc::ENODATA | libc::EOPNOTSUPP) => u64::MAX,
+        Err(_) => 0,
     }
 }
 
@@ -58,13 +82,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_are_queued_only_within_a_recent_answer() {
+    fn writes_fit_only_within_a_recent_answer() {
         let (rooms, start) = (Rooms::default(), Instant::now());
-        let take = |key: u8, age: u32, answer: Result<u64, i32>| {
-            rooms.take_at(|| start + LIFETIME * age / 2, key, 4, || answer.map(|spare| spare.to_le_bytes().into()))
+        let write = |file: u16, age: u32, answer: Result<u64, i32>| {
+            let ask = || spare_bytes(answer.map(|spare| spare.to_le_bytes().into()));
+            let fits = rooms.fit_at(|| start + LIFETIME * age / 2, Key::Description(file), 4, ask);
+            rooms.spend(4);
+            fits
         };
-        assert_eq!([take(1, 0, Ok(10)), take(1, 1, Ok(0)), take(1, 1, Ok(100))], [true, true, false]);
-        assert_eq!([take(1, 2, Ok(100)), take(2, 2, Err(libc::EIO))], [true, false]);
-        assert!(take(3, 4, Err(libc::ENODATA)) && lock(&rooms.0).len() == 1);
+        assert_eq!([write(1, 0, Ok(10)), write(1, 1, Ok(0)), write(1, 1, Ok(100))], [true, true, false]);
+        assert_eq!([write(1, 2, Ok(10)), write(2, 2, Err(libc::EIO)), write(1, 2, Ok(10))], [true, false, false]);
+        assert!(write(3, 4, Err(libc::ENODATA)) && lock(&rooms.answers).len() == 1);
     }
 }

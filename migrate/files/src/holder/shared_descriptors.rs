@@ -10,6 +10,7 @@ pub(crate) mod pipes;
 pub(crate) mod polls;
 pub(crate) mod reopen;
 pub(crate) mod seek;
+mod size_limit;
 pub(crate) mod unlock_rate;
 pub(crate) mod write_behind;
 mod writes;

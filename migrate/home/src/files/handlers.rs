@@ -82,7 +82,7 @@ impl DeputyTask {
         let fds = self.plan.channels.iter().filter(|channel| channel.id == id).flat_map(|channel| &channel.fds);
         let file = fds.filter_map(|end| std::fs::read_link(format!("/proc/{}/fd/{}", end.pid, end.fd)).ok()).next();
         let file = file.map_or_else(|| "a file".to_owned(), |file| file.display().to_string());
-        let text = format!("its output to {file} is lost from here on: {why}");
+        let text = format!("a write to {file} has failed, so its output may be incomplete: {why}");
         tracing::error!(pid, "{text}");
         self.node.scheduler.note("output", pid as u64, text);
     }

@@ -502,6 +502,7 @@ impl Filesystem for TreeSystem {
 
     fn fallocate(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
         self.before_change(request);
+        self.0.spend(length);
         let call = Call::Allocate { handle: handle.0, mode: mode.cast_unsigned(), offset, bytes: length };
         self.0.change(self.0.user(request), vec![node.0], call, |_, _, result| answer(reply, result));
     }

@@ -21,7 +21,7 @@ use super::special::OnSpecialFile;
 use crate::holder::long_writes::LongWrites;
 use crate::holder::order::barrier::Lane;
 use crate::holder::order::invalidator::Invalidator;
-use crate::holder::room::Rooms;
+use crate::holder::room::Account;
 use crate::holder::shared::{FolderTrees, Shared};
 use crate::lock;
 use crate::lock_ranges::Ranges;
@@ -63,7 +63,6 @@ pub(crate) struct Guest {
     pub(super) invalidator: Arc<Invalidator>,
     /// What home has not done yet, though the guest goes on.
     pub(super) behind: Mutex<Behind>,
-    pub(super) rooms: Rooms<Account>,
     pub(super) long_writes: LongWrites,
     /// Readable while there is any.
     pub(crate) is_behind: EventFd,
@@ -92,9 +91,6 @@ pub(super) struct OpenFile {
     /// Set if its writes can be queued.
     pub(super) writer: Option<(User, Account)>,
 }
-
-/// Device, owner and group: the files that have these in common take their space from the same limits.
-pub(super) type Account = (u64, u32, u32);
 
 /// Node, handle and owner. The locks of a process belong to no handle: 0.
 pub(super) type LockHolder = (u64, u64, Owner);
@@ -132,7 +128,6 @@ impl Guest {
             locks,
             invalidator,
             behind,
-            rooms: Rooms::default(),
             long_writes: LongWrites::default(),
             is_behind,
             abilities,
@@ -366,6 +361,7 @@ impl Guest {
 
     pub(super) fn apply(self: &Arc<Self>, news: News, then: Then) {
         self.invalidate(|names| names.apply(news), then);
+        self.follow_renames();
         self.close_due();
     }
 

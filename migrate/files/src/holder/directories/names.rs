@@ -72,6 +72,8 @@ pub(super) struct Names {
     pub(super) leases: NameLeases,
     pub(super) deferred: DeferredCloses,
     pub(super) read_ahead: ReadAhead,
+    /// The directories that the kernel knows, and whose names others have just changed.
+    pub(super) displaced: BTreeSet<u64>,
     nodes: HashMap<u64, Node>,
     numbers: HashMap<Inode, u64>,
     /// Nodes by the numbers of home's reports.

@@ -14,7 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::behind::{Answer, Behind};
 use super::guest::{Delivery, Guest, NOBODY};
 use crate::holder::order::fence::{ALL_DONE, SOME_LOST};
-use crate::holder::room::SPARE_ATTRIBUTE;
+use crate::holder::room::{Key, SPARE_ATTRIBUTE, spare_bytes};
 use crate::holder::shared_descriptors::delegation::wait_for;
 use crate::lock;
 use crate::trees::protocol::{Attributes, Call, Changes, Entry, MAY_LEAVE, Place, STORES_ALL, User, Value};
@@ -70,6 +70,7 @@ impl Guest {
         let answer = self.with_behind(|behind| behind.write(handle, offset, bytes));
         if matches!(answer, Answer::Written { .. }) {
             lock(&self.names).touch(&[node]);
+            self.spend(bytes.len() as u64);
         }
         answer
     }
@@ -77,13 +78,19 @@ impl Guest {
     /// See [`crate::holder::room`]. May wait for home.
     fn has_room(self: &Arc<Self>, (node, handle): (u64, u64), bytes: usize) -> bool {
         let Some((user, account)) = lock(&self.files).get(&handle).and_then(|file| file.writer) else { return true };
-        self.rooms.take(account, bytes, || {
+        let ask = || {
             let call = Call::GetAttribute { file: self.place(node, Some(handle)).map_err(Errno::code)?, name: SPARE_ATTRIBUTE.into() };
             let (tell, told) = sync_channel(1);
             // The kernel has locked the pages of this write.
             self.call_with(Delivery::AtOnce, user, call, move |_, _, result| drop(tell.send(result)));
             if let Value::Bytes(value) = told.recv().unwrap_or(Err(Errno::EIO)).map_err(Errno::code)? { Ok(value) } else { Err(libc::EIO) }
-        })
+        };
+        self.shared().home.rooms.fit(Key::Account(account), bytes, || spare_bytes(ask()))
+    }
+
+    /// The guest adds so many bytes to a file.
+    pub(super) fn spend(&self, bytes: u64) {
+        self.shared().home.rooms.spend(bytes);
     }
 
     /// Takes changes of attributes, if they need not wait for home. Returns the new ones.

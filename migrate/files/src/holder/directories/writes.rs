@@ -74,6 +74,7 @@ pub(super) fn write_through(
 ) {
     let (handle, requested, is_long) = (piece.handle, piece.bytes.len(), bytes.len() > piece.bytes.len());
     let mode = lock(&guest.names).shown(node).map(|shown| shown.attributes.mode);
+    guest.spend(bytes.len() as u64);
     guest.change(user, vec![node], Call::Write { handle, offset, bytes }, move |guest, moment, result| {
         let mut is_stale = false;
         let result = result.and_then(|value| {
@@ -115,6 +116,7 @@ impl RangeCopy {
         let left = self.bytes.min(MAX_COPY_BYTES) - done;
         let [from, to] = [self.from, self.to].map(|(handle, offset)| (handle, offset + done));
         let call = Call::Copy { from, to, bytes: left.min(MAX_STEP_BYTES) };
+        guest.spend(left.min(MAX_STEP_BYTES));
         guest.change(self.user, vec![self.node], call, move |guest, _, result| match result {
             Ok(Value::Count(MAX_STEP_BYTES)) if left > MAX_STEP_BYTES => self.resume(guest, done + MAX_STEP_BYTES, reply),
             Ok(Value::Count(count)) => reply.written((done + count.min(left)) as u32),

@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::barrier::{Barrier, Lane, Task};
@@ -29,6 +30,14 @@ struct TreeMount {
     /// Dropping attributes never blocks, so it has a thread apart from that for names.
     attributes: Kernel,
     names: Kernel,
+    /// Started on demand. A lookup waits for the tasks of the other threads.
+    lookups: OnceLock<io::Result<Kernel>>,
+}
+
+impl TreeMount {
+    fn open_kernel(&self) -> io::Result<Kernel> {
+        Kernel::open(self.device.as_fd(), Some(self.system.try_clone()?))
+    }
 }
 
 /// The threads that make the system calls of one worker, one for each file system.
@@ -66,6 +75,7 @@ impl Invalidator {
             io::Result::Ok(TreeMount {
                 attributes: Kernel::open(device.as_fd(), None)?,
                 names: Kernel::open(device.as_fd(), None)?,
+                lookups: OnceLock::new(),
                 device,
                 system,
             })
@@ -136,6 +146,15 @@ impl Invalidator {
         self.trees.iter().for_each(|trees| trees.attributes.drop_attributes(node));
     }
 
+    /// See [`Kernel::look_up`].
+    pub(crate) fn look_up(&self, path: PathBuf) {
+        match self.trees.as_ref().map(|trees| trees.lookups.get_or_init(|| trees.open_kernel())) {
+            Some(Ok(kernel)) => kernel.look_up(path),
+            Some(Err(error)) => tracing::warn!("cannot start a thread, so a renamed directory keeps its old path: {error}"),
+            None => {}
+        }
+    }
+
     /// Whether a request of this thread is part of a task. Its answer must not wait.
     pub(crate) fn has_thread(&self, tid: u32) -> bool {
         lock(&self.state).threads.contains(&tid)
@@ -157,7 +176,7 @@ impl Invalidator {
     }
 
     fn add_worker(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
-        let trees = self.trees.as_ref().map(|trees| Kernel::open(trees.device.as_fd(), Some(trees.system.try_clone()?))).transpose()?;
+        let trees = self.trees.as_ref().map(TreeMount::open_kernel).transpose()?;
         let descriptions = self.descriptions.iter().map(|device| Kernel::open(device.as_fd(), None)).collect::<Result<Vec<_>, _>>()?;
         let (threads, invalidator): (Vec<u32>, _) = (trees.iter().chain(&descriptions).map(Kernel::tid).collect(), self.clone());
         std::thread::Builder::new().name("changes".into()).spawn(move || invalidator.work(&Kernels { trees, descriptions }))?;

@@ -305,6 +305,7 @@ impl Filesystem for FileSystem {
             return reply.error(Errno::EOPNOTSUPP);
         }
         self.before_change(request, node);
+        self.0.home.rooms.spend(bytes);
         let allocate = What::Allocate { mode: mode.cast_unsigned(), offset, bytes };
         answer(reply, self.0.with(handle, |bound| bound.file).and_then(|file| self.change(file, &allocate)));
     }

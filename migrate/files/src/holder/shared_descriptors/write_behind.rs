@@ -12,7 +12,7 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use crate::holder::connection::Home;
-use crate::holder::room::{Rooms, SPARE_ATTRIBUTE};
+use crate::holder::room::{Key, SPARE_ATTRIBUTE, spare_bytes};
 use crate::holder::server::Shown;
 use crate::holder::shared::FolderTrees;
 use crate::holder::write_queue::{Queued, Then, WriteQueue};
@@ -27,7 +27,6 @@ const MAX_UNWRITTEN_BYTES: usize = 4 * CHUNK_BYTES as usize;
 pub(crate) struct WriteBehind {
     home: Arc<Home>,
     outputs: BTreeMap<u16, Arc<Output>>,
-    rooms: Rooms<u16>,
 }
 
 struct Output {
@@ -97,7 +96,6 @@ impl WriteBehind {
         let outputs = files.iter().filter(|file| file.write_behind).map(|file| file.file);
         Self {
             home,
-            rooms: Rooms::default(),
             outputs: outputs
                 .map(|file| (file, Arc::new(Output { file, state: Mutex::default(), counter: OnceLock::new(), trees: OnceLock::new() })))
                 .collect(),
@@ -132,7 +130,7 @@ impl WriteBehind {
             let done = if self.home.can(USER_CALLS) { self.home.ask(file, &question) } else { Err(libc::EOPNOTSUPP) };
             if let Done::Bytes(value) = done? { Ok(value) } else { Err(libc::EIO) }
         };
-        self.rooms.take(file, bytes, ask) || {
+        self.home.rooms.fit(Key::Description(file), bytes, || spare_bytes(ask())) || {
             self.finish(file);
             lock(&output.state).error.is_some()
         }

@@ -6,6 +6,7 @@ use fuser::{Errno, FileHandle, OpenFlags, ReplyWrite, Request};
 
 use super::filesystem::{patience, process_of};
 use super::handles::Bound;
+use super::size_limit;
 use crate::holder::long_writes::{Action, Piece};
 use crate::holder::order::Target;
 use crate::holder::shared::Shared;
@@ -48,14 +49,23 @@ fn to_shared_file(
     reply: ReplyWrite,
 ) {
     let is_supported = || flags.0 & libc::O_DIRECT == 0 && (shared.home.own(file).is_some() || shared.home.can(FRAGMENTS));
-    let bytes = match shared.long_writes.begin(piece, is_supported) {
+    let mut bytes = match shared.long_writes.begin(piece, is_supported) {
         Action::Write(bytes) => bytes.into_owned(),
         Action::Acknowledge(count) => return reply.written(count),
     };
     let (handle, offset, requested) = (FileHandle(piece.handle), piece.offset, piece.bytes.len());
     let finish = move |shared: &Shared, result| answer(reply, shared.long_writes.finish(handle.0, requested, result));
     let moves_position = matches!(at, Place::Here(_));
-    if shared.outputs.takes(file, user_of(request), bytes.len()) {
+    match size_limit::allowed_bytes(shared, piece.tid, file, at, bytes.len()) {
+        0 if !bytes.is_empty() => {
+            let _ = crate::sys::signal_thread(process_of(piece.tid), piece.tid.cast_signed(), libc::SIGXFSZ);
+            return finish(shared, Err(libc::EFBIG));
+        }
+        allowed => bytes.truncate(allowed),
+    }
+    let is_queued = shared.outputs.takes(file, user_of(request), bytes.len());
+    shared.home.rooms.spend(bytes.len() as u64);
+    if is_queued {
         let (own, length) = (shared.clone(), bytes.len() as u32);
         if moves_position {
             // The next one may come before home has written this.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Link, Names, Task};
+use super::{Link, Names, Node, Task};
 use crate::trees::protocol::{Attributes, Inode, MAX_CONTENTS_BYTES, News};
 
 /// With this many [dropped](Names::dropped) files, other processes evidently use the same files as the guest.
@@ -88,6 +88,8 @@ impl Names {
             known.names.insert(name.to_vec(), Link::Changed(child));
             tasks.insert(Task::Name(folder, name.to_vec()));
             self.changed(folder, change, false, tasks);
+            let is_held_directory = |node: &Node| node.lookups > 0 && (node.is_folder || node.attributes.is_some_and(|it| it.is_folder()));
+            self.displaced.extend(child.filter(|child| self.nodes.get(child).is_some_and(is_held_directory)));
         }
         if let Some(child) = child {
             // What was there may be changed under another name from now on.
