@@ -64,6 +64,11 @@ fn lab_a_guest_follows_a_rename_of_its_working_directory() {
 }
 
 #[test]
+fn lab_a_guest_sees_a_new_mount_at_home() {
+    run(&["new_mount"]);
+}
+
+#[test]
 fn lab_an_open_during_a_write_keeps_no_old_size() {
     run(&["open_while_written"]);
 }

@@ -480,6 +480,25 @@ assert os.getcwd() == '$here/new/work/below', os.getcwd()"
     wait $pid
 }
 
+# The guest has cached the directory below the mount. A signal tells it of each change.
+new_mount() {
+    mkdir disk
+    touch disk/below
+    guest "
+for step, name in enumerate(['below', 'above', 'below']):
+    assert os.listdir('disk') == [name] and os.path.exists('disk/below') == (name == 'below')
+    os.mkdir(f'seen{step}')
+    if step < 2: signal.sigwait([signal.SIGUSR1])" "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])"
+    creates seen0
+    mount -t tmpfs tmpfs disk
+    touch disk/above
+    kill -USR1 $pid
+    creates seen1
+    umount --lazy disk
+    kill -USR1 $pid
+    wait $pid
+}
+
 stopped_states() {
     states() { [ "$(ps -o s= $pid)$(ps -o s= $child)" = "$1" ]; }
     guest "exit(child.wait() != -15)" "child = subprocess.Popen(['sleep', '1000'])"

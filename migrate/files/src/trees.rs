@@ -44,6 +44,7 @@ pub use crate::holder::directories::renamed::{Misnamed, misnamed_files, pin_misn
 pub use crate::holder::directories::special::{OnSpecialFile, SpecialKind, SpecialLookup};
 pub use crate::home::directories::deleted::shared_deleted_file;
 pub use crate::home::directories::homecoming::Homecoming;
+pub use crate::home::directories::mounts::mounts_version;
 pub use crate::home::directories::rights::Rights;
 pub use crate::home::directories::rivals::is_shim_or_stub;
 pub use crate::home::directories::second_open::ServedFile;

@@ -12,6 +12,7 @@ pub(crate) mod guards;
 pub(crate) mod homecoming;
 pub(crate) mod kept;
 pub(crate) mod mapped_stores;
+pub(crate) mod mounts;
 mod outdated;
 pub(crate) mod retained;
 pub(crate) mod rights;

@@ -14,14 +14,13 @@ use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::{Descriptor, Plan};
 use mosix_files::protocol::{Done, UserCall};
 use mosix_files::trees::protocol::{Call, Changes, EXECUTES, Outcome, User};
-use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news};
+use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news, mounts_version};
 use mosix_files::{Answer, Originals};
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::agent::extension::Stamp;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_runtime::deferred_drop::Shared;
 use mosix_runtime::sys;
-use mosix_sys::procfs::{self, MountEntry};
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 
 use super::environments::Environments;
@@ -58,8 +57,8 @@ pub(crate) struct HomeTrees {
 struct Group {
     /// The group's processes, whose permissions apply.
     pids: Vec<i32>,
-    /// Home's mounts before the group's first move. A change raises no event that would reach a cache.
-    mounts: Option<String>,
+    /// The [`mounts_version`] before the group's first move. A new mount can change which directories are served.
+    mounts: u64,
     /// Read once: by a later connection these processes may have exited, and others may have their PIDs.
     rights: OnceCell<Rights>,
     deputy: mpsc::Sender<Event>,
@@ -119,7 +118,7 @@ pub(super) struct Connected {
 impl HomeTrees {
     pub(super) fn new(plan: &Plan, deputy: mpsc::Sender<Event>, collector: Rc<Collector>, folders: Vec<PathBuf>) -> Self {
         let pids = plan.members().map(|member| member.pid).collect();
-        let mounts = procfs::mountinfo("self").ok().map(|table| without_overlays(&table));
+        let mounts = mounts_version();
         Self {
             folders,
             group: Rc::new(Group {
@@ -230,7 +229,7 @@ impl Connected {
     /// Whether a job with these rights and trees can use this connection on `node`.
     pub(super) fn serves(&self, node: &str, rights: &Rights, job: &HomeTrees) -> bool {
         let last = self.group.borrow();
-        self.node == node && last.rights.get() == Some(rights) && last.mounts.is_some() && last.mounts == job.group.mounts
+        self.node == node && last.rights.get() == Some(rights) && last.mounts == job.group.mounts
     }
 
     /// The environment must end with its present job.
@@ -376,14 +375,6 @@ impl Connected {
         let rights = group.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await?.clone();
         blocking(move || Ok(Arc::new(Trees::open(&folders, rights, held)?))).await
     }
-}
-
-/// A mount table without the overlays in `/proc`, which come and go with stubs.
-fn without_overlays(table: &str) -> String {
-    table
-        .split_inclusive('\n')
-        .filter(|line| MountEntry::parse(line).is_none_or(|mount| !mount.mount_point().starts_with("/proc")))
-        .collect()
 }
 
 /// Whether a regular file at `path` is in one of the served `folders`.

@@ -17,6 +17,7 @@ use std::ffi::CStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,7 @@ use super::descriptions::Descriptions;
 use super::event_queues::EventQueues;
 use super::events::{Event, reported};
 use super::mapped_stores::{Search, Stores};
+use super::mounts::{self, mounts_version};
 use super::retained::Retained;
 use super::syscalls::{inode, link, look_at};
 use super::writers;
@@ -61,6 +63,8 @@ pub(crate) struct Watch {
     /// Threads that make the guest's calls.
     own: Vec<i32>,
     known: Mutex<Known>,
+    /// The [`mounts_version`] that the log includes.
+    mounts: AtomicU64,
     /// Without it, files are polled until a search has found no writer.
     _leases: Option<Arc<writers::Keeper>>,
 }
@@ -129,6 +133,7 @@ impl Watch {
             events: EventQueues::new().inspect_err(fanotify_groups::report_failure).ok(),
             own,
             known: Mutex::default(),
+            mounts: mounts_version().into(),
             _leases: writers::prepare().ok(),
         }
     }
@@ -383,7 +388,7 @@ impl Watch {
     /// The same, if that is known without waiting for a lock or a disk, and anything is watched.
     pub(super) fn try_newest(&self) -> Option<u64> {
         let known = self.known.try_lock().ok()?;
-        (known.last > 0 && known.polled.is_empty() && self.events.as_ref()?.is_empty()).then_some(known.log.newest)
+        (known.last > 0 && known.polled.is_empty() && self.events.is_some() && !self.has_events()).then_some(known.log.newest)
     }
 
     /// The same, as far as the events have been read.
@@ -435,10 +440,15 @@ impl Watch {
 
     /// Whether [`Self::newest`] may have events to read. Never blocks.
     pub(super) fn has_events(&self) -> bool {
-        self.events.as_ref().is_some_and(|events| !events.is_empty())
+        self.events.as_ref().is_some_and(|events| !events.is_empty() || mounts_version() != self.mounts.load(Ordering::Relaxed))
     }
 
     fn hear(&self, known: &mut Known) {
+        let version = mounts_version();
+        let before = self.mounts.swap(version, Ordering::Relaxed);
+        if before != version {
+            known.note_mounts(mounts::changed_names(before, version));
+        }
         self.read_events(known);
         // A writer that has closed its file just before the test has left an event.
         if known.test_openers() {
@@ -494,6 +504,14 @@ impl Known {
     fn next_number(&mut self) -> u32 {
         self.last += 1;
         self.last
+    }
+
+    fn note_mounts(&mut self, names: Option<Vec<(Inode, Vec<u8>)>>) {
+        let Some(names) = names else { return self.log.lose() };
+        for (directory, name) in names {
+            let number = self.objects.values().find(|object| object.inode == directory).map(|object| object.number);
+            number.into_iter().for_each(|number| self.log.add(number, &name, true, false));
+        }
     }
 
     fn note_links(&mut self, event: &Event<'_>, is_own: bool) {
