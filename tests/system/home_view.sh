@@ -465,18 +465,18 @@ for fd in 7, 8:
 
 # Home moves the guest's working directory, and gives its name to another one.
 renamed_directory() {
-    mkdir -p old/work/below && mkdir -m 777 new
+    mkdir -p old/job/below && mkdir -m 777 new
     echo old >old/name
     echo new >new/name
     guest "
 import time
-os.chdir('old/work/below')
+os.chdir('old/job/below')
 open('$here/new/ready', 'w').close()
 while open('../../name').read() != 'new\n': time.sleep(0.01)
-assert os.getcwd() == '$here/new/work/below', os.getcwd()"
+assert os.getcwd() == '$here/new/job/below', os.getcwd()"
     creates new/ready
-    mv old/work new
-    mkdir old/work
+    mv old/job new
+    mkdir old/job
     wait $pid
 }
 
