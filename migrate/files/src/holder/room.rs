@@ -15,6 +15,8 @@ use crate::lock;
 pub(crate) const SPARE_ATTRIBUTE: &[u8] = b"trusted.mosix.spare";
 /// How long home's answer holds.
 const LIFETIME: Duration = Duration::from_secs(1);
+/// Maximum that one call counts for. fallocate(2) accepts lengths that would saturate the counter, and then no write would fit again.
+const MAX_SPENT_BYTES: u64 = 1 << 48;
 
 /// Device, owner and group: the files that have these in common take their space from the same limits.
 pub(crate) type Account = (u64, u32, u32);
@@ -52,7 +54,7 @@ impl Rooms {
 
     /// The job adds so many bytes to a file.
     pub(crate) fn spend(&self, bytes: u64) {
-        let _ = self.spent_bytes.fetch_update(Relaxed, Relaxed, |spent| Some(spent.saturating_add(bytes)));
+        let _ = self.spent_bytes.fetch_update(Relaxed, Relaxed, |spent| Some(spent.saturating_add(bytes.min(MAX_SPENT_BYTES))));
     }
 
     fn fit_at(&self, now: impl Fn() -> Instant, key: Key, bytes: u64, ask: impl FnOnce() -> u64) -> bool {
@@ -93,5 +95,7 @@ mod tests {
         assert_eq!([write(1, 0, Ok(10)), write(1, 1, Ok(0)), write(1, 1, Ok(100))], [true, true, false]);
         assert_eq!([write(1, 2, Ok(10)), write(2, 2, Err(libc::EIO)), write(1, 2, Ok(10))], [true, false, false]);
         assert!(write(3, 4, Err(libc::ENODATA)) && lock(&rooms.answers).len() == 1);
+        [u64::MAX / 2; 3].into_iter().for_each(|length| rooms.spend(length));
+        assert!(write(3, 6, Ok(10)), "a huge allocation has outlasted its answer");
     }
 }
