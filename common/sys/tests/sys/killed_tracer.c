@@ -17,10 +17,11 @@ int main(int, char **arguments) {
     sigaltstack(&stack, 0);
     signal(SIGUSR1, finish);
     char before[32] = "all 32 bytes must stay in ymm15", after[32], byte;
-    int has_avx = __builtin_cpu_supports("avx");
+    // Before the register is set: strcmp(3) for AVX2 clears its upper half.
+    int has_avx = __builtin_cpu_supports("avx"), reads = !strcmp(arguments[1], "read");
     if (has_avx) __asm__ volatile("vmovdqu %0, %%ymm15" : : "m"(before));
     if (write(1, "\n", 1) != 1) return 1;
-    if (!strcmp(arguments[1], "read") && read(0, &byte, 1) != 1) return 2;
+    if (reads && read(0, &byte, 1) != 1) return 2;
     while (!is_done) {}
     if (has_avx) __asm__ volatile("vmovdqu %%ymm15, %0" : "=m"(after));
     if (has_avx && memcmp(before, after, sizeof before)) return 3;
